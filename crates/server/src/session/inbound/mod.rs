@@ -153,10 +153,7 @@ impl Inbound {
             if is_stored && !publish.retain {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
-                let kind = AckKind::Pubrec;
-                let reason = ReasonCode::Success;
-                self.current().acks.push(OutgoingAck { kind, id, reason });
-                self.current().has_duplicates = true;
+                self.acknowledge_duplicate(id);
                 return Ok(PublishResult::Done);
             }
             self.current().exchanges += usize::from(exchange.is_none());
@@ -187,6 +184,12 @@ impl Inbound {
         self.current().charge = self.current().charge.and(charge);
         self.add_to_batch(topic, publish, exchange.is_some());
         Ok(PublishResult::Done)
+    }
+
+    fn acknowledge_duplicate(&mut self, id: PacketId) {
+        let current = self.current();
+        current.acks.push(OutgoingAck { kind: AckKind::Pubrec, id, reason: ReasonCode::Success });
+        current.has_duplicates = true;
     }
 
     /// Returns the topic of an alias, or `None` if the packet contains its topic.
@@ -293,6 +296,15 @@ impl Inbound {
         publish: &Publish<'_>,
         reason: ReasonCode,
     ) -> Result<PublishResult, DecodeError> {
+        if let Some(id) = publish.packet_id
+            && publish.qos == QoS::ExactlyOnce
+            && self.exchange_state(id).is_some_and(|state| state != ExchangeState::InDoubt)
+        {
+            // The first copy was accepted. After an error, the client would reuse the packet id
+            // without a PUBREL, and its next message would be dropped as a duplicate.
+            self.acknowledge_duplicate(id);
+            return Ok(PublishResult::Done);
+        }
         let (drop_reason, v3_error) = match reason {
             ReasonCode::QuotaExceeded => (DropReason::QuotaExceeded, RETAINED_LIMIT_V3),
             ReasonCode::NotAuthorized => (DropReason::NotAuthorized, DENIED_V3),
