@@ -5,6 +5,8 @@
 use super::load::Schema;
 use super::placeholders::variables;
 
+const SPACES_PER_LEVEL: usize = 2;
+
 /// One setting as its comment describes it: `# [format, default X] effect`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingComment {
@@ -37,7 +39,8 @@ fn comments(yaml: &str) -> Vec<SettingComment> {
             comment.clear();
             continue;
         };
-        path.truncate((line.len() - line.trim_start().len()) / 2);
+        let indent = line.len() - line.trim_start().len();
+        path.truncate(indent / SPACES_PER_LEVEL);
         path.push(name.to_owned());
         let comment = std::mem::take(&mut comment).join(" ");
         if !value.is_empty() {

@@ -60,9 +60,9 @@ const TBMQ_PREFIXES: &[&str] = &[
 
 /// A name that differs from a known one in at most this many characters is probably misspelled.
 pub(super) const TYPO_DISTANCE: usize = 2;
-/// Minimum name length for [`TYPO_DISTANCE`]. A variable that resembles a shorter name, as
-/// `REDIS_HOSTS` resembles `REDIS_HOST`, may belong to another program. Shorter names are checked
-/// only with [`has_swapped_or_missing_letter`].
+/// [`TYPO_DISTANCE`] applies only to known variables whose names are at least this long. A variable
+/// that resembles a shorter name, as `REDIS_HOSTS` resembles `REDIS_HOST`, may belong to another
+/// program. Shorter names are checked only with [`has_swapped_or_missing_letter`].
 const TYPO_MIN_LEN: usize = 16;
 
 /// The environment of this process, without the service addresses that Kubernetes adds. Bytes that
@@ -96,9 +96,9 @@ fn is_service_link(name: &str, value: &str) -> bool {
 fn has_swapped_or_missing_letter(name: &str, known: &str) -> bool {
     let Some((first_word, _)) = known.split_once('_') else { return false };
     let (name, known) = (name.as_bytes(), known.as_bytes());
-    let same = name.iter().zip(known).take_while(|(a, b)| a == b).count();
-    match (&name[same..], &known[same..]) {
-        _ if same <= first_word.len() => false,
+    let common_len = name.iter().zip(known).take_while(|(a, b)| a == b).count();
+    match (&name[common_len..], &known[common_len..]) {
+        _ if common_len <= first_word.len() => false,
         ([a, b, rest @ ..], [c, d, known_rest @ ..]) if (a, b) == (d, c) && rest == known_rest => {
             true
         }
@@ -110,12 +110,12 @@ fn has_swapped_or_missing_letter(name: &str, known: &str) -> bool {
 /// Returns one error for each variable that was meant for a setting but is not one of `known`.
 pub(super) fn misspelled(env: &Env, known: &BTreeSet<&str>) -> Vec<String> {
     let error = |(name, value): (&String, &String)| {
-        let is_tbmq = TBMQ_PREFIXES.iter().any(|start| name.starts_with(start));
+        let is_tbmq = TBMQ_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
         if known.contains(name.as_str()) || is_tbmq || is_service_link(name, value) {
             return None;
         }
         let (distance, nearest) = nearest(name, known.iter().copied());
-        let is_sluice = SLUICE_PREFIXES.iter().any(|start| name.starts_with(start));
+        let is_sluice = SLUICE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
         let is_typo = (distance <= TYPO_DISTANCE && nearest.len() >= TYPO_MIN_LEN)
             || has_swapped_or_missing_letter(name, nearest);
         (is_sluice || is_typo).then(|| {
@@ -125,7 +125,8 @@ pub(super) fn misspelled(env: &Env, known: &BTreeSet<&str>) -> Vec<String> {
     env.iter().filter_map(error).collect()
 }
 
-/// Returns a hint for an unknown name. Suggests the nearest known one only if it is similar.
+/// Returns a hint for an unknown name. Suggests the nearest known name only if at most a third of
+/// the characters differ.
 pub(super) fn hint(name: &str, distance: usize, nearest: &str) -> String {
     match distance * 3 <= name.len() {
         true => format!("did you mean {nearest}?"),

@@ -103,7 +103,7 @@ impl Schema {
             };
             settings.by_key.insert(key, setting);
         }
-        settings.resolve(env);
+        settings.resolve_placeholders(env);
         Ok(settings)
     }
 
@@ -139,6 +139,7 @@ impl Settings {
         env: &Env,
     ) -> Layer {
         let mut overrides = Layer::new();
+        // How the file spells each key. A name differs from its key if it lacks the `mqtt.` prefix.
         let mut names_by_key: BTreeMap<String, String> = BTreeMap::new();
         let mut unused = Vec::new();
         for (name, content) in entries {
@@ -165,7 +166,7 @@ impl Settings {
                 let other_name = (earlier != name).then(|| format!(", also as {earlier}"));
                 self.errors.push(format!("{name}: given twice{}", other_name.unwrap_or_default()));
             } else if let Some(default) = defaults.get(&key) {
-                self.warnings.extend(ignored_variable(&key, default, &text, path, env));
+                self.warnings.extend(ignored_variable_warning(&key, default, &text, path, env));
                 overrides.insert(key, text);
             } else {
                 let (distance, nearest) = nearest(&key, defaults.keys().map(String::as_str));
@@ -184,8 +185,8 @@ impl Settings {
         overrides
     }
 
-    /// Replaces the placeholders in all settings.
-    fn resolve(&mut self, env: &Env) {
+    /// A setting with an invalid placeholder is reported, and gets its default value.
+    fn resolve_placeholders(&mut self, env: &Env) {
         for (key, setting) in &mut self.by_key {
             match resolve(&setting.text, env) {
                 Ok(resolved) => {
@@ -205,7 +206,7 @@ impl Settings {
                         || variables(&setting.text)
                             .filter_map(|name| env.get(name))
                             .any(|value| is_secret(key, value));
-                    // An entire value such as `${MY_PASSWORD}` is meant as a placeholder.
+                    // If the whole value is `${MY_PASSWORD}`, the error shows only that name.
                     let hide = has_secret && !is_unset_variable(&setting.text, env);
                     let error = if hide { INVALID_PLACEHOLDER_IN_SECRET } else { error.as_str() };
                     self.errors.push(format!("{}: {error}", setting.describe(key)));
@@ -218,7 +219,7 @@ impl Settings {
 }
 
 /// The warning for a variable that is set but has no effect, because the file has a fixed value.
-fn ignored_variable(
+fn ignored_variable_warning(
     key: &str,
     default: &str,
     text: &str,

@@ -23,8 +23,9 @@ pub(super) fn resolve(text: &str, env: &Env) -> Result<Resolved, String> {
 }
 
 impl Resolved {
-    fn push(&mut self, mut text: &str, env: &Env, depth: usize) -> Result<(), String> {
-        let depth = depth.checked_sub(1).ok_or("a variable refers to itself")?;
+    /// Appends `text` with its placeholders replaced.
+    fn push(&mut self, mut text: &str, env: &Env, depth_left: usize) -> Result<(), String> {
+        let depth_left = depth_left.checked_sub(1).ok_or("a variable refers to itself")?;
         while let Some((before, after)) = text.split_once("${") {
             if let Some(before) = before.strip_suffix('$') {
                 self.text.extend([before, "${"]);
@@ -39,9 +40,9 @@ impl Resolved {
             };
             if let Some(value) = env.get(name) {
                 self.variables.push(name.to_owned());
-                self.push(value, env, depth)?;
+                self.push(value, env, depth_left)?;
             } else if let Some(default) = default {
-                self.push(default, env, depth)?;
+                self.push(default, env, depth_left)?;
             } else {
                 return Err(format!("{name} is not set, and the placeholder has no default"));
             }

@@ -13,6 +13,7 @@ use sluice_limits::RateWindows;
 
 use super::setting::Setting;
 
+/// Reads settings by key, and collects errors. Its methods panic if a key is not in the schema.
 pub struct Reader<'a> {
     settings: &'a BTreeMap<String, Setting>,
     /// The format of each key that was read, for the documentation.
@@ -78,7 +79,7 @@ impl<'a> Reader<'a> {
         Duration::from_secs(self.number(key, "s", range))
     }
 
-    /// A number, where 0 means that there is no limit.
+    /// Reads a limit. Returns `None` for 0, which means that there is no limit.
     pub fn limit<T>(&mut self, key: &str, unit: &str, max: T) -> Option<T>
     where
         T: FromStr + PartialOrd + Display + Default,
@@ -145,16 +146,16 @@ impl<'a> Reader<'a> {
         setting.text == setting.default
     }
 
-    /// Reads a socket address from two settings. `address` and `port` are their keys.
-    pub fn socket(&mut self, address: &str, port: &str) -> SocketAddr {
-        let address = self.read(address, "IP address", |text| {
+    /// Reads a socket address from two settings.
+    pub fn socket(&mut self, address_key: &str, port_key: &str) -> SocketAddr {
+        let address = self.read(address_key, "IP address", |text| {
             let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
             match text {
                 "localhost" => Some(IpAddr::from([127, 0, 0, 1])),
                 _ => bare.unwrap_or(text).parse().ok(),
             }
         });
-        SocketAddr::new(address, self.number(port, "port", 0..=u16::MAX))
+        SocketAddr::new(address, self.number(port_key, "port", 0..=u16::MAX))
     }
 
     /// Reads rate limits for messages and bytes.
@@ -167,9 +168,11 @@ impl<'a> Reader<'a> {
         self.read(key, "messages:seconds,messages:seconds,…", RateWindows::parse_counts)
     }
 
-    /// Reads name-value pairs, for example the settings of a Kafka client.
+    /// Reads name-value pairs, for example the settings of a Kafka client. In a value, `\;` stands
+    /// for a semicolon.
     pub fn pairs(&mut self, key: &str) -> Vec<(String, String)> {
         self.read(key, "name:value;name:value;…", |text| {
+            // NUL hides the escaped semicolons from `split`.
             let escaped = text.replace("\\;", "\0");
             let pairs = escaped.split(';').map(str::trim).filter(|pair| !pair.is_empty());
             let pair = |pair: &str| {

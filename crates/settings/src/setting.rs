@@ -40,7 +40,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// The text of one setting.
+/// One setting, before it is parsed into a typed value.
 pub struct Setting {
     pub text: String,
     pub origin: Origin,

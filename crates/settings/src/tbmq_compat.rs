@@ -5,7 +5,7 @@
 //! (for example, below `redis`). `*` matches any one segment of a key.
 
 /// Options that Sluice does not support yet, although it may have the feature that they configure.
-const NOT_YET: &[&str] = &[
+const NOT_SUPPORTED_YET: &[&str] = &[
     "analysis",
     "device.connectivity",
     "historical-data-report",
@@ -93,13 +93,13 @@ const NOT_NEEDED: &[&str] = &[
 
 /// Whether TBMQ has this key and Sluice ignores it.
 pub(super) fn is_unused(key: &str) -> bool {
-    contains(NOT_YET, key) || contains(NOT_NEEDED, key)
+    matches_any(NOT_SUPPORTED_YET, key) || matches_any(NOT_NEEDED, key)
 }
 
 /// One warning for all unused keys of a file.
 pub(super) fn warning(unused: &[String]) -> Option<String> {
     let (not_yet, not_needed): (Vec<&str>, Vec<&str>) =
-        unused.iter().map(String::as_str).partition(|key| contains(NOT_YET, key));
+        unused.iter().map(String::as_str).partition(|key| matches_any(NOT_SUPPORTED_YET, key));
     let groups = [("not supported yet: ", not_yet), ("not needed: ", not_needed)];
     let groups = groups.iter().filter(|(_, keys)| !keys.is_empty());
     let lists: Vec<String> =
@@ -107,12 +107,12 @@ pub(super) fn warning(unused: &[String]) -> Option<String> {
     (!lists.is_empty()).then(|| format!("ignoring unused TBMQ settings; {}", lists.join("; ")))
 }
 
-fn contains(patterns: &[&str], key: &str) -> bool {
-    let includes = |pattern: &&str| {
+fn matches_any(patterns: &[&str], key: &str) -> bool {
+    let matches = |pattern: &&str| {
         let mut names = key.split('.');
         pattern.split('.').all(|part| names.next().is_some_and(|name| part == "*" || part == name))
     };
-    patterns.iter().any(includes)
+    patterns.iter().any(matches)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Reads a YAML document as a list of dotted keys and strings. The YAML format of the `config` crate
-//! would read `password: 0123456` as the number 123456.
+//! Reads a YAML document as a list of dotted keys and strings. The YAML parser of the `config`
+//! crate is not used, because it would read `password: 0123456` as the number 123456.
 
 use std::fmt;
 
@@ -113,7 +113,7 @@ impl<'de> Visitor<'de> for AsWritten<'_> {
 
 fn flatten(prefix: &str, section: Mapping, entries: &mut Vec<YamlEntry>) -> Result<(), String> {
     for (name, value) in section {
-        // A name that is not a plain value is reported as an unknown key.
+        // A name that is not a plain value becomes `?`, which is later reported as an unknown key.
         let key = format!("{prefix}{}", scalar(name).as_deref().unwrap_or("?"));
         let content = match value {
             Value::Mapping(section) if section.is_empty() => Content::EmptyMapping,

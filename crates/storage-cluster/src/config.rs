@@ -9,7 +9,8 @@ pub struct KafkaConfig {
     pub servers: String,
     /// The prefix of all topic and group names.
     pub prefix: String,
-    /// Settings of all Kafka clients. The next three each apply to one kind of client.
+    /// librdkafka settings for all Kafka clients. `consumer`, `producer` and `admin` each apply to
+    /// one kind of client.
     pub common: Vec<(String, String)>,
     pub consumer: Vec<(String, String)>,
     pub producer: Vec<(String, String)>,
@@ -65,12 +66,15 @@ pub struct TopicConfig {
     /// The topic's settings in Kafka, including `partitions` and `replication.factor`. They are
     /// used when the topic is created.
     pub properties: Vec<(String, String)>,
+    /// Additional librdkafka settings for the consumers of this topic.
     pub consumer: Vec<(String, String)>,
+    /// Additional librdkafka settings for the producers of this topic.
     pub producer: Vec<(String, String)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topics {
+    /// The publish log.
     pub log: TopicConfig,
     pub retained: TopicConfig,
     pub sessions: TopicConfig,

@@ -19,7 +19,7 @@ use super::{background, loading, readiness, session_task};
 use crate::history::{self, ClientEvent, History};
 use crate::system_topics::SystemTopics;
 
-/// How often a shutdown tells connections to end.
+/// How often [`Sessions::stop`] repeats its request to end all connections.
 const STOP_INTERVAL: Duration = Duration::from_millis(10);
 
 /// All sessions of this node. Cheap to clone.
@@ -53,9 +53,9 @@ impl Sessions {
                 continue;
             };
             if session.incarnation == incarnation {
-                let mut open = session.inbound_state.exchanges();
+                let mut exchanges = session.inbound_state.exchanges();
                 // The message is in the log, but if it is retained, its table row may be missing.
-                ids.into_iter().for_each(|id| open.set(id, ExchangeState::InDoubt));
+                ids.into_iter().for_each(|id| exchanges.set(id, ExchangeState::InDoubt));
             }
         }
     }
@@ -104,10 +104,10 @@ impl Sessions {
         session_task::open(Arc::clone(&self.context), read, write, incoming).await
     }
 
-    /// Returns the reason if this node is not ready for clients.
+    /// Returns why this node is not ready for clients, or `None` if it is ready.
     pub fn problem(&self) -> Option<String> {
-        let (_, age_ms) = self.context.log.lag();
-        let delay = Duration::from_millis(age_ms).max(self.context.queue_writer.age());
+        let (_, lag_ms) = self.context.log.lag();
+        let delay = Duration::from_millis(lag_ms).max(self.context.queue_writer.age());
         readiness::problem(delay, &self.context.rejections)
     }
 
@@ -128,6 +128,7 @@ impl Sessions {
         }
     }
 
+    /// The number of clients that are connected to this node.
     pub fn connected(&self) -> usize {
         self.context.registry.connected()
     }

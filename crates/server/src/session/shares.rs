@@ -1,5 +1,5 @@
-//! Lists shared groups for administrators, and manages *entities*. An entity contains the settings
-//! for one or more groups. The REST API calls an entity a shared subscription.
+//! Lists shared groups for administrators, and manages their [`SharedSubscription`] records. Such a
+//! record contains the settings for one or more groups. It is also called a *share* or an *entity*.
 
 use std::sync::Arc;
 
@@ -77,7 +77,7 @@ fn invalid<T>(text: impl Into<String>) -> Result<T, ShareError> {
 }
 
 impl ShareDraft {
-    fn checked(&self) -> Result<SharedSubscription, ShareError> {
+    fn validate(&self) -> Result<SharedSubscription, ShareError> {
         let name = self.name.trim();
         if name.is_empty() || name.len() > MAX_NAME_BYTES {
             return invalid(format!("name must be 1 to {MAX_NAME_BYTES} bytes long"));
@@ -130,7 +130,7 @@ impl Sessions {
     ) -> Result<Arc<SharedSubscription>, ShareError> {
         let shares = self.context.subscriptions.shared();
         let _guard = shares.writes.lock().await;
-        let mut share = draft.checked()?;
+        let mut share = draft.validate()?;
         let existing = shares.get(&share.id);
         if let Some(id) = draft.id.as_deref().filter(|id| !id.is_empty()) {
             let old = shares.get(id).ok_or(ShareError::NotFound)?;
@@ -182,8 +182,8 @@ impl Sessions {
         let context = &self.context;
         let shares = context.subscriptions.shared();
         let groups = context.subscriptions.groups().into_iter();
-        let view = |(filter, members): (TopicFilter, Vec<_>)| {
-            let member = |(handle_id, entry): (_, sluice_routing::SubscriptionEntry)| {
+        let group_view = |(filter, members): (TopicFilter, Vec<_>)| {
+            let member_view = |(handle_id, entry): (_, sluice_routing::SubscriptionEntry)| {
                 let handle = context.session_handles.by_id(handle_id)?;
                 let snapshot = handle.snapshot();
                 let qos = entry.options.qos.bits();
@@ -205,11 +205,11 @@ impl Sessions {
             GroupView {
                 policy: shares.policy(&filter),
                 entity: shares.find(&filter),
-                members: members.into_iter().filter_map(member).collect(),
+                members: members.into_iter().filter_map(member_view).collect(),
                 waiting: backlogs.iter().map(|backlog| context.queues.depth(backlog)).sum(),
                 filter,
             }
         };
-        groups.map(view).collect()
+        groups.map(group_view).collect()
     }
 }

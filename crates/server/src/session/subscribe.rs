@@ -37,10 +37,11 @@ type HandledFilters<'a> = HashSet<&'a TopicFilter, ahash::RandomState>;
 /// How many more subscriptions the client may add, and how much more memory they may use.
 struct Allowance {
     subscriptions: usize,
+    /// Subscriptions whose filter contains the `+` wildcard.
     plus_filters: usize,
     bytes: u64,
-    /// Whether the client may request retained messages. `false` while too many of its earlier
-    /// requests are waiting.
+    /// Whether a subscription may start a replay of retained messages. `false` while too many of
+    /// the client's earlier replays are waiting.
     may_replay: bool,
 }
 
@@ -119,7 +120,8 @@ impl SubscribeHandler<'_> {
         }
         self.context.update_group_gauge(self.conn);
         let packet_id = packet.packet_id;
-        if self.conn.version != ProtocolVersion::V5 {
+        if !is_v5 {
+            // MQTT 3.x has only one failure code, 0x80.
             for code in codes.iter_mut().filter(|code| code.is_error()) {
                 *code = ReasonCode::UnspecifiedError;
             }
@@ -143,12 +145,14 @@ impl SubscribeHandler<'_> {
             subscriptions: max_count.saturating_sub(count),
             plus_filters: max_plus_filters.saturating_sub(subscriptions.count_plus(handle.id())),
             bytes: free_bytes.min(self.context.free_bytes()),
-            // Excess requests are refused. Pausing the reader instead could deadlock, because a
-            // replay may be waiting for the client's acknowledgements.
+            // Further replays are refused. Pausing reads from the client instead could deadlock,
+            // because a replay may be waiting for its acknowledgements.
             may_replay: self.conn.replays.len() <= count + PENDING_REPLAYS,
         }
     }
 
+    /// Returns the filter if the client may subscribe to it, or else the reason code for SUBACK.
+    /// Deducts a new subscription from `allowance`.
     fn check<'f>(
         &self,
         requested: &'f SubscribeFilter,
@@ -222,8 +226,8 @@ impl SubscribeHandler<'_> {
         }
     }
 
-    /// Returns the filter if the client has to receive retained messages for it (MQTT-3.3.1-9, -10,
-    /// -11). Shared subscriptions never do (section 4.8.2).
+    /// Returns the filter if the client must receive retained messages for it (MQTT-3.3.1-9, -10,
+    /// -11). Shared subscriptions never receive them (MQTT 5, section 4.8.2).
     fn retained_filter(
         &self,
         requested: &SubscribeFilter,
@@ -240,8 +244,8 @@ impl SubscribeHandler<'_> {
         is_required.then(|| filter.clone())
     }
 
-    /// Stores the rows. Returns `false` if they are not stored, if that is unknown, or if a newer
-    /// connection has claimed the session meanwhile.
+    /// Stores the rows. Returns `false` if they are not stored, if the outcome is in doubt, or if a
+    /// newer connection has claimed the session meanwhile.
     async fn put(&self, mut rows: Vec<Row>) -> bool {
         let directory = self.context.directory.as_ref();
         let epoch = self.conn.epoch;

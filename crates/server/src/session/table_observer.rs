@@ -48,7 +48,8 @@ impl TableObserver for SessionsObserver {
     }
 }
 
-/// Loads a stored row at startup, before clients can connect.
+/// Loads a stored row at startup, before clients can connect. `stored` contains the row's log
+/// offset and its encoded value.
 pub(super) fn load(
     context: &Context,
     directory: &Directory,
@@ -74,12 +75,12 @@ fn session_claimed(
     directory: &Directory,
     client_id: &ClientId,
     new_row: SessionRow,
-    row: Bytes,
+    encoded: Bytes,
 ) {
     let (before, exceeded_limit) =
-        directory.index.lock().claim(client_id, &new_row, (new_row.epoch, row));
+        directory.index.lock().claim(client_id, &new_row, (new_row.epoch, encoded));
     let is_local = *new_row.node == **directory.peers.node();
-    let is_new = context.session_handles.by_client(client_id.as_str()).is_none();
+    let is_new_handle = context.session_handles.by_client(client_id.as_str()).is_none();
     let handle = context.session_handles.ensure(client_id);
     let resumed = before.as_ref().is_some_and(|old| old.incarnation == new_row.incarnation);
     let mut was_member = false;
@@ -103,7 +104,7 @@ fn session_claimed(
         application: new_row.is_application(),
         outbox: handle.snapshot().outbox.filter(|_| is_local),
     });
-    if is_new {
+    if is_new_handle {
         handle.set_claim(&directory.node_name(&new_row.node), new_row.epoch);
         handle.set_remote(!is_local);
     }
@@ -123,7 +124,7 @@ fn session_claimed(
 }
 
 /// The node that owns the session has updated its row, or another node has sent the owner an
-/// administrator's command (disconnect or remove).
+/// administrator's command (disconnect or remove). `stored` is as in [`load`].
 fn row_updated(
     context: &Context,
     directory: &Directory,
@@ -159,7 +160,7 @@ fn session_ended(context: &Context, directory: &Directory, client_id: &ClientId)
     directory.add_work(|work| work.clients.insert(client_id.clone()));
 }
 
-/// Removes the subscriptions of an ended session. A task deletes their rows.
+/// Removes the subscriptions of an ended session. The task in `cluster.rs` deletes their rows.
 fn discard_subscriptions(
     context: &Context,
     directory: &Directory,
@@ -169,6 +170,6 @@ fn discard_subscriptions(
 ) {
     let filters = context.subscriptions.filters(handle.id());
     context.subscriptions.remove_all(handle.id());
-    let row = |filter: &TopicFilter| SubscriptionRow::deletion(client_id, filter, incarnation);
-    directory.add_work(|work| work.subscription_deletions.extend(filters.iter().map(row)));
+    let deletion = |filter: &TopicFilter| SubscriptionRow::deletion(client_id, filter, incarnation);
+    directory.add_work(|work| work.subscription_deletions.extend(filters.iter().map(deletion)));
 }

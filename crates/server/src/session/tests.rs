@@ -1,4 +1,5 @@
-//! Tests sessions with storage that rejects appends or is slow.
+//! Tests sessions with storage that rejects appends or is slow. Other tests of this module also use
+//! [`Node`] and [`Client`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +21,24 @@ use super::{
 };
 use crate::system_topics::SystemTopics;
 
+// The first bytes of packets.
+const CONNECT: u8 = 0x10;
+const CONNACK: u8 = 0x20;
+const PUBLISH_QOS1: u8 = 0x32;
 const PUBLISH_QOS2: u8 = 0x34;
+const PUBACK: u8 = 0x40;
 const PUBREC: u8 = 0x50;
 const PUBREL: u8 = 0x62;
 const PUBCOMP: u8 = 0x70;
+pub(super) const SUBSCRIBE: u8 = 0x82;
+const SUBACK: u8 = 0x90;
+const UNSUBSCRIBE: u8 = 0xA2;
+const UNSUBACK: u8 = 0xB0;
+const PINGREQ: u8 = 0xC0;
+const PINGRESP: u8 = 0xD0;
+pub(super) const DISCONNECT: u8 = 0xE0;
+/// A flag in the first byte of PUBLISH.
+const RETAIN: u8 = 0x01;
 
 const MAX_RETAINED: u64 = 100;
 
@@ -175,10 +190,12 @@ impl Node {
         self.memory.set_faults(Faults::default());
     }
 
-    /// Connects a client with a persistent session. `level` is the protocol level, 4 or 5.
+    /// Connects a client with a persistent session. `level` is the protocol level: 4 for MQTT
+    /// 3.1.1, or 5. `id` is the only character of the client ID.
     pub(super) async fn connect(&self, level: u8, id: u8) -> Client {
         let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', level, 0, 0, 0];
         if level == 5 {
+            // Properties: a Session Expiry Interval of 256 seconds.
             body.extend([5, 0x11, 0, 0, 1, 0]);
         }
         body.extend([0, 1, id]);
@@ -207,8 +224,8 @@ impl Node {
         let incoming = IncomingConnection::new(peer, 1 << 20, connect_by);
         task::spawn("connection", async move { sessions.serve(read, write, incoming).await });
         let mut client = Client { stream: ours, level };
-        client.send(0x10, body).await;
-        let connack = client.expect(0x20).await;
+        client.send(CONNECT, body).await;
+        let connack = client.expect(CONNACK).await;
         (client, connack[1])
     }
 }
@@ -239,15 +256,16 @@ impl Client {
         self.send(PUBLISH_QOS2 | u8::from(dup) << 3, &body).await;
     }
 
+    /// Subscribes to topic `t` with QoS 1.
     pub(super) async fn subscribe(&mut self) {
         let mut body = vec![0, 1];
         body.extend((self.level == 5).then_some(0));
         body.extend([0, 1, b't', 1]);
-        self.send(0x82, &body).await;
-        self.expect(0x90).await;
+        self.send(SUBSCRIBE, &body).await;
+        self.expect(SUBACK).await;
     }
 
-    /// Returns the next packet, or `None` if the connection has ended.
+    /// Returns the first byte and the body of the next packet, or `None` if the connection ends.
     async fn recv(&mut self) -> Option<(u8, Vec<u8>)> {
         let first = self.stream.read_u8().await.ok()?;
         let (mut length, mut shift) = (0, 0);
@@ -264,6 +282,7 @@ impl Client {
         Some((first, body))
     }
 
+    /// Asserts that the next packet starts with `first_byte`, and returns its body.
     pub(super) async fn expect(&mut self, first_byte: u8) -> Vec<u8> {
         let packet = tokio::time::timeout(Duration::from_secs(30), self.recv()).await;
         let (got, body) = packet.expect("an answer in time").expect("the connection is open");
@@ -285,8 +304,8 @@ impl Client {
 
     /// Receives and acknowledges a QoS 1 message, and returns the last byte of its payload.
     pub(super) async fn receive(&mut self) -> u8 {
-        let body = self.expect(0x32).await;
-        self.send(0x40, &body[3..5]).await;
+        let body = self.expect(PUBLISH_QOS1).await;
+        self.send(PUBACK, &body[3..5]).await;
         *body.last().expect("a payload")
     }
 
@@ -321,8 +340,8 @@ async fn a_repeated_message_is_stored_if_the_first_one_was_not() {
     }
 }
 
-/// QOS-1, INV-2: a repeated message is already in the log, so it is not rejected when the other
-/// messages of the same read cannot be stored.
+/// QOS-1, INV-2: a resent message that is already in the log is not rejected, even if the other
+/// messages of the same socket read cannot be stored.
 #[tokio::test(start_paused = true)]
 async fn a_stored_message_is_not_rejected_when_it_is_repeated_in_a_failed_batch() {
     let node = Node::new(1 << 20);
@@ -513,13 +532,13 @@ async fn a_paused_connection_still_receives_messages() {
     client.publish(false, 1, b"1").await;
     let mut kinds = [client.recv().await, client.recv().await].map(|got| got.expect("open").0);
     kinds.sort_unstable();
-    assert_eq!(kinds, [0x32, PUBREC], "the client's own message, and its acknowledgement");
-    client.send(0xC0, &[]).await;
+    assert_eq!(kinds, [PUBLISH_QOS1, PUBREC], "the client's own message, and its acknowledgement");
+    client.send(PINGREQ, &[]).await;
     other.publish(false, 1, b"2").await;
-    assert_eq!(client.expect(0x32).await.last(), Some(&b'2'));
+    assert_eq!(client.expect(PUBLISH_QOS1).await.last(), Some(&b'2'));
     client.expect_silence().await;
     node.sessions.context.set_lagging(false);
-    client.expect(0xD0).await;
+    client.expect(PINGRESP).await;
 }
 
 /// SUB-6, MQTT-3.8.4-1: if a SUBSCRIBE or UNSUBSCRIBE cannot be stored, the client receives an
@@ -530,16 +549,16 @@ async fn a_subscription_that_cannot_be_stored_is_rejected() {
     let mut client = node.connect(5, b's').await;
     let mut publisher = node.connect(5, b'p').await;
     node.reject_appends();
-    client.send(0x82, &[0, 1, 0, 0, 1, b't', 1]).await;
-    assert_eq!(client.expect(0x90).await, [0, 1, 0, 0x80]);
+    client.send(SUBSCRIBE, &[0, 1, 0, 0, 1, b't', 1]).await;
+    assert_eq!(client.expect(SUBACK).await, [0, 1, 0, 0x80]);
     node.clear_faults();
     publisher.publish(false, 1, b"1").await;
     publisher.complete_exchange(1).await;
     client.expect_silence().await;
     client.subscribe().await;
     node.reject_appends();
-    client.send(0xA2, &[0, 2, 0, 0, 1, b't']).await;
-    assert_eq!(client.expect(0xB0).await, [0, 2, 0, 0x80]);
+    client.send(UNSUBSCRIBE, &[0, 2, 0, 0, 1, b't']).await;
+    assert_eq!(client.expect(UNSUBACK).await, [0, 2, 0, 0x80]);
     node.clear_faults();
     publisher.publish(false, 2, b"2").await;
     publisher.complete_exchange(2).await;
@@ -555,13 +574,13 @@ async fn one_client_cannot_use_all_memory_for_subscriptions() {
     for id in *b"12" {
         let mut client = node.connect(5, id).await;
         for (filter, code) in [(b'a', 1), (b'b', 1), (b'c', 0x97), (b'a', 1)] {
-            client.send(0x82, &[0, 1, 0, 0, 1, filter, 1]).await;
-            assert_eq!(client.expect(0x90).await, [0, 1, 0, code]);
+            client.send(SUBSCRIBE, &[0, 1, 0, 0, 1, filter, 1]).await;
+            assert_eq!(client.expect(SUBACK).await, [0, 1, 0, code]);
         }
-        client.send(0xA2, &[0, 2, 0, 0, 1, b'a']).await;
-        client.expect(0xB0).await;
-        client.send(0x82, &[0, 1, 0, 0, 1, b't', 1]).await;
-        assert_eq!(client.expect(0x90).await, [0, 1, 0, 1]);
+        client.send(UNSUBSCRIBE, &[0, 2, 0, 0, 1, b'a']).await;
+        client.expect(UNSUBACK).await;
+        client.send(SUBSCRIBE, &[0, 1, 0, 0, 1, b't', 1]).await;
+        assert_eq!(client.expect(SUBACK).await, [0, 1, 0, 1]);
     }
 }
 
@@ -594,7 +613,7 @@ async fn an_outdated_retained_message_is_not_delivered() {
     let context = &node.sessions.context;
     let mut values = Vec::new();
     for id in [1, 2] {
-        publisher.send(PUBLISH_QOS2 | 1, &[0, 1, b't', 0, id, 0, id]).await;
+        publisher.send(PUBLISH_QOS2 | RETAIN, &[0, 1, b't', 0, id, 0, id]).await;
         publisher.complete_exchange(id).await;
         assert_eq!(subscriber.receive().await, id);
         values.push(context.retained.get("t").expect("a retained message"));
@@ -614,7 +633,7 @@ async fn an_outdated_retained_message_is_not_delivered() {
         context.log.append_addressed(to, incarnation, batch, copies, callback, 0);
         pending.outcome().await;
     }
-    let retained = subscriber.expect(0x33).await;
+    let retained = subscriber.expect(PUBLISH_QOS1 | RETAIN).await;
     assert_eq!(retained.last(), Some(&2), "the outdated value is skipped");
     subscriber.expect_silence().await;
 }

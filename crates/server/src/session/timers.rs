@@ -19,15 +19,15 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Sets the timer of a session to `due_ms`, or cancels it if that is `None`. `timer_ms` is
-    /// where the session keeps its current due time, and is updated.
+    /// Sets the timer of a session to `due_ms`, or cancels it if that is `None`. Also updates
+    /// `timer_ms`, the session's own copy of its due time.
     pub(super) fn set(
         &self,
         timer_ms: &mut Option<u64>,
         due_ms: Option<u64>,
         client_id: &ClientId,
     ) {
-        if *timer_ms == due_ms && due_ms.is_none() {
+        if timer_ms.is_none() && due_ms.is_none() {
             return;
         }
         let mut due = self.due.lock();
@@ -80,16 +80,16 @@ mod tests {
     fn a_session_has_one_timer() {
         let timers = Timers::default();
         let [one, other] = ["one", "other"].map(ClientId::new);
-        let (mut at_one, mut at_other) = (None, None);
-        timers.set(&mut at_other, Some(500), &other);
+        let (mut one_timer_ms, mut other_timer_ms) = (None, None);
+        timers.set(&mut other_timer_ms, Some(500), &other);
         for due_ms in [900, 300, 700] {
-            timers.set(&mut at_one, Some(due_ms), &one);
+            timers.set(&mut one_timer_ms, Some(due_ms), &one);
         }
         assert_eq!(timers.due.lock().len(), 2);
         assert_eq!(timers.pop_due(499), None);
         assert_eq!(timers.pop_due(500), Some(other));
         assert_eq!(timers.first_ms(), Some(700));
-        timers.set(&mut at_one, None, &one);
+        timers.set(&mut one_timer_ms, None, &one);
         assert_eq!((timers.first_ms(), timers.pop_due(u64::MAX)), (None, None));
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct UnstoredSessions {
 }
 
 impl UnstoredSessions {
-    /// Waits for a row. Cancel safe: yes.
+    /// Waits for a row to retry, and removes it. Cancel safe: yes.
     pub(super) async fn next(&self) -> (ClientId, UnstoredRow) {
         loop {
             let added = self.added.notified();
@@ -41,7 +41,7 @@ impl UnstoredSessions {
     }
 }
 
-/// Receives the outcome of writing a session's row.
+/// Adds a session's row to [`UnstoredSessions`] if writing it fails.
 pub(super) struct SessionRowCallback {
     pub(super) unstored: Arc<UnstoredSessions>,
     pub(super) client_id: ClientId,

@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 
-use super::tests::{Client, Node};
+use super::tests::{Client, DISCONNECT, Node, SUBSCRIBE};
 
 /// Longer than the pause between retries, shorter than the non-zero session expiry in these tests.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// How long clients have to reconnect after a crash before their Wills are published.
 const GRACE: Duration = Duration::from_secs(600);
 
-/// Connects the MQTT 5 client `w`. Its Will has QoS 1, the topic `t`, and the payload `will`.
-async fn connect_with_will(node: &Node, expiry_s: u8, will: u8) -> Client {
+/// Connects the MQTT 5 client `w`. Its Will has QoS 1, the topic `t`, and the given payload.
+async fn connect_with_will(node: &Node, expiry_s: u8, payload: u8) -> Client {
     let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 5, 0x0C, 0, 0];
+    // Properties: the Session Expiry Interval.
     body.extend([5, 0x11, 0, 0, 0, expiry_s]);
-    body.extend([0, 1, b'w', 0, 0, 1, b't', 0, 1, will]);
+    body.extend([0, 1, b'w', 0, 0, 1, b't', 0, 1, payload]);
     node.connect_with(5, &body).await
 }
 
@@ -57,9 +58,9 @@ async fn a_pending_will_of_a_displaced_connection_survives_a_crash() {
         let node = node.crash(GRACE);
         let tasks = node.sessions.start();
         let mut subscriber = node.connect(5, b's').await;
-        let mut got = [subscriber.receive().await, subscriber.receive().await];
-        got.sort_unstable();
-        assert_eq!(got, *b"12", "the third Will is not due: its client may still reconnect");
+        let mut payloads = [subscriber.receive().await, subscriber.receive().await];
+        payloads.sort_unstable();
+        assert_eq!(payloads, *b"12", "the third Will is not due: its client may still reconnect");
         subscriber.expect_silence().await;
         tasks.iter().for_each(tokio::task::JoinHandle::abort);
     }
@@ -101,9 +102,9 @@ async fn a_disconnect_behind_a_slow_subscribe_deletes_the_will() {
     // A SUBSCRIBE holds this lock while it waits for storage.
     let locked = node.sessions.context.registry.lock(&ClientId::new("w")).await;
     for id in 1..=3 {
-        client.send(0x82, &[0, id, 0, 0, 1, b'x', 1]).await;
+        client.send(SUBSCRIBE, &[0, id, 0, 0, 1, b'x', 1]).await;
     }
-    client.send(0xE0, &[]).await;
+    client.send(DISCONNECT, &[]).await;
     let unlock = async {
         tokio::time::sleep(Duration::from_millis(1500)).await;
         drop(locked);
@@ -116,6 +117,7 @@ async fn a_disconnect_behind_a_slow_subscribe_deletes_the_will() {
 /// Connects the MQTT 5 client `w` with a Will that has a delay of 255 seconds and the payload `1`.
 async fn connect_with_delayed_will(node: &Node) -> Client {
     let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 5, 0x0C, 0, 0];
+    // Properties: a Session Expiry Interval of 256 seconds, longer than the delay.
     body.extend([5, 0x11, 0, 0, 1, 0]);
     body.extend([0, 1, b'w', 5, 0x18, 0, 0, 0, 255, 0, 1, b't', 0, 1, b'1']);
     node.connect_with(5, &body).await
@@ -150,7 +152,7 @@ async fn a_clean_start_during_the_grace_period_cancels_the_will() {
     for crashes in [1, 2] {
         let mut node = Node::new(1 << 20);
         node.connect(5, b's').await.subscribe().await;
-        let _lost = connect_with_delayed_will(&node).await;
+        let _connected_at_crash = connect_with_delayed_will(&node).await;
         for _ in 0..crashes {
             tokio::time::sleep(QUIET_PERIOD).await;
             node = node.crash(GRACE);
@@ -166,7 +168,7 @@ async fn a_clean_start_during_the_grace_period_cancels_the_will() {
 async fn a_removal_during_the_grace_period_ends_the_session_at_once() {
     let node = Node::new(1 << 20);
     node.connect(5, b's').await.subscribe().await;
-    let _lost = connect_with_delayed_will(&node).await;
+    let _connected_at_crash = connect_with_delayed_will(&node).await;
     tokio::time::sleep(QUIET_PERIOD).await;
     let node = node.crash(GRACE);
     let mut subscriber = node.connect(5, b's').await;

@@ -1,8 +1,8 @@
 //! Publishes Wills.
 //!
 //! From the decision to publish a Will until it is stored in the log, it is *pending*: the
-//! session's row contains it, and the session does not end. Neither a storage failure nor a crash
-//! can therefore lose it (WIL-9). If it is published more than once, the dispatcher drops all
+//! session's row contains it, and the session does not end. Therefore, neither a storage failure
+//! nor a crash can lose it (WIL-9). If it is published more than once, the dispatcher drops all
 //! copies but the first (WIL-1).
 
 use std::convert::identity;
@@ -20,7 +20,7 @@ use super::registry::Session;
 use super::rows::{PendingWill, WillRow};
 
 /// Pause before a Will that could not be stored is retried.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A session with this many pending Wills cannot be taken over. Otherwise, every take-over would
 /// add one while storage is unavailable.
@@ -96,7 +96,7 @@ pub(super) fn publish(
                 return false;
             }
             tracing::warn!("cannot store a Will; will retry");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             appends = append(&context, &batch, retained.as_ref(), identity);
         }
         true
@@ -114,9 +114,9 @@ pub(super) fn try_charge_quota(context: &Context, batch: &Batch) -> bool {
     let charged = quota.take_now(cost).is_some();
     if !charged {
         metrics::LIMITED_TOTAL.inc();
-        let why = DropReason::RateLimits;
+        let reason = DropReason::RateLimits;
         let client = publisher.as_str();
-        sluice_telemetry::record_dropped(why, Direction::Inbound, client, view.topic, 1);
+        sluice_telemetry::record_dropped(reason, Direction::Inbound, client, view.topic, 1);
     }
     charged
 }
@@ -137,7 +137,8 @@ pub(super) fn append(
         return appends;
     };
     if context.log.supports_append_retaining() {
-        context.log.append_retaining(batch, &[0], wrap_row_callback(callback), 0);
+        let retained_indices = [0];
+        context.log.append_retaining(batch, &retained_indices, wrap_row_callback(callback), 0);
         return appends;
     }
     let (row_callback, pending) = pending_append();
@@ -154,6 +155,7 @@ pub(super) fn append(
     appends
 }
 
+/// Waits for all appends, even after one has failed, and returns whether all were stored.
 pub(super) async fn all_stored(appends: &mut [PendingAppend]) -> bool {
     let mut all = true;
     for pending in appends {

@@ -14,13 +14,12 @@ pub(super) struct BrokerState {
     monitoring: Arc<Monitoring>,
     subscriptions: Arc<Subscriptions>,
     started: Instant,
-    /// The peak number of connected clients.
-    maximum: u64,
+    peak_connected: u64,
 }
 
 impl BrokerState {
     pub(super) fn new(monitoring: Arc<Monitoring>, subscriptions: Arc<Subscriptions>) -> Self {
-        Self { monitoring, subscriptions, started: Instant::now(), maximum: 0 }
+        Self { monitoring, subscriptions, started: Instant::now(), peak_connected: 0 }
     }
 
     /// Returns a message for each topic.
@@ -30,7 +29,7 @@ impl BrokerState {
         let mut values = vec![("version".to_owned(), version), ("uptime".to_owned(), uptime)];
         let counts = self.cluster_counts(sessions).into_iter().chain(self.node_counts());
         values.extend(counts.map(|(name, count)| (name.to_owned(), count.to_string())));
-        values.extend([1, 5, 15].into_iter().flat_map(|minutes| self.load(minutes)));
+        values.extend([1, 5, 15].into_iter().flat_map(|minutes| self.load_averages(minutes)));
         let message = |(name, value)| (format!("$SYS/broker/{name}"), value);
         values.into_iter().map(message).collect()
     }
@@ -42,13 +41,13 @@ impl BrokerState {
         let others = self.monitoring.reports().into_iter().skip(1);
         let connected = count(metrics::CONNECTED_SESSIONS.get())
             + others.map(|report| report.load.connections).sum::<u64>();
-        self.maximum = self.maximum.max(connected);
+        self.peak_connected = self.peak_connected.max(connected);
         let total = sessions.max(connected);
         [
             ("clients/connected", connected),
             ("clients/disconnected", total - connected),
             ("clients/total", total),
-            ("clients/maximum", self.maximum),
+            ("clients/maximum", self.peak_connected),
             ("subscriptions/count", count(metrics::SUBSCRIPTIONS.get())),
             ("shared_subscriptions/count", self.subscriptions.count_all_shared() as u64),
             ("retained messages/count", count(metrics::RETAINED_MESSAGES.get())),
@@ -71,8 +70,8 @@ impl BrokerState {
 
     /// The values of the `load/…` topics: per-minute rates of the whole cluster, averaged over the
     /// last `minutes`.
-    fn load(&self, minutes: u64) -> Vec<(String, String)> {
-        let found = self.monitoring.series(Duration::from_secs(minutes * 60));
+    fn load_averages(&self, minutes: u64) -> Vec<(String, String)> {
+        let recent = self.monitoring.series(Duration::from_secs(minutes * 60));
         let value = |(measure, values): (Measure, Vec<Option<f32>>)| {
             let name = match measure {
                 Measure::MessagesIn => "publish/received",
@@ -89,6 +88,6 @@ impl BrokerState {
             let per_second = known.iter().sum::<f64>() / known.len().max(1) as f64;
             Some((format!("load/{name}/{minutes}min"), format!("{:.2}", per_second * 60.0)))
         };
-        found.series.into_iter().filter_map(value).collect()
+        recent.series.into_iter().filter_map(value).collect()
     }
 }

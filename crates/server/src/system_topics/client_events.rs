@@ -14,8 +14,8 @@ pub(super) fn topic(event: &ClientEvent) -> Option<String> {
         | ClientEventKind::SessionExpired
         | ClientEventKind::SessionRemoved => return None,
     };
-    let node = level(&event.node_id);
-    let client = level(&event.client_id);
+    let node = escape_level(&event.node_id);
+    let client = escape_level(&event.client_id);
     let topic = format!("$SYS/brokers/{node}/clients/{client}/{kind}");
     // A very long client id would make the topic too long. This check is only a precaution, because
     // client ids are truncated when an event is recorded.
@@ -23,7 +23,7 @@ pub(super) fn topic(event: &ClientEvent) -> Option<String> {
 }
 
 /// Percent-encodes the characters that are special in topics, so that the text is one topic level.
-fn level(text: &str) -> String {
+fn escape_level(text: &str) -> String {
     text.replace('%', "%25").replace('/', "%2F").replace('+', "%2B").replace('#', "%23")
 }
 

@@ -1,7 +1,7 @@
 //! Topics under `$SYS`: the state of the broker, and clients that connect or disconnect.
 //!
 //! Their messages are not in the log. They go directly to the subscribers that are connected to
-//! this node, at QoS 0. Only the newest state is kept, for new subscribers.
+//! this node, at QoS 0. The newest state of the broker is kept in memory for new subscribers.
 
 mod broker_state;
 mod client_events;
@@ -74,13 +74,14 @@ impl SystemTopics {
     /// Publishes connect and disconnect events, which may come from any node. Skips events from
     /// before this node started.
     pub fn publish_events(&self, events: &[(u64, ClientEvent)]) {
-        let new = events.iter().map(|(_, event)| event).filter(|one| one.time >= self.started_ms);
+        let events = events.iter().map(|(_, event)| event);
+        let new_events = events.filter(|event| event.time >= self.started_ms);
         let message = |event: &ClientEvent| -> Option<SystemMessage> {
             let topic = client_events::topic(event)?;
-            let (_, subscriptions) = self.dispatcher.subscriptions.matching(&topic, 0);
-            (subscriptions > 0).then(|| (topic, client_events::payload(event)))
+            let (_, subscription_count) = self.dispatcher.subscriptions.matching(&topic, 0);
+            (subscription_count > 0).then(|| (topic, client_events::payload(event)))
         };
-        let messages: Vec<SystemMessage> = new.filter_map(message).collect();
+        let messages: Vec<SystemMessage> = new_events.filter_map(message).collect();
         if !messages.is_empty() {
             self.dispatcher.send_unlogged(self.batch(&messages, false));
         }

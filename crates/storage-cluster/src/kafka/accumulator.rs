@@ -16,7 +16,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::time::Instant;
 
 /// A request of this size is sent before its linger time is over.
-const FULL_BYTES: usize = 16 << 10;
+const FULL_REQUEST_BYTES: usize = 16 << 10;
 /// If no record arrived while the last request was in flight, the MQTT clients are waiting for
 /// acknowledgements before they publish more. Their next messages arrive within this time of
 /// Kafka's response, so there is no point in lingering longer.
@@ -24,7 +24,7 @@ const CLIENT_RESPONSE_TIME: Duration = Duration::from_micros(500);
 /// While this node reads the log more slowly than it writes it, the linger time is multiplied by
 /// this number, even for full requests. Sending sooner would not help: the records would just wait
 /// until this node reads them back.
-const BACKLOG_FACTOR: u32 = 2;
+const BACKLOG_LINGER_FACTOR: u32 = 2;
 
 /// Records waiting to be sent, in order. There is no limit here, because callers limit their
 /// pending appends (see [`PendingAppends`](super::pending_appends::PendingAppends)).
@@ -37,8 +37,9 @@ pub(super) struct RecordAccumulator<T> {
 }
 
 struct Inner<T> {
-    /// Records with their sizes.
+    /// Records with their sizes in bytes.
     records: Vec<(usize, T)>,
+    /// The total size of `records`.
     bytes: usize,
     /// The number of records in the last request that still await a response.
     in_flight: usize,
@@ -77,7 +78,8 @@ impl<T> RecordAccumulator<T> {
 
     pub(super) fn push(&self, record: T, bytes: usize) {
         let mut inner = self.inner.lock();
-        let is_now_full = inner.bytes < FULL_BYTES && inner.bytes + bytes >= FULL_BYTES;
+        let is_now_full =
+            inner.bytes < FULL_REQUEST_BYTES && inner.bytes + bytes >= FULL_REQUEST_BYTES;
         inner.bytes += bytes;
         inner.records.push((bytes, record));
         if inner.in_flight == 0 {
@@ -85,7 +87,8 @@ impl<T> RecordAccumulator<T> {
         }
     }
 
-    /// Takes the records of the next request. Empty if it must not be sent yet.
+    /// Takes the records of the next request, with their sizes. Returns no records if the request
+    /// must not be sent yet.
     pub(super) fn take_request(&self) -> Vec<(usize, T)> {
         let mut inner = self.inner.lock();
         let now = Instant::now();
@@ -113,12 +116,13 @@ impl<T> RecordAccumulator<T> {
         request
     }
 
+    /// How long the next request must still wait, or `None` if it is due.
     fn remaining_linger(&self, inner: &Inner<T>, now: Instant) -> Option<Duration> {
         let last_sent = inner.last_sent?;
         let mut due = last_sent + self.linger;
         if self.has_read_backlog.load(Ordering::Relaxed) {
-            due = last_sent + self.linger * BACKLOG_FACTOR;
-        } else if inner.bytes >= FULL_BYTES {
+            due = last_sent + self.linger * BACKLOG_LINGER_FACTOR;
+        } else if inner.bytes >= FULL_REQUEST_BYTES {
             return None;
         } else if let Some(idle_since) = inner.idle_since {
             due = due.min(idle_since + CLIENT_RESPONSE_TIME);
@@ -216,13 +220,13 @@ mod tests {
 
     #[test]
     fn a_small_request_lingers_until_it_is_full() {
-        let accumulator = RecordAccumulator::new(LONG, 10 * FULL_BYTES);
+        let accumulator = RecordAccumulator::new(LONG, 10 * FULL_REQUEST_BYTES);
         accumulator.push(1, 10);
         assert_eq!(take(&accumulator), [1]);
         accumulator.push(2, 10);
         accumulator.answered();
         assert!(take(&accumulator).is_empty());
-        accumulator.push(3, FULL_BYTES);
+        accumulator.push(3, FULL_REQUEST_BYTES);
         assert!(accumulator.wait());
         assert_eq!(take(&accumulator), [2, 3]);
     }
@@ -241,10 +245,10 @@ mod tests {
 
     #[test]
     fn a_read_backlog_delays_even_full_requests() {
-        let accumulator = RecordAccumulator::new(LONG, 10 * FULL_BYTES);
+        let accumulator = RecordAccumulator::new(LONG, 10 * FULL_REQUEST_BYTES);
         accumulator.push(1, 10);
         assert_eq!(take(&accumulator), [1]);
-        accumulator.push(2, FULL_BYTES);
+        accumulator.push(2, FULL_REQUEST_BYTES);
         accumulator.answered();
         accumulator.set_read_backlog(true);
         assert!(take(&accumulator).is_empty());

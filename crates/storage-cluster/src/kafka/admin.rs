@@ -26,7 +26,7 @@ use super::settings::STATE_BYTES;
 use crate::TopicConfig;
 
 /// The timeout of the first request to Kafka. It doubles with each attempt.
-const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+const INITIAL_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// After this time without a response from Kafka, no further request is sent, and the attempt to
 /// open the storage fails. The starting node logs the error, and tries again.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,7 +71,7 @@ pub(super) fn await_broker(
         })?;
     let deadline = Instant::now() + FIRST_CONTACT_TIMEOUT;
     let log_topic = settings.topic_name(&settings.config.topics.log);
-    let mut timeout = FIRST_ANSWER_TIMEOUT;
+    let mut timeout = INITIAL_REQUEST_TIMEOUT;
     loop {
         let metadata = client.fetch_metadata(Some(&log_topic), timeout);
         // Polling runs the error callback.
@@ -203,7 +203,7 @@ impl TopicAdmin {
         })
     }
 
-    /// Changes how long the topic of an integration keeps its records.
+    /// Changes the size and age limits of an integration's topic.
     pub(super) fn set_retention(
         &self,
         settings: &KafkaSettings,
@@ -224,11 +224,11 @@ impl TopicAdmin {
         let change = AlterConfig::new(ResourceSpecifier::Topic(&name));
         let change = spec.settings.iter().fold(change, |all, (key, value)| all.set(key, value));
         let options = AdminOptions::new().request_timeout(Some(self.timeout));
-        let what = format!("cannot change the retention of topic {name}");
+        let failure = format!("cannot change the retention of topic {name}");
         let results = block_on(self.client.alter_configs(&[change], &options))
-            .map_err(|error| unavailable(&what, &error))?;
+            .map_err(|error| unavailable(&failure, &error))?;
         match results.into_iter().next() {
-            Some(Err((_, code))) => Err(StorageError::Unavailable(format!("{what}: {code}"))),
+            Some(Err((_, code))) => Err(StorageError::Unavailable(format!("{failure}: {code}"))),
             Some(Ok(_)) | None => Ok(()),
         }
     }
@@ -236,31 +236,31 @@ impl TopicAdmin {
     /// Asks Kafka's controller whether a topic exists, because the metadata of other brokers may
     /// not contain a new topic yet.
     pub(super) fn topic_exists(&self, name: &str) -> Result<bool, StorageError> {
-        let what = format!("cannot look up topic {name}");
+        let failure = format!("cannot look up topic {name}");
         // With `validate_only`, the controller checks the request but does not create the topic.
         let options = AdminOptions::new().request_timeout(Some(self.timeout)).validate_only(true);
         let topic = NewTopic::new(name, 1, TopicReplication::Fixed(1));
         let results = block_on(self.client.create_topics(&[topic], &options))
-            .map_err(|error| unavailable(&what, &error))?;
+            .map_err(|error| unavailable(&failure, &error))?;
         match results.into_iter().next() {
             Some(Err((_, RDKafkaErrorCode::TopicAlreadyExists))) => Ok(true),
             Some(Ok(_) | Err((_, RDKafkaErrorCode::PolicyViolation))) => Ok(false),
-            Some(Err((_, code))) => Err(StorageError::Unavailable(format!("{what}: {code}"))),
-            None => Err(StorageError::Unavailable(what)),
+            Some(Err((_, code))) => Err(StorageError::Unavailable(format!("{failure}: {code}"))),
+            None => Err(StorageError::Unavailable(failure)),
         }
     }
 
     /// Deletes a topic, if it exists.
     pub(super) fn delete_topic(&self, name: &str) -> Result<(), StorageError> {
-        let what = format!("cannot delete topic {name}");
+        let failure = format!("cannot delete topic {name}");
         let options = AdminOptions::new().request_timeout(Some(self.timeout));
         let results = block_on(self.client.delete_topics(&[name], &options))
-            .map_err(|error| unavailable(&what, &error))?;
+            .map_err(|error| unavailable(&failure, &error))?;
         for result in results {
             match result {
                 Ok(_) | Err((_, RDKafkaErrorCode::UnknownTopicOrPartition)) => {}
                 Err((_, code)) => {
-                    return Err(StorageError::Unavailable(format!("{what}: {code}")));
+                    return Err(StorageError::Unavailable(format!("{failure}: {code}")));
                 }
             }
         }
@@ -395,7 +395,7 @@ fn create_with_fallback(
 /// Whether a topic's setting has the expected value. The message size limit may also be higher.
 fn is_sufficient(setting: &str, value: &str, expected: &str) -> bool {
     let number = |text: &str| text.parse::<u64>().ok();
-    value == expected || setting == MAX_MESSAGE_BYTES && number(value) > number(expected)
+    value == expected || setting == MAX_MESSAGE_BYTES_KEY && number(value) > number(expected)
 }
 
 fn cannot_create(topic: &str, code: RDKafkaErrorCode) -> StorageError {
@@ -417,19 +417,22 @@ fn cannot_create(topic: &str, code: RDKafkaErrorCode) -> StorageError {
     }
 }
 
-const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+const MAX_MESSAGE_BYTES_KEY: &str = "max.message.bytes";
 
 /// These make Kafka compact a topic within minutes, so that a starting node need not read the rows
 /// of many short-lived sessions.
 const COMPACTION_SETTINGS: [(&str, &str); 4] = [
-    ("segment.bytes", "33554432"),
-    ("delete.retention.ms", "300000"),
+    ("segment.bytes", "33554432"),     // 32 MiB
+    ("delete.retention.ms", "300000"), // 5 minutes
     ("segment.ms", "300000"),
     ("min.cleanable.dirty.ratio", "0.2"),
 ];
 
-/// The segment size of APPLICATION topics. TBMQ uses the same value.
+/// The segment size of APPLICATION topics: 25 MiB. TBMQ uses the same value.
 const APPLICATION_SEGMENT_BYTES: &str = "26214400";
+
+/// The replication factor of a new topic, unless it is configured or there are fewer brokers.
+const DEFAULT_REPLICAS: usize = 3;
 
 /// How to create a topic.
 struct TopicSpec {
@@ -447,7 +450,7 @@ impl TopicSpec {
         let fixed = topic.kind.fixed_settings(settings);
         let mut spec = Self {
             partitions: 1,
-            replication: brokers.min(3) as i32,
+            replication: brokers.min(DEFAULT_REPLICAS) as i32,
             settings: fixed.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
         };
         for (key, value) in &topic.config.properties {
@@ -479,6 +482,7 @@ impl TopicSpec {
                 spec.set_default("segment.bytes", APPLICATION_SEGMENT_BYTES);
             }
         }
+        // Require a second copy only if writes can then still succeed with one broker down.
         let min_in_sync = if spec.replication >= 3 { "2" } else { "1" };
         spec.set_default("min.insync.replicas", min_in_sync);
         Ok(spec)
@@ -504,7 +508,7 @@ impl TopicKind {
             Self::Log | Self::Table | Self::Application => settings.max_message_bytes(),
             Self::State => STATE_BYTES,
         };
-        let mut all = vec![(MAX_MESSAGE_BYTES, max_message_bytes.to_string())];
+        let mut all = vec![(MAX_MESSAGE_BYTES_KEY, max_message_bytes.to_string())];
         all.extend(fixed.iter().map(|(key, value)| (*key, (*value).to_owned())));
         all
     }

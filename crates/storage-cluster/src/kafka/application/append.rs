@@ -13,12 +13,12 @@ use super::{Inner, record};
 use crate::redis::SessionRef;
 
 /// A message is dropped after its topic has rejected it this many times (IN-9).
-const ATTEMPTS: usize = 3;
+const MAX_REJECTIONS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Inner {
-    /// Returns the log of a session, or `None` if its topic does not exist because the session has
-    /// ended.
+    /// Returns the log of a session. Returns `None` if the session has ended, so that its topic no
+    /// longer exists.
     pub(super) async fn get_or_load_log(
         self: &Arc<Self>,
         queue: &QueueKey,
@@ -52,7 +52,7 @@ impl Inner {
         Ok(Some(log))
     }
 
-    /// Appends to all logs at the same time, and to each log in order.
+    /// Appends to all logs concurrently. Each log receives its messages in order.
     pub(super) async fn append(
         self: &Arc<Self>,
         appends: &[QueueAppend],
@@ -110,7 +110,7 @@ impl Inner {
     ) -> Result<Appended, StorageError> {
         for entry in &append.entries {
             let record = [log_record(log, entry)];
-            let mut attempts = 0;
+            let mut rejections = 0;
             loop {
                 let delivery = self.producer.send(&log.topic, &record);
                 match self.producer.result(&delivery).await {
@@ -120,9 +120,9 @@ impl Inner {
                     }
                     AppendResult::NoTopic => return self.forget_if_deleted(log).await,
                     AppendResult::Failed => return Err(log.append_failed()),
-                    AppendResult::Rejected => attempts += 1,
+                    AppendResult::Rejected => rejections += 1,
                 }
-                if attempts == ATTEMPTS {
+                if rejections == MAX_REJECTIONS {
                     log.drop_rejected(entry);
                     break;
                 }
@@ -135,6 +135,8 @@ impl Inner {
     }
 }
 
+/// Encodes an entry as a Kafka record.
+///
 /// An integration can be rewound to a point in time. A rewind searches by Kafka timestamp, so the
 /// records of an integration are stamped with the time at which the message was received.
 /// Otherwise, a rewind could begin at a duplicate that another node has appended later. The

@@ -23,6 +23,7 @@ use crate::kafka::KafkaSettings;
 use crate::kafka::health::{HealthCallbacks, KafkaHealth, unavailable};
 use crate::kafka::scan::{unreadable, watermarks};
 
+/// The number of consumers that read logs.
 const CONSUMERS: usize = 4;
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,12 +36,12 @@ pub(super) struct ConsumerPool {
     /// would delay the start of a [`LogStream`] on the same consumer.
     control: Arc<SharedConsumer>,
     /// Selects the consumer for the next stream, round-robin.
-    next: AtomicUsize,
+    next_consumer: AtomicUsize,
     /// How long to wait for a new topic to become readable.
     command_timeout: Duration,
 }
 
-/// The bounds of a log, as sequence numbers.
+/// The bounds of a log, as sequence numbers. A record's sequence number is its Kafka offset plus 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogBounds {
     /// The first record that exists.
@@ -67,13 +68,13 @@ impl ConsumerPool {
         Ok(Self {
             consumers,
             control: new_consumer()?,
-            next: AtomicUsize::new(0),
+            next_consumer: AtomicUsize::new(0),
             command_timeout: settings.config.command_timeout,
         })
     }
 
-    /// Handles the events of the consumer with this index. The last index is `control`. Runs on its
-    /// own thread. Records bypass this loop and go to their log's queue.
+    /// Polls one consumer for errors and other events, and blocks until `stopped` returns `true`.
+    /// The highest `index` selects `control`. Records bypass this loop and go to their log's queue.
     pub(super) fn serve(&self, index: usize, health: &KafkaHealth, stopped: &dyn Fn() -> bool) {
         let consumer = self.consumers.get(index).unwrap_or(&self.control);
         while !stopped() {
@@ -102,7 +103,6 @@ impl ConsumerPool {
     /// Returns the bounds of a topic, blocking until the topic can be read.
     pub(super) fn bounds(&self, topic: &str) -> Result<LogBounds, StorageError> {
         let (low, end) = watermarks(self.control.client(), topic, 0, self.command_timeout)?;
-        // Sequence numbers are offsets plus one.
         Ok(LogBounds { low: low + 1, end: end + 1, committed: self.committed(topic) })
     }
 
@@ -160,7 +160,7 @@ impl ConsumerPool {
         topic: &str,
         from_seq: u64,
     ) -> Result<Arc<LogStream>, StorageError> {
-        let index = self.next.fetch_add(1, Ordering::Relaxed) % self.consumers.len();
+        let index = self.next_consumer.fetch_add(1, Ordering::Relaxed) % self.consumers.len();
         self.open_stream_on(index, topic, from_seq)
     }
 
@@ -221,17 +221,18 @@ pub(super) struct LogStream {
     /// The position of the consumer in the pool.
     index: usize,
     topic: String,
-    /// `None`: closed.
+    /// `None` once the stream is closed.
     queue: Mutex<Option<PartitionQueue<HealthCallbacks>>>,
     has_records: Arc<Notify>,
     /// librdkafka reports a missing offset only once, and then stops fetching.
     is_out_of_range: AtomicBool,
 }
 
+/// The result of [`LogStream::next`].
 pub(super) enum NextRecord {
     /// The sequence number, and the message with its source.
     Message(u64, Box<(SourceId, QueuedMessage)>),
-    /// A record without a payload, which Sluice does not write.
+    /// The sequence number of a record without a payload. Sluice never writes such records.
     Empty(u64),
     /// No record has been fetched yet.
     None,
