@@ -11,10 +11,11 @@ use sluice_storage::Window;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RedisKind {
     Standalone(RedisAddress),
-    /// The Sentinels know the address of the master with this name.
     Sentinel {
+        /// The name under which the Sentinels know the master.
         master: String,
         sentinels: Vec<RedisAddress>,
+        /// The password of the Sentinels, not that of the master.
         password: Option<RedisPassword>,
     },
     Cluster {
@@ -67,7 +68,7 @@ impl fmt::Debug for RedisPassword {
 pub struct RedisTls {
     /// Certificate authorities. `None`: those of the operating system.
     pub ca: Option<PathBuf>,
-    /// The certificate and key of this client.
+    /// The client certificate and its private key, in this order.
     pub client: Option<(PathBuf, PathBuf)>,
 }
 
@@ -86,7 +87,7 @@ pub struct RedisSettings {
     /// The maximum time until a write reaches a replica. Until then, a failover can lose it. This
     /// node therefore replays the writes of this period after each failover.
     pub replica_lag: Duration,
-    /// The prefix of all keys. It must not contain braces.
+    /// The prefix of all keys. It must not contain braces, because they would form a hash tag.
     pub prefix: Arc<str>,
     /// The maximum number of messages in a queue (DEV-5).
     pub queue_limit: u64,
@@ -113,7 +114,7 @@ impl Default for RedisSettings {
             replica_lag: Duration::from_secs(5),
             prefix: Arc::from(""),
             queue_limit: 10_000,
-            queue_ttl: Duration::from_secs(604_800),
+            queue_ttl: Duration::from_secs(7 * 24 * 3600),
             bucket: Vec::new(),
             device_bucket: Vec::new(),
         }

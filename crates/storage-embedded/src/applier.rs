@@ -84,19 +84,21 @@ impl FrameApplier {
         Ok(())
     }
 
+    /// `unsynced` rows (see `Durability::Unsynced`) reach the observer, but not the database.
     fn apply_rows(&mut self, offset: u64, rows: &Arc<[Row]>, unsynced: bool) {
-        let mut retained = false;
+        let mut has_retained = false;
         for row in rows.iter() {
             if !unsynced {
                 self.tables.record_row(offset, row);
             }
             if row.table == Table::Retained {
-                retained = true;
+                // The consumer notifies the observer, after it has routed all earlier messages.
+                has_retained = true;
             } else {
                 self.tables.notify_observer(offset, row);
             }
         }
-        if retained {
+        if has_retained {
             self.push_item(offset, BufferedItem::Retained(only_retained(rows)));
         }
     }
@@ -145,8 +147,8 @@ pub(super) fn replay(
         FrameKind::Rows => {
             if !read_unsynced_flag(metadata)? {
                 let rows = read_rows(body)?;
-                let missing = |row: &&Row| !checkpointed || ROUTING_TABLES.contains(&row.table);
-                rows.iter().filter(missing).for_each(|row| tables.record_row(offset, row));
+                let is_missing = |row: &&Row| !checkpointed || ROUTING_TABLES.contains(&row.table);
+                rows.iter().filter(is_missing).for_each(|row| tables.record_row(offset, row));
             }
             Ok(())
         }

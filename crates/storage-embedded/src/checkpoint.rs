@@ -36,13 +36,13 @@ use super::retention::RetentionProgress;
 use super::tables::{ROUTING_TABLES, Tables};
 use super::wal::Wal;
 
-/// Approximate size of one batch.
+/// The approximate size of one batch of database writes, and of one block of a backup.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// If unsaved rows exceed this size in bytes, the next checkpoint starts early.
 pub(super) const EARLY_CHECKPOINT_BYTES: u64 = 32 << 20;
 
-/// The maximum number of entries to read in one expiry scan. This many entries use 24 MB of
-/// memory.
+/// The maximum number of entries that one expiry scan reads from a full queue (they need 24 MB of
+/// memory), or removes from all APPLICATION queues.
 const MAX_SCAN_ENTRIES: usize = 1_000_000;
 /// How often expired entries are removed from APPLICATION queues.
 const APPLICATION_SCAN_INTERVAL: Duration = Duration::from_secs(60);
@@ -78,7 +78,7 @@ pub(super) struct CheckpointDelays {
 /// Asks for a checkpoint before it is due.
 #[derive(Debug, Default)]
 pub(super) struct CheckpointTrigger {
-    due: Mutex<Urgency>,
+    urgency: Mutex<Urgency>,
     wake: Notify,
     stop: AtomicBool,
 }
@@ -96,10 +96,10 @@ impl CheckpointTrigger {
     }
 
     fn request(&self, wanted: Urgency) {
-        let mut due = self.due.lock();
-        if *due < wanted {
-            *due = wanted;
-            drop(due);
+        let mut urgency = self.urgency.lock();
+        if *urgency < wanted {
+            *urgency = wanted;
+            drop(urgency);
             self.wake.notify_one();
         }
     }
@@ -117,7 +117,7 @@ impl CheckpointTrigger {
     pub(super) async fn wait(&self, delays: CheckpointDelays) {
         let started = Instant::now();
         while !self.stopped() {
-            let delay = match *self.due.lock() {
+            let delay = match *self.urgency.lock() {
                 Urgency::Regular => delays.regular,
                 Urgency::Soon => delays.soon,
                 Urgency::Now => delays.urgent,
@@ -129,7 +129,7 @@ impl CheckpointTrigger {
             // A request may have shortened the delay.
             drop(tokio::time::timeout(left, self.wake.notified()).await);
         }
-        *self.due.lock() = Urgency::Regular;
+        *self.urgency.lock() = Urgency::Regular;
     }
 }
 
@@ -161,6 +161,7 @@ pub(super) struct Checkpointer {
 #[derive(Debug)]
 pub(super) struct CheckpointProgress {
     pub(super) last: Checkpoint,
+    /// When the database was last synced.
     pub(super) synced: Instant,
     /// The synced database covers the log up to this offset.
     pub(super) synced_to: u64,
@@ -193,6 +194,7 @@ struct WrittenQueue {
     number: u64,
     /// The batch covers the entries below this sequence number.
     below: u64,
+    /// The chunks that the batch deletes.
     deleted: Vec<Chunk>,
 }
 
@@ -246,7 +248,7 @@ impl Checkpointer {
         // nothing at all.
         self.database.reopen_if_failed()?;
         self.write_rows()?;
-        self.remove_expired()?;
+        self.expire_full_queues()?;
         if progress.scanned.elapsed() >= APPLICATION_SCAN_INTERVAL
             && self.expire_application_queues()?
         {
@@ -278,19 +280,20 @@ impl Checkpointer {
             progress.last = record;
             progress.unsynced = true;
         }
-        let due = progress.synced.elapsed() >= self.sync_every
+        let is_sync_due = progress.synced.elapsed() >= self.sync_every
             || applied.saturating_sub(progress.synced_to) >= SYNC_BYTES;
-        let synced = is_final || (progress.unsynced && due);
-        if synced {
+        let must_sync = is_final || (progress.unsynced && is_sync_due);
+        if must_sync {
             self.database.sync()?;
             progress.synced = Instant::now();
             progress.synced_to = applied;
             progress.unsynced = false;
             progress.retention.floor = applied.min(committed);
         }
-        self.remove_segments(&mut progress.retention, synced)
+        self.remove_segments(&mut progress.retention, must_sync)
     }
 
+    /// Writes the changed rows of all tables except [`ROUTING_TABLES`].
     fn write_rows(&self) -> Result<(), StorageError> {
         let mut result = Ok(());
         let others = Table::ALL.into_iter().filter(|table| !ROUTING_TABLES.contains(table));
@@ -309,7 +312,7 @@ impl Checkpointer {
 
     /// Removes expired entries from full queues, so that the limit does not drop entries that are
     /// still valid.
-    fn remove_expired(&self) -> Result<(), StorageError> {
+    fn expire_full_queues(&self) -> Result<(), StorageError> {
         for (key, queue_number) in self.queues.take_pending_expiry_scans() {
             let mut cold = Vec::new();
             let mut after = 0;
@@ -329,7 +332,7 @@ impl Checkpointer {
     /// first page without an expired one. Returns `false` if the next checkpoint must continue.
     fn expire_application_queues(&self) -> Result<bool, StorageError> {
         let now_ms = expiry_ms();
-        let mut removed = 0;
+        let mut removed_count = 0;
         for (key, queue_number) in self.queues.application_backlogs() {
             let mut after = 0;
             while let Some((seqs, sources)) = self.queues.unread_after(&key, queue_number, after) {
@@ -344,8 +347,8 @@ impl Checkpointer {
                     break;
                 }
                 self.queues.remove_unread_expired(&key, queue_number, &expired);
-                removed += expired.len();
-                if removed >= MAX_SCAN_ENTRIES {
+                removed_count += expired.len();
+                if removed_count >= MAX_SCAN_ENTRIES {
                     return Ok(false);
                 }
             }
@@ -353,7 +356,7 @@ impl Checkpointer {
         Ok(true)
     }
 
-    /// Reads the expiry times of cold entries. Skips entries that cannot be decoded.
+    /// Reads the expiry times of entries from their chunks. Skips entries that cannot be decoded.
     fn expiries(
         &self,
         queue_number: u64,
@@ -396,13 +399,14 @@ impl Checkpointer {
                 CheckpointKind::Early => Evict::Nothing,
                 CheckpointKind::Regular | CheckpointKind::Final => Evict::Older,
             };
-            for one in written.drain(..) {
-                self.finish_queue(one, result.is_ok(), evict);
+            for queue in written.drain(..) {
+                self.finish_queue(queue, result.is_ok(), evict);
             }
         }
         result.map(|()| wrote)
     }
 
+    /// Adds a queue's changes to the batch, and the queue to `written`.
     fn add_queue(&self, key: QueueKey, changes: &mut WriteBatch, written: &mut Vec<WrittenQueue>) {
         let log_range = log_range(&self.wal);
         let mut shard = self.queues.shard(&key);
@@ -438,8 +442,8 @@ impl Checkpointer {
         });
     }
 
-    /// Deletes the entries and the records of removed queues. Those in `uncommitted` are left for
-    /// the next call, because their batch is about to write them again.
+    /// Deletes the entries and the records of removed queues. Queues in `uncommitted` are left for
+    /// the next call, because a batch that is about to be committed would write them again.
     fn delete_removed_queues(&self, uncommitted: &[WrittenQueue]) -> Result<(), StorageError> {
         let removed = self.queues.take_removed();
         if removed.is_empty() {

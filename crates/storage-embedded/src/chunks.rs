@@ -15,9 +15,8 @@ use sluice_storage::{FieldReader, StorageError, put_varint};
 use super::format::{put_difference, read_difference};
 use super::ranges::Ranges;
 
-/// A chunk with this many entries is closed. In a very long queue, chunks grow larger, so that the
-/// list of chunks stays short: if the queue has more chunks than this, a chunk is closed when it
-/// has as many entries as the queue has chunks. [`MIN_CLOSED_ENTRIES`] is raised in the same way.
+/// A chunk with this many entries is closed. This limit and [`MIN_CLOSED_ENTRIES`] are raised to
+/// the number of chunks in the queue, so that even a very long queue has a short list of chunks.
 const FULL_ENTRIES: usize = 512;
 /// A checkpoint closes the open chunk if it has this many entries. Otherwise, the next checkpoint
 /// would write all of them again.
@@ -27,10 +26,15 @@ const FULL_BYTES: usize = 64 << 10;
 
 /// Version 1 was never released.
 const CHUNK_VERSION: u8 = 2;
+
+// Each entry starts with a byte that holds its QoS and the following flags.
+const QOS_MASK: u8 = 0b11;
 const RETAIN: u8 = 1 << 2;
+/// The expiry time follows.
 const EXPIRES: u8 = 1 << 3;
 /// Subscription identifiers follow. Without this flag, they are those of the previous entry.
 const IDS: u8 = 1 << 4;
+/// The ID of a shared group follows.
 const GROUP: u8 = 1 << 5;
 /// The message follows. Without this flag, a pointer into the log follows.
 const INLINE: u8 = 1 << 6;
@@ -40,7 +44,7 @@ const GAP: u8 = 3;
 /// Where the message of an entry is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MessageLocation {
-    /// In the log.
+    /// In the log: the offset of a frame, and the message's index in the frame's batch.
     Pointer { offset: u64, index: u32 },
     /// In the entry: a batch that contains only this message.
     Inline(Bytes),
@@ -76,6 +80,7 @@ struct ClosedChunk {
 
 #[derive(Debug, Default)]
 pub(super) struct Chunks {
+    /// All chunks, stored or not, in order.
     list: VecDeque<Chunk>,
     /// All entries below this sequence number are in a chunk.
     end: u64,
@@ -86,13 +91,13 @@ pub(super) struct Chunks {
     /// Chunks to delete from the database.
     deleted: Vec<Chunk>,
     /// The list differs from the stored one.
-    changed: bool,
+    list_changed: bool,
 }
 
 /// The locations of the chunks that are needed to read one page of a queue.
 #[derive(Debug, Default)]
 pub(super) struct PageSources {
-    /// Chunks that are in memory only.
+    /// The key and the record of each chunk that must be read from memory.
     pub(super) in_memory: Vec<(u64, Bytes)>,
     /// The keys of the first and the last chunk in the database.
     pub(super) stored: Option<(u64, u64)>,
@@ -127,7 +132,7 @@ impl Chunks {
                 MessageLocation::Inline(_) => self.list.back().map_or(0, |last| last.min_offset),
             };
             self.list.push_back(Chunk { first: seq, min_offset });
-            self.changed = true;
+            self.list_changed = true;
             Box::new(OpenChunk::new(seq))
         });
         open.push(seq, entry);
@@ -192,7 +197,7 @@ impl Chunks {
     }
 
     fn remove(&mut self, chunk: Chunk) {
-        self.changed = true;
+        self.list_changed = true;
         let closed = self.closed.binary_search_by_key(&chunk.first, |closed| closed.first);
         let maybe_stored = if let Some(open) = self.open.take_if(|open| open.first == chunk.first) {
             open.maybe_stored
@@ -241,8 +246,9 @@ impl Chunks {
         // Pointers never decrease within a queue, so no entry points above the next higher
         // `min_offset`. A chunk that begins with an inline message repeats the `min_offset` of the
         // previous chunk, so all chunks with the last value below `from` may reach into the range.
-        let last = self.list.partition_point(|chunk| chunk.min_offset < from).saturating_sub(1);
-        let min_offset = self.list.get(last).map_or(0, |chunk| chunk.min_offset);
+        let last_below =
+            self.list.partition_point(|chunk| chunk.min_offset < from).saturating_sub(1);
+        let min_offset = self.list.get(last_below).map_or(0, |chunk| chunk.min_offset);
         let start = self.list.partition_point(|chunk| chunk.min_offset < min_offset);
         let end = self.list.partition_point(|chunk| chunk.min_offset < to);
         let chunks = deleted.chain(self.list.range(start.min(end)..end));
@@ -290,7 +296,7 @@ impl Chunks {
 
     /// Whether the list of chunks must be written. Resets the flag.
     pub(super) fn take_changed(&mut self) -> bool {
-        std::mem::take(&mut self.changed)
+        std::mem::take(&mut self.list_changed)
     }
 
     /// Finishes a write to the database. `stored` is `false` if the write failed; `deleted` are
@@ -301,7 +307,7 @@ impl Chunks {
             self.closed_bytes = self.closed.iter().map(|closed| closed.bytes.len()).sum();
         } else {
             self.deleted.extend(deleted);
-            self.changed = true;
+            self.list_changed = true;
             self.closed.iter_mut().for_each(|closed| closed.being_written = false);
         }
         if let Some(open) = &mut self.open {
@@ -313,7 +319,7 @@ impl Chunks {
     }
 
     pub(super) fn has_changes(&self) -> bool {
-        self.unstored_bytes() > 0 || self.changed || !self.deleted.is_empty()
+        self.unstored_bytes() > 0 || self.list_changed || !self.deleted.is_empty()
     }
 }
 
@@ -323,7 +329,7 @@ struct OpenChunk {
     first: u64,
     body: Vec<u8>,
     count: usize,
-    next: u64,
+    next_seq: u64,
     previous: Previous,
     maybe_stored: bool,
     /// How many bytes of the body are in the database, and how many a checkpoint is writing.
@@ -351,7 +357,7 @@ impl OpenChunk {
             first,
             body: vec![CHUNK_VERSION],
             count: 0,
-            next: first,
+            next_seq: first,
             previous: Previous::new(),
             maybe_stored: false,
             stored_bytes: 0,
@@ -362,11 +368,11 @@ impl OpenChunk {
     fn push(&mut self, seq: u64, entry: &ChunkEntry) {
         let out = &mut self.body;
         let previous = &mut self.previous;
-        if seq > self.next {
+        if seq > self.next_seq {
             out.push(GAP);
-            put_varint(out, seq - self.next);
+            put_varint(out, seq - self.next_seq);
         }
-        self.next = seq + 1;
+        self.next_seq = seq + 1;
         self.count += 1;
         let ids = &entry.subscription_ids;
         let same_ids = Arc::ptr_eq(ids, &previous.ids) || ids.iter().eq(previous.ids.iter());
@@ -415,7 +421,8 @@ pub(super) fn visit_chunk(
     let mut previous = Previous::new();
     while !reader.is_empty() {
         let flags = reader.u8()?;
-        let Some(qos) = QoS::from_bits(flags & 3) else {
+        let Some(qos) = QoS::from_bits(flags & QOS_MASK) else {
+            // The QoS bits are `GAP`.
             seq = seq.saturating_add(reader.varint()?);
             continue;
         };

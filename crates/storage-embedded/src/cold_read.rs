@@ -15,8 +15,8 @@ use super::records::{entry_key, entry_seq};
 use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};
 
-/// A message is copied if its batch is this many times larger, so that it does not keep the whole
-/// batch in memory.
+/// A message is copied if its batch is over this many times larger, so that it does not keep the
+/// whole batch in memory.
 const COPY_RATIO: usize = 4;
 
 /// Log frames of at least this size are in memory only once, however many sessions send them at the
@@ -95,7 +95,8 @@ pub(super) struct MessageReader<'a> {
 #[derive(Clone, Debug)]
 struct StoredFrame {
     batch: Arc<Batch>,
-    /// Which messages of the frame the batch contains. `None`: all.
+    /// The indices in the original frame of the batch's messages, if only some of them were copied
+    /// into the database. `None`: the batch is complete.
     indices: Option<Arc<[u32]>>,
 }
 
@@ -143,14 +144,14 @@ impl<'a> MessageReader<'a> {
     }
 
     fn shared_frame(&self, offset: u64) -> Result<StoredFrame, StorageError> {
-        let Some(shared_frames) = self.shared_frames else { return self.frame(offset) };
+        let Some(shared_frames) = self.shared_frames else { return self.read_frame(offset) };
         if let Some(known) = shared_frames.get(offset) {
             return Ok(known);
         }
-        Ok(shared_frames.share(offset, self.frame(offset)?))
+        Ok(shared_frames.share(offset, self.read_frame(offset)?))
     }
 
-    fn frame(&self, offset: u64) -> Result<StoredFrame, StorageError> {
+    fn read_frame(&self, offset: u64) -> Result<StoredFrame, StorageError> {
         let log_error = match self.read_log(offset) {
             Ok(frame) => return Ok(frame),
             Err(error) => error,
@@ -186,7 +187,7 @@ pub(super) fn read_cold(
     let mut damage = Vec::new();
     for (seq, entry) in entries(database, page, &mut damage)? {
         let ChunkEntry { location, delivery, subscription_ids, expires_at_ms, group } = entry;
-        let message = match message(&mut messages, location) {
+        let message = match read_message(&mut messages, location) {
             Ok(Some(message)) => message,
             Ok(None) => continue,
             Err(StorageError::Damaged(what)) => {
@@ -217,7 +218,7 @@ pub(super) fn read_cold(
 }
 
 /// Returns `None` if the message no longer exists.
-fn message(
+fn read_message(
     messages: &mut MessageReader<'_>,
     location: MessageLocation,
 ) -> Result<Option<MessageRef>, StorageError> {
@@ -232,17 +233,16 @@ fn message(
     Ok(Some(if is_small { message.detached() } else { message }))
 }
 
-/// Visits the entries of a queue's stored chunks until `visit` returns `false`. `keys` are those of
-/// the first and the last chunk. If a chunk cannot be decoded, this skips the rest of it, and adds
-/// the reason to `damage`.
+/// Visits the entries of a queue's stored chunks until `visit` returns `false`. If a chunk cannot
+/// be decoded, this skips the rest of it, and adds the reason to `damage`.
 pub(super) fn visit_stored_chunks(
     database: &dyn Database,
     queue_number: u64,
-    keys: (u64, u64),
+    (first_key, last_key): (u64, u64),
     damage: &mut Vec<String>,
     visit: &mut dyn FnMut(u64, ChunkEntry) -> Result<bool, StorageError>,
 ) -> Result<(), StorageError> {
-    let (from, to) = (entry_key(queue_number, keys.0), entry_key(queue_number, keys.1 + 1));
+    let (from, to) = (entry_key(queue_number, first_key), entry_key(queue_number, last_key + 1));
     database.scan(Space::Entries, &from, &to, &mut |key, record| {
         let first = entry_seq(key)?;
         match visit_chunk(first, record, &mut *visit) {
@@ -255,7 +255,8 @@ pub(super) fn visit_stored_chunks(
     })
 }
 
-/// The requested entries that can be decoded. Adds the reasons for the others to `damage`.
+/// Reads the requested entries without their messages. If an entry cannot be decoded, this skips
+/// it, and adds the reason to `damage`.
 pub(super) fn entries(
     database: &dyn Database,
     page: &PageRequest<'_>,
@@ -274,8 +275,8 @@ pub(super) fn entries(
     if let Some(keys) = page.sources.stored {
         visit_stored_chunks(database, page.queue_number, keys, damage, &mut visit)?;
     }
-    for (seq, record) in &page.sources.in_memory {
-        visit_chunk(*seq, record, &mut visit)?;
+    for (key, record) in &page.sources.in_memory {
+        visit_chunk(*key, record, &mut visit)?;
     }
     // An entry can be in the database and in memory at the same time.
     found.sort_by_key(|(seq, _)| *seq);

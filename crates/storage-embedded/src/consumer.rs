@@ -17,12 +17,12 @@ use super::settings::EmbeddedSettings;
 use super::tables::Tables;
 use super::wal::{FrameKind, Wal};
 
-/// Limits the time spent on encoding the dispatcher's state while the dispatcher is caught up with
-/// the log. A state up to this size is encoded on every commit. A larger one is encoded at most
-/// once per interval, which is [`LARGE_STATE_INTERVAL`] for every [`STATE_PART_BYTES`] of state.
+/// While the dispatcher is caught up with the log, a state up to this size is encoded on every
+/// commit. A larger one is encoded less often, to limit the time spent on it.
 const LARGE_STATE_BYTES: usize = 4096;
-const STATE_PART_BYTES: usize = 64 << 10;
+/// The minimum time between two encodings of a large state, per [`STATE_PART_BYTES`] of its size.
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(20);
+const STATE_PART_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct Consumer {
@@ -44,8 +44,7 @@ struct ReadBack {
     retained: Option<(u64, Vec<Row>)>,
     bytes: usize,
     messages: usize,
-    /// The offset of the next read.
-    at: u64,
+    next_offset: u64,
 }
 
 impl Consumer {
@@ -59,22 +58,22 @@ impl Consumer {
         let read = self
             .driver
             .run_blocking(move || {
-                let mut read = ReadBack { at: from, ..ReadBack::default() };
+                let mut read = ReadBack { next_offset: from, ..ReadBack::default() };
                 let next = wal.scan(from, to, &mut |offset, kind, metadata, body| {
-                    let full = read.bytes >= batch_bytes
+                    let is_full = read.bytes >= batch_bytes
                         || read.messages >= batch_messages
                         || read.retained.is_some();
-                    Ok(!full && read.add_frame(offset, kind, metadata, body)?)
+                    Ok(!is_full && read.add_frame(offset, kind, metadata, body)?)
                 })?;
-                read.at = next;
+                read.next_offset = next;
                 Ok(read)
             })
             .await?;
         if let Some((offset, rows)) = &read.retained {
             self.apply_rows(*offset, rows);
         }
-        self.consumer_buffer.resume_at(read.items.first().map(|(_, item)| item), read.at);
-        Ok(self.consumer_buffer.batch(read.items, read.at))
+        self.consumer_buffer.resume_at(read.items.first().map(|(_, item)| item), read.next_offset);
+        Ok(self.consumer_buffer.batch(read.items, read.next_offset))
     }
 }
 
@@ -125,7 +124,7 @@ impl LogConsumer for Consumer {
                 match consumer_buffer.take() {
                     BufferRead::Batch(batch) => return Ok(batch),
                     BufferRead::Retained(offset, rows) => self.apply_rows(offset, &rows),
-                    BufferRead::Lagging(from, to) => return self.read_back(from, to).await,
+                    BufferRead::Lagging { from, to } => return self.read_back(from, to).await,
                     BufferRead::Empty => arrived.await,
                 }
             }

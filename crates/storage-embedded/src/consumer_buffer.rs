@@ -49,8 +49,10 @@ struct BufferState {
     processed: u64,
     /// Arrival time of the oldest unprocessed item, in wall-clock milliseconds.
     oldest_ms: u64,
-    /// The last commit, with the dispatcher's state.
-    commit: (u64, Arc<Vec<u8>>),
+    /// The offset of the last commit.
+    committed: u64,
+    /// The dispatcher's encoded state at that commit.
+    dispatcher_state: Arc<Vec<u8>>,
     /// A checkpoint has asked for a newer commit, so the next commit must not be skipped.
     state_wanted: bool,
     opened: bool,
@@ -59,10 +61,13 @@ struct BufferState {
 #[derive(Debug)]
 pub(super) enum BufferRead {
     Batch(LogBatch),
+    /// Rows of retained messages, and their offset.
     Retained(u64, Arc<[Row]>),
-    /// The items from the first offset to the second are no longer in memory and must be read from
-    /// the log.
-    Lagging(u64, u64),
+    /// The items at the offsets `from..to` are no longer in memory, and must be read from the log.
+    Lagging {
+        from: u64,
+        to: u64,
+    },
     Empty,
 }
 
@@ -71,7 +76,7 @@ impl ConsumerBuffer {
         settings: EmbeddedSettings,
         log_incarnation: u64,
         committed: u64,
-        state: Vec<u8>,
+        dispatcher_state: Vec<u8>,
         end: u64,
     ) -> Self {
         let state = BufferState {
@@ -83,7 +88,8 @@ impl ConsumerBuffer {
             batch_end: committed.min(end),
             processed: committed.min(end),
             oldest_ms: wall_ms(),
-            commit: (committed, Arc::new(state)),
+            committed,
+            dispatcher_state: Arc::new(dispatcher_state),
             state_wanted: true,
             opened: false,
         };
@@ -93,8 +99,8 @@ impl ConsumerBuffer {
     /// Opens the consumer, and returns the last commit. Returns `None` if it is already open.
     pub(super) fn open(&self) -> Option<(u64, Vec<u8>)> {
         let mut state = self.state.lock();
-        let first = !std::mem::replace(&mut state.opened, true);
-        first.then(|| (state.commit.0, state.commit.1.to_vec()))
+        let was_open = std::mem::replace(&mut state.opened, true);
+        (!was_open).then(|| (state.committed, state.dispatcher_state.to_vec()))
     }
 
     /// Adds new items, and evicts the oldest ones beyond the memory limits. The log calls this once
@@ -102,7 +108,7 @@ impl ConsumerBuffer {
     pub(super) fn push(&self, new_items: &mut Vec<PendingItem>, end: u64) {
         {
             let mut state = self.state.lock();
-            if state.next == state.processed && state.ring.is_empty() && state.next >= state.front {
+            if state.next == state.processed && state.is_drained() {
                 state.oldest_ms = wall_ms();
             }
             state.bytes += new_items.iter().map(|item| item.bytes).sum::<usize>();
@@ -125,30 +131,30 @@ impl ConsumerBuffer {
         let mut state = self.state.lock();
         state.processed = state.processed.max(state.next);
         if state.next < state.front {
-            return BufferRead::Lagging(state.next, state.front);
+            return BufferRead::Lagging { from: state.next, to: state.front };
         }
         let mut items = Vec::new();
         let mut bytes = 0;
         let mut messages = 0;
         while bytes < self.settings.batch_bytes && messages < self.settings.batch_messages {
-            let retained = matches!(
+            let is_retained = matches!(
                 state.ring.front(),
                 Some(PendingItem { item: BufferedItem::Retained(_), .. })
             );
-            if retained && !items.is_empty() {
+            if is_retained && !items.is_empty() {
                 break;
             }
-            let Some(PendingItem { offset, item, bytes: cost }) = state.ring.pop_front() else {
+            let Some(PendingItem { offset, item, bytes: size }) = state.ring.pop_front() else {
                 break;
             };
-            state.bytes -= cost;
+            state.bytes -= size;
             match item {
                 BufferedItem::Retained(rows) => {
                     state.advance();
                     return BufferRead::Retained(offset, rows);
                 }
                 BufferedItem::Log(item) => {
-                    bytes += cost;
+                    bytes += size;
                     messages += item.batch().len();
                     items.push((Position { partition: 0, offset }, item));
                 }
@@ -188,15 +194,16 @@ impl ConsumerBuffer {
     pub(super) fn wants_state(&self, position: u64, may_encode: bool) -> bool {
         let mut state = self.state.lock();
         // A checkpoint may have moved the commit to the end of the log.
-        let position = position.max(state.commit.0);
+        let position = position.max(state.committed);
         state.processed = state.processed.max(position);
-        let idle = state.ring.is_empty() && state.next >= state.front && position >= state.next;
+        let idle = state.is_drained() && position >= state.next;
         state.state_wanted || (idle && may_encode)
     }
 
     pub(super) fn commit(&self, position: u64, encoded: Vec<u8>) {
         let mut state = self.state.lock();
-        state.commit = (position.max(state.commit.0), Arc::new(encoded));
+        state.committed = position.max(state.committed);
+        state.dispatcher_state = Arc::new(encoded);
         state.state_wanted = false;
     }
 
@@ -204,24 +211,22 @@ impl ConsumerBuffer {
     pub(super) fn checkpoint(&self) -> (u64, Arc<Vec<u8>>) {
         let mut state = self.state.lock();
         state.state_wanted = true;
-        let idle = state.ring.is_empty() && state.next >= state.front;
         // No item is left for the consumer, so its state is also valid at the end of the log.
         // Without this, a log that contains only table rows could never be truncated.
-        if idle && state.commit.0 >= state.next {
-            state.commit.0 = state.commit.0.max(state.end);
+        if state.is_drained() && state.committed >= state.next {
+            state.committed = state.committed.max(state.end);
             state.next = state.end;
             state.front = state.end;
             state.processed = state.end;
         }
-        (state.commit.0, Arc::clone(&state.commit.1))
+        (state.committed, Arc::clone(&state.dispatcher_state))
     }
 
     /// Unprocessed bytes and the age of the oldest unprocessed item in milliseconds. `applied` is
     /// the current end of the log.
     pub(super) fn lag(&self, applied: u64) -> (u64, u64) {
         let state = self.state.lock();
-        let idle =
-            state.ring.is_empty() && state.next >= state.front && state.processed >= state.next;
+        let idle = state.is_drained() && state.processed >= state.next;
         if idle {
             // Frames above `end` were just written to the log, and are about to be pushed.
             return (applied.saturating_sub(state.end), 0);
@@ -238,6 +243,11 @@ impl ConsumerBuffer {
 }
 
 impl BufferState {
+    /// Whether the consumer has received every item, from the ring and from the log.
+    fn is_drained(&self) -> bool {
+        self.ring.is_empty() && self.next >= self.front
+    }
+
     /// Moves to the first item of the ring, or to the end of the log.
     fn advance(&mut self) {
         self.next = self.ring.front().map_or(self.end, |next| next.offset);
@@ -254,12 +264,19 @@ fn arrival_ms(item: &LogItem) -> u64 {
     }
 }
 
-/// Approximate memory use.
+/// The approximate memory use of an item.
 pub(super) fn item_bytes(item: &BufferedItem) -> usize {
+    const BATCH_OVERHEAD: usize = 128;
+    const MESSAGE_OVERHEAD: usize = 20;
+    const ROW_OVERHEAD: usize = 64;
     match item {
-        BufferedItem::Log(item) => 128 + item.batch().body().len() + 20 * item.batch().len(),
+        BufferedItem::Log(item) => {
+            BATCH_OVERHEAD + item.batch().body().len() + MESSAGE_OVERHEAD * item.batch().len()
+        }
         BufferedItem::Retained(rows) => {
-            let size = |row: &Row| 64 + row.key.len() + row.value.as_ref().map_or(0, |v| v.len());
+            let size = |row: &Row| {
+                ROW_OVERHEAD + row.key.len() + row.value.as_ref().map_or(0, |v| v.len())
+            };
             rows.iter().map(size).sum()
         }
     }

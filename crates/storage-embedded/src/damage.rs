@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 
-/// The maximum number of damaged records that are logged.
+/// Further cases of damage beyond this number are neither logged nor counted.
 const RECORDS_MAX: usize = 1000;
 
 #[derive(Debug, Default)]

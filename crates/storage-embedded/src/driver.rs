@@ -44,6 +44,7 @@ impl Driver {
         }
     }
 
+    /// Runs blocking I/O without stalling the runtime. Simulations run it directly.
     pub(super) async fn run_blocking<T: Send + 'static>(
         self,
         work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
@@ -75,8 +76,8 @@ impl LoopHandle {
                 // Hold the lock throughout: a second call returns only when the first one is done.
                 let mut thread = thread.lock();
                 let current = std::thread::current().id();
-                // A thread cannot join itself. This is called from the loop's own thread if the
-                // loop drops the last `Wal` handle.
+                // A thread cannot join itself. It would try to if the loop drops the last `Wal`
+                // handle.
                 if let Some(thread) = thread.take().filter(|thread| thread.thread().id() != current)
                 {
                     // If the thread has panicked, the panic hook has already reported it.

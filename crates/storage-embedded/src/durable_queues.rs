@@ -26,9 +26,12 @@ use super::wal::{Frame, FrameKind, Wal};
 pub(super) const PAGE_READS: usize = 4;
 /// How many times a page is read again before missing entries count as lost.
 const REREADS: usize = 2;
-/// The limits of the pages that the age limit of an integration reads.
+/// The size of the pages that are read to remove messages beyond an integration's age limit.
 const AGE_PAGE_MESSAGES: usize = 4096;
 const AGE_PAGE_BYTES: usize = 1 << 20;
+/// The `sent_to` of a read that is not for a connection. Such a read must not count trimmed entries
+/// as dropped, because they may be in flight.
+const ALL_SENT: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(super) struct EmbeddedQueues {
@@ -163,13 +166,16 @@ impl EmbeddedQueues {
         incarnation: u64,
         seq: u64,
     ) -> Result<Option<u64>, StorageError> {
-        let page = self.page(key.clone(), incarnation, seq.saturating_sub(1), u64::MAX, 1, 1);
+        let after = seq.saturating_sub(1);
+        // A page contains at least one message, whatever its size.
+        let (max_messages, max_bytes) = (1, 1);
+        let page = self.page(key.clone(), incarnation, after, ALL_SENT, max_messages, max_bytes);
         let first = page.await?.messages.pop();
         Ok(first.map(|first| first.message.batch().received_at_ms()))
     }
 
-    /// Finds the first message received at or after `since_ms`. A binary search is accurate enough,
-    /// because messages are stored almost in the order of receipt.
+    /// Returns the sequence number of the first message received at or after `since_ms`. A binary
+    /// search is accurate enough, because messages are stored almost in the order of receipt.
     async fn first_received_since(
         &self,
         key: &QueueKey,
@@ -202,13 +208,13 @@ impl EmbeddedQueues {
         let mut max_messages = 1;
         loop {
             let page =
-                self.page(key.clone(), incarnation, 0, u64::MAX, max_messages, AGE_PAGE_BYTES);
+                self.page(key.clone(), incarnation, 0, ALL_SENT, max_messages, AGE_PAGE_BYTES);
             let messages = page.await?.messages;
-            let old = messages
+            let old_count = messages
                 .iter()
-                .take_while(|one| one.message.batch().received_at_ms() < since_ms)
+                .take_while(|queued| queued.message.batch().received_at_ms() < since_ms)
                 .count();
-            let Some(last) = messages[..old].last() else { return Ok(()) };
+            let Some(last) = messages[..old_count].last() else { return Ok(()) };
             self.queues.remove_below(key, incarnation, last.seq + 1);
             max_messages = AGE_PAGE_MESSAGES;
         }
@@ -379,10 +385,7 @@ impl DurableQueues for EmbeddedQueues {
         let queue = queue.clone();
         Box::pin(async move {
             let messages = self.queues.depth(&queue);
-            // `sent_to` is `u64::MAX`, so that this read counts no trimmed entries as dropped: they
-            // may be in flight.
-            let first = self.page(queue, incarnation, 0, u64::MAX, 1, 1).await?.messages.pop();
-            let oldest_ms = first.map(|first| first.message.batch().received_at_ms());
+            let oldest_ms = self.received_ms(&queue, incarnation, 0).await?;
             Ok(QueueSummary { messages, oldest_ms })
         })
     }

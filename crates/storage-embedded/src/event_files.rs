@@ -11,7 +11,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sluice_storage::{BoxFuture, EventLog, StorageError, StoredEvent};
 
+/// How many files are kept. They share the size limit equally.
 const FILES: u64 = 8;
+/// The low bits of a position hold the offset, and the others the file number.
 const OFFSET_BITS: u32 = 40;
 /// A read stops once it has read this many bytes.
 const PAGE_BYTES: u64 = 64 << 10;
@@ -22,7 +24,7 @@ struct Files {
     name: &'static str,
     max_file_bytes: u64,
     /// Held while a file is written.
-    write: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 /// Events in files called `<name>-<number>.jsonl`.
@@ -30,14 +32,15 @@ struct Files {
 pub struct EventFiles(Arc<Files>);
 
 impl EventFiles {
-    /// Nothing is written before the first event. `max_bytes` limits the total size of the files.
+    /// `folder` is the data folder, and `max_bytes` limits the total size of the files. No file is
+    /// created before the first event.
     pub fn new(folder: &Path, name: &'static str, max_bytes: u64) -> Self {
         let folder = folder.join("events");
         let max_file_bytes = max_bytes / FILES;
-        Self(Arc::new(Files { folder, name, max_file_bytes, write: Mutex::new(()) }))
+        Self(Arc::new(Files { folder, name, max_file_bytes, write_lock: Mutex::new(()) }))
     }
 
-    async fn run<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         call: impl FnOnce(&Files) -> io::Result<T> + Send + 'static,
     ) -> Result<T, StorageError> {
@@ -52,11 +55,11 @@ impl EventFiles {
 
 impl EventLog for EventFiles {
     fn append(&self, events: Vec<String>) -> BoxFuture<'_, Result<(), StorageError>> {
-        Box::pin(self.run(move |files| files.append(&events)))
+        Box::pin(self.run_blocking(move |files| files.append(&events)))
     }
 
     fn read(&self, after: u64) -> BoxFuture<'_, Result<Vec<StoredEvent>, StorageError>> {
-        Box::pin(self.run(move |files| files.read(after)))
+        Box::pin(self.run_blocking(move |files| files.read(after)))
     }
 }
 
@@ -82,7 +85,7 @@ impl Files {
     }
 
     fn append(&self, events: &[String]) -> io::Result<()> {
-        let _writing = self.write.lock();
+        let _writing = self.write_lock.lock();
         let mut numbers = self.numbers()?;
         let last = numbers.last().copied();
         let is_full =

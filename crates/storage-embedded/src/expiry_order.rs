@@ -1,4 +1,4 @@
-//! Detects when expired entries can be behind valid ones in a full queue.
+//! Detects whether a full queue may have expired entries behind unexpired ones.
 //!
 //! If entries expire in the order of their arrival, the queue's limit drops expired entries first
 //! anyway. Otherwise, a scan must find them. A scan reads the whole queue, so it runs only after
@@ -13,57 +13,57 @@ const SCAN_DIVISOR: u64 = 8;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpiryOrder {
     /// The latest expiry time of all entries.
-    latest: u64,
+    latest_ms: u64,
     /// No out-of-order entry expires before this time. An entry is out of order if it expires
     /// earlier than one ahead of it in the queue.
-    soonest: u64,
+    earliest_out_of_order_ms: u64,
     /// The next scan may start when the queue reaches this sequence number.
-    scan_at: u64,
+    next_scan_seq: u64,
 }
 
 impl ExpiryOrder {
     pub(super) fn new() -> Self {
-        Self { latest: 0, soonest: u64::MAX, scan_at: 0 }
+        Self { latest_ms: 0, earliest_out_of_order_ms: u64::MAX, next_scan_seq: 0 }
     }
 
     /// The state for a queue that was loaded from the database. Its expiry times are unknown until
     /// the first scan.
     pub(super) fn unknown() -> Self {
-        Self { soonest: 0, ..Self::new() }
+        Self { earliest_out_of_order_ms: 0, ..Self::new() }
     }
 
     /// Adds the next entry of the queue.
     pub(super) fn add(&mut self, expires_at_ms: Option<u64>) {
-        let at = expires_at_ms.unwrap_or(u64::MAX);
-        if at.saturating_add(TOLERANCE_MS) < self.latest {
-            self.soonest = self.soonest.min(at);
+        let at_ms = expires_at_ms.unwrap_or(u64::MAX);
+        if at_ms.saturating_add(TOLERANCE_MS) < self.latest_ms {
+            self.earliest_out_of_order_ms = self.earliest_out_of_order_ms.min(at_ms);
         }
-        self.latest = self.latest.max(at);
+        self.latest_ms = self.latest_ms.max(at_ms);
     }
 
     /// Whether an expired entry may be behind a valid one.
     pub(super) fn may_hide_expired(&self, now_ms: u64) -> bool {
-        self.soonest <= now_ms
+        self.earliest_out_of_order_ms <= now_ms
     }
 
     /// Called for a queue that is over its limit. Returns whether a scan is due, and if so,
     /// schedules the next one.
     pub(super) fn begin_scan(&mut self, next_seq: u64, limit: u64) -> bool {
-        let is_due = next_seq >= self.scan_at;
+        let is_due = next_seq >= self.next_scan_seq;
         if is_due {
-            self.scan_at = next_seq + (limit / SCAN_DIVISOR).max(1);
+            self.next_scan_seq = next_seq + (limit / SCAN_DIVISOR).max(1);
         }
         is_due
     }
 
     /// Forces another scan, because the last one missed some entries.
     pub(super) fn invalidate(&mut self) {
-        self.soonest = 0;
+        self.earliest_out_of_order_ms = 0;
     }
 
     /// Resets the expiry times at the start of a scan, which then adds the remaining entries
     /// again.
     pub(super) fn restart(&mut self) {
-        *self = Self { scan_at: self.scan_at, ..Self::new() };
+        *self = Self { next_scan_seq: self.next_scan_seq, ..Self::new() };
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::{long_keys, torn_journal};
 
-/// The number of files that the state database keeps open.
+/// The maximum number of files that the state database keeps open.
 pub const STATE_FILES: usize = 200;
 
 /// Each space has its own keyspace. The names are stored on disk, so they must not change.
@@ -37,7 +37,7 @@ const KEYSPACES: [(Space, &str); 11] = [
 
 /// The name of a space's keyspace. These names are also part of the backup format.
 pub(super) fn keyspace_name(space: Space) -> &'static str {
-    KEYSPACES.iter().find(|(one, _)| *one == space).map_or("", |(_, name)| name)
+    KEYSPACES.iter().find(|(known, _)| *known == space).map_or("", |(_, name)| name)
 }
 
 pub(super) fn space_of(keyspace: &str) -> Option<Space> {
@@ -57,17 +57,17 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct FjallDatabase {
     path: PathBuf,
     cache_bytes: u64,
-    open: RwLock<DatabaseState>,
+    state: RwLock<DatabaseState>,
 }
 
 enum DatabaseState {
-    Open(Open),
+    Open(OpenDatabase),
     /// After a failed write, fjall refuses all further ones. The database must be opened again.
     Failed,
     Closed,
 }
 
-struct Open {
+struct OpenDatabase {
     database: fjall::Database,
     keyspaces: BTreeMap<Space, Keyspace>,
     /// Bytes written since the last request to flush all memtables.
@@ -89,34 +89,35 @@ impl FjallDatabase {
         if fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             create(path, cache_bytes)?;
         }
-        let open = RwLock::new(DatabaseState::Open(Open::new(path, cache_bytes)?));
-        Ok(Self { path: path.to_path_buf(), cache_bytes, open })
+        let state = RwLock::new(DatabaseState::Open(OpenDatabase::new(path, cache_bytes)?));
+        Ok(Self { path: path.to_path_buf(), cache_bytes, state })
     }
 
-    fn with<T>(
+    fn with_open<T>(
         &self,
-        call: impl FnOnce(&Open) -> Result<T, fjall::Error>,
+        call: impl FnOnce(&OpenDatabase) -> Result<T, fjall::Error>,
     ) -> Result<T, StorageError> {
-        match &*self.open.read() {
+        match &*self.state.read() {
             DatabaseState::Open(open) => call(open).map_err(|error| self.storage_error(&error)),
             DatabaseState::Failed => Err(unavailable("the state database is being reopened")),
             DatabaseState::Closed => Err(unavailable("the state database is closed")),
         }
     }
 
+    /// Runs a write. If it fails, the next write reopens the database.
     fn write(
         &self,
-        call: impl FnOnce(&Open) -> Result<(), fjall::Error>,
+        call: impl FnOnce(&OpenDatabase) -> Result<(), fjall::Error>,
     ) -> Result<(), StorageError> {
         self.reopen_if_failed()?;
-        let wrote = self.with(call);
-        if wrote.is_err() {
-            let mut state = self.open.write();
+        let result = self.with_open(call);
+        if result.is_err() {
+            let mut state = self.state.write();
             if matches!(*state, DatabaseState::Open(_)) {
                 *state = DatabaseState::Failed;
             }
         }
-        wrote
+        result
     }
 
     fn storage_error(&self, error: &fjall::Error) -> StorageError {
@@ -133,7 +134,7 @@ fn create(path: &Path, cache_bytes: u64) -> Result<(), StorageError> {
     if new.exists() {
         fs::remove_dir_all(&new).map_err(failed)?;
     }
-    drop(Open::new(&new, cache_bytes)?);
+    drop(OpenDatabase::new(&new, cache_bytes)?);
     fs::rename(&new, path).map_err(failed)?;
     let parent = path.parent().unwrap_or(path);
     File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed)
@@ -143,7 +144,7 @@ fn unavailable(text: &str) -> StorageError {
     StorageError::Unavailable(text.into())
 }
 
-/// I/O errors can be temporary. All other errors mean that the stored data is damaged.
+/// Distinguishes errors that can be temporary, such as most I/O errors, from damaged data.
 fn storage_error(path: &Path, error: &fjall::Error) -> StorageError {
     let text = format!("state database {}: {error}", path.display());
     match error {
@@ -161,7 +162,7 @@ fn storage_error(path: &Path, error: &fjall::Error) -> StorageError {
     }
 }
 
-impl Open {
+impl OpenDatabase {
     fn new(path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
         let storage_error = |error: fjall::Error| storage_error(path, &error);
         torn_journal::truncate(path).map_err(|error| storage_error(error.into()))?;
@@ -215,7 +216,7 @@ impl Database for FjallDatabase {
             let (_, value) = long_keys::read_record(&record)?;
             return Ok(Some(value.to_vec()));
         }
-        let found = self.with(|open| open.space(space).get(key))?;
+        let found = self.with_open(|open| open.space(space).get(key))?;
         Ok(found.map(|value| value.to_vec()))
     }
 
@@ -227,7 +228,7 @@ impl Database for FjallDatabase {
         visit: Visit<'_>,
     ) -> Result<(), StorageError> {
         // The iterator is a snapshot, so the lock is free while `visit` runs.
-        let range = self.with(|open| {
+        let range = self.with_open(|open| {
             let keyspace = open.space(space);
             Ok(if to.is_empty() { keyspace.range(from..) } else { keyspace.range(from..to) })
         })?;
@@ -240,9 +241,10 @@ impl Database for FjallDatabase {
         if !long_keys::can_occur_in(space) {
             return Ok(());
         }
-        let long =
-            self.with(|open| Ok(open.space(Space::Meta).prefix(long_keys::prefix(space))))?;
-        for guard in long {
+        // Rows with long keys are stored separately, so they are visited last.
+        let long_rows =
+            self.with_open(|open| Ok(open.space(Space::Meta).prefix(long_keys::prefix(space))))?;
+        for guard in long_rows {
             let record = guard.value().map_err(|error| self.storage_error(&error))?;
             let (key, value) = long_keys::read_record(&record)?;
             let is_in_range = key >= from && (to.is_empty() || key < to);
@@ -255,7 +257,7 @@ impl Database for FjallDatabase {
 
     fn snapshot(&self) -> Result<Vec<(Space, Rows)>, StorageError> {
         let path = self.path.clone();
-        self.with(|open| {
+        self.with_open(|open| {
             let snapshot = open.database.snapshot();
             // Create the iterators now, before the next change. Unlike the snapshot itself, they
             // keep alive the files that `delete_below` would remove.
@@ -298,33 +300,33 @@ impl Database for FjallDatabase {
     }
 
     fn bytes(&self, space: Space) -> u64 {
-        self.with(|open| Ok(open.space(space).disk_space())).unwrap_or(0)
+        self.with_open(|open| Ok(open.space(space).disk_space())).unwrap_or(0)
     }
 
     fn reopen_if_failed(&self) -> Result<(), StorageError> {
-        if !matches!(*self.open.read(), DatabaseState::Failed) {
+        if !matches!(*self.state.read(), DatabaseState::Failed) {
             return Ok(());
         }
-        let mut state = self.open.write();
+        let mut state = self.state.write();
         if matches!(*state, DatabaseState::Failed) {
-            *state = DatabaseState::Open(Open::new(&self.path, self.cache_bytes)?);
+            *state = DatabaseState::Open(OpenDatabase::new(&self.path, self.cache_bytes)?);
         }
         Ok(())
     }
 
     fn flush(&self) {
         let started = Instant::now();
-        let requested = self.write(Open::flush_memtables);
+        let requested = self.write(OpenDatabase::flush_memtables);
         while requested.is_ok()
             && started.elapsed() < FLUSH_TIMEOUT
-            && self.with(|open| Ok(open.is_flushed())).is_ok_and(|done| !done)
+            && self.with_open(|open| Ok(open.is_flushed())).is_ok_and(|done| !done)
         {
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
     fn close(&self) {
-        *self.open.write() = DatabaseState::Closed;
+        *self.state.write() = DatabaseState::Closed;
     }
 }
 

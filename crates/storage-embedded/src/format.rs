@@ -15,6 +15,10 @@ const VERSION: u8 = 1;
 /// The flag of a rows frame that was written with `Durability::Unsynced`.
 const UNSYNCED: u8 = 1;
 
+// A `Delivery` is one byte: the QoS, and the RETAIN flag above it.
+const QOS_MASK: u8 = 0b11;
+const RETAIN_FLAG: u8 = 1 << 2;
+
 // An addressed copy is a message for one specific queue, so it is not routed. One of the following
 // bytes encodes its `CopyOrigin`.
 
@@ -38,16 +42,16 @@ pub(super) fn open_record<'a>(
 
 fn read_delivery(reader: &mut FieldReader<'_>) -> Result<Delivery, StorageError> {
     let byte = reader.u8()?;
-    let qos = QoS::from_bits(byte & 3).ok_or_else(|| reader.damaged("QoS 3"))?;
-    Ok(Delivery { qos, retain: byte & 4 != 0 })
+    let qos = QoS::from_bits(byte & QOS_MASK).ok_or_else(|| reader.damaged("QoS 3"))?;
+    Ok(Delivery { qos, retain: byte & RETAIN_FLAG != 0 })
 }
 
-/// Reads subscription identifiers.
-fn read_ids(reader: &mut FieldReader<'_>) -> Result<Arc<[u32]>, StorageError> {
+fn read_subscription_ids(reader: &mut FieldReader<'_>) -> Result<Arc<[u32]>, StorageError> {
     let count = reader.u16()?;
     (0..count).map(|_| reader.u32()).collect()
 }
 
+/// Reads a queue's key and incarnation.
 fn read_queue(reader: &mut FieldReader<'_>) -> Result<(QueueKey, u64), StorageError> {
     let len = reader.u32()? as usize;
     let bytes = reader.take(len)?;
@@ -114,7 +118,7 @@ pub(super) fn read_difference(
 }
 
 pub(super) fn put_delivery(out: &mut Vec<u8>, delivery: Delivery) {
-    out.push(delivery.qos.bits() | u8::from(delivery.retain) << 2);
+    out.push(delivery.qos.bits() | if delivery.retain { RETAIN_FLAG } else { 0 });
 }
 
 /// Writes subscription identifiers.
@@ -160,6 +164,8 @@ pub(super) fn read_key(bytes: &[u8]) -> Result<QueueKey, StorageError> {
     }
 }
 
+/// Starts a frame's metadata with a queue's key and incarnation. `extra_bytes` is a capacity hint
+/// for the fields that the caller adds.
 fn queue_metadata(key: &QueueKey, incarnation: u64, extra_bytes: usize) -> Vec<u8> {
     let key = key_bytes(key);
     let mut out = new_record(16 + key.len() + extra_bytes);
@@ -218,8 +224,8 @@ pub(super) fn read_id_range_frame(
 // === addressed copies ===
 
 pub(super) fn addressed_frame(to: &QueueKey, incarnation: u64, copies: &[AddressedCopy]) -> Bytes {
-    // Only a capacity hint: the encoded size of a copy varies.
-    let mut out = queue_metadata(to, incarnation, 29 * copies.len());
+    const ESTIMATED_COPY_BYTES: usize = 29;
+    let mut out = queue_metadata(to, incarnation, ESTIMATED_COPY_BYTES * copies.len());
     let mut previous: Option<&Arc<SourceQueue>> = None;
     for copy in copies {
         put_delivery(&mut out, copy.delivery);
@@ -258,6 +264,7 @@ fn put_source(out: &mut Vec<u8>, from: &SourceQueue) {
     }
 }
 
+/// The key and the incarnation of the target queue, and one copy for each message of the frame.
 pub(super) type AddressedFrameMetadata = (QueueKey, u64, Arc<[AddressedCopy]>);
 
 pub(super) fn read_addressed_frame(
@@ -269,7 +276,7 @@ pub(super) fn read_addressed_frame(
     let mut previous = None;
     while !reader.is_empty() {
         let delivery = read_delivery(&mut reader)?;
-        let subscription_ids = read_ids(&mut reader)?;
+        let subscription_ids = read_subscription_ids(&mut reader)?;
         let origin = read_origin(&mut reader, &mut previous)?;
         copies.push(AddressedCopy { delivery, subscription_ids, origin });
     }
@@ -282,7 +289,10 @@ pub(super) fn read_addressed_frame(
 pub(super) fn rows_frame(rows: &[Row], unsynced: bool) -> (Bytes, Bytes) {
     let mut metadata = new_record(2);
     metadata.push(if unsynced { UNSYNCED } else { 0 });
-    let size = |row: &Row| 10 + row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
+    // The table, the key's length, the flag for the value, and the value's length.
+    const ROW_HEADER_BYTES: usize = 1 + 4 + 1 + 4;
+    let size =
+        |row: &Row| ROW_HEADER_BYTES + row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
     let mut body = Vec::with_capacity(rows.iter().map(size).sum());
     for row in rows {
         body.push(row.table as u8);

@@ -16,7 +16,8 @@ use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSetting
 
 /// How long to wait for the other Sentinels once the first one has answered.
 const GRACE_PERIOD: Duration = Duration::from_millis(250);
-/// This is short, so that unreachable Sentinels do not delay requests to a healthy master.
+/// How long [`poll`] waits for an answer. This is short, so that unreachable Sentinels do not delay
+/// requests to a healthy master.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 static POLL_LOG: Throttle = Throttle::per_minute();
@@ -70,6 +71,7 @@ async fn query_all(
     };
     let mut queries = JoinSet::new();
     for sentinel in sentinels {
+        // Sentinels have no databases, and reject SELECT.
         let settings = RedisSettings { db: 0, ..settings.clone() };
         queries.spawn(query(settings, sentinel.clone(), password.clone(), master.clone()));
     }
@@ -94,18 +96,18 @@ async fn query(
     settings: RedisSettings,
     sentinel: RedisAddress,
     password: Option<RedisPassword>,
-    master: String,
+    master_name: String,
 ) -> Result<Answer, StorageError> {
     let mut connection = connect(&settings, &sentinel, password.as_ref(), None).await?;
     // During a failover, only the second command returns the new address. It comes last, so that
     // the address is never older than `config-epoch`.
     let mut commands = redis::pipe();
-    commands.cmd("SENTINEL").arg("MASTER").arg(&master);
-    commands.cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(&master);
-    let (state, (host, port)): (HashMap<String, String>, (String, u16)) = commands
-        .query_async(&mut connection)
-        .await
-        .map_err(|error| unavailable(format!("Sentinel {sentinel}, master {master:?}: {error}")))?;
+    commands.cmd("SENTINEL").arg("MASTER").arg(&master_name);
+    commands.cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(&master_name);
+    let (state, (host, port)): (HashMap<String, String>, (String, u16)) =
+        commands.query_async(&mut connection).await.map_err(|error| {
+            unavailable(format!("Sentinel {sentinel}, master {master_name:?}: {error}"))
+        })?;
     let config_epoch = state.get("config-epoch").and_then(|epoch| epoch.parse().ok());
     Ok(Answer { address: RedisAddress { host, port }, config_epoch })
 }

@@ -32,7 +32,7 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The slots of Redis Cluster are refreshed with every tenth check.
 const CHECKS_PER_REFRESH: u32 = 10;
-/// Allows one retry after MOVED and one after NOSCRIPT.
+/// How many times a script is sent. This allows one retry after MOVED and one after NOSCRIPT.
 const SCRIPT_ATTEMPTS: usize = 3;
 /// Writes per pipeline during a replay.
 const REPLAY_BATCH: usize = 256;
@@ -54,10 +54,10 @@ pub(super) enum ConnectionPurpose {
 pub(super) struct Shard {
     /// `None` without Redis Cluster.
     address: Option<RedisAddress>,
-    /// One for each [`ConnectionPurpose`].
+    /// Indexed by [`ConnectionPurpose`].
     connections: [ConnectionCell; 3],
-    /// The current master. A write that any other server executes counts as failed. `None` while
-    /// recent writes are replayed on a new master.
+    /// The current master. A write that any other server executes counts as failed. `None` before
+    /// the first connection, and while recent writes are replayed on a new master.
     master: Mutex<Option<Master>>,
     recent_writes: RecentWrites,
     /// Held while recent writes are replayed. The master is not used until the replay is complete.
@@ -66,13 +66,13 @@ pub(super) struct Shard {
     pub(super) durable: CallPipeline,
 }
 
-/// A master that this node uses.
+/// The state of a shard's current master.
 #[derive(Clone, Copy, Debug)]
 struct Master {
     /// Identifies the server process and its replication history. A restart or failover changes it.
     term: MasterTerm,
     /// When the replay of recent writes finished.
-    since: Instant,
+    replayed_at: Instant,
     last_reply: Instant,
 }
 
@@ -122,7 +122,7 @@ impl Shard {
         self.address.as_ref().map_or_else(|| "master".to_owned(), ToString::to_string)
     }
 
-    /// The pipeline for calls from sessions.
+    /// The pipeline for a purpose. Appends have no pipeline of their own.
     pub(super) fn pipeline(&self, purpose: ConnectionPurpose) -> &CallPipeline {
         match purpose {
             ConnectionPurpose::Durable => &self.durable,
@@ -316,13 +316,14 @@ impl Shards {
     /// it may still lose any write.
     pub(super) fn durable_before(&self) -> Option<Instant> {
         let replica_lag = self.settings.replica_lag;
-        let durable_before = |shard: Arc<Shard>| {
+        let of_shard = |shard: Arc<Shard>| {
             let master = (*shard.master.lock())?;
             let durable_before = master.last_reply.checked_sub(replica_lag)?;
-            // Writes that were replayed on this master count as executed at `since`.
-            (durable_before >= master.since || replica_lag.is_zero()).then_some(durable_before)
+            // Writes that were replayed on this master count as executed at `replayed_at`.
+            (durable_before >= master.replayed_at || replica_lag.is_zero())
+                .then_some(durable_before)
         };
-        let all: Option<Vec<Instant>> = self.masters().into_iter().map(durable_before).collect();
+        let all: Option<Vec<Instant>> = self.masters().into_iter().map(of_shard).collect();
         all?.into_iter().min()
     }
 
@@ -343,14 +344,14 @@ impl Shards {
         }
         // Include the writes that were sent to the previous owner of these slots.
         let shards = self.table.read().shards.clone();
-        let is_ours = |slot| std::ptr::eq(&*self.of_slot(slot), shard);
+        let is_in_shard = |slot| std::ptr::eq(&*self.of_slot(slot), shard);
         let mut writes: Vec<_> =
-            shards.iter().flat_map(|other| other.recent_writes.take(is_ours)).collect();
+            shards.iter().flat_map(|other| other.recent_writes.take(is_in_shard)).collect();
         writes.sort_by_key(|(at, _)| *at);
         let count = writes.len();
         let started = Instant::now();
-        // This guard puts the writes back when it is dropped: if the replay fails or is cancelled,
-        // the next one needs them.
+        // This guard always puts the writes back when it is dropped. The next replay needs them if
+        // this one fails or is cancelled, or if the new master fails too.
         let taken = TakenWrites { writes, owner: &shard.recent_writes };
         replay(connection, &taken.writes).await?;
         drop(taken);
@@ -364,7 +365,8 @@ impl Shards {
             );
         }
         let now = Instant::now();
-        *shard.master.lock() = Some(Master { term: connection.term, since: now, last_reply: now });
+        *shard.master.lock() =
+            Some(Master { term: connection.term, replayed_at: now, last_reply: now });
         Ok(())
     }
 
@@ -390,7 +392,7 @@ impl Shards {
             let error = match role.await {
                 Ok(role) if role.is_master && role.term == connection.term => {
                     // There are no writes to record; this only updates `last_reply`.
-                    self.record_writes(shard, &connection, None).ok();
+                    self.record_writes(shard, &connection, []).ok();
                     continue;
                 }
                 Ok(_) => unavailable("the server is no longer the Redis master"),
@@ -487,6 +489,7 @@ async fn replay(
     let removals = writes.iter().filter(|(_, write)| write.removes_entries);
     let writes: Vec<_> = writes.iter().chain(removals).collect();
     for batch in writes.chunks(REPLAY_BATCH) {
+        // Each write may need a `Restore` call before it.
         let mut pipeline = Pipeline::with_capacity(2 * batch.len());
         for (_, write) in batch {
             // The new master may lack the queue, or the entries before the first replayed write. So
@@ -541,8 +544,8 @@ pub(super) async fn monitor(shards: Arc<Shards>) {
     }
 }
 
-/// Parses a CLUSTER SLOTS reply from the node `asked`.
-fn parse_slots(value: &Value, asked: &RedisAddress) -> Option<Vec<SlotRange>> {
+/// Parses a CLUSTER SLOTS reply from the Redis server at `sender`.
+fn parse_slots(value: &Value, sender: &RedisAddress) -> Option<Vec<SlotRange>> {
     let Value::Array(ranges) = value else { return None };
     let number = |value: &Value| match value {
         Value::Int(number) => u16::try_from(*number).ok(),
@@ -554,8 +557,8 @@ fn parse_slots(value: &Value, asked: &RedisAddress) -> Option<Vec<SlotRange>> {
         let [first, last, Value::Array(master), ..] = &fields[..] else { return None };
         let [Value::BulkString(host), port, ..] = &master[..] else { return None };
         let host = if host.is_empty() {
-            // A node that does not know its own address leaves it out.
-            asked.host.clone()
+            // A server that does not know its own address leaves it out.
+            sender.host.clone()
         } else {
             String::from_utf8_lossy(host).into_owned()
         };

@@ -10,6 +10,9 @@ use super::connection::failed;
 use super::keys::slot;
 use super::shards::{ConnectionPurpose, Shards};
 
+/// Every key contains this hash tag, which puts them all into the same slot.
+const HASH_TAG: &str = "sluice";
+
 pub(super) struct SharedKeys {
     shards: Arc<Shards>,
 }
@@ -20,7 +23,7 @@ impl SharedKeys {
     }
 
     pub(super) fn key(&self, name: &str) -> Vec<u8> {
-        format!("{}{{sluice}}{name}", self.shards.settings.prefix).into_bytes()
+        format!("{}{{{HASH_TAG}}}{name}", self.shards.settings.prefix).into_bytes()
     }
 
     /// Runs the commands. Returns their replies, except the ignored ones.
@@ -28,7 +31,7 @@ impl SharedKeys {
         &self,
         commands: &Pipeline,
     ) -> Result<T, StorageError> {
-        let shard = self.shards.of_slot(slot(b"sluice"));
+        let shard = self.shards.of_slot(slot(HASH_TAG.as_bytes()));
         let connection = self.shards.connection(&shard, ConnectionPurpose::General).await?;
         match connection.query(commands).await {
             Ok(replies) => Ok(replies),

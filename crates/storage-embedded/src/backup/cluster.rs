@@ -15,7 +15,7 @@ use crate::fjall_database::keyspace_name;
 /// Writes the backup of a cluster.
 pub struct ClusterBackupWriter<'a> {
     out: BlockWriter<'a>,
-    /// Encoded rows or messages, depending on `kind`, that are not written yet.
+    /// The data of the next block: rows or messages, depending on `kind`.
     block: Vec<u8>,
     kind: BlockKind,
 }
@@ -111,7 +111,8 @@ impl BackupSink for Visitor<'_> {
 }
 
 impl<R: Read> BackupReader<R> {
-    /// Reads the backup of a cluster.
+    /// Reads the backup of a cluster, and passes each row and message to `visit`. After each block,
+    /// `progress` receives the number of bytes read so far.
     pub fn read_cluster(
         self,
         visit: &mut dyn FnMut(ClusterItem<'_>) -> Result<(), StorageError>,

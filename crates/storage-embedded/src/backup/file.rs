@@ -21,13 +21,16 @@ use bytes::BufMut;
 use sluice_storage::{DataFormat, FieldReader, StorageError};
 
 const MAGIC: [u8; 8] = *b"SluiceBk";
-/// Single nodes still write this version. Earlier releases also used it for cluster backups, which
+/// The version that single nodes write. Earlier releases also used it for cluster backups, which
 /// contained no sessions.
 pub(super) const FIRST_VERSION: u32 = 1;
-/// The current version, which adds the sessions and queues of a cluster.
+/// The version that clusters write. It adds their sessions and queues.
 pub(super) const FORMAT_VERSION: u32 = 2;
 const FILE_HEADER_BYTES: usize = 12;
 const BLOCK_HEADER_BYTES: usize = 12;
+// The offsets of the fields that follow the length in a block header.
+const KIND_AT: usize = 4;
+const CRC_AT: usize = 8;
 
 /// Why a backup cannot be made, read or restored.
 #[derive(Debug, thiserror::Error)]
@@ -52,6 +55,7 @@ impl From<StorageError> for BackupError {
     }
 }
 
+/// The numbers are stored in backups, so a new kind must be added at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BlockKind {
     Info = 1,
@@ -115,8 +119,8 @@ pub(super) fn put_row(block: &mut Vec<u8>, key: &[u8], value: &[u8]) {
 pub(super) fn read_row<'a>(
     reader: &mut FieldReader<'a>,
 ) -> Result<(&'a [u8], &'a [u8]), StorageError> {
-    let (key, value) = (reader.u32()?, reader.u32()?);
-    Ok((reader.take(key as usize)?, reader.take(value as usize)?))
+    let (key_len, value_len) = (reader.u32()?, reader.u32()?);
+    Ok((reader.take(key_len as usize)?, reader.take(value_len as usize)?))
 }
 
 pub(super) struct BlockWriter<'a> {
@@ -135,10 +139,10 @@ impl<'a> BlockWriter<'a> {
 
     pub(super) fn block(&mut self, kind: BlockKind, data: &[u8]) -> Result<(), BackupError> {
         let mut header = [0; BLOCK_HEADER_BYTES];
-        header[..4].copy_from_slice(&(data.len() as u32).to_le_bytes());
-        header[4] = kind as u8;
+        header[..KIND_AT].copy_from_slice(&(data.len() as u32).to_le_bytes());
+        header[KIND_AT] = kind as u8;
         self.crc = block_crc(self.crc, &header, data);
-        header[8..].copy_from_slice(&self.crc.to_le_bytes());
+        header[CRC_AT..].copy_from_slice(&self.crc.to_le_bytes());
         self.block.clear();
         self.block.extend_from_slice(&header);
         self.block.extend_from_slice(data);
@@ -151,7 +155,7 @@ fn u32_at(header: &[u8; BLOCK_HEADER_BYTES], at: usize) -> u32 {
 }
 
 fn block_crc(previous: u32, header: &[u8; BLOCK_HEADER_BYTES], data: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c_append(previous, &header[..8]), data)
+    crc32c::crc32c_append(crc32c::crc32c_append(previous, &header[..CRC_AT]), data)
 }
 
 #[derive(Debug)]
@@ -159,8 +163,7 @@ pub(super) struct BlockReader<R> {
     source: R,
     pub(super) version: u32,
     crc: u32,
-    /// How many bytes were read.
-    at: u64,
+    bytes_read: u64,
     data: Vec<u8>,
 }
 
@@ -179,11 +182,11 @@ impl<R: Read> BlockReader<R> {
                  restore the backup with the release that made it, or a newer one"
             )));
         }
-        Ok(Self { source, version, crc: 0, at: FILE_HEADER_BYTES as u64, data: Vec::new() })
+        Ok(Self { source, version, crc: 0, bytes_read: FILE_HEADER_BYTES as u64, data: Vec::new() })
     }
 
-    pub(super) fn at(&self) -> u64 {
-        self.at
+    pub(super) fn bytes_read(&self) -> u64 {
+        self.bytes_read
     }
 
     pub(super) fn next(&mut self) -> Result<(BlockKind, &[u8]), BackupError> {
@@ -191,11 +194,11 @@ impl<R: Read> BlockReader<R> {
         self.read_exact(BLOCK_HEADER_BYTES)?;
         header.copy_from_slice(&self.data);
         let length = u32_at(&header, 0);
-        let crc = u32_at(&header, 8);
-        let start = self.at;
+        let crc = u32_at(&header, CRC_AT);
+        let start = self.bytes_read;
         self.read_exact(length as usize)?;
         self.crc = block_crc(self.crc, &header, &self.data);
-        let kind = BlockKind::ALL.into_iter().find(|kind| *kind as u8 == header[4]);
+        let kind = BlockKind::ALL.into_iter().find(|kind| *kind as u8 == header[KIND_AT]);
         let Some(kind) = kind.filter(|_| self.crc == crc) else {
             return Err(BackupError::new(format!("the backup is damaged at byte {start}")));
         };
@@ -207,11 +210,11 @@ impl<R: Read> BlockReader<R> {
     fn read_exact(&mut self, length: usize) -> Result<(), BackupError> {
         self.data.clear();
         let read = self.source.by_ref().take(length as u64).read_to_end(&mut self.data)?;
-        self.at += read as u64;
+        self.bytes_read += read as u64;
         if read < length {
             return Err(BackupError::new(format!(
                 "the backup is incomplete: it ends after {} bytes",
-                self.at
+                self.bytes_read
             )));
         }
         Ok(())

@@ -4,22 +4,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::BackupError;
 
-/// How much the log may grow during a backup before the backup is cancelled.
+/// A backup is cancelled if the log grows by more bytes than this while it is being copied.
 const GROWTH_MAX: u64 = 8 << 30;
 
 #[derive(Debug)]
 pub(crate) struct LogHold {
-    /// The end of the log when the backup started.
-    log_end: u64,
+    log_end_at_start: u64,
     needed_from: AtomicU64,
     is_cancelled: AtomicBool,
 }
 
 impl LogHold {
-    pub(super) fn new(first: u64, log_end: u64) -> Self {
-        let needed_from = AtomicU64::new(first);
+    pub(super) fn new(log_start: u64, log_end: u64) -> Self {
+        let needed_from = AtomicU64::new(log_start);
         let is_cancelled = AtomicBool::new(false);
-        Self { log_end, needed_from, is_cancelled }
+        Self { log_end_at_start: log_end, needed_from, is_cancelled }
     }
 
     /// The offset from which the backup still needs the log, or `u64::MAX` if it needs no more
@@ -34,11 +33,11 @@ impl LogHold {
         }
     }
 
-    /// Cancels the backup if the log has grown too much, or if the storage cannot write. The disk
-    /// may be full because of the backup.
+    /// Cancels the backup if the log has grown too much, or if writes to storage fail: the segments
+    /// that the backup holds may have filled the disk.
     pub(crate) fn cancel_if_harmful(&self, log_end: u64, can_write: bool) {
         let is_copying = self.needed_from() != u64::MAX;
-        if !can_write || (is_copying && log_end - self.log_end > GROWTH_MAX) {
+        if !can_write || (is_copying && log_end - self.log_end_at_start > GROWTH_MAX) {
             self.is_cancelled.store(true, Ordering::Release);
             self.needed_from.store(u64::MAX, Ordering::Release);
         }

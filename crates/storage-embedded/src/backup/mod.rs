@@ -62,7 +62,7 @@ impl Backups {
         Self { checkpointer, events: folder.join("events") }
     }
 
-    /// Starts a backup. Returns `None` if another one is running. Blocks.
+    /// Starts a backup. Returns `None` if another one is running. This call blocks.
     pub fn start(&self) -> Result<Option<Backup>, StorageError> {
         let checkpointer = &self.checkpointer;
         // Checkpoint first, so that the restored broker has less to replay.
@@ -78,20 +78,21 @@ impl Backups {
         let hold = Arc::new(LogHold::new(checkpointer.wal.first(), checkpointer.wal.end()));
         progress.retention.hold = Arc::downgrade(&hold);
         drop(progress);
-        let log: u64 = segments.iter().map(|segment| segment.end - segment.base).sum();
-        let state: u64 = spaces.iter().map(|(space, _)| checkpointer.database.bytes(*space)).sum();
+        let log_bytes: u64 = segments.iter().map(|segment| segment.end - segment.base).sum();
+        let database_bytes: u64 =
+            spaces.iter().map(|(space, _)| checkpointer.database.bytes(*space)).sum();
         let info = BackupInfo {
             created_at_ms: wall_ms(),
             format: DataFormat::current(),
-            expected_bytes: log + state,
+            expected_bytes: log_bytes + database_bytes,
         };
         Ok(Some(Backup { info, segments, replay_from, spaces, hold, source: self.clone() }))
     }
 }
 
 impl Backup {
-    /// Writes the backup. Blocks whenever `out` blocks. If the backup fails, the error message is
-    /// written to `out` as the last block.
+    /// Writes the backup. This call waits for `out`. If the backup fails, it ends with a `Failed`
+    /// block that contains the error message.
     pub fn write(self, out: &mut dyn Write) -> Result<(), BackupError> {
         let mut out = BlockWriter::new(out, FIRST_VERSION)?;
         let hold = Arc::clone(&self.hold);
@@ -121,11 +122,12 @@ impl Backup {
             self.hold.release_below(segment.base);
             let next = self.segments.get(index + 1);
             let wal = &self.source.checkpointer.wal;
-            let (name, file, bytes) = wal.open_segment(segment, next.is_none())?;
+            let is_last = next.is_none();
+            let (name, file, length) = wal.open_segment(segment, is_last)?;
             out.block(BlockKind::File, format!("log/{name}").as_bytes())?;
             let (mut at, mut buffer) = (0, vec![0; BATCH_BYTES]);
-            while at < bytes {
-                let wanted = (bytes - at).min(BATCH_BYTES as u64) as usize;
+            while at < length {
+                let wanted = (length - at).min(BATCH_BYTES as u64) as usize;
                 let count = file.read_at(&mut buffer[..wanted], at)?;
                 if count == 0 {
                     return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
@@ -136,8 +138,8 @@ impl Backup {
                 at += count as u64;
             }
             // The restored broker reads the segment that contains `replay_from` and all later ones
-            // in full, and refuses to start if one is damaged. In older segments, it only skips the
-            // damaged messages.
+            // in full, and refuses to start if one is damaged, so check them now. In older
+            // segments, it only skips the damaged messages.
             if next.is_none_or(|next| next.base > self.replay_from) {
                 wal.check_segment(segment, next)?;
             }

@@ -23,6 +23,7 @@ pub struct Contents {
 pub(super) trait BackupSink {
     /// Starts a file. Its path has been validated.
     fn file(&mut self, path: &str) -> Result<(), BackupError>;
+    /// The next part of the current file.
     fn data(&mut self, bytes: &[u8]) -> Result<(), BackupError>;
     fn row(&mut self, space: Space, key: &[u8], value: &[u8]) -> Result<(), BackupError>;
 
@@ -61,7 +62,7 @@ impl<R: Read> BackupReader<R> {
         let mut blocks = BlockReader::open(source)?;
         let info = match blocks.next()? {
             (BlockKind::Info, data) => BackupInfo::decode(data)?,
-            _ => return Err(unexpected(&blocks)),
+            _ => return Err(unexpected_block(&blocks)),
         };
         Ok(Self { blocks, info })
     }
@@ -70,7 +71,7 @@ impl<R: Read> BackupReader<R> {
         &self.info
     }
 
-    /// Whether this is the backup of a cluster with its sessions. Earlier releases omitted them.
+    /// Whether this is a cluster backup that includes sessions. Earlier releases omitted them.
     pub fn has_cluster_sessions(&self) -> bool {
         self.blocks.version > FIRST_VERSION
     }
@@ -83,7 +84,7 @@ impl<R: Read> BackupReader<R> {
 
     pub(super) fn read_into(
         mut self,
-        target: &mut dyn BackupSink,
+        sink: &mut dyn BackupSink,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Contents, BackupError> {
         let mut contents = Contents::default();
@@ -91,22 +92,22 @@ impl<R: Read> BackupReader<R> {
         loop {
             let (kind, data) = self.blocks.next()?;
             match (kind, space) {
-                (BlockKind::File, _) => target.file(checked_path(data)?)?,
-                (BlockKind::Data, _) => target.data(data)?,
+                (BlockKind::File, _) => sink.file(checked_path(data)?)?,
+                (BlockKind::Data, _) => sink.data(data)?,
                 (BlockKind::Keyspace, _) => space = Some(keyspace(data)?),
                 (BlockKind::Rows, Some(space)) => {
                     let mut rows = FieldReader::new("backup", data);
                     while !rows.is_empty() {
                         let (key, value) = read_row(&mut rows)?;
-                        target.row(space, key, value)?;
-                        contents.count(space);
+                        sink.row(space, key, value)?;
+                        contents.count_row(space);
                     }
                 }
                 (BlockKind::Messages, _) => {
                     let mut rows = FieldReader::new("backup", data);
                     while !rows.is_empty() {
                         let (queue, message) = read_row(&mut rows)?;
-                        target.message(queue, message)?;
+                        sink.message(queue, message)?;
                         contents.queued_messages += 1;
                     }
                 }
@@ -115,18 +116,18 @@ impl<R: Read> BackupReader<R> {
                 }
                 (BlockKind::End, _) => break,
                 (BlockKind::Info, _) | (BlockKind::Rows, None) => {
-                    return Err(unexpected(&self.blocks));
+                    return Err(unexpected_block(&self.blocks));
                 }
             }
-            progress(self.blocks.at());
+            progress(self.blocks.bytes_read());
         }
-        contents.bytes = self.blocks.at();
+        contents.bytes = self.blocks.bytes_read();
         Ok(contents)
     }
 }
 
 impl Contents {
-    fn count(&mut self, space: Space) {
+    fn count_row(&mut self, space: Space) {
         match space {
             Space::Table(Table::Sessions) => self.sessions += 1,
             Space::Table(Table::Retained) => self.retained_messages += 1,
@@ -142,11 +143,11 @@ impl Contents {
     }
 }
 
-fn unexpected<R: Read>(blocks: &BlockReader<R>) -> BackupError {
-    BackupError::new(format!("the backup is damaged before byte {}", blocks.at()))
+fn unexpected_block<R: Read>(blocks: &BlockReader<R>) -> BackupError {
+    BackupError::new(format!("the backup is damaged before byte {}", blocks.bytes_read()))
 }
 
-fn text(data: &[u8]) -> Result<&str, BackupError> {
+fn utf8_name(data: &[u8]) -> Result<&str, BackupError> {
     std::str::from_utf8(data)
         .map_err(|_| BackupError::new("the backup has a name that is not UTF-8"))
 }
@@ -154,7 +155,7 @@ fn text(data: &[u8]) -> Result<&str, BackupError> {
 /// Validates a path. A backup may come from an untrusted source, so only files in `log/` and
 /// `events/` are restored.
 fn checked_path(data: &[u8]) -> Result<&str, BackupError> {
-    let path = text(data)?;
+    let path = utf8_name(data)?;
     let name = path.strip_prefix("log/").or_else(|| path.strip_prefix("events/"));
     match name {
         Some(name) if !name.is_empty() && !name.starts_with('.') && !name.contains('/') => Ok(path),
@@ -163,7 +164,7 @@ fn checked_path(data: &[u8]) -> Result<&str, BackupError> {
 }
 
 fn keyspace(data: &[u8]) -> Result<Space, BackupError> {
-    let name = text(data)?;
+    let name = utf8_name(data)?;
     let unknown = || {
         let text = format!("unknown table {name} in the backup; it may be from a newer release");
         BackupError::new(text)

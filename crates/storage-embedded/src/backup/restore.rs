@@ -25,6 +25,7 @@ const RESTORING: &str = "restoring";
 const RESTORED: &str = "restored";
 /// The parts of the data folder that a backup replaces.
 const PARTS: [&str; 3] = ["log", "state", "events"];
+/// The cache of the restored database is small, because a restore only writes.
 const CACHE_BYTES: u64 = 1 << 20;
 
 impl<R: Read> BackupReader<R> {
@@ -47,15 +48,15 @@ impl<R: Read> BackupReader<R> {
                 folder.display()
             )));
         }
-        let new = folder.join(RESTORING);
-        remove_folder(&new)?;
-        let written = self.write_to(&new, progress);
+        let restoring = folder.join(RESTORING);
+        remove_folder(&restoring)?;
+        let written = self.write_to(&restoring, progress);
         if written.is_err() {
-            remove_folder(&new)?;
+            remove_folder(&restoring)?;
         }
         let contents = written?;
-        fs::rename(&new, folder.join(RESTORED))?;
-        sync(folder)?;
+        fs::rename(&restoring, folder.join(RESTORED))?;
+        sync_folder(folder)?;
         format_file::write(folder, &format)?;
         finish_restore(folder)?;
         lock.end_use()?;
@@ -113,7 +114,9 @@ fn check_replaceable(folder: &Path) -> Result<(), BackupError> {
 struct RestoredFolder {
     folder: PathBuf,
     database: FjallDatabase,
+    /// The file that is being written.
     file: Option<File>,
+    /// Rows that are not committed to the database yet.
     rows: WriteBatch,
 }
 
@@ -129,9 +132,9 @@ impl RestoredFolder {
         self.database.flush();
         self.database.close();
         for part in PARTS {
-            sync(&self.folder.join(part))?;
+            sync_folder(&self.folder.join(part))?;
         }
-        Ok(sync(&self.folder)?)
+        Ok(sync_folder(&self.folder)?)
     }
 }
 
@@ -173,9 +176,9 @@ pub(crate) fn finish_restore(folder: &Path) -> io::Result<()> {
             fs::rename(new, old)?;
         }
     }
-    sync(folder)?;
+    sync_folder(folder)?;
     remove_folder(&restored)?;
-    sync(folder)
+    sync_folder(folder)
 }
 
 fn remove_folder(path: &Path) -> io::Result<()> {
@@ -185,6 +188,6 @@ fn remove_folder(path: &Path) -> io::Result<()> {
     }
 }
 
-fn sync(folder: &Path) -> io::Result<()> {
+fn sync_folder(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
