@@ -2,8 +2,8 @@
 //!
 //! The dispatcher's commits and the heartbeats need no transactions, because each node writes only
 //! its own. Only one node at a time may write table rows, but a node that has lost this role may
-//! not know it yet. So rows are written in transactions, and opening the writer fences all earlier
-//! ones (docs/decisions/019).
+//! not know it yet. So rows are written in transactions, and each new writer first fences all
+//! earlier ones (docs/decisions/019).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,8 @@ use sluice_telemetry::fail_point;
 use super::format::RecordHeader;
 use super::health::{KafkaHealth, log_line, unavailable};
 
-const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a write checks whether it was cancelled.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counts records that were not delivered.
@@ -59,6 +60,7 @@ pub(super) struct OutgoingRecord {
     pub(super) topic: String,
     pub(super) partition: u32,
     pub(super) key: Bytes,
+    /// `None` is a tombstone, which deletes the key from a compacted topic.
     pub(super) payload: Option<Vec<u8>>,
     pub(super) header: RecordHeader,
 }
@@ -95,7 +97,9 @@ impl BlockingWriter {
             return Ok(false);
         }
         let initialized = self.producer()?.init_transactions(TRANSACTION_TIMEOUT);
-        initialized.map_err(|error| self.fail("cannot initialize Kafka transactions", &error))?;
+        initialized.map_err(|error| {
+            self.discard_producer("cannot initialize Kafka transactions", &error)
+        })?;
         Ok(true)
     }
 
@@ -103,8 +107,9 @@ impl BlockingWriter {
         self.config.get("transactional.id").is_some()
     }
 
-    /// Drops the producer. The next writer to call `fence_others` aborts any transaction left open.
-    fn fail(&mut self, what: &str, error: &KafkaError) -> StorageError {
+    /// Drops the producer after an error, and converts the error. The next writer to call
+    /// `fence_others` aborts any transaction left open.
+    fn discard_producer(&mut self, what: &str, error: &KafkaError) -> StorageError {
         self.producer = None;
         unavailable(what, error)
     }
@@ -121,7 +126,7 @@ impl BlockingWriter {
         let is_transactional = self.is_transactional();
         let producer = self.producer()?;
         if is_transactional && let Err(error) = producer.begin_transaction() {
-            return Err(self.fail("cannot write rows", &error));
+            return Err(self.discard_producer("cannot write rows", &error));
         }
         let mut send_error = None;
         for record in records {
@@ -145,7 +150,7 @@ impl BlockingWriter {
         }
         while producer.in_flight_count() > 0 && !cancelled() {
             // Sends lingering records at once. A timeout is not an error here.
-            drop(producer.flush(FLUSH_INTERVAL));
+            drop(producer.flush(CANCEL_CHECK_INTERVAL));
         }
         let is_complete = send_error.is_none()
             && failed.load(Ordering::Relaxed) == failed_before
@@ -153,7 +158,7 @@ impl BlockingWriter {
         if is_complete {
             if is_transactional && let Err(error) = producer.commit_transaction(TRANSACTION_TIMEOUT)
             {
-                return Err(self.fail("cannot write rows", &error));
+                return Err(self.discard_producer("cannot write rows", &error));
             }
             return Ok(());
         }

@@ -23,19 +23,22 @@ use super::health::KafkaHealth;
 use super::tables::KafkaTableStore;
 use super::{KafkaSettings, position};
 
-/// Encoding the dispatcher's state above this size is expensive, so it is done less often.
+/// A dispatcher state above this size is expensive to encode, so it is committed at most once per
+/// `LARGE_STATE_INTERVAL`.
 const LARGE_STATE_BYTES: usize = 4096;
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(200);
 const ROWS_PER_WRITE: usize = 4096;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often to check how far the log has been read.
-const TICK: Duration = Duration::from_millis(5);
+/// How often a new table writer checks whether it has caught up with the log.
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The next commit to write.
+/// The work that other threads have requested from the checkpointer thread.
 #[derive(Default)]
-pub(super) struct NextCommit {
+pub(super) struct PendingWork {
+    /// The next commit to write.
     commit: Option<Commit>,
+    /// The size of the dispatcher's state when it was last encoded.
     state_bytes: usize,
     state_encoded_at: Option<Instant>,
     /// The thread has something to do.
@@ -53,7 +56,7 @@ pub(super) struct KafkaCheckpointer {
     pub(super) tables: Arc<KafkaTableStore>,
     pub(super) health: Arc<KafkaHealth>,
     pub(super) peers: Arc<Peers>,
-    pub(super) pending: Mutex<NextCommit>,
+    pub(super) pending: Mutex<PendingWork>,
     pub(super) wakeup: Condvar,
 }
 
@@ -94,6 +97,7 @@ impl KafkaCheckpointer {
         let mut pending = self.pending.lock();
         pending.state_bytes = state.len();
         pending.state_encoded_at = Some(Instant::now());
+        // `write_commit` fills in `tables_written_below`.
         pending.commit =
             Some(Commit { position, tables_written_below: 0, members: members.clone(), state });
         pending.is_woken = true;
@@ -184,6 +188,7 @@ impl KafkaCheckpointer {
     ) -> Result<(), StorageError> {
         commit.tables_written_below = self.tables_written_below();
         if self.peers.is_fenced() {
+            // The other nodes have declared this one failed.
             return Ok(());
         }
         let record = OutgoingRecord {
@@ -215,7 +220,8 @@ impl KafkaCheckpointer {
         // Take this position first: any row that the reader adds afterwards lies at or above it.
         let read_to = self.queue.read_to();
         let unwritten = self.tables.unwritten.lock();
-        let first = |rows: &VecDeque<(u64, Row)>| rows.front().map_or(u64::MAX, |row| row.0);
+        let first =
+            |rows: &VecDeque<(u64, Row)>| rows.front().map_or(u64::MAX, |(position, _)| *position);
         first(&unwritten.immediate).min(first(&unwritten.after_commit)).min(read_to)
     }
 
@@ -238,10 +244,10 @@ impl KafkaCheckpointer {
         }
         let Some(row_writer) = &mut state.row_writer else { return Ok(()) };
         // Another node may have to start from an older commit. It needs the subscriptions and
-        // retained messages as they were then.
+        // retained messages as they were then, so write these only up to the oldest commit.
         let members = self.peers.members();
         let oldest_other = members.min_commit_except(self.peers.node()).unwrap_or(u64::MAX);
-        let committed = state.committed.position.min(oldest_other);
+        let oldest_commit = state.committed.position.min(oldest_other);
         loop {
             let _writing = tables.write_lock.lock();
             let unwritten = tables.unwritten.lock();
@@ -250,7 +256,7 @@ impl KafkaCheckpointer {
             let after_commit: Vec<_> = unwritten
                 .after_commit
                 .iter()
-                .take_while(|(position, _)| *position < committed)
+                .take_while(|(position, _)| *position < oldest_commit)
                 .take(ROWS_PER_WRITE)
                 .cloned()
                 .collect();
@@ -322,11 +328,12 @@ impl KafkaCheckpointer {
             if should_stop() {
                 return false;
             }
-            std::thread::sleep(TICK);
+            std::thread::sleep(CATCH_UP_POLL_INTERVAL);
         }
         true
     }
 
+    /// Deletes old data and checks Kafka's health, at most once per `MAINTENANCE_INTERVAL`.
     fn maintain(&self, state: &mut CheckpointerState) {
         if state.last_maintenance.elapsed() < MAINTENANCE_INTERVAL {
             return;
@@ -397,6 +404,7 @@ fn commit_key(settings: &KafkaSettings, node: &str) -> Bytes {
     format!("{}{node}", commit_key_prefix(settings)).into()
 }
 
+/// The `0` in the prefix is the log's partition.
 pub(super) fn commit_key_prefix(settings: &KafkaSettings) -> String {
     format!("commit/{}/{}/0/", settings.consumer_name, settings.config.topics.log.name)
 }

@@ -37,7 +37,7 @@ enum ConsumerEntry {
     /// Changes to the table of retained messages, from a record that contains no messages to route.
     /// They take effect once everything before them has been routed.
     Retained(Vec<Row>),
-    /// A change that the dispatcher must apply before the records after it.
+    /// A change that the dispatcher must apply before it routes later records.
     Change(ClusterChange, NewBatch),
 }
 
@@ -61,7 +61,9 @@ struct UnroutedRecord {
 
 #[derive(Default)]
 struct Inner {
+    /// Each entry with its offset.
     entries: VecDeque<(u64, ConsumerEntry)>,
+    /// The size and the number of the messages in `entries`.
     bytes: usize,
     messages: usize,
     /// The reader has read everything below this offset.
@@ -114,7 +116,7 @@ impl ConsumerQueue {
         self.advance(inner, offset);
     }
 
-    /// Adds a record without messages. `retained` are its retained rows, and may be empty.
+    /// Adds a record without messages. `retained` holds its rows of retained messages, if any.
     pub(super) fn push_retained(&self, offset: u64, retained: Vec<Row>) {
         let mut inner = self.inner.lock();
         if !retained.is_empty() {
@@ -180,7 +182,8 @@ impl ConsumerQueue {
         }
     }
 
-    /// Bytes of all records that were read but not routed, and the age of the oldest one.
+    /// Bytes of all records that were read but not routed, and the age of the oldest one in
+    /// milliseconds.
     pub(super) fn lag(&self) -> (u64, u64) {
         let inner = self.inner.lock();
         let age_ms = inner
@@ -190,6 +193,7 @@ impl ConsumerQueue {
         (inner.unrouted_bytes, age_ms)
     }
 
+    /// Takes the next batch, or retained rows that must be applied before it.
     fn take(&self, incarnation: u64) -> TakeResult {
         let mut inner = self.inner.lock();
         let mut items = Vec::new();
@@ -268,7 +272,8 @@ pub(super) struct KafkaLogConsumer {
     pub(super) checkpointer: Arc<KafkaCheckpointer>,
     pub(super) tables: Arc<KafkaTableStore>,
     pub(super) incarnation: u64,
-    /// The cluster members at the last commit and after each later change, by log offset.
+    /// The cluster members at the last commit and after each later change, each with the offset
+    /// from which they apply.
     pub(super) members: VecDeque<(u64, Arc<Members>)>,
     /// Retained rows of the last batch, which take effect once it has been routed.
     pub(super) retained: Option<(Position, Vec<Row>)>,
@@ -320,6 +325,7 @@ impl LogConsumer for KafkaLogConsumer {
         self.queue.mark_routed(position.offset);
         // The dispatcher runs only after the tables have been loaded.
         self.tables.set_loaded();
+        // Discard older entries, so that the first one holds the members at `position`.
         while self.members.get(1).is_some_and(|(from, _)| *from < position.offset) {
             self.members.pop_front();
         }

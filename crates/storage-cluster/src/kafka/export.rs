@@ -1,4 +1,4 @@
-//! `ClusterExport` on Kafka and Redis.
+//! Implements `ClusterExport`, which reads the log and the queues of a cluster for a backup.
 
 use std::sync::Arc;
 

@@ -14,7 +14,7 @@
 //! Addressed    metadata length u32 · metadata · the batch            as above
 //! Moved        as Addressed, with the source queue of each copy in   as above
 //!              the metadata
-//! Rows         the rows of one put                                   writer's put counter
+//! Rows         the rows of one `put`                                 writer's put counter
 //! UnsyncedRows as above                                              as above
 //! TableRow     version u8 · value; no payload if deleted             position in the log
 //! State        version u8 · fields                                   a commit's position, or 0
@@ -33,7 +33,7 @@ use sluice_storage::{
     QueueKey, Row, SourceQueue, StorageError, Table, retained_row,
 };
 
-/// A queue, and the sequence number of an entry in it.
+/// The queue from which a copy was moved, and its sequence number there.
 type SourceEntry = (Arc<SourceQueue>, u64);
 
 /// The version of all formats. Records of another version are rejected.
@@ -130,10 +130,23 @@ struct AddressedMetadata<'a> {
     copies: Vec<CopyFields>,
 }
 
-/// The fields of one copy: QoS, RETAIN, subscription identifiers and, for a message of a shared
-/// group, `(offset, index, group)`. Offset and index identify the `GroupDecision`; both are 0 for a
-/// moved copy.
-type CopyFields = (u8, bool, Vec<u32>, Option<(u64, u32, u64)>);
+/// The stored form of an [`AddressedCopy`].
+#[derive(Serialize, Deserialize)]
+struct CopyFields {
+    qos: u8,
+    retain: bool,
+    subscription_ids: Vec<u32>,
+    /// `None` unless the message belongs to a shared group.
+    decision: Option<DecisionFields>,
+}
+
+/// The stored form of a [`GroupDecision`]. For a moved copy, `offset` and `index` are 0.
+#[derive(Serialize, Deserialize)]
+struct DecisionFields {
+    offset: u64,
+    index: u32,
+    group: u64,
+}
 
 #[derive(Serialize, Deserialize)]
 struct MovedMetadata<'a> {
@@ -142,7 +155,8 @@ struct MovedMetadata<'a> {
     /// Kind, name, incarnation and epoch of each queue that copies move from.
     #[serde(borrow)]
     sources: Vec<(u8, &'a str, u64, Option<u64>)>,
-    /// For each copy, the index of its source and the sequence number there.
+    /// For each copy, the index of its queue in `sources` and its sequence number in that queue.
+    /// `None` if the copy was not moved.
     entries: Vec<Option<(u32, u64)>>,
 }
 
@@ -165,7 +179,7 @@ fn queue_key(kind: u8, name: &str) -> Result<QueueKey, StorageError> {
     }
 }
 
-/// Returns the payload, and the kind of the record.
+/// Returns the kind and the payload of the record.
 pub(super) fn encode_addressed(
     to: &QueueKey,
     incarnation: u64,
@@ -177,11 +191,14 @@ pub(super) fn encode_addressed(
         let decision = match &copy.origin {
             CopyOrigin::Retained => None,
             CopyOrigin::Decided(GroupDecision { position, index, group }) => {
-                Some((position.offset, *index, *group))
+                Some(DecisionFields { offset: position.offset, index: *index, group: *group })
             }
-            CopyOrigin::Moved(MovedFrom { group, .. }) => Some((0, 0, *group)),
+            CopyOrigin::Moved(MovedFrom { group, .. }) => {
+                Some(DecisionFields { offset: 0, index: 0, group: *group })
+            }
         };
-        (qos.bits(), retain, copy.subscription_ids.to_vec(), decision)
+        let subscription_ids = copy.subscription_ids.to_vec();
+        CopyFields { qos: qos.bits(), retain, subscription_ids, decision }
     };
     let addressed = AddressedMetadata {
         queue_kind: queue_kind(to),
@@ -231,7 +248,9 @@ fn moved_metadata<'a>(
 }
 
 /// Returns the queue and the sequence number from which each copy of a `Moved` record was moved.
-fn decode_entries(metadata: &MovedMetadata<'_>) -> Result<Vec<Option<SourceEntry>>, StorageError> {
+fn decode_source_entries(
+    metadata: &MovedMetadata<'_>,
+) -> Result<Vec<Option<SourceEntry>>, StorageError> {
     let mut sources = Vec::with_capacity(metadata.sources.len());
     for (kind, name, incarnation, epoch) in &metadata.sources {
         let queue = queue_key(*kind, name)?;
@@ -246,30 +265,30 @@ fn decode_entries(metadata: &MovedMetadata<'_>) -> Result<Vec<Option<SourceEntry
     metadata.entries.iter().map(decode_one).collect()
 }
 
-fn decode_addressed(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageError> {
+fn decode_addressed(kind: RecordKind, payload: &[u8]) -> Result<LogItem, StorageError> {
     let truncated = || damaged("the metadata of addressed copies is truncated");
     let (length, rest) = payload.split_first_chunk::<4>().ok_or_else(truncated)?;
     let length = u32::from_le_bytes(*length) as usize;
     let (metadata, body) = rest.split_at_checked(length).ok_or_else(truncated)?;
-    let (metadata, entries) = if is_moved {
+    let (metadata, entries) = if kind == RecordKind::Moved {
         let metadata: MovedMetadata<'_> = decode(metadata, "a record of moved copies")?;
-        let entries = decode_entries(&metadata)?;
+        let entries = decode_source_entries(&metadata)?;
         (metadata.addressed, entries)
     } else {
         (decode(metadata, "a record of addressed copies")?, Vec::new())
     };
     let mut entries = entries.into_iter();
     let mut copies = Vec::with_capacity(metadata.copies.len());
-    for (qos, retain, subscription_ids, decision) in metadata.copies {
+    for CopyFields { qos, retain, subscription_ids, decision } in metadata.copies {
         let qos =
             QoS::from_bits(qos).ok_or_else(|| damaged("an addressed copy has no valid QoS"))?;
         let origin = match (decision, entries.next().flatten()) {
             (None, None) => CopyOrigin::Retained,
-            (Some((offset, index, group)), None) => {
+            (Some(DecisionFields { offset, index, group }), None) => {
                 let position = Position { partition: 0, offset };
                 CopyOrigin::Decided(GroupDecision { position, index, group })
             }
-            (Some((_, _, group)), Some((from, seq))) => {
+            (Some(DecisionFields { group, .. }), Some((from, seq))) => {
                 CopyOrigin::Moved(MovedFrom { from, seq, group })
             }
             (None, Some(_)) => return Err(damaged("a moved copy has no group")),
@@ -292,8 +311,7 @@ fn decode_addressed(payload: &[u8], is_moved: bool) -> Result<LogItem, StorageEr
 /// Decodes a record of messages.
 pub(super) fn decode_messages(kind: RecordKind, payload: &[u8]) -> Result<LogItem, StorageError> {
     let body = match kind {
-        RecordKind::Addressed => return decode_addressed(payload, false),
-        RecordKind::Moved => return decode_addressed(payload, true),
+        RecordKind::Addressed | RecordKind::Moved => return decode_addressed(kind, payload),
         RecordKind::PublishesWithRetained => split_retained_indices(payload)?.1,
         _ => payload,
     };
@@ -382,7 +400,7 @@ pub(super) const FORMAT_KEY: &str = "format";
 /// Properties of the cluster that are fixed at its first start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PinnedProperties {
-    /// The log's incarnation.
+    /// A random number that distinguishes this log from earlier ones that were deleted.
     pub(super) incarnation: u64,
     /// The number of partitions of each topic.
     pub(super) partitions: Vec<(String, u32)>,

@@ -10,9 +10,10 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use sluice_storage::StorageError;
 use sluice_telemetry::Throttle;
 
-static CONNECTION_FAILED: Throttle = Throttle::per_minute();
+static CONNECTION_FAILURE_THROTTLE: Throttle = Throttle::per_minute();
 
-/// The current problem with Kafka, if any. All Kafka clients of this node share it.
+/// The current problem with Kafka, if any. The Kafka clients of the publish log and the tables
+/// share one instance, and those of the application logs share another.
 #[derive(Debug, Default)]
 pub(super) struct KafkaHealth {
     problem: Mutex<Option<String>>,
@@ -85,13 +86,14 @@ pub(super) fn log_line(level: RDKafkaLogLevel, facility: &str, message: &str) {
         tracing::debug!(facility, "kafka: {message}");
     } else if facility != "FAIL" {
         tracing::info!(facility, "kafka: {message}");
-    } else if let Some(suppressed) = CONNECTION_FAILED.ready() {
+    } else if let Some(suppressed) = CONNECTION_FAILURE_THROTTLE.ready() {
         // While Kafka is unavailable, librdkafka repeats this line several times a second.
         tracing::info!(facility, suppressed, "kafka: {message}");
     }
 }
 
-/// Converts a Kafka error. For an authorization failure, the message names the missing permission.
+/// Converts a Kafka error to `Unavailable`. An authorization failure becomes `Rejected` instead,
+/// with a message that names the missing permission.
 pub(super) fn unavailable(what: &str, error: &KafkaError) -> StorageError {
     let missing = match error.rdkafka_error_code() {
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => "the topic",

@@ -13,8 +13,8 @@ use super::KafkaSettings;
 use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::format::{RecordHeader, RecordKind, encode_state};
 
-/// How often the thread checks whether it must stop.
-const TICK: Duration = Duration::from_millis(50);
+/// How often the thread checks whether a heartbeat is due, and whether it must stop.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct Heartbeat {
     pub(super) settings: Arc<KafkaSettings>,
@@ -30,7 +30,7 @@ impl Heartbeat {
         let mut last_sent: Option<Instant> = None;
         while !stopped() && !self.peers.is_fenced() {
             if last_sent.is_some_and(|at| at.elapsed() < self.settings.heartbeat_interval) {
-                std::thread::sleep(TICK);
+                std::thread::sleep(CHECK_INTERVAL);
                 continue;
             }
             last_sent = Some(Instant::now());

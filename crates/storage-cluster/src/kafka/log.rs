@@ -27,10 +27,12 @@ pub(super) struct KafkaLog {
     pub(super) health: Arc<KafkaHealth>,
     /// The commit that this node started from.
     pub(super) committed: Commit,
-    /// The shared group members that were already chosen for messages after that commit.
+    /// The shared group members that were already chosen for messages after that commit, each with
+    /// the position of the record that contains the decision.
     pub(super) decided: Vec<(Position, GroupDecision)>,
     /// The end of the log when this node started.
     pub(super) end_at_start: u64,
+    /// Whether [`PublishLog::consumer`] has been called.
     pub(super) has_consumer: AtomicBool,
     /// Collects the messages returned to shared groups while a backup is running.
     pub(super) returned: Arc<Mutex<Weak<ReturnedMessages>>>,

@@ -51,10 +51,11 @@ use crate::Redis;
 pub use application::ApplicationLogs;
 pub use settings::KafkaSettings;
 
-// The phases of the backend's lifecycle. The threads run until `STOPPING` or `STOPPED`; in
-// `STOPPING`, the checkpointer writes the last commit and the remaining rows before it exits.
+// The phases of the backend's lifecycle. The phase never decreases.
 const RUNNING: u8 = 0;
+/// The threads exit, but the checkpointer first writes the last commit and the remaining rows.
 const STOPPING: u8 = 1;
+/// The threads exit without writing a checkpoint.
 const STOPPED: u8 = 2;
 
 /// The running backend. If it is dropped without [`Kafka::stop`], the next start recovers as after

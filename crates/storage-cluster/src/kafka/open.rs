@@ -80,7 +80,7 @@ impl StateTopicContents {
     }
 
     /// The commit from which this node starts: the oldest among the commits of all cluster members,
-    /// because all nodes have processed everything below it.
+    /// because all nodes have processed everything below it. A new cluster starts at position 1.
     fn start_commit(&self) -> Commit {
         let newest = self.commits.values().max_by_key(|commit| commit.position);
         let Some(newest) = newest else {
@@ -153,7 +153,7 @@ pub(super) fn open(settings: KafkaSettings) -> Result<Kafka, StorageError> {
     startup.open().inspect_err(|_| phase.store(STOPPED, Ordering::Release))
 }
 
-/// A random number: the keys of the hasher come from the operating system.
+/// Returns a random number. `RandomState` gets its keys from the operating system.
 fn random() -> u64 {
     use std::hash::{BuildHasher, Hasher};
     let mut hasher = std::collections::hash_map::RandomState::new().build_hasher();
@@ -161,7 +161,9 @@ fn random() -> u64 {
     hasher.finish()
 }
 
-fn deadline_check(deadline: Instant) -> impl Fn() -> bool {
+/// Starts a timer. The returned function tells whether it has expired.
+fn start_timer(timeout: Duration) -> impl Fn() -> bool {
+    let deadline = Instant::now() + timeout;
     move || Instant::now() > deadline
 }
 
@@ -169,8 +171,8 @@ fn deadline_check(deadline: Instant) -> impl Fn() -> bool {
 struct LogTail {
     /// The end of the log when it was read.
     end: u64,
-    /// The shared group members that were already chosen for messages. The replay must not choose
-    /// again.
+    /// The shared group members that were already chosen for messages. When the dispatcher routes
+    /// these messages again, it must not choose other members.
     decided: Vec<(Position, GroupDecision)>,
     /// The cluster members at the end.
     members: Members,
@@ -183,7 +185,7 @@ impl KafkaStartup {
             format.check("the data in Kafka and Redis")?;
         }
         let committed = stored.start_commit();
-        let own_position =
+        let own_commit_position =
             stored.commits.get(&self.settings.node).map_or(0, |commit| commit.position);
         let pinned = self.store_or_check_pinned(stored.pinned)?;
         self.record_format(stored.format.as_ref())?;
@@ -191,10 +193,11 @@ impl KafkaStartup {
         let timeout_ms = self.settings.failure_timeout.as_millis() as u64;
         let node = &self.settings.node;
         let members = committed.members.clone();
-        let peers = Arc::new(Peers::new(node, self.run, members, own_position, timeout_ms));
+        let peers = Arc::new(Peers::new(node, self.run, members, own_commit_position, timeout_ms));
         peers.record_commit(committed.position, committed.tables_written_below);
-        if own_position < committed.position {
-            self.write_first_commit(&committed)?;
+        // This node is new, or its commit is left over from an earlier membership.
+        if own_commit_position < committed.position {
+            self.write_start_commit(&committed)?;
         }
         self.join(&committed)?;
         // Send heartbeats from here on: the rest of startup may take longer than the failure
@@ -335,7 +338,7 @@ impl KafkaStartup {
         self.write_state(pinned_key(self.run), encode_state(&pinned))?;
         // Another node may have written its record first. A record that was just written can take a
         // moment to become readable.
-        let is_timed_out = deadline_check(Instant::now() + self.settings.config.command_timeout);
+        let is_timed_out = start_timer(self.settings.config.command_timeout);
         loop {
             if let Some(pinned) = self.read_state()?.pinned {
                 return Ok(pinned);
@@ -368,7 +371,7 @@ impl KafkaStartup {
             payload: Some(payload),
             header: RecordHeader { kind: RecordKind::State, writer: self.run, number: 0 },
         };
-        let is_timed_out = deadline_check(Instant::now() + self.settings.config.command_timeout);
+        let is_timed_out = start_timer(self.settings.config.command_timeout);
         self.writer.lock().write(&[record], &is_timed_out)
     }
 
@@ -395,17 +398,17 @@ impl KafkaStartup {
             node: self.settings.node.clone(),
             commit: committed.position,
         };
-        let is_timed_out = deadline_check(Instant::now() + self.settings.config.command_timeout);
+        let is_timed_out = start_timer(self.settings.config.command_timeout);
         announce(&mut self.writer.lock(), &self.log_topic, self.run, &record, &is_timed_out)
     }
 
-    /// Stores a new node's starting commit under its own name. Otherwise, another node that starts
+    /// Stores the starting commit under this node's name. Otherwise, another node that starts
     /// before this node's next commit could skip messages that this node has not stored in their
     /// queues yet.
     ///
     /// This also replaces a commit that is left over from an earlier membership. Once this node has
     /// joined, other nodes would start from that commit, although its records may be deleted.
-    fn write_first_commit(&self, committed: &Commit) -> Result<(), StorageError> {
+    fn write_start_commit(&self, committed: &Commit) -> Result<(), StorageError> {
         let key = format!("{}{}", commit_key_prefix(&self.settings), self.settings.node);
         self.write_state(key, encode_state(committed))
     }
@@ -429,8 +432,8 @@ impl KafkaStartup {
             // The rows at this position may not be in their table topics yet.
             let is_unwritten = at.offset >= committed.tables_written_below;
             // Rows and addressed copies that a node wrote after it was declared failed have no
-            // effect. The commit lists the live nodes. This list is valid back to the last
-            // membership change. Older records all count as valid, because ignoring a valid one
+            // effect. The commit tells which nodes were alive, but only back to the last membership
+            // change before it. Older records all count as valid, because ignoring a valid one
             // would lose its rows.
             let knows_members = is_after_commit || at.offset > committed.members.last_change();
             let is_valid = !knows_members || tail.members.is_active(record.header.writer);

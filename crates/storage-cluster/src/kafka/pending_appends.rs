@@ -12,7 +12,7 @@ use sluice_storage::{AppendCallback, AppendOutcome};
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
-struct UnconfirmedAppend {
+struct PendingAppend {
     callback: Arc<dyn AppendCallback>,
     append_id: u64,
     bytes: u64,
@@ -24,15 +24,15 @@ struct UnconfirmedAppend {
 
 #[derive(Default)]
 struct Inner {
-    /// The number of the first append in the list.
-    first: u64,
-    appends: VecDeque<UnconfirmedAppend>,
+    /// The number of the first append in `appends`.
+    first_number: u64,
+    appends: VecDeque<PendingAppend>,
     /// Bytes of stored records that the reader has not reached.
     unread_bytes: u64,
 }
 
-/// Pending appends, numbered in order. Callers limit how many they have pending
-/// (`listener.read_ahead`, `listener.inbound_budget_bytes`).
+/// Pending appends, numbered in order. The list needs no limit of its own, because the settings
+/// `listener.read_ahead` and `listener.inbound_budget_bytes` limit what publishers have pending.
 #[derive(Default)]
 pub(super) struct PendingAppends {
     inner: Mutex<Inner>,
@@ -55,10 +55,10 @@ impl PendingAppends {
         send: impl FnOnce(u64) -> Result<(), AppendOutcome>,
     ) {
         let mut inner = self.inner.lock();
-        let number = inner.first + inner.appends.len() as u64;
+        let number = inner.first_number + inner.appends.len() as u64;
         let outcome = send(number).err();
         let started = Instant::now();
-        inner.appends.push_back(UnconfirmedAppend {
+        inner.appends.push_back(PendingAppend {
             callback,
             append_id,
             bytes,
@@ -105,7 +105,7 @@ impl PendingAppends {
                 return;
             };
             let Some(append) = inner.appends.pop_front() else { return };
-            inner.first += 1;
+            inner.first_number += 1;
             if let AppendOutcome::Stored(position) = outcome {
                 if !append.is_read {
                     inner.unread_bytes += append.bytes;
@@ -133,8 +133,8 @@ impl PendingAppends {
 }
 
 impl Inner {
-    fn get_mut(&mut self, number: u64) -> Option<&mut UnconfirmedAppend> {
-        let index = number.checked_sub(self.first)?;
+    fn get_mut(&mut self, number: u64) -> Option<&mut PendingAppend> {
+        let index = number.checked_sub(self.first_number)?;
         self.appends.get_mut(usize::try_from(index).ok()?)
     }
 }

@@ -82,6 +82,7 @@ impl LogReader {
 
     fn read(&self, message: &BorrowedMessage<'_>) -> Result<(), StorageError> {
         let Some(record) = parse(&self.topic, message)? else {
+            // Another program wrote the record.
             let offset = u64::try_from(message.offset()).unwrap_or(0);
             self.queue.skip(position(offset).offset);
             return Ok(());
@@ -161,7 +162,7 @@ impl LogReader {
             Vec::new()
         };
         if !retained.is_empty() {
-            self.apply_rows(at, retained.clone(), true);
+            self.apply_rows(at, retained.clone(), record.header.kind);
         }
         // The publisher gets its acknowledgement before any subscriber receives the message.
         self.complete_append(record, AppendOutcome::Stored(at));
@@ -172,17 +173,19 @@ impl LogReader {
     fn read_rows(&self, at: Position, record: &StoredRecord<'_>) -> Result<(), StorageError> {
         let rows = decode_rows(record.payload.unwrap_or_default())?;
         let retained = rows.iter().filter(|row| row.table == Table::Retained).cloned().collect();
-        self.apply_rows(at, rows, record.header.kind == RecordKind::Rows);
+        self.apply_rows(at, rows, record.header.kind);
         self.queue.push_retained(at.offset, retained);
         self.complete_append(record, AppendOutcome::Stored(at));
         Ok(())
     }
 
-    /// Applies rows to the tables; `durable` rows are also copied to their table topics.
-    fn apply_rows(&self, at: Position, rows: Vec<Row>, durable: bool) {
+    /// Applies the rows of a record to the tables, and tells the dispatcher about claimed sessions.
+    fn apply_rows(&self, at: Position, rows: Vec<Row>, kind: RecordKind) {
         if at.offset < self.applied_at_start {
             return;
         }
+        // Only durable rows are copied to their table topics.
+        let durable = kind != RecordKind::UnsyncedRows;
         for (client, by) in self.tables.apply(at.offset, rows, durable) {
             let change = ClusterChange::Claimed { client, by };
             self.queue.push_change(at.offset, change, NewBatch::AfterAddressedCopies);
@@ -205,6 +208,7 @@ impl LogReader {
     }
 }
 
+/// Whether the batch contains only Wills.
 pub(super) fn is_will(batch: &Batch) -> bool {
     batch.views().all(|view| view.kind == Kind::Will)
 }

@@ -37,12 +37,12 @@ pub(super) struct DeliveryState {
     received: BTreeSet<u64>,
     /// The packet ids that are reserved for messages from `acked_below` on.
     id_ranges: VecDeque<PacketIdRange>,
-    /// The send position: the connection last reported that it had sent the messages below this
-    /// sequence number.
+    /// The send position: the connection has sent the messages below this sequence number. For an
+    /// integration, this is the position that [`Self::move_to`] last set.
     sent_below: u64,
     /// The send position is final: the connection reported it when it ended, so no later message
     /// was sent.
-    sent_below_exact: bool,
+    is_sent_below_final: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ struct ReadRecord {
     source: SourceId,
 }
 
-/// The stored form.
+/// The part of a [`DeliveryState`] that is stored in Redis.
 #[derive(Serialize, Deserialize)]
 struct StoredState {
     acked_below: u64,
@@ -59,11 +59,13 @@ struct StoredState {
     /// Ranges: first sequence number, and one past the last.
     acked: Vec<(u64, u64)>,
     received: Vec<u64>,
+    /// The `first_seq`, `first_id` and `count` of each [`PacketIdRange`].
     id_ranges: Vec<(u64, u16, u16)>,
     sent_below: u64,
-    sent_below_exact: bool,
+    is_sent_below_final: bool,
 }
 
+/// One past the last sequence number of the range.
 fn end_of(range: &PacketIdRange) -> u64 {
     range.first_seq.saturating_add(u64::from(range.count))
 }
@@ -77,8 +79,8 @@ impl DeliveryState {
         self.acked_below
     }
 
-    pub(super) fn sent_below_exact(&self) -> bool {
-        self.sent_below_exact
+    pub(super) fn is_sent_below_final(&self) -> bool {
+        self.is_sent_below_final
     }
 
     pub(super) fn is_acked(&self, seq: u64) -> bool {
@@ -99,7 +101,7 @@ impl DeliveryState {
             return None;
         }
         if seq >= self.read_below {
-            // There are no records at the offsets in between.
+            // If offsets were skipped, they have no records.
             self.read_below = seq + 1;
             let last = self.window.back().map(|record| record.source).or(self.last_source);
             if is_new_record(source, last) {
@@ -158,8 +160,8 @@ impl DeliveryState {
     /// back, so that messages are sent again. It must not move back to a duplicate, because the
     /// sources of earlier records are no longer known.
     pub(super) fn move_to(&mut self, seq: u64) {
-        // `sent_below` holds the previous position. Setting the same position again is not a
-        // rewind, even if `acked_below` has since moved past duplicates.
+        // Setting the previous position (`sent_below`) again is not a rewind, even if `acked_below`
+        // has since moved past duplicates.
         if seq < self.acked_below && seq != self.sent_below {
             *self = Self { acked_below: seq, read_below: seq, ..Self::new() };
         }
@@ -171,7 +173,7 @@ impl DeliveryState {
     /// empty `seqs` marks the final report of a connection that has ended.
     pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) {
         self.sent_below = self.sent_below.max(sent_below);
-        self.sent_below_exact = seqs.is_empty();
+        self.is_sent_below_final = seqs.is_empty();
         self.remove_entries(seqs);
     }
 
@@ -193,7 +195,7 @@ impl DeliveryState {
         let is_known = self.id_ranges.iter().any(|known| known.first_seq == range.first_seq);
         if range.count > 0 && !is_known && end_of(&range) > self.acked_below {
             self.id_ranges.push_back(range);
-            self.sent_below_exact = false;
+            self.is_sent_below_final = false;
         }
     }
 
@@ -215,7 +217,7 @@ impl DeliveryState {
     }
 
     pub(super) fn queue_state(&self, incarnation: u64, end: u64) -> QueueState {
-        let sent_below = if self.sent_below_exact {
+        let sent_below = if self.is_sent_below_final {
             self.sent_below
         } else {
             // Without the connection's final report, all reserved ids may have been used.
@@ -236,13 +238,13 @@ impl DeliveryState {
             received: self.received.iter().copied().collect(),
             id_ranges: self.id_ranges.iter().map(range_fields).collect(),
             sent_below: self.sent_below,
-            sent_below_exact: self.sent_below_exact,
+            is_sent_below_final: self.is_sent_below_final,
         })
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, StorageError> {
         let stored: StoredState = decode_state(value)?;
-        let range = |(first_seq, first_id, count)| {
+        let decode_range = |(first_seq, first_id, count)| {
             let first_id =
                 PacketId::new(first_id).ok_or_else(|| damaged("a reserved packet id is 0"))?;
             Ok(PacketIdRange { first_seq, first_id, count })
@@ -257,15 +259,16 @@ impl DeliveryState {
             id_ranges: stored
                 .id_ranges
                 .into_iter()
-                .map(range)
+                .map(decode_range)
                 .collect::<Result<_, StorageError>>()?,
             sent_below: stored.sent_below,
-            sent_below_exact: stored.sent_below_exact,
+            is_sent_below_final: stored.is_sent_below_final,
         })
     }
 }
 
 /// Whether a record is new rather than a duplicate. `last` is the source of the last new record.
+/// Positions from different incarnations of the publish log cannot be compared.
 fn is_new_record(source: SourceId, last: Option<SourceId>) -> bool {
     last.is_none_or(|last| last.incarnation != source.incarnation || last < source)
 }

@@ -32,13 +32,13 @@ impl ApplicationExport {
         if !context.consumers.topic_exists(&topic)? && !admin.topic_exists(&topic)? {
             return Ok(());
         }
-        let (mut state, end) = self.state(queue, incarnation, &topic)?;
+        let (mut state, end) = self.load_state(queue, incarnation, &topic)?;
         let queue_state = state.queue_state(incarnation, end);
         let mut next = state.acked_below();
         if next >= end {
             return Ok(());
         }
-        let from = Offset::Offset(next as i64 - 1);
+        let from = Offset::Offset(next as i64 - 1); // A sequence number is the offset plus 1.
         let consumer =
             open_consumer(&settings.consumer(&config), &Arc::default(), &topic, 1, from)?;
         let mut last_read_at = Instant::now();
@@ -74,18 +74,20 @@ impl ApplicationExport {
 
     /// Returns the delivery state that a new connection of the client would load, and the sequence
     /// number after the last record in the topic.
-    fn state(
+    fn load_state(
         &self,
         queue: &QueueKey,
         incarnation: u64,
         topic: &str,
     ) -> Result<(DeliveryState, u64), StorageError> {
         let context = &self.0.context;
+        // Reading ignores the epoch.
         let session = SessionRef { queue: queue.clone(), incarnation, epoch: 0 };
         let stored = context.runtime.block_on(context.states.read(&session))?;
         let bounds = context.consumers.bounds(topic)?;
         let state = stored.as_deref().map(DeliveryState::decode).transpose()?;
         let mut state = state.unwrap_or_else(DeliveryState::new);
+        // See `Inner::open_with_epoch` for why integrations differ.
         if stored.is_none() || !queue.is_integration() {
             state.discard_below(bounds.committed.min(bounds.end));
         }

@@ -53,18 +53,18 @@ struct PendingSave {
 #[derive(Debug, Default)]
 struct ReadAhead {
     messages: VecDeque<QueuedMessage>,
-    /// The connection has sent everything up to this sequence number.
-    sent_to: u64,
+    /// The connection has sent everything up to and including this sequence number.
+    last_sent: u64,
     /// The sequence number of the next record to read.
     next: u64,
 }
 
 impl ReadAhead {
-    /// Discards the messages up to `sent_to`, and later ones that have left the queue. Messages of
-    /// a backlog can leave it while an earlier one still waits for a member with permission.
-    fn discard_finished(&mut self, sent_to: u64, state: &DeliveryState) {
-        self.messages.retain(|message| message.seq > sent_to && !state.is_acked(message.seq));
-        self.sent_to = self.sent_to.max(sent_to);
+    /// Discards the messages up to `last_sent`, and later ones that have left the queue. In a
+    /// shared group, later messages leave first if no connected member may receive an earlier one.
+    fn discard_finished(&mut self, last_sent: u64, state: &DeliveryState) {
+        self.messages.retain(|message| message.seq > last_sent && !state.is_acked(message.seq));
+        self.last_sent = self.last_sent.max(last_sent);
     }
 }
 
@@ -80,12 +80,13 @@ pub(super) struct ApplicationLog {
     pending_save: Mutex<PendingSave>,
     /// Starts the next save at once.
     save_now: Notify,
+    /// Notified after each save, and when the task that saves the state exits.
     save_done: Notify,
     /// Reads the topic for the client's current connection.
     stream: Mutex<Option<Arc<LogStream>>>,
     read_ahead: tokio::sync::Mutex<ReadAhead>,
     /// The number of messages that retention has removed before they were delivered.
-    pub(super) removed: AtomicU64,
+    pub(super) lost_to_retention: AtomicU64,
     /// The number and the size of all messages that were read, to estimate the size of unread ones.
     pub(super) read_messages: AtomicU64,
     read_bytes: AtomicU64,
@@ -101,9 +102,10 @@ pub(super) struct LogContext {
     pub(super) runtime: tokio::runtime::Handle,
 }
 
-/// The result of reading from a stream.
-enum ReadResult {
-    Ok,
+/// The result of [`ApplicationLog::fill`].
+enum FillResult {
+    /// The page is full, or no more records have been fetched.
+    Done,
     /// Retention has removed the next records.
     Removed,
     /// Many acknowledged records follow. The stream should continue at [`ReadAhead::next`].
@@ -125,7 +127,7 @@ impl ApplicationLog {
             save_done: Notify::new(),
             stream: Mutex::new(None),
             read_ahead: tokio::sync::Mutex::default(),
-            removed: AtomicU64::new(0),
+            lost_to_retention: AtomicU64::new(0),
             read_messages: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
             limits: Mutex::default(),
@@ -174,7 +176,7 @@ impl ApplicationLog {
     pub(super) async fn reset_read_ahead(&self) {
         let mut read_ahead = self.read_ahead.lock().await;
         let next = self.state.lock().acked_below();
-        *read_ahead = ReadAhead { messages: VecDeque::new(), sent_to: next - 1, next };
+        *read_ahead = ReadAhead { messages: VecDeque::new(), last_sent: next - 1, next };
     }
 
     /// Reads a page of messages above `after`, for the connection that owns the stream.
@@ -189,21 +191,22 @@ impl ApplicationLog {
         let deadline = Instant::now() + PAGE_TIMEOUT;
         let mut read_ahead = self.read_ahead.lock().await;
         let after = after.max(self.state.lock().acked_below() - 1);
-        if after < read_ahead.sent_to {
+        if after < read_ahead.last_sent {
             // The connection is re-reading messages that it has already fetched.
             stream = self.reopen_stream(consumers, &stream, after + 1).await?;
-            *read_ahead = ReadAhead { messages: VecDeque::new(), sent_to: after, next: after + 1 };
+            *read_ahead =
+                ReadAhead { messages: VecDeque::new(), last_sent: after, next: after + 1 };
         }
         read_ahead.discard_finished(after, &self.state.lock());
         loop {
             match self.fill(&stream, &mut read_ahead, max_messages, max_bytes)? {
-                ReadResult::Ok => {}
-                ReadResult::Closed => return Err(StorageError::Fenced),
-                ReadResult::Removed => {
+                FillResult::Done => {}
+                FillResult::Closed => return Err(StorageError::Fenced),
+                FillResult::Removed => {
                     stream = self.skip_removed(consumers, &stream, &mut read_ahead).await?;
                     continue;
                 }
-                ReadResult::Seek => {
+                FillResult::Seek => {
                     stream = self.reopen_stream(consumers, &stream, read_ahead.next).await?;
                     continue;
                 }
@@ -222,21 +225,21 @@ impl ApplicationLog {
         }
     }
 
-    /// Reads records that librdkafka has fetched, up to the size of a page.
+    /// Moves the records that librdkafka has fetched into `read_ahead`, until it holds one page.
     fn fill(
         &self,
         stream: &LogStream,
         read_ahead: &mut ReadAhead,
         max_messages: usize,
         max_bytes: usize,
-    ) -> Result<ReadResult, StorageError> {
+    ) -> Result<FillResult, StorageError> {
         let size = |message: &QueuedMessage| message.message.view().bytes();
         let mut bytes: usize = read_ahead.messages.iter().map(size).sum();
         while read_ahead.messages.len() < max_messages && bytes < max_bytes {
             match stream.next()? {
                 NextRecord::None => break,
-                NextRecord::Closed => return Ok(ReadResult::Closed),
-                NextRecord::Removed => return Ok(ReadResult::Removed),
+                NextRecord::Closed => return Ok(FillResult::Closed),
+                NextRecord::Removed => return Ok(FillResult::Removed),
                 NextRecord::Empty(seq) => read_ahead.next = read_ahead.next.max(seq + 1),
                 // This record was fetched before the stream was reopened at another offset.
                 NextRecord::Message(seq, _) if seq < read_ahead.next => {}
@@ -254,12 +257,12 @@ impl ApplicationLog {
                     let next = state.next_to_read(read_ahead.next);
                     if next - read_ahead.next >= MIN_SEEK_RECORDS {
                         read_ahead.next = next;
-                        return Ok(ReadResult::Seek);
+                        return Ok(FillResult::Seek);
                     }
                 }
             }
         }
-        Ok(ReadResult::Ok)
+        Ok(FillResult::Done)
     }
 
     /// Opens a stream at another position, for the same connection.
@@ -306,14 +309,14 @@ impl ApplicationLog {
         .await?;
         let low = bounds.low.max(read_ahead.next);
         let removed = self.state.lock().mark_removed(read_ahead.next..low);
-        self.count_removed(removed);
+        self.count_lost_to_retention(removed);
         read_ahead.next = low;
         self.reopen_stream(consumers, stream, low).await
     }
 
     /// Counts messages that retention has removed before they were delivered.
-    pub(super) fn count_removed(&self, count: u64) {
-        self.removed.fetch_add(count, Ordering::Relaxed);
+    pub(super) fn count_lost_to_retention(&self, count: u64) {
+        self.lost_to_retention.fetch_add(count, Ordering::Relaxed);
         let reason = DropReason::QueueLimitExceeded;
         record_dropped(reason, Direction::Outbound, self.queue.name(), "", count);
     }
@@ -381,7 +384,7 @@ impl ApplicationLog {
         self.save(context, Some(waiter));
     }
 
-    /// Requests a save, and starts the task if it is not running.
+    /// Requests a save, and starts [`Self::save_changes`] if it is not running.
     pub(super) fn save(self: &Arc<Self>, context: &LogContext, waiter: Option<Waiter>) {
         let mut pending = self.pending_save.lock();
         pending.is_changed = true;
@@ -410,7 +413,9 @@ impl ApplicationLog {
                 pending.is_changed = false;
                 (std::mem::take(&mut pending.waiters), self.state.lock().encode())
             };
-            let written = context.states.write(&self.session(), &value, !waiters.is_empty()).await;
+            // Wait for a Redis replica only if a caller depends on this save.
+            let durable = !waiters.is_empty();
+            let written = context.states.write(&self.session(), &value, durable).await;
             let outcome = match written {
                 Ok(()) => AppendOutcome::Stored(Position::default()),
                 // Another connection has taken over, or the session has ended.
@@ -426,10 +431,10 @@ impl ApplicationLog {
                     continue;
                 }
             };
-            waiters
-                .into_iter()
-                .for_each(|(callback, append_id)| callback.on_complete(append_id, outcome));
-            self.commit_to_group(&context);
+            for (callback, append_id) in waiters {
+                callback.on_complete(append_id, outcome);
+            }
+            self.commit_to_consumer_group(&context);
             self.save_done.notify_waiters();
             if self.pending_save.lock().waiters.is_empty() {
                 drop(tokio::time::timeout(SAVE_INTERVAL, self.save_now.notified()).await);
@@ -439,16 +444,16 @@ impl ApplicationLog {
 
     /// Commits the client's position to Kafka's consumer group, where lag monitoring tools can see
     /// it.
-    fn commit_to_group(&self, context: &LogContext) {
-        let (acked_below, sent_below_exact) = {
+    fn commit_to_consumer_group(&self, context: &LogContext) {
+        let (acked_below, has_connection_ended) = {
             let state = self.state.lock();
-            (state.acked_below(), state.sent_below_exact())
+            (state.acked_below(), state.is_sent_below_final())
         };
         let mut pending = self.pending_save.lock();
         let is_recent =
             pending.last_group_commit.is_some_and(|at| at.elapsed() < GROUP_COMMIT_INTERVAL);
-        // `sent_below_exact` means that the connection has ended. Always commit its final position.
-        if is_recent && !sent_below_exact {
+        // Always commit the final position of a connection.
+        if is_recent && !has_connection_ended {
             return;
         }
         pending.last_group_commit = Some(Instant::now());

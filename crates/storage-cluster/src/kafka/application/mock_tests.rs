@@ -121,7 +121,7 @@ async fn a_denied_message_that_retention_has_removed_is_counted_once() {
     for _ in 0..2 {
         let remaining = fixture.read_all().await.len() as u64;
         assert!(remaining < 8, "retention has removed messages");
-        assert_eq!(fixture.log.removed.load(Ordering::Relaxed), 9 - remaining);
+        assert_eq!(fixture.log.lost_to_retention.load(Ordering::Relaxed), 9 - remaining);
         assert_eq!(fixture.log.depth(), remaining);
     }
     fixture.log.set_stream(None);

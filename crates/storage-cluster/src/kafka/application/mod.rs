@@ -57,6 +57,13 @@ const APPLICATION_SHARD: usize = usize::MAX;
 /// How long a new connection or a removal waits until the delivery state is saved.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
+// Parts of topic names. Kafka allows at most 249 characters for the whole name.
+/// Longer client ids are hashed.
+const MAX_PLAIN_CLIENT_ID_LEN: usize = 128;
+const CLIENT_DIGEST_BYTES: usize = 32;
+const MAX_READABLE_FILTER_LEN: usize = 64;
+const GROUP_DIGEST_BYTES: usize = 16;
+
 /// The logs of APPLICATION clients and groups on one node. Dropping it without
 /// [`ApplicationLogs::stop`] is equivalent to a crash.
 pub struct ApplicationLogs {
@@ -85,20 +92,20 @@ impl ApplicationLogs {
         runtime: tokio::runtime::Handle,
     ) -> Result<Self, StorageError> {
         let health = Arc::<KafkaHealth>::default();
-        let producer = settings.application_producer();
+        let producer_config = settings.application_producer();
         let consumers = Arc::new(ConsumerPool::new(&settings, &health)?);
         let inner = Arc::new(Inner {
             admin: TopicAdmin::new(&settings, Arc::clone(&health))?,
-            producer: ApplicationProducer::new(producer, Arc::clone(&health))?,
+            producer: ApplicationProducer::new(producer_config, Arc::clone(&health))?,
             context: LogContext { states, consumers: Arc::clone(&consumers), runtime },
             other_queues,
             logs: Mutex::default(),
             is_stopped: Arc::default(),
             settings,
         });
-        let writer = Arc::clone(&inner);
+        let shared = Arc::clone(&inner);
         let mut threads = vec![spawn_thread("app reports", move || {
-            writer.producer.serve_reports(&|| writer.is_stopped.load(Ordering::Acquire));
+            shared.producer.serve_reports(&|| shared.is_stopped.load(Ordering::Acquire));
         })?];
         for index in 0..consumers.consumer_count() {
             let consumers = Arc::clone(&consumers);
@@ -120,6 +127,7 @@ impl ApplicationLogs {
         ApplicationExport(Arc::clone(&self.inner))
     }
 
+    /// All durable queues: these logs, and the queues of `other_queues`.
     pub fn queues(&self) -> Arc<dyn DurableQueues> {
         Arc::new(ApplicationQueues(Arc::clone(&self.inner)))
     }
@@ -204,7 +212,8 @@ impl Inner {
         Some(log)
     }
 
-    /// Opens the log for the connection with this `epoch`.
+    /// Opens the log for the connection with this `epoch`: closes the stream of the previous
+    /// connection, claims the delivery state in Redis, and starts to read the topic.
     async fn open_with_epoch(
         self: &Arc<Self>,
         queue: QueueKey,
@@ -247,7 +256,7 @@ impl Inner {
         if is_new || !log.queue.is_integration() {
             state.discard_below(bounds.committed.min(bounds.end));
         }
-        log.count_removed(state.discard_below(bounds.low));
+        log.count_lost_to_retention(state.discard_below(bounds.low));
         log.extend_to(bounds.end);
         let from = state.acked_below();
         *log.state.lock() = state;
@@ -295,10 +304,11 @@ impl Inner {
             position,
             next_seq,
             unsent_bytes: log.estimate_bytes(next_seq - position),
-            lost: log.removed.load(Ordering::Relaxed),
+            lost: log.lost_to_retention.load(Ordering::Relaxed),
         })
     }
 
+    /// Unregisters a log on this node. Its topic and its delivery state in Redis remain.
     fn forget(&self, queue: &QueueKey, incarnation: u64) -> Option<Arc<ApplicationLog>> {
         // Check and remove under the same lock, or this could remove the log of a newer session.
         let mut logs = self.logs.lock();
@@ -332,15 +342,14 @@ impl Inner {
     }
 }
 
-/// The part of a topic's name that identifies a client. As in TBMQ, an id with characters other
-/// than letters and digits is hashed.
+/// The part of a topic's name that identifies a client. As in TBMQ (another MQTT broker), an id
+/// with characters other than letters and digits is hashed.
 fn client_topic_part(client_id: &str) -> String {
-    // A topic's name has at most 249 characters.
-    let is_short = !client_id.is_empty() && client_id.len() <= 128;
-    if is_short && client_id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+    let has_valid_length = (1..=MAX_PLAIN_CLIENT_ID_LEN).contains(&client_id.len());
+    if has_valid_length && client_id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         return client_id.to_owned();
     }
-    hex_digest(client_id, 32)
+    hex_digest(client_id, CLIENT_DIGEST_BYTES)
 }
 
 /// The part of a topic's name that identifies a group: a readable form of its filter, and a hash.
@@ -349,12 +358,13 @@ fn group_topic_part(filter: &str) -> String {
     let filter_text = filter.strip_prefix("$share/").unwrap_or(filter);
     let readable: String = filter_text
         .chars()
-        .take(64)
+        .take(MAX_READABLE_FILTER_LEN)
         .map(|char| if char.is_ascii_alphanumeric() { char } else { '-' })
         .collect();
-    format!("{readable}-{}", hex_digest(filter, 16))
+    format!("{readable}-{}", hex_digest(filter, GROUP_DIGEST_BYTES))
 }
 
+/// The first `bytes` bytes of the text's SHA-256 hash, in hexadecimal.
 fn hex_digest(text: &str, bytes: usize) -> String {
     let digest: [u8; 32] = Sha256::digest(text).into();
     digest.iter().take(bytes).map(|byte| format!("{byte:02x}")).collect()
@@ -390,7 +400,7 @@ impl DurableQueues for ApplicationQueues {
         }
         Box::pin(async move {
             let is_ours = |append: &QueueAppend| append.queue.is_application();
-            let order: Vec<bool> = appends.iter().map(is_ours).collect();
+            let ours_by_index: Vec<bool> = appends.iter().map(is_ours).collect();
             let (ours, others): (Vec<_>, Vec<_>) = appends.into_iter().partition(is_ours);
             let append_others = async {
                 if others.is_empty() {
@@ -403,7 +413,7 @@ impl DurableQueues for ApplicationQueues {
             let mut ours = ours.into_iter();
             let mut others = others.into_iter();
             let next = |is_ours: bool| if is_ours { ours.next() } else { others.next() };
-            Ok(order.into_iter().filter_map(next).collect())
+            Ok(ours_by_index.into_iter().filter_map(next).collect())
         })
     }
 

@@ -11,7 +11,7 @@ use sluice_mqtt::ClientId;
 use sluice_storage::{ApplicationTopics, BoxFuture, QueueKey, StorageError, TopicOwner};
 
 use super::log::blocking;
-use super::{Inner, client_topic_part, group_topic_part};
+use super::{GROUP_DIGEST_BYTES, Inner, client_topic_part, group_topic_part};
 use crate::redis::SessionRef;
 
 /// The topics of APPLICATION clients and groups.
@@ -27,25 +27,25 @@ struct TopicPrefixes {
 
 /// A parsed topic name: the part that identifies the client or group, and the incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum TopicName<'a> {
+enum ParsedTopic<'a> {
     Client(&'a str, u64),
     Group(&'a str, u64),
 }
 
 impl TopicPrefixes {
     /// Returns `None` for topics of other kinds and of other programs.
-    fn parse<'a>(&self, topic: &'a str) -> Option<TopicName<'a>> {
+    fn parse<'a>(&self, topic: &'a str) -> Option<ParsedTopic<'a>> {
         if let Some((owner, incarnation)) = split_name(topic, &self.groups)
             && is_group_part(owner)
         {
-            return Some(TopicName::Group(owner, incarnation));
+            return Some(ParsedTopic::Group(owner, incarnation));
         }
         let (owner, incarnation) = split_name(topic, &self.clients)?;
         // TBMQ, another MQTT broker with the same topic prefixes, names the topic of a shared group
         // `<prefix>.shared.<filter>`. If the filter is a number, this looks like Sluice's topic for
         // a client with the id "shared".
         let is_client = owner != "shared" && owner.bytes().all(|byte| byte.is_ascii_alphanumeric());
-        is_client.then_some(TopicName::Client(owner, incarnation))
+        is_client.then_some(ParsedTopic::Client(owner, incarnation))
     }
 
     /// Returns the topics that belong to none of these owners. If no incarnation is given for an
@@ -64,13 +64,13 @@ impl TopicPrefixes {
             }
         }
         let should_keep = |topic: &str| {
-            let (owners, owner, incarnation) = match self.parse(topic) {
-                Some(TopicName::Client(owner, incarnation)) => (&clients, owner, incarnation),
-                Some(TopicName::Group(owner, incarnation)) => (&groups, owner, incarnation),
+            let (existing, owner, incarnation) = match self.parse(topic) {
+                Some(ParsedTopic::Client(owner, incarnation)) => (&clients, owner, incarnation),
+                Some(ParsedTopic::Group(owner, incarnation)) => (&groups, owner, incarnation),
                 None => return true,
             };
-            owners.contains(&(owner.to_owned(), Some(incarnation)))
-                || owners.contains(&(owner.to_owned(), None))
+            existing.contains(&(owner.to_owned(), Some(incarnation)))
+                || existing.contains(&(owner.to_owned(), None))
         };
         topics.into_iter().filter(|topic| !should_keep(topic)).collect()
     }
@@ -90,7 +90,7 @@ fn split_name<'a>(topic: &'a str, prefix: &str) -> Option<(&'a str, u64)> {
 fn is_group_part(owner: &str) -> bool {
     let Some((_, digest)) = owner.rsplit_once('-') else { return false };
     owner.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-        && digest.len() == 32
+        && digest.len() == 2 * GROUP_DIGEST_BYTES
         && digest.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
@@ -113,7 +113,7 @@ impl KafkaApplicationTopics {
 
     /// Deletes an orphaned topic, and the delivery state of its client.
     async fn delete_topic(&self, topic: String) -> Result<(), StorageError> {
-        if let Some(TopicName::Client(owner, incarnation)) = self.prefixes().parse(&topic) {
+        if let Some(ParsedTopic::Client(owner, incarnation)) = self.prefixes().parse(&topic) {
             // If the topic name contains a hash instead of the client id, the delivery state cannot
             // be found. It then stays in Redis, where it takes about a hundred bytes.
             let queue = QueueKey::Application(ClientId::new(owner));

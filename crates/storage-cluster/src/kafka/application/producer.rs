@@ -28,7 +28,7 @@ const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct LogRecord {
     pub(super) payload: Vec<u8>,
-    /// Kafka's timestamp. `None`: now.
+    /// The record's timestamp in Kafka, or `None` for the current time.
     pub(super) time_ms: Option<i64>,
 }
 
@@ -57,6 +57,7 @@ pub(super) enum AppendResult {
     /// node lacks the permission (IN-9). The rejected record may belong to a concurrent append.
     /// Some of the other records may have been stored.
     Rejected,
+    /// The topic does not exist.
     NoTopic,
 }
 
@@ -72,6 +73,7 @@ impl PendingDelivery {
         })
     }
 
+    /// Counts this many records as reported, whether they were stored or not.
     fn complete(&self, records: u64) {
         if self.pending.fetch_sub(records, Ordering::AcqRel) == records {
             self.all_reported.notify_one();
@@ -152,10 +154,12 @@ fn is_rejection(reason: &str) -> bool {
 pub(super) struct ApplicationProducer {
     config: ClientConfig,
     health: Arc<KafkaHealth>,
+    /// `None` after shutdown, and while a replacement cannot be created.
     producer: RwLock<Option<BaseProducer<ApplicationDeliveryReports>>>,
     /// Increases each time the producer is replaced.
     generation: AtomicU64,
-    /// The generation of the last producer that failed because a topic rejected a record.
+    /// The generation of the last producer that failed because a topic rejected a record, or
+    /// `u64::MAX` if none has.
     rejected_generation: AtomicU64,
 }
 
@@ -216,6 +220,7 @@ impl ApplicationProducer {
         if result != AppendResult::Failed {
             return result;
         }
+        // Allow a few polls for `serve_reports` to notice the fatal error.
         let deadline = Instant::now() + LAST_REPORTS_TIMEOUT + 4 * POLL_TIMEOUT;
         while self.generation.load(Ordering::Acquire) == delivery.generation
             && Instant::now() < deadline

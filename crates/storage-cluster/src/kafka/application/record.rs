@@ -9,7 +9,7 @@ use sluice_storage::{Batch, MessageRef, QueueEntry, QueuedMessage, SourceId, Sto
 
 use crate::kafka::format::{damaged, decode_state, encode_state_with_capacity};
 
-/// A flag in the QoS byte: the ID of a shared group follows the other fields.
+/// A flag in the QoS byte: the record ends with the ID of a shared group (u64, little endian).
 const HAS_GROUP: u8 = 0x80;
 /// Enough for the fields of a typical record, without its message.
 const ESTIMATED_HEADER_BYTES: usize = 64;
