@@ -3,7 +3,7 @@
 //! fjall syncs its current journal file only when a checkpoint asks for it, or when it starts a new
 //! file. After a power failure, any subset of the later writes may be on disk, for example the last
 //! sector of a batch but not the first. fjall handles a tail that is merely cut short. In all other
-//! cases it refuses to open the database (`ChecksumMismatch`, `InsufficientLength`), or it
+//! cases, it refuses to open the database (`ChecksumMismatch`, `InsufficientLength`), or it
 //! allocates as much memory as a damaged length field says. As of fjall 3.1.13, there is no option
 //! to ignore such a tail.
 //!
@@ -18,10 +18,11 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::Xxh3;
 
 const SUFFIX: &str = ".jnl";
-const START: u8 = 1;
-const ITEM: u8 = 2;
-const END: u8 = 3;
-const CLEAR: u8 = 4;
+// The tags of the entries in fjall's journal.
+const TAG_START: u8 = 1;
+const TAG_ITEM: u8 = 2;
+const TAG_END: u8 = 3;
+const TAG_CLEAR: u8 = 4;
 /// Ends each batch, after the checksum.
 const TRAILER: [u8; 4] = [b'F', b'J', b'L', 3];
 /// Value type, compression, keyspace, key length, value length and stored length.
@@ -30,7 +31,7 @@ const ITEM_HEADER_BYTES: usize = 1 + 1 + 8 + 2 + 4 + 4;
 /// Truncates the newest journal after its last complete batch. fjall syncs each journal before it
 /// creates the next one.
 pub(super) fn truncate(folder: &Path) -> io::Result<()> {
-    let Some(path) = newest(folder)? else { return Ok(()) };
+    let Some(path) = newest_journal(folder)? else { return Ok(()) };
     let file = OpenOptions::new().read(true).write(true).open(&path)?;
     let valid = valid_len(&file)?;
     if valid == file.metadata()?.len() {
@@ -40,7 +41,7 @@ pub(super) fn truncate(folder: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
-fn newest(folder: &Path) -> io::Result<Option<PathBuf>> {
+fn newest_journal(folder: &Path) -> io::Result<Option<PathBuf>> {
     let mut newest: Option<(u64, PathBuf)> = None;
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -82,7 +83,7 @@ fn read<const N: usize>(journal: &mut impl Read) -> io::Result<[u8; N]> {
 
 /// Returns whether the next batch is valid.
 fn read_batch(journal: &mut impl Read) -> io::Result<bool> {
-    if read(journal)? != [START] {
+    if read(journal)? != [TAG_START] {
         return Ok(false);
     }
     let items = u32::from_le_bytes(read(journal)?);
@@ -93,7 +94,7 @@ fn read_batch(journal: &mut impl Read) -> io::Result<bool> {
             return Ok(false);
         }
     }
-    let has_end_tag = read(journal)? == [END];
+    let has_end_tag = read(journal)? == [TAG_END];
     let checksum = u64::from_le_bytes(read(journal)?);
     let trailer: [u8; 4] = read(journal)?;
     Ok(has_end_tag && checksum == hash.digest() && trailer == TRAILER)
@@ -104,16 +105,17 @@ fn read_item(journal: &mut impl Read, hash: &mut Xxh3) -> io::Result<bool> {
     let tag: [u8; 1] = read(journal)?;
     hash.update(&tag);
     match tag[0] {
-        CLEAR => {
-            hash.update(&read::<8>(journal)?);
+        TAG_CLEAR => {
+            let keyspace: [u8; 8] = read(journal)?;
+            hash.update(&keyspace);
             Ok(true)
         }
-        ITEM => {
+        TAG_ITEM => {
             let header: [u8; ITEM_HEADER_BYTES] = read(journal)?;
             hash.update(&header);
-            let key = u16::from_le_bytes([header[10], header[11]]);
-            let stored = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
-            let length = u64::from(key) + u64::from(stored);
+            let key_len = u16::from_le_bytes([header[10], header[11]]);
+            let stored_len = u32::from_le_bytes([header[16], header[17], header[18], header[19]]);
+            let length = u64::from(key_len) + u64::from(stored_len);
             Ok(io::copy(&mut journal.take(length), hash)? == length)
         }
         _ => Ok(false),
@@ -172,7 +174,7 @@ mod tests {
     fn a_journal_with_a_lost_sector_opens_with_the_batches_before_it() {
         let folder = tempfile::tempdir().expect("a folder");
         write(folder.path());
-        let journal = newest(folder.path()).expect("lists").expect("a journal");
+        let journal = newest_journal(folder.path()).expect("lists").expect("a journal");
         let name = journal.file_name().expect("a name").to_owned();
         let valid = valid_len(&journal);
         assert!(valid > 20 * SECTOR, "the journal is too short: {valid}");
@@ -211,7 +213,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         truncate(folder.path()).expect("succeeds without a journal");
         write(folder.path());
-        let journal = newest(folder.path()).expect("lists").expect("a journal");
+        let journal = newest_journal(folder.path()).expect("lists").expect("a journal");
         let valid = valid_len(&journal);
         truncate(folder.path()).expect("removes only the unwritten end");
         assert_eq!((valid_len(&journal), last_batch(folder.path())), (valid, BATCHES));

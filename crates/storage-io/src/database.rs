@@ -9,7 +9,8 @@ use sluice_storage::{StorageError, Table};
 /// A separate key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Space {
-    /// The record that describes the last checkpoint.
+    /// The record that describes the last checkpoint. With fjall, also the rows of other spaces
+    /// whose keys are too long for it.
     Meta,
     /// Queue records, by queue key.
     Queues,
@@ -51,6 +52,7 @@ impl WriteBatch {
         self.list.is_empty()
     }
 
+    /// The total size of the keys and values.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -65,7 +67,7 @@ pub type Rows = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), StorageError>
 pub trait Database: Send + Sync + fmt::Debug {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
 
-    /// Visits the keys in `from..to` in order. An empty `to` means no upper limit. Keys above
+    /// Visits the keys in `from..to` in order. An empty `to` means no upper limit. Keys longer than
     /// 65,535 bytes may come last, in any order.
     fn scan(
         &self,
@@ -75,8 +77,8 @@ pub trait Database: Send + Sync + fmt::Debug {
         visit: Visit<'_>,
     ) -> Result<(), StorageError>;
 
-    /// The current contents of all spaces. Later changes do not affect them, not even
-    /// `delete_below`.
+    /// The current contents of all spaces. Later changes, including `delete_below`, do not affect
+    /// the snapshot.
     fn snapshot(&self) -> Result<Vec<(Space, Rows)>, StorageError>;
 
     /// Applies all changes or none. They are durable after the next `sync`.

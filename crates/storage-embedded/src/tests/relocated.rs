@@ -36,15 +36,16 @@ async fn route_to(engine: &mut Harness, queues: &[QueueKey]) {
     }
 }
 
+/// The sequence number and text of each message in the queue, without leading zeros in the text.
 async fn texts(engine: &Harness, queue: &QueueKey) -> Vec<(u64, String)> {
     let (mut after, mut all) = (0, Vec::new());
     loop {
         let page = engine.stores.queues.read(queue, 1, after, 100, 1 << 20).await.expect("reads");
         let Some(last) = page.messages.last() else { return all };
         after = last.seq;
-        all.extend(page.messages.iter().map(|one| {
-            let text = text(&one.message);
-            (one.seq, text.trim_start_matches('0').to_owned())
+        all.extend(page.messages.iter().map(|queued| {
+            let text = text(&queued.message);
+            (queued.seq, text.trim_start_matches('0').to_owned())
         }));
     }
 }
@@ -53,7 +54,7 @@ fn stored_bytes(engine: &Harness) -> u64 {
     engine.database.bytes(Space::Entries) + engine.database.bytes(Space::Relocated)
 }
 
-/// Adds 60 messages of 500 bytes to all queues, and then fills the log far above its limit.
+/// Adds `MESSAGES` messages of 500 bytes to the queues, and then fills the log far above its limit.
 async fn fill_queues_and_log(engine: &mut Harness, queues: &[QueueKey]) {
     for queue in queues {
         engine.stores.queues.open(queue, 1).await.expect("opens");
@@ -112,9 +113,10 @@ async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
     assert_eq!(texts(&engine, &engine.queue).await, numbers(1..MESSAGES + 1));
 }
 
-/// IN-8: a checkpoint or an integration reads the range of the log before it locks a queue. If the
-/// dispatcher adds a message in between, that message is stored in its entry, without a pointer. A
-/// chunk that begins with such an entry must not hide the pointers of the previous chunk.
+/// IN-8: a checkpoint or an integration reads the log's offset range before it locks a queue. If
+/// the dispatcher adds a message in between, the queue entry contains the message itself instead of
+/// a pointer into the log. When a chunk begins with such an entry, relocation must still find the
+/// pointers in the previous chunk.
 #[tokio::test]
 async fn messages_before_a_chunk_without_a_first_pointer_are_relocated() {
     let mut settings = settings();
@@ -217,7 +219,9 @@ async fn appending_pointers_has_the_same_result_as_appending_entries() {
         let batch = engine.next().await;
         let queues = &engine.stores.queues;
         let is_added = queues.try_append_pointers(&keys[1], 1, &batch, &pointers);
-        assert_eq!(is_added, part[0].0 > 20_000, "only if the integration lags behind");
+        // The threshold is `MAX_INTEGRATION_LAG_IN_MEMORY`.
+        let (first_seq, _) = part[0];
+        assert_eq!(is_added, first_seq > 20_000, "only if the integration lags behind");
         for key in if is_added { &keys[..1] } else { &keys[..] } {
             let append =
                 QueueAppend { queue: key.clone(), incarnation: 1, entries: entries(&batch) };

@@ -45,7 +45,7 @@ fn run_each(completions: &[Completion]) {
     }
 }
 
-/// Without a runtime, this runs all callbacks on the calling thread.
+/// Runs the callbacks of a group. Without a runtime, it uses only the calling thread.
 #[derive(Default)]
 pub(super) struct CompletionRunner {
     /// The runtime whose worker threads help.
@@ -84,7 +84,7 @@ impl CompletionRunner {
             return run_each(&completions);
         };
         let jobs = Arc::new(Jobs::new(completions, job_count));
-        // The calling thread is not a worker thread, but it occupies one of the processors.
+        // One helper fewer, because the calling thread also runs jobs and occupies a processor.
         let helpers = runtime.metrics().num_workers().min(job_count) - 1;
         for _ in 0..helpers {
             let jobs = Arc::clone(&jobs);
@@ -200,7 +200,8 @@ mod tests {
         assert!(threads.lock().len() >= 4 && Instant::now() < deadline, "4 threads ran at once");
     }
 
-    /// INV-3: a claim must complete after the earlier appends of the client's older connection.
+    /// INV-3: a claim (the row with which a new connection takes over a session) must complete
+    /// after the earlier appends of the client's older connection.
     #[test]
     fn appends_keep_their_order_per_callback_and_around_a_claim() {
         let (_runtime, runner) = start_runner(4);

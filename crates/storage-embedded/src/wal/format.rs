@@ -12,7 +12,8 @@
 //!
 //! An offset identifies a byte of the whole log: position in the file = offset - base + 4096. Both
 //! checksums are CRC-32C. The header checksum of a frame also covers its offset and the log's
-//! incarnation, so frames that were copied from elsewhere are not accepted.
+//! *incarnation* (a random number that identifies the log), so frames that were copied from
+//! elsewhere are not accepted.
 //!
 //! `synced` distinguishes a torn tail from damage. It records the offset up to which the log was
 //! durable when the frame was written. An unreadable frame counts as damaged if a later frame says
@@ -20,7 +21,7 @@
 
 /// Size of the header block. Frames start after it, so writing them cannot tear the header.
 pub(super) const HEADER_BLOCK: u64 = 4096;
-/// The start of the first segment. No frame has offset 0.
+/// The base of the first segment. No frame has offset 0.
 pub(super) const FIRST_BASE: u64 = 4096;
 pub(super) const FRAME_HEADER: usize = 32;
 pub(super) const SEGMENT_HEADER: usize = 64;
@@ -30,12 +31,12 @@ pub(super) const SECOND_HEADER: u64 = 2048;
 pub(super) const FORMAT_VERSION: u32 = 1;
 /// A *seal*: the frame that ends a complete segment. The log continues in the next segment.
 pub(super) const KIND_SEAL: u8 = 254;
-/// Ends the log after a clean shutdown.
+/// The frame that ends the log at a clean shutdown.
 pub(super) const KIND_CLOSE: u8 = 255;
 
 const MAGIC: [u8; 8] = *b"SluicLog";
 const SUFFIX: &str = ".wal";
-/// Suffix of unfinished segment files. Recovery removes them.
+/// Suffix of unfinished segment files, and of old ones that await reuse. Recovery removes them.
 pub(super) const TEMPORARY: &str = ".new";
 
 pub(super) fn file_name(base: u64) -> String {
@@ -95,7 +96,7 @@ impl SegmentHeader {
         for (index, field) in fields.into_iter().enumerate() {
             out[16 + index * 8..24 + index * 8].copy_from_slice(&field.to_le_bytes());
         }
-        let crc = header_crc(&out);
+        let crc = segment_header_crc(&out);
         out[12..16].copy_from_slice(&crc.to_le_bytes());
         out
     }
@@ -117,7 +118,7 @@ impl SegmentHeader {
         if version != FORMAT_VERSION {
             return Err(BadHeader::Version(version));
         }
-        if u32_at(bytes, 12) != header_crc(bytes) {
+        if u32_at(bytes, 12) != segment_header_crc(bytes) {
             return Err(BadHeader::Unreadable);
         }
         Ok(Self {
@@ -131,7 +132,8 @@ impl SegmentHeader {
     }
 }
 
-fn header_crc(bytes: &[u8]) -> u32 {
+/// Covers the segment header except for the checksum field itself.
+fn segment_header_crc(bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..SEGMENT_HEADER])
 }
 
@@ -167,18 +169,20 @@ impl FrameHeader {
     pub(super) fn decode(bytes: &[u8], offset: u64, incarnation: u64) -> Option<Self> {
         let bytes = bytes.get(..FRAME_HEADER)?;
         // Recovery's search for frames tries every multiple of 8, so the fast checks come first.
-        if bytes[24] == 0 || bytes[25..FRAME_HEADER] != [0; 7] || u64_at(bytes, 8) > offset {
+        let kind = bytes[24];
+        if kind == 0 || bytes[25..FRAME_HEADER] != [0; 7] {
             return None;
         }
-        if u32_at(bytes, 0) != frame_header_crc(bytes, offset, incarnation) {
+        let synced = u64_at(bytes, 8);
+        if synced > offset || u32_at(bytes, 0) != frame_header_crc(bytes, offset, incarnation) {
             return None;
         }
         Some(Self {
             data_crc: u32_at(bytes, 4),
-            synced: u64_at(bytes, 8),
+            synced,
             metadata_len: u32_at(bytes, 16),
             body_len: u32_at(bytes, 20),
-            kind: bytes[24],
+            kind,
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Reads the frames of one segment through a buffer.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ pub(super) struct FrameReader {
     /// The size of one read from disk. Larger frames are read in one larger read.
     read_bytes: usize,
     /// The offset of the first byte in the buffer.
-    start: u64,
+    buffer_start: u64,
     buffer: Vec<u8>,
 }
 
@@ -30,7 +31,7 @@ pub(super) enum FrameRead {
         body: Bytes,
         end: u64,
     },
-    /// The marker that ends a segment or the log.
+    /// The frame that ends a segment (`KIND_SEAL`) or the log (`KIND_CLOSE`).
     EndMarker(u8),
     UnknownKind(u8),
     /// There is no complete, valid frame. Contains the reason.
@@ -40,11 +41,12 @@ pub(super) enum FrameRead {
 impl FrameReader {
     pub(super) fn new(
         file: Arc<dyn DiskFile>,
-        (base, end): (u64, u64),
+        offsets: Range<u64>,
         incarnation: u64,
         read_bytes: usize,
     ) -> Self {
-        Self { file, base, end, incarnation, read_bytes, start: base, buffer: Vec::new() }
+        let Range { start: base, end } = offsets;
+        Self { file, base, end, incarnation, read_bytes, buffer_start: base, buffer: Vec::new() }
     }
 
     pub(super) fn frame(&mut self, at: u64) -> io::Result<FrameRead> {
@@ -60,18 +62,18 @@ impl FrameReader {
             return Ok(FrameRead::UnknownKind(header.kind));
         };
         let metadata_len = header.metadata_len as usize;
-        let frame = FRAME_HEADER..FRAME_HEADER + metadata_len + header.body_len as usize;
-        let Some(data) = self.bytes(at, frame.end)?.get(frame.clone()) else {
+        let data_range = FRAME_HEADER..FRAME_HEADER + metadata_len + header.body_len as usize;
+        let Some(data) = self.bytes(at, data_range.end)?.get(data_range.clone()) else {
             return Ok(FrameRead::Invalid("the file ends inside a frame"));
         };
         if crc32c::crc32c(data) != header.data_crc {
             return Ok(FrameRead::Invalid("frame checksum mismatch"));
         }
-        let data = if self.start == at && self.buffer.len() == frame.end {
-            Bytes::from(std::mem::take(&mut self.buffer)).slice(frame)
+        let data = if self.buffer_start == at && self.buffer.len() == data_range.end {
+            Bytes::from(std::mem::take(&mut self.buffer)).slice(data_range)
         } else {
             // Copy, so that the messages do not keep the whole buffer alive.
-            Bytes::copy_from_slice(&self.bytes(at, frame.end)?[frame])
+            Bytes::copy_from_slice(&self.bytes(at, data_range.end)?[data_range])
         };
         let metadata = data.slice(..metadata_len);
         let body = data.slice(metadata_len..);
@@ -80,16 +82,16 @@ impl FrameReader {
 
     /// Returns at least `len` bytes from `at` on, or fewer if the readable range ends before that.
     pub(super) fn bytes(&mut self, at: u64, len: usize) -> io::Result<&[u8]> {
-        let buffered_to = self.start + self.buffer.len() as u64;
-        if at < self.start || at + len as u64 > buffered_to {
+        let buffered_to = self.buffer_start + self.buffer.len() as u64;
+        if at < self.buffer_start || at + len as u64 > buffered_to {
             // A damaged length must not cause an allocation larger than the segment.
             let left = self.end.saturating_sub(at);
             self.buffer.resize((len.max(self.read_bytes) as u64).min(left) as usize, 0);
-            self.start = at;
+            self.buffer_start = at;
             let read = self.file.read_at(&mut self.buffer, at - self.base + HEADER_BLOCK)?;
             self.buffer.truncate(read);
         }
-        let from = (at - self.start).min(self.buffer.len() as u64);
+        let from = (at - self.buffer_start).min(self.buffer.len() as u64);
         Ok(&self.buffer[from as usize..])
     }
 }

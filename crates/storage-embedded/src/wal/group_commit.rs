@@ -21,20 +21,19 @@ pub(super) struct GroupCommit {
     interval: Duration,
     /// How many syncs will follow without a wait if the next wait is unproductive.
     back_off: u32,
-    /// How many more syncs skip the wait.
-    skip: u32,
+    waits_to_skip: u32,
 }
 
 impl GroupCommit {
     pub(super) fn new(interval: Duration) -> Self {
-        Self { interval, back_off: 0, skip: 0 }
+        Self { interval, back_off: 0, waits_to_skip: 0 }
     }
 
     /// The deadline for collecting frames after a sync that began at `started`. `None`: do not
     /// wait.
     pub(super) fn deadline(&mut self, started: Instant, now: Instant) -> Option<Instant> {
-        if self.skip > 0 {
-            self.skip -= 1;
+        if self.waits_to_skip > 0 {
+            self.waits_to_skip -= 1;
             return None;
         }
         Some(started + self.interval).filter(|deadline| *deadline > now)
@@ -46,7 +45,7 @@ impl GroupCommit {
         if frames >= FRAMES_MIN && silence < self.interval / 4 {
             self.back_off /= 2;
         } else {
-            self.skip = self.back_off;
+            self.waits_to_skip = self.back_off;
             self.back_off = (self.back_off * 2).clamp(1, BACK_OFF_MAX);
         }
     }
@@ -59,7 +58,7 @@ mod tests {
     const INTERVAL: Duration = Duration::from_millis(1);
 
     /// How many of 10,000 syncs are followed by a wait, if each wait has the same result.
-    fn waits(group_commit: &mut GroupCommit, frames: usize, silence: Duration) -> usize {
+    fn count_waits(group_commit: &mut GroupCommit, frames: usize, silence: Duration) -> usize {
         let now = Instant::now();
         let wait =
             |_| group_commit.deadline(now, now).map(|_| group_commit.record_wait(frames, silence));
@@ -69,16 +68,16 @@ mod tests {
     #[test]
     fn the_log_waits_only_while_messages_keep_arriving() {
         let mut group_commit = GroupCommit::new(INTERVAL);
-        assert_eq!(waits(&mut group_commit, 5, INTERVAL / 10), 10_000, "a steady stream");
+        assert_eq!(count_waits(&mut group_commit, 5, INTERVAL / 10), 10_000, "a steady stream");
         assert!(
-            waits(&mut group_commit, 10, INTERVAL / 2) < 25,
+            count_waits(&mut group_commit, 10, INTERVAL / 2) < 25,
             "publishers wait for acknowledgements"
         );
         assert!(
-            waits(&mut group_commit, 1, INTERVAL / 10) < 25,
+            count_waits(&mut group_commit, 1, INTERVAL / 10) < 25,
             "one publisher on a slower network"
         );
-        assert!(waits(&mut group_commit, 5, INTERVAL / 10) > 8_900, "a steady stream again");
+        assert!(count_waits(&mut group_commit, 5, INTERVAL / 10) > 8_900, "a steady stream again");
     }
 
     #[test]

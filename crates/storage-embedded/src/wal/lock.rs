@@ -14,6 +14,7 @@ const IN_USE: &str = "in use, created at ";
 
 /// Other users must not read the folder, because it contains messages and password hashes.
 const FOLDER_MODE: u32 = 0o750;
+/// Missing parents get the default permissions, as with `mkdir -p`. The umask restricts them.
 const PARENT_MODE: u32 = 0o777;
 
 /// An exclusive lock on the file `LOCK` in a folder. It is released on drop or when the process
@@ -53,8 +54,8 @@ impl FolderLock {
 /// detected. While the folder is in use, `LOCK` therefore contains its own creation time. A copied
 /// `LOCK` has a later creation time, whereas a crash or a file system snapshot preserves it.
 impl FolderLock {
-    /// Marks the folder as in use, and fails if it is such a copy. Call this before reading the
-    /// data.
+    /// Marks the folder as in use, and fails if it was copied while in use. Call this before
+    /// reading the data.
     pub fn begin_use(&self, folder: &Path) -> Result<(), StorageError> {
         let unavailable = |error: io::Error| {
             StorageError::Unavailable(format!("cannot write to {}: {error}", folder.display()))
@@ -114,9 +115,8 @@ fn create(folder: &Path, mode: u32) -> io::Result<()> {
         Err(error) if !folder.is_dir() => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    // Also sync if the folder exists: another process may have created it without syncing. If we
-    // lack permission to read the parent, someone else must have created the folder, so the sync is
-    // skipped.
+    // Also sync if the folder exists: another process may have created it without syncing. Skip
+    // the sync if this process may not read the parent: someone else has then created the folder.
     match parent.map(File::open) {
         Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Some(parent) => parent?.sync_all(),

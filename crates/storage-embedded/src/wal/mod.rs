@@ -4,6 +4,9 @@
 //! sequence, makes them durable if requested, passes them to the [`Applier`], and then reports each
 //! frame's outcome exactly once to the [`AppendCallback`] that was submitted with it. It does not
 //! interpret the contents of frames.
+//!
+//! The log consists of files, its *segments*. A frame's *offset* is its byte position in the whole
+//! log. Offsets have gaps: each segment reserves a range of them, and may not use all of it.
 
 mod completion;
 mod format;
@@ -73,11 +76,11 @@ struct Inner {
     damage: Vec<SegmentDamage>,
     lost_tail: Range<u64>,
     retry_after: Duration,
-    group_commit: Duration,
+    group_commit_interval: Duration,
     /// Holds the writer until `start` moves it into the loop.
     writer: Mutex<Option<Writer>>,
     loop_state: SharedWriterLoop,
-    writer_loop: Mutex<Option<LoopHandle>>,
+    loop_handle: Mutex<Option<LoopHandle>>,
 }
 
 impl Wal {
@@ -98,7 +101,7 @@ impl Wal {
         let problem = Arc::new(Mutex::new(None));
         let segments = recovered.segments;
         let retry_after = config.retry_after;
-        let group_commit = match config.sync {
+        let group_commit_interval = match config.sync {
             SyncMode::Always => config.group_commit,
             SyncMode::Never => Duration::ZERO,
         };
@@ -116,10 +119,10 @@ impl Wal {
             damage: recovered.damage,
             lost_tail: recovered.lost_tail,
             retry_after,
-            group_commit,
+            group_commit_interval,
             writer: Mutex::new(Some(writer)),
             loop_state: SharedWriterLoop::default(),
-            writer_loop: Mutex::new(None),
+            loop_handle: Mutex::new(None),
         };
         Ok(Wal { inner: Arc::new(inner) })
     }
@@ -141,17 +144,17 @@ impl Wal {
         let queue = Arc::clone(&inner.queue);
         // Waiting for more frames blocks the thread, which a task must not do.
         let group_commit = GroupCommit::new(if driver == Driver::Thread {
-            inner.group_commit
+            inner.group_commit_interval
         } else {
             Duration::ZERO
         });
-        let writer =
+        let writer_loop =
             WriterLoop::new(writer, applier, Arc::clone(&queue), inner.retry_after, group_commit);
-        *inner.loop_state.lock() = Some(writer);
+        *inner.loop_state.lock() = Some(writer_loop);
         let state = Arc::clone(&inner.loop_state);
         let problem = Arc::clone(&inner.problem);
-        let running = driver.spawn("log", writer_loop::run(state, queue, problem))?;
-        *inner.writer_loop.lock() = Some(running);
+        let handle = driver.spawn("log", writer_loop::run(state, queue, problem))?;
+        *inner.loop_handle.lock() = Some(handle);
         Ok(())
     }
 
@@ -169,7 +172,7 @@ impl Wal {
         self.inner.queue.push(Submission { frame, durability, data_crc, reply });
     }
 
-    /// Reads one frame. Blocks.
+    /// Reads the frame at `offset`, and returns its kind, metadata and body. Blocks.
     pub fn read(&self, offset: u64) -> Result<(FrameKind, Bytes, Bytes), StorageError> {
         self.inner.segments.read(offset)
     }
@@ -203,8 +206,8 @@ impl Wal {
     }
 
     /// Opens a segment for copying. Returns the file name, the file, and the number of bytes to
-    /// copy. For the active segment, that number covers only the frames below `segment.end`.
-    /// Blocks.
+    /// copy. If the segment `is_last`, it is still being written, so that number covers only the
+    /// frames below `segment.end`. Blocks.
     pub fn open_segment(
         &self,
         segment: &SegmentInfo,
@@ -239,8 +242,8 @@ impl Wal {
         &self.inner.damage
     }
 
-    /// The offsets after the last frame that recovery has found. Unsynced frames may have been
-    /// there before a power failure. These offsets are never used again.
+    /// The offsets between the last recovered frame and the new segment. A power failure may have
+    /// destroyed unsynced frames in this range. These offsets are never used again.
     pub fn lost_tail(&self) -> Range<u64> {
         self.inner.lost_tail.clone()
     }
@@ -255,13 +258,15 @@ impl Wal {
 impl Inner {
     fn stop(&self) {
         self.queue.close();
-        if let Some(writer_loop) = &*self.writer_loop.lock() {
-            writer_loop.join();
+        if let Some(handle) = &*self.loop_handle.lock() {
+            handle.join();
         }
+        // If the loop is a task, it may not have finished. Do its remaining work here.
         let unfinished = self.loop_state.lock().take();
-        if let Some(writer) = unfinished {
-            writer.finish();
+        if let Some(writer_loop) = unfinished {
+            writer_loop.finish();
         }
+        // The writer is still here if the log was never started.
         if let Some(mut writer) = self.writer.lock().take() {
             writer.close();
         }

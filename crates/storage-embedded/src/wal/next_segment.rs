@@ -40,14 +40,15 @@ fn reuse_spare(disk: &dyn Disk, spare: &str, header: SegmentHeader) -> io::Resul
     prepared
 }
 
+/// Writes the header, and then gives the file its final name.
 fn initialize(
     disk: &dyn Disk,
-    from: &str,
+    temporary_name: &str,
     file: Arc<dyn DiskFile>,
     header: SegmentHeader,
 ) -> io::Result<PreparedSegment> {
     write_header(&*file, &header, 0)?;
-    disk.rename(from, &file_name(header.base))?;
+    disk.rename(temporary_name, &file_name(header.base))?;
     disk.sync_dir()?;
     Ok(PreparedSegment { header, file })
 }
@@ -70,11 +71,11 @@ pub(super) fn replace_header(file: &dyn DiskFile, header: &SegmentHeader) -> io:
 
 fn write_header(file: &dyn DiskFile, header: &SegmentHeader, position: u64) -> io::Result<()> {
     let bytes = header.encode();
-    let mut at = 0;
-    while at < bytes.len() {
-        match file.write_at(&[IoSlice::new(&bytes[at..])], position + at as u64) {
+    let mut written = 0;
+    while written < bytes.len() {
+        match file.write_at(&[IoSlice::new(&bytes[written..])], position + written as u64) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-            Ok(count) => at += count,
+            Ok(count) => written += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -144,7 +145,7 @@ impl NextSegment {
         self.state = NextSegmentState::Ready(prepared);
     }
 
-    /// Waits for the background thread.
+    /// Waits until the background thread has ended.
     pub(super) fn finish(&mut self) {
         if let NextSegmentState::Creating(handle) =
             std::mem::replace(&mut self.state, NextSegmentState::Nothing)

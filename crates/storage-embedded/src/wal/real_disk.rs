@@ -14,16 +14,16 @@ use super::lock::FolderLock;
 
 /// New files are filled with zeros in steps of this size, with a sync after each step. The steps
 /// are small, so that they do not delay the log thread's syncs for long.
-const FILL_STEP: u64 = 1 << 20;
-/// The size of each write within a step. Larger writes create larger folios in the page cache, and
-/// ext4 visits all blocks of a folio for every later write and sync.
-const FILL_WRITE: u64 = 64 << 10;
+const FILL_STEP_BYTES: u64 = 1 << 20;
+/// The size of each write within a step. Larger writes create larger folios (groups of pages) in
+/// the page cache, and ext4 visits all blocks of a folio for every later write and sync.
+const FILL_WRITE_BYTES: u64 = 64 << 10;
 
 /// A folder that is locked against other processes.
 #[derive(Debug)]
 pub struct RealDisk {
     folder: PathBuf,
-    /// For `sync_dir`.
+    /// The open folder, for `sync_dir`.
     dir: File,
     /// Tests set this limit to simulate a full disk.
     file_bytes_max: u64,
@@ -146,11 +146,11 @@ impl DiskFile for RealFile {
             Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => {}
             Err(error) => return Err(error.into()),
         }
-        let zeros = vec![0; FILL_WRITE as usize];
+        let zeros = vec![0; FILL_WRITE_BYTES as usize];
         while at < bytes {
-            let step_end = bytes.min(at + FILL_STEP);
+            let step_end = bytes.min(at + FILL_STEP_BYTES);
             while at < step_end {
-                let len = (step_end - at).min(FILL_WRITE);
+                let len = (step_end - at).min(FILL_WRITE_BYTES);
                 self.file.write_all_at(&zeros[..len as usize], at)?;
                 at += len;
             }

@@ -38,8 +38,8 @@ pub(super) fn recover(
 ) -> Result<RecoveredLog, StorageError> {
     let (all, mut damage) = find_segments(disk, replay_from)?;
     let incarnation = incarnation(&all, config)?;
-    let top = all.iter().map(|segment| segment.header.capacity_end()).max();
-    let base = top.unwrap_or(format::FIRST_BASE);
+    let reserved_end = all.iter().map(|segment| segment.header.capacity_end()).max();
+    let base = reserved_end.unwrap_or(format::FIRST_BASE);
     if replay_from > base || (all.is_empty() && replay_from > 0) {
         return Err(StorageError::Damaged(format!(
             "the log in {} ends before the expected offset {replay_from}: segment \
@@ -48,7 +48,7 @@ pub(super) fn recover(
         )));
     }
     let (mut valid, mut abandoned) = link_segments(&**disk, all, replay_from, &mut damage)?;
-    let tail = replay_segments(&mut valid, &mut abandoned, replay_from, replay)?;
+    let frames_end = replay_segments(&mut valid, &mut abandoned, replay_from, replay)?;
     if config.sync == SyncMode::Always {
         valid.iter().try_for_each(SegmentReader::sync)?;
     }
@@ -60,7 +60,7 @@ pub(super) fn recover(
         previous_end: 0,
         synced: 0,
     };
-    choose_predecessor(&mut header, &mut valid, &mut abandoned, tail);
+    choose_predecessor(&mut header, &mut valid, &mut abandoned, frames_end);
     if config.sync == SyncMode::Always {
         header.synced = header.previous_end;
     }
@@ -70,13 +70,11 @@ pub(super) fn recover(
     let segments = Arc::new(Segments::new(Arc::clone(disk), incarnation, config.segment_bytes));
     for (index, segment) in valid.iter().enumerate() {
         let next = valid.get(index + 1).map_or(&header, |next| &next.header);
-        let end =
-            if next.previous_end == 0 { segment.header.capacity_end() } else { next.previous_end };
-        segments.push_recovered(segment.header.base, end);
+        segments.push_recovered(segment.header.base, valid_end(segment, Some(*next)));
     }
-    // A checkpoint may cover `Durability::Unsynced` frames that were lost in a crash. The
-    // end of the log must not decrease.
     let end = if header.previous_end == 0 { base } else { header.previous_end };
+    // `replay_from` can be above `end`, because a checkpoint may cover `Durability::Unsynced`
+    // frames that were lost in a crash. The end of the log must not decrease.
     segments.set_end(end.max(replay_from));
     Ok(RecoveredLog { segments, prepared, damage, lost_tail: end..base })
 }
@@ -113,26 +111,27 @@ fn reconstruct_headers(
 ) -> Result<Vec<SegmentDamage>, StorageError> {
     let mut damage = Vec::new();
     // In reverse order, because each header is derived from that of the next segment.
-    for (at, what) in problems.into_iter().enumerate().rev() {
+    for (index, what) in problems.into_iter().enumerate().rev() {
         let Some(what) = what else { continue };
-        let next = all.get(at + 1).map(|next| next.header);
+        let next = all.get(index + 1).map(|next| next.header);
         let Some(next) = next.filter(|next| next.base <= replay_from) else {
             return Err(StorageError::Damaged(what));
         };
-        let base = all[at].header.base;
-        let previous = at.checked_sub(1).map_or(0, |before| all[before].header.base);
+        let base = all[index].header.base;
+        let previous = index.checked_sub(1).map_or(0, |before| all[before].header.base);
         let capacity = next.base - base;
         let incarnation = next.incarnation;
-        all[at].header =
+        all[index].header =
             SegmentHeader { base, capacity, incarnation, previous, previous_end: 0, synced: 0 };
         damage.push(SegmentDamage { offsets: base..next.base, what });
     }
     Ok(damage)
 }
 
+/// The incarnation that all segments share, or a new one if there are no segments.
 fn incarnation(all: &[SegmentReader], config: &WalConfig) -> Result<u64, StorageError> {
     let Some(first) = all.first() else {
-        return Ok(config.incarnation.unwrap_or_else(random));
+        return Ok(config.incarnation.unwrap_or_else(random_incarnation));
     };
     let incarnation = first.header.incarnation;
     match all.iter().find(|segment| segment.header.incarnation != incarnation) {
@@ -141,14 +140,14 @@ fn incarnation(all: &[SegmentReader], config: &WalConfig) -> Result<u64, Storage
     }
 }
 
-/// A random number from the standard library's hasher.
-fn random() -> u64 {
+/// Returns a random number other than 0. The standard library seeds each hasher randomly.
+fn random_incarnation() -> u64 {
     use std::hash::{BuildHasher, Hasher};
     std::hash::RandomState::new().build_hasher().finish().max(1)
 }
 
 /// Follows the `previous` links in the headers to separate the valid segments from those that an
-/// earlier recovery has abandoned but not removed.
+/// earlier recovery has abandoned but not removed. Returns both lists, the valid segments first.
 fn link_segments(
     disk: &dyn Disk,
     all: Vec<SegmentReader>,
@@ -159,7 +158,7 @@ fn link_segments(
     let mut abandoned = Vec::new();
     for segment in all {
         let header = segment.header;
-        if header.previous_end != 0 || header.previous == 0 {
+        if !follows_seal(&header) {
             while valid.last().is_some_and(|last| last.header.base > header.previous) {
                 abandoned.extend(valid.pop());
             }
@@ -186,6 +185,12 @@ fn link_segments(
     Ok((valid, abandoned))
 }
 
+/// Whether the segment continues the log after the seal of its predecessor. Otherwise, it is the
+/// first segment, or the log continued in it after a restart or a write error.
+fn follows_seal(header: &SegmentHeader) -> bool {
+    header.previous != 0 && header.previous_end == 0
+}
+
 /// Replays all segments from the one that contains `replay_from`, and moves invalid ones to
 /// `abandoned`. Returns the end of the last valid frame, or `None` if the log has no segments.
 fn replay_segments(
@@ -195,7 +200,7 @@ fn replay_segments(
     replay: ReplayCallback<'_>,
 ) -> Result<Option<u64>, StorageError> {
     let first_after = valid.partition_point(|segment| segment.header.base <= replay_from);
-    let mut tail = None;
+    let mut frames_end = None;
     for index in first_after.saturating_sub(1)..valid.len() {
         let segment = &valid[index];
         let next = valid.get(index + 1).map(|next| next.header);
@@ -207,7 +212,7 @@ fn replay_segments(
             }
             if offset >= replay_from { replay(offset, kind, metadata, body) } else { Ok(()) }
         })?;
-        tail = Some(stop.at);
+        frames_end = Some(stop.at);
         match stop.reason {
             StopReason::Limit => {}
             StopReason::Sealed if next.is_some() => {}
@@ -218,11 +223,11 @@ fn replay_segments(
             StopReason::Closed | StopReason::Broken => {
                 check_torn_tail(&valid[index..], stop)?;
                 abandoned.extend(valid.drain(index + 1..));
-                return Ok(tail);
+                return Ok(frames_end);
             }
         }
     }
-    Ok(tail)
+    Ok(frames_end)
 }
 
 /// The offset below which the frames of a segment are valid. `next` is the header of its successor.
@@ -258,7 +263,7 @@ pub(super) fn check_segment(
 }
 
 /// Returns an error if the `synced` field of a later frame or segment header shows that the frame
-/// at `stop` was durable.
+/// at `stop` was durable. `rest` starts with the segment that contains `stop`.
 fn check_torn_tail(rest: &[SegmentReader], stop: Stop) -> Result<(), StorageError> {
     let mut synced = 0;
     for (index, segment) in rest.iter().enumerate() {
@@ -281,18 +286,18 @@ fn choose_predecessor(
     header: &mut SegmentHeader,
     valid: &mut Vec<SegmentReader>,
     abandoned: &mut Vec<SegmentReader>,
-    tail: Option<u64>,
+    frames_end: Option<u64>,
 ) {
-    let (Some(last), Some(tail)) = (valid.last(), tail) else {
+    let (Some(last), Some(frames_end)) = (valid.last(), frames_end) else {
         return;
     };
     let last = last.header;
-    let empty = tail == last.base;
-    if empty && (last.previous_end != 0 || last.previous == 0) {
+    let empty = frames_end == last.base;
+    if empty && !follows_seal(&last) {
         (header.previous, header.previous_end) = (last.previous, last.previous_end);
         abandoned.extend(valid.pop());
     } else {
-        (header.previous, header.previous_end) = (last.base, tail);
+        (header.previous, header.previous_end) = (last.base, frames_end);
     }
 }
 

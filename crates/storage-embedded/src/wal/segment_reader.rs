@@ -19,8 +19,14 @@ const READ_BYTES: usize = 4 << 20;
 pub(super) struct SegmentReader {
     pub(super) header: SegmentHeader,
     /// Opened on first use, because a log can have more segments than a process can open files.
-    file: OnceCell<(Arc<dyn DiskFile>, u64)>,
+    file: OnceCell<OpenFile>,
     disk: Arc<dyn Disk>,
+}
+
+#[derive(Debug)]
+struct OpenFile {
+    file: Arc<dyn DiskFile>,
+    len: u64,
 }
 
 /// Where reading stopped, and why.
@@ -57,14 +63,13 @@ impl SegmentReader {
             previous_end: 0,
             synced: 0,
         };
-        let header = placeholder;
         let disk = Arc::clone(disk);
-        let mut segment = SegmentReader { header, disk, file: OnceCell::new() };
+        let mut segment = SegmentReader { header: placeholder, disk, file: OnceCell::new() };
         let mut bytes = [0; HEADER_BLOCK as usize];
         let file = segment.disk.open(&format::file_name(base));
-        let got = file.and_then(|file| file.read_at(&mut bytes, 0));
-        let got = got.map_err(|error| segment.unreadable(&error))?;
-        let problem = match SegmentHeader::from_block(&bytes[..got]) {
+        let len = file.and_then(|file| file.read_at(&mut bytes, 0));
+        let len = len.map_err(|error| segment.unreadable(&error))?;
+        let problem = match SegmentHeader::from_block(&bytes[..len]) {
             Ok(header) if header.base == base => {
                 segment.header = header;
                 return Ok((segment, None));
@@ -87,13 +92,12 @@ impl SegmentReader {
         format!("{}/{}", self.disk.location(), format::file_name(self.header.base))
     }
 
-    /// The open file and its length.
-    fn file(&self) -> Result<&(Arc<dyn DiskFile>, u64), StorageError> {
+    fn file(&self) -> Result<&OpenFile, StorageError> {
         if let Some(file) = self.file.get() {
             return Ok(file);
         }
         let file = self.disk.open(&format::file_name(self.header.base));
-        let file = file.and_then(|file| file.bytes().map(|len| (file, len)));
+        let file = file.and_then(|file| file.bytes().map(|len| OpenFile { file, len }));
         let file = file.map_err(|error| self.unreadable(&error))?;
         Ok(self.file.get_or_init(|| file))
     }
@@ -102,13 +106,16 @@ impl SegmentReader {
     /// only in the page cache.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         match self.file.get() {
-            Some((file, _)) => file.sync().map_err(|error| self.unavailable("cannot sync", &error)),
+            Some(OpenFile { file, .. }) => {
+                file.sync().map_err(|error| self.unavailable("cannot sync", &error))
+            }
             None => Ok(()),
         }
     }
 
+    /// Cuts the file off at the log offset `end`.
     pub(super) fn truncate(&self, end: u64) -> Result<(), StorageError> {
-        let (file, _) = self.file()?;
+        let OpenFile { file, .. } = self.file()?;
         file.truncate(end - self.header.base + HEADER_BLOCK)
             .map_err(|error| self.unavailable("cannot truncate", &error))
     }
@@ -159,9 +166,9 @@ impl SegmentReader {
 
     fn frames(&self) -> Result<FrameReader, StorageError> {
         let SegmentHeader { base, incarnation, .. } = self.header;
-        let (file, len) = self.file()?;
+        let OpenFile { file, len } = self.file()?;
         let end = base + len.saturating_sub(HEADER_BLOCK);
-        Ok(FrameReader::new(Arc::clone(file), (base, end), incarnation, READ_BYTES))
+        Ok(FrameReader::new(Arc::clone(file), base..end, incarnation, READ_BYTES))
     }
 
     /// Returns the highest `synced` value (the offset up to which the log was durable) in any frame

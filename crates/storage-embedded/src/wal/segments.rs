@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -21,6 +22,8 @@ const OPEN_FILES_MAX: usize = 16;
 const SPARES_MAX: usize = 4;
 /// The size of the first read. Most frames need no second one.
 const FIRST_READ_BYTES: usize = 4096;
+/// Stands in for the end of the segment that is being written.
+const NO_END_YET: u64 = u64::MAX;
 
 /// The segments of the log, oldest first. The writer and all readers share it.
 #[derive(Debug)]
@@ -28,8 +31,8 @@ pub(super) struct Segments {
     disk: Arc<dyn Disk>,
     incarnation: u64,
     /// Only files of this size can be reused.
-    file_bytes: u64,
-    /// Names of reusable files. Recovery removes them.
+    spare_file_bytes: u64,
+    /// Names of the files that are kept for reuse. After a restart, recovery removes these files.
     spares: Mutex<Vec<String>>,
     list: Mutex<List>,
     /// The end of the last complete frame.
@@ -41,7 +44,7 @@ pub(super) struct Segments {
 #[derive(Debug, Default)]
 struct List {
     segments: VecDeque<Segment>,
-    /// Counts accesses, to find the least recently used file.
+    /// A logical clock for `Segment::last_used`. Each access advances it.
     clock: u64,
 }
 
@@ -49,7 +52,7 @@ struct List {
 struct Segment {
     /// The log offset at which the segment begins.
     base: u64,
-    /// `u64::MAX` while the segment is being written.
+    /// [`NO_END_YET`] while the segment is being written.
     end: u64,
     file: Option<Arc<dyn DiskFile>>,
     last_used: u64,
@@ -60,7 +63,7 @@ impl Segments {
         Self {
             disk,
             incarnation,
-            file_bytes: HEADER_BLOCK + segment_bytes,
+            spare_file_bytes: HEADER_BLOCK + segment_bytes,
             spares: Mutex::default(),
             list: Mutex::default(),
             end: AtomicU64::new(0),
@@ -86,11 +89,11 @@ impl Segments {
     pub(super) fn push_active(&self, base: u64, file: Arc<dyn DiskFile>) {
         let mut list = self.list.lock();
         let end = self.end();
-        if let Some(previous) = list.segments.back_mut().filter(|last| last.end == u64::MAX) {
+        if let Some(previous) = list.segments.back_mut().filter(|last| last.end == NO_END_YET) {
             previous.end = end.max(previous.base);
         }
         let file = Some(file);
-        list.segments.push_back(Segment { base, end: u64::MAX, file, last_used: 0 });
+        list.segments.push_back(Segment { base, end: NO_END_YET, file, last_used: 0 });
         list.close_unused();
     }
 
@@ -111,7 +114,7 @@ impl Segments {
         let end = self.end();
         let info = |segment: &Segment| SegmentInfo {
             base: segment.base,
-            end: if segment.end == u64::MAX { end.max(segment.base) } else { segment.end },
+            end: if segment.end == NO_END_YET { end.max(segment.base) } else { segment.end },
         };
         list.segments.iter().map(info).collect()
     }
@@ -149,10 +152,13 @@ impl Segments {
 
     /// Removes a segment's file, or renames it for reuse. A concurrent reader cannot mistake a
     /// reused file for the old segment, because a frame's checksum includes its offset in the log.
+    ///
+    /// Returns the new name if the file is kept. `pending_spares` counts the files that were kept,
+    /// but are not yet in `spares`.
     fn retire(&self, base: u64, pending_spares: usize) -> io::Result<Option<String>> {
         let name = format::file_name(base);
         let keep_file = self.spares.lock().len() + pending_spares < SPARES_MAX
-            && self.disk.open(&name)?.bytes()? == self.file_bytes;
+            && self.disk.open(&name)?.bytes()? == self.spare_file_bytes;
         if !keep_file {
             return self.disk.remove(&name).map(|()| None);
         }
@@ -179,8 +185,8 @@ impl Segments {
         offset: u64,
         read_bytes: usize,
     ) -> Result<FrameReader, StorageError> {
-        let (base, end, file) = self.file_at(offset)?;
-        Ok(FrameReader::new(file, (base, end), self.incarnation, read_bytes))
+        let (offsets, file) = self.file_at(offset)?;
+        Ok(FrameReader::new(file, offsets, self.incarnation, read_bytes))
     }
 
     /// Reads a frame: kind, metadata, body, end. Returns `None` at the end of the segment.
@@ -206,7 +212,8 @@ impl Segments {
         StorageError::Damaged(format!("{location}/{name} at byte {byte} (offset {offset}): {what}"))
     }
 
-    fn file_at(&self, offset: u64) -> Result<(u64, u64, Arc<dyn DiskFile>), StorageError> {
+    /// Returns the readable offsets and the file of the segment that contains `offset`.
+    fn file_at(&self, offset: u64) -> Result<(Range<u64>, Arc<dyn DiskFile>), StorageError> {
         let mut list = self.list.lock();
         let index = list.segments.partition_point(|segment| segment.base <= offset);
         let log_end = self.end();
@@ -221,13 +228,13 @@ impl Segments {
         let segment = &mut list.segments[index - 1];
         segment.last_used = now;
         if let Some(file) = &segment.file {
-            return Ok((base, end.min(log_end), Arc::clone(file)));
+            return Ok((base..end.min(log_end), Arc::clone(file)));
         }
         let opened = self.disk.open(&format::file_name(base));
         let file = opened.map_err(|error| self.read_error(base, &error))?;
         segment.file = Some(Arc::clone(&file));
         list.close_unused();
-        Ok((base, end.min(log_end), file))
+        Ok((base..end.min(log_end), file))
     }
 
     /// Opens a segment for copying. Returns the file name, the file, and how many bytes to copy.

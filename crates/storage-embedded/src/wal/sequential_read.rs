@@ -1,4 +1,4 @@
-//! Reads many frames in order, for a consumer that is behind. Uses large reads and no cache.
+//! Reads many frames in order, for a consumer that is behind. Reads the files in large blocks.
 
 use sluice_storage::StorageError;
 

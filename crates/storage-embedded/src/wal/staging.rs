@@ -34,10 +34,10 @@ enum StagedPart {
     Body(Bytes),
 }
 
-/// A failed write. `touched`: some bytes may have reached the file.
 #[derive(Debug)]
 pub(super) struct WriteFailed {
-    pub(super) touched: bool,
+    /// Whether some bytes reached the file before the error.
+    pub(super) partly_written: bool,
     pub(super) error: io::Error,
 }
 
@@ -94,33 +94,34 @@ impl Staging {
 
     /// Writes all frames to `file`, starting at byte `at`.
     pub(super) fn write(&self, file: &dyn DiskFile, at: u64) -> Result<(), WriteFailed> {
-        let mut done = 0;
-        let mut touched = false;
+        let mut written = 0;
+        let mut partly_written = false;
         let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(self.parts.len().min(PARTS_MAX));
         let mut parts = self.parts.iter();
-        let mut left: &[u8] = &[];
+        let mut rest_of_part: &[u8] = &[];
         loop {
             slices.clear();
             let mut bytes = 0;
             while slices.len() < PARTS_MAX && bytes < CALL_BYTES_MAX {
-                if left.is_empty() {
-                    left = match parts.next() {
+                if rest_of_part.is_empty() {
+                    rest_of_part = match parts.next() {
                         Some(StagedPart::Buffered(range)) => &self.buffer[range.clone()],
                         Some(StagedPart::Body(body)) => body,
                         None => break,
                     };
                 }
-                let (now, later) = left.split_at(left.len().min(CALL_BYTES_MAX - bytes));
+                let (now, later) =
+                    rest_of_part.split_at(rest_of_part.len().min(CALL_BYTES_MAX - bytes));
                 slices.push(IoSlice::new(now));
                 bytes += now.len();
-                left = later;
+                rest_of_part = later;
             }
             if slices.is_empty() {
                 return Ok(());
             }
-            write_all(file, &mut slices, at + done, &mut touched)
-                .map_err(|error| WriteFailed { touched, error })?;
-            done += bytes as u64;
+            write_all(file, &mut slices, at + written, &mut partly_written)
+                .map_err(|error| WriteFailed { partly_written, error })?;
+            written += bytes as u64;
         }
     }
 }
@@ -129,13 +130,13 @@ fn write_all(
     file: &dyn DiskFile,
     mut slices: &mut [IoSlice<'_>],
     mut at: u64,
-    touched: &mut bool,
+    partly_written: &mut bool,
 ) -> io::Result<()> {
     while !slices.is_empty() {
         match file.write_at(slices, at) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(count) => {
-                *touched = true;
+                *partly_written = true;
                 at += count as u64;
                 IoSlice::advance_slices(&mut slices, count);
             }

@@ -11,6 +11,7 @@ use sluice_storage::{Batch, LogItem, Row};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
+    /// A batch of published messages.
     Publishes = 1,
     /// Copies of messages that are addressed to one specific queue ([`LogItem::Addressed`]).
     Addressed = 2,
@@ -18,7 +19,7 @@ pub enum FrameKind {
     Rows = 3,
     /// Marks queue entries whose PUBREC has arrived.
     Pubrec = 4,
-    /// Reserves packet ids for queue entries.
+    /// Reserves packet IDs for queue entries.
     PacketIdRange = 5,
     QueueOpen = 6,
     QueueRemove = 7,
@@ -93,7 +94,7 @@ pub struct WalConfig {
     /// The interval between syncs while messages arrive steadily. Zero: sync at once, without
     /// waiting for more messages.
     pub group_commit: Duration,
-    /// The incarnation of a new log. `None`: a random one. Existing logs keep theirs.
+    /// The number that identifies a new log. `None`: a random one. Existing logs keep theirs.
     pub incarnation: Option<u64>,
     /// How long to wait after an error before the next attempt to write.
     pub retry_after: Duration,
@@ -111,7 +112,7 @@ impl Default for WalConfig {
     }
 }
 
-/// The offsets of a segment's first frame and of its end.
+/// The offsets that a segment covers: `base..end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
     pub base: u64,

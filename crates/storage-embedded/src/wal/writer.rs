@@ -41,6 +41,11 @@ pub(super) struct Submission {
 }
 
 impl Submission {
+    /// The size of the frame in the log. It does not depend on the header's `synced` field.
+    fn frame_len(&self) -> u64 {
+        self.header(0).frame_len()
+    }
+
     fn header(&self, synced: u64) -> FrameHeader {
         FrameHeader {
             data_crc: self.data_crc,
@@ -104,7 +109,7 @@ pub(super) struct Writer {
     disk: Arc<dyn Disk>,
     config: WalConfig,
     segments: Arc<Segments>,
-    /// Why the log cannot be written at the moment, if it cannot.
+    /// Why the log cannot write at the moment, or `None` if it can.
     problem: Arc<Mutex<Option<String>>>,
     active: ActiveSegment,
     next: NextSegment,
@@ -225,17 +230,22 @@ impl Writer {
         applier.group_completed(end);
     }
 
-    /// Writes the staged frames, and syncs them if any of them is durable. The error is the outcome
-    /// for all of them.
+    /// Writes the staged frames, and syncs them if any of them is durable. On failure, returns the
+    /// outcome that applies to all of them.
     fn write_and_sync(&mut self, frames: &mut [Submission]) -> Result<(), AppendOutcome> {
         for submission in frames.iter_mut() {
             submission.reply.outcome_on_drop = AppendOutcome::InDoubt;
         }
         let started = Instant::now();
         let (start, end) = (self.active.at, self.active.at + self.staging.bytes());
-        if let Err(WriteFailed { error, touched }) = self.write_staged() {
+        if let Err(WriteFailed { error, partly_written }) = self.write_staged() {
+            self.sync_earlier_frames();
             self.abandon_segment("write", &error);
-            return Err(if touched { AppendOutcome::InDoubt } else { AppendOutcome::NotStored });
+            return Err(if partly_written {
+                AppendOutcome::InDoubt
+            } else {
+                AppendOutcome::NotStored
+            });
         }
         let durable = frames.iter().any(|frame| frame.durability == Durability::Durable);
         if durable
@@ -271,21 +281,21 @@ impl Writer {
         if !fits_format(&submission.frame) {
             return false;
         }
-        let needed = submission.header(0).frame_len() + SEAL_BYTES;
+        let needed_bytes = submission.frame_len() + SEAL_BYTES;
         let free_bytes = self.active.header.capacity_end() - self.active.at;
-        if self.active.valid_end.is_none() && needed <= free_bytes {
+        if self.active.valid_end.is_none() && needed_bytes <= free_bytes {
             return true;
         }
         if self.retry_at.is_some_and(|at| Instant::now() < at) {
             return false;
         }
-        self.try_next_segment(needed)
+        self.try_next_segment(needed_bytes)
     }
 
-    fn try_next_segment(&mut self, needed: u64) -> bool {
-        match self.start_next_segment(needed) {
+    fn try_next_segment(&mut self, needed_bytes: u64) -> bool {
+        match self.start_next_segment(needed_bytes) {
             Ok(()) => {
-                self.report_recovery();
+                self.report_resumed();
                 true
             }
             Err(error) => {
@@ -306,15 +316,15 @@ impl Writer {
         }
     }
 
-    /// Switches to the next segment, with a capacity of at least `needed` bytes.
-    fn start_next_segment(&mut self, needed: u64) -> io::Result<()> {
+    /// Switches to the next segment, with a capacity of at least `needed_bytes`.
+    fn start_next_segment(&mut self, needed_bytes: u64) -> io::Result<()> {
         let mut prepared = self.next.take(self.next_header())?;
         if self.active.valid_end.is_none()
-            && let Err(error) = self.seal(format::KIND_SEAL)
+            && let Err(error) = self.write_end_marker(format::KIND_SEAL)
         {
             self.abandon_segment("seal", &error);
         }
-        match self.update_header(&mut prepared, needed) {
+        match self.update_header(&mut prepared, needed_bytes) {
             Ok(()) => {}
             // The next attempt can use the segment.
             Err((error, SegmentState::Unchanged)) => {
@@ -343,13 +353,13 @@ impl Writer {
     fn update_header(
         &self,
         prepared: &mut PreparedSegment,
-        needed: u64,
+        needed_bytes: u64,
     ) -> Result<(), (io::Error, SegmentState)> {
         let previous_end = self.active.valid_end.unwrap_or(0);
-        if previous_end == 0 && needed <= prepared.header.capacity {
+        if previous_end == 0 && needed_bytes <= prepared.header.capacity {
             return Ok(());
         }
-        let capacity = prepared.header.capacity.max(needed);
+        let capacity = prepared.header.capacity.max(needed_bytes);
         prepared
             .file
             .grow(HEADER_BLOCK + capacity)
@@ -362,8 +372,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the frame that ends the segment, and syncs it.
-    fn seal(&mut self, kind: u8) -> io::Result<()> {
+    /// Writes and syncs the frame that ends the segment (`KIND_SEAL`) or the log (`KIND_CLOSE`).
+    fn write_end_marker(&mut self, kind: u8) -> io::Result<()> {
         let marker =
             FrameHeader { data_crc: 0, synced: self.synced, metadata_len: 0, body_len: 0, kind };
         self.staging.clear();
@@ -377,18 +387,24 @@ impl Writer {
 
     // === errors ===
 
+    /// After a failed write, tries to save the earlier frames with `Durability::Unsynced`, which
+    /// may not be on disk yet. If this sync fails too, they are lost.
+    fn sync_earlier_frames(&mut self) {
+        if self.config.sync == SyncMode::Always
+            && self.synced < self.active.at
+            && self.active.file.sync().is_ok()
+        {
+            self.synced = self.active.at;
+        }
+    }
+
     /// Stops using the current segment after a failed write or sync. Syncing it again would not
     /// help: after an error, the kernel may drop the data and report success next time.
     fn abandon_segment(&mut self, what: &str, error: &io::Error) {
-        let always = self.config.sync == SyncMode::Always;
-        if what == "write" && always && self.synced < self.active.at {
-            // Earlier frames with `Durability::Unsynced` may not be on disk yet. If this sync
-            // fails, they are lost.
-            if self.active.file.sync().is_ok() {
-                self.synced = self.active.at;
-            }
-        }
-        self.active.valid_end = Some(if always { self.synced } else { self.active.at });
+        self.active.valid_end = Some(match self.config.sync {
+            SyncMode::Always => self.synced,
+            SyncMode::Never => self.active.at,
+        });
         self.report_failure(&format!("{what} failed"), error);
         // The first attempt with a new segment happens immediately.
         self.retry_at = None;
@@ -406,7 +422,7 @@ impl Writer {
         }
     }
 
-    fn report_recovery(&mut self) {
+    fn report_resumed(&mut self) {
         self.retry_at = None;
         if self.problem.lock().take().is_some() {
             tracing::info!("write-ahead log in {}: writes have resumed", self.disk.location());
@@ -418,7 +434,7 @@ impl Writer {
         self.retry_at.is_some() || self.active.valid_end.is_some()
     }
 
-    /// Tries to write again after an error.
+    /// After an error, checks whether a new segment can be used, and if so clears the problem.
     pub(super) fn retry(&mut self) {
         if !self.needs_retry() || self.retry_at.is_some_and(|at| Instant::now() < at) {
             return;
@@ -430,7 +446,7 @@ impl Writer {
         match self.next.take(self.next_header()) {
             Ok(prepared) => {
                 self.next.put_back(prepared);
-                self.report_recovery();
+                self.report_resumed();
             }
             Err(error) => self.report_failure("cannot use a new segment", &error),
         }
@@ -439,7 +455,7 @@ impl Writer {
     /// Marks the end of the log, so that the next start knows that nothing is missing.
     pub(super) fn close(&mut self) {
         if self.active.valid_end.is_none()
-            && let Err(error) = self.seal(format::KIND_CLOSE)
+            && let Err(error) = self.write_end_marker(format::KIND_CLOSE)
         {
             self.report_failure("cannot close the log", &error);
         }
@@ -460,7 +476,7 @@ fn with_offsets(
 ) -> impl Iterator<Item = (u64, &mut Submission)> {
     frames.iter_mut().scan(start, |next, submission| {
         let offset = *next;
-        *next += submission.header(0).frame_len();
+        *next += submission.frame_len();
         Some((offset, submission))
     })
 }

@@ -31,12 +31,13 @@ pub(super) struct SubmissionQueue {
 #[derive(Debug, Default)]
 struct WaitingSubmissions {
     submissions: Vec<Submission>,
-    bytes: usize,
-    /// The number of submissions that need a sync, and when the last one arrived.
+    body_bytes: usize,
+    /// The number of submissions that need a sync.
     durable: usize,
-    last_arrival: Option<Instant>,
-    /// The group is full, or contains a frame other than `Publishes`: a session or the dispatcher
-    /// may be waiting for it.
+    last_durable_at: Option<Instant>,
+    /// Whether the group must be written without waiting for more messages. This is the case if it
+    /// is full, or contains a frame other than `Publishes`, which may hold up a session or the
+    /// dispatcher.
     urgent: bool,
     /// Whether the loop is asleep or about to sleep, and must be woken.
     sleeping: bool,
@@ -52,12 +53,12 @@ impl SubmissionQueue {
             drop(waiting);
             return;
         }
-        waiting.bytes += submission.frame.body.len();
+        waiting.body_bytes += submission.frame.body.len();
         if submission.durability == Durability::Durable {
             waiting.durable += 1;
-            waiting.last_arrival = Some(Instant::now());
+            waiting.last_durable_at = Some(Instant::now());
         }
-        if waiting.bytes >= FULL_GROUP_BYTES || submission.frame.kind != FrameKind::Publishes {
+        if waiting.body_bytes >= FULL_GROUP_BYTES || submission.frame.kind != FrameKind::Publishes {
             waiting.urgent = true;
             self.became_urgent.notify_one();
         }
@@ -79,12 +80,13 @@ impl SubmissionQueue {
     fn take(&self, group: &mut Vec<Submission>) -> bool {
         let mut waiting = self.waiting.lock();
         std::mem::swap(&mut waiting.submissions, group);
-        (waiting.bytes, waiting.durable, waiting.urgent) = (0, 0, false);
+        (waiting.body_bytes, waiting.durable, waiting.urgent) = (0, 0, false);
         waiting.sleeping = group.is_empty() && !waiting.closed;
         !group.is_empty() || !waiting.closed
     }
 
-    /// Blocks until the deadline, or until the submissions are urgent.
+    /// Blocks until the deadline, or until the submissions are urgent. If the wait lasts until the
+    /// deadline, reports its result to `group_commit`.
     fn collect_until(&self, deadline: Instant, group_commit: &mut GroupCommit) {
         let mut waiting = self.waiting.lock();
         self.became_urgent.wait_while_until(
@@ -93,10 +95,10 @@ impl SubmissionQueue {
             deadline.into_std(),
         );
         if !waiting.urgent
-            && let Some(last_arrival) = waiting.last_arrival
+            && let Some(last_durable_at) = waiting.last_durable_at
         {
             group_commit
-                .record_wait(waiting.durable, deadline.saturating_duration_since(last_arrival));
+                .record_wait(waiting.durable, deadline.saturating_duration_since(last_durable_at));
         }
     }
 
@@ -177,14 +179,14 @@ pub(super) async fn run(
         // `state` is not locked during the step: a callback may drop the last handle of the log,
         // which stops the log and locks `state`. If the step panics, the writer is dropped, which
         // completes the appends in its group.
-        let Some(mut writer) = state.lock().take() else { return };
-        match writer.step() {
+        let Some(mut writer_loop) = state.lock().take() else { return };
+        match writer_loop.step() {
             LoopAction::Continue => {
-                *state.lock() = Some(writer);
+                *state.lock() = Some(writer_loop);
                 tokio::task::yield_now().await;
             }
             LoopAction::Sleep(at_most) => {
-                *state.lock() = Some(writer);
+                *state.lock() = Some(writer_loop);
                 match at_most {
                     None => queue.wake.notified().await,
                     // The next step retries, whether the loop was woken or timed out.
@@ -193,7 +195,7 @@ pub(super) async fn run(
                     }
                 }
             }
-            LoopAction::Stop => return writer.finish(),
+            LoopAction::Stop => return writer_loop.finish(),
         }
     }
 }

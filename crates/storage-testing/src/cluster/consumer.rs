@@ -42,18 +42,32 @@ pub(super) struct Unrouted {
 }
 
 struct Inner {
+    /// The entries, with their positions in the log.
     entries: VecDeque<(u64, UnroutedEntry)>,
     /// The node has read everything below this position.
     read_to: u64,
     /// The end of the last batch.
     delivered_to: u64,
-    /// The position, size and receive time of each message batch that has not been routed yet.
-    lag: VecDeque<(u64, u64, u64)>,
+    lag: VecDeque<UnroutedBatch>,
+}
+
+/// A batch of messages that has not been routed yet.
+struct UnroutedBatch {
+    position: u64,
+    bytes: u64,
+    received_at_ms: u64,
+}
+
+/// Rows of `Table::Retained`, and the position of their record in the log.
+struct RetainedRows {
+    position: u64,
+    rows: Vec<Row>,
 }
 
 enum ConsumerStep {
-    Batch(LogBatch, Option<(u64, Vec<Row>)>),
-    Retained(u64, Vec<Row>),
+    /// A batch, and the rows that take effect once it has been routed.
+    Batch(LogBatch, Option<RetainedRows>),
+    Retained(RetainedRows),
     Nothing,
 }
 
@@ -74,8 +88,9 @@ impl Unrouted {
 
     pub(super) fn push_messages(&self, position: u64, item: LogItem, retained: Vec<Row>) {
         let batch = item.batch();
-        let lag = (position, batch.body().len() as u64, batch.received_at_ms());
-        self.inner.lock().lag.push_back(lag);
+        let bytes = batch.body().len() as u64;
+        let unrouted = UnroutedBatch { position, bytes, received_at_ms: batch.received_at_ms() };
+        self.inner.lock().lag.push_back(unrouted);
         self.push(position, Some(UnroutedEntry::Messages(item, retained)));
     }
 
@@ -104,12 +119,12 @@ impl Unrouted {
     /// The size in bytes of the unrouted messages, and when the oldest of them was received.
     pub(super) fn lag(&self) -> (u64, Option<u64>) {
         let inner = self.inner.lock();
-        let bytes = inner.lag.iter().map(|(_, bytes, _)| bytes).sum();
-        (bytes, inner.lag.front().map(|(_, _, received_at_ms)| *received_at_ms))
+        let bytes = inner.lag.iter().map(|batch| batch.bytes).sum();
+        (bytes, inner.lag.front().map(|batch| batch.received_at_ms))
     }
 
     fn routed(&self, below: u64) {
-        self.inner.lock().lag.retain(|(position, _, _)| *position >= below);
+        self.inner.lock().lag.retain(|batch| batch.position >= below);
     }
 
     fn take(&self, max_items: usize) -> ConsumerStep {
@@ -122,7 +137,7 @@ impl Unrouted {
                 UnroutedEntry::Messages(item, rows) if items.len() < max_items => {
                     items.push((at(position), item));
                     if !rows.is_empty() {
-                        retained = Some((position, rows));
+                        retained = Some(RetainedRows { position, rows });
                         break;
                     }
                 }
@@ -136,7 +151,7 @@ impl Unrouted {
                     changes.push((at(position), change));
                 }
                 UnroutedEntry::Retained(rows) if items.is_empty() && changes.is_empty() => {
-                    return ConsumerStep::Retained(position, rows);
+                    return ConsumerStep::Retained(RetainedRows { position, rows });
                 }
                 entry => {
                     inner.entries.push_front((position, entry));
@@ -159,7 +174,7 @@ impl Unrouted {
 pub(super) struct NodeConsumer {
     node: Arc<NodeLog>,
     /// Retained rows of the last batch, which take effect once it has been routed.
-    retained: Option<(u64, Vec<Row>)>,
+    retained: Option<RetainedRows>,
 }
 
 impl NodeConsumer {
@@ -180,7 +195,7 @@ impl LogConsumer for NodeConsumer {
                         self.retained = retained;
                         return Ok(batch);
                     }
-                    ConsumerStep::Retained(position, rows) => {
+                    ConsumerStep::Retained(RetainedRows { position, rows }) => {
                         self.node.apply_retained(position, &rows)
                     }
                     ConsumerStep::Nothing => has_entries.await,
@@ -190,7 +205,7 @@ impl LogConsumer for NodeConsumer {
     }
 
     fn routed(&mut self, end: Position) {
-        if let Some((position, rows)) = self.retained.take() {
+        if let Some(RetainedRows { position, rows }) = self.retained.take() {
             self.node.apply_retained(position, &rows);
         }
         self.node.unrouted.routed(end.offset);

@@ -15,7 +15,7 @@ struct Model {
     /// below the checkpoint.
     absent: BTreeSet<u64>,
     /// The body length of each submitted frame, by append ID.
-    lens: BTreeMap<u64, usize>,
+    body_lens: BTreeMap<u64, usize>,
     /// The highest offset so far. New frames must be above it.
     used_up_to: u64,
     next_append_id: u64,
@@ -59,16 +59,16 @@ impl Model {
     /// return.
     fn check(&mut self, replayed: &Replayed) {
         let mut found = BTreeMap::new();
-        let mut last = (0, None);
+        let (mut last_offset, mut last_id) = (0, None);
         for entry in replayed {
-            let append_id = append_id_of(&entry.2);
-            assert!(entry.0 > last.0, "offsets increase");
-            assert!(Some(append_id) > last.1, "append {append_id} after {:?}", last.1);
-            last = (entry.0, Some(append_id));
+            let append_id = append_id_of(&entry.metadata);
+            assert!(entry.offset > last_offset, "offsets increase");
+            assert!(Some(append_id) > last_id, "append {append_id} after {last_id:?}");
+            (last_offset, last_id) = (entry.offset, Some(append_id));
             assert!(!self.absent.contains(&append_id), "append {append_id} must not be in the log");
-            let len = *self.lens.get(&append_id).expect("the frame was submitted");
-            assert_same(entry, append_id, entry.0, len);
-            found.insert(entry.0, append_id);
+            let len = *self.body_lens.get(&append_id).expect("the frame was submitted");
+            assert_same(entry, append_id, entry.offset, len);
+            found.insert(entry.offset, append_id);
         }
         for (offset, append_id) in &self.durable {
             assert_eq!(found.get(offset), Some(append_id), "the durable frame at {offset} is lost");
@@ -76,7 +76,7 @@ impl Model {
         let found_ids: BTreeSet<u64> = found.values().copied().collect();
         self.absent
             .extend((0..self.next_append_id).filter(|append_id| !found_ids.contains(append_id)));
-        self.used_up_to = self.used_up_to.max(last.0);
+        self.used_up_to = self.used_up_to.max(last_offset);
         self.durable = found;
     }
 }
@@ -84,6 +84,7 @@ impl Model {
 struct Scenario {
     random: Random,
     model: Model,
+    /// Whether writes and syncs can fail, and the disk can fill up.
     faults: bool,
 }
 
@@ -108,7 +109,7 @@ impl Scenario {
     async fn write_until_crash(&mut self, disk: &SimDisk) -> SimDisk {
         let crash_in = self.pick(60);
         disk.crash_in(crash_in);
-        let opened = open_at(&disk.disk(), small(), self.model.checkpoint);
+        let opened = open_at(&disk.disk(), small_segments(), self.model.checkpoint);
         if let Some(image) = disk.crashed() {
             return image;
         }
@@ -123,7 +124,7 @@ impl Scenario {
                 let len = [0, 30, 500, 5000][self.pick(4) as usize] + self.pick(300) as usize;
                 let append_id = self.model.next_append_id;
                 self.model.next_append_id += 1;
-                self.model.lens.insert(append_id, len);
+                self.model.body_lens.insert(append_id, len);
                 let durability = match self.pick(3) {
                     0 => Durability::Unsynced,
                     _ => Durability::Durable,
@@ -174,7 +175,7 @@ fn run(seed: u64, faults: bool) {
     for _ in 0..6 {
         disk = runtime.block_on(scenario.write_until_crash(&disk));
     }
-    let opened = open_at(&disk.disk(), small(), scenario.model.checkpoint);
+    let opened = open_at(&disk.disk(), small_segments(), scenario.model.checkpoint);
     let (_wal, replayed) = opened.expect("opens");
     scenario.model.check(&replayed);
 }

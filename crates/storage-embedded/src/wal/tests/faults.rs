@@ -3,7 +3,7 @@
 use std::io::IoSlice;
 
 use super::*;
-use crate::wal::format::{self, FrameHeader};
+use crate::wal::format::{self, FrameHeader, HEADER_BLOCK};
 
 async fn started(disk: &SimDisk) -> (Wal, Arc<Outcomes>) {
     let (wal, _) = open(disk);
@@ -13,7 +13,7 @@ async fn started(disk: &SimDisk) -> (Wal, Arc<Outcomes>) {
 }
 
 fn append_ids(replayed: &Replayed) -> Vec<u64> {
-    replayed.iter().map(|entry| append_id_of(&entry.2)).collect()
+    replayed.iter().map(|entry| append_id_of(&entry.metadata)).collect()
 }
 
 /// IN-2: a rejected frame is not stored. The log continues in a new segment.
@@ -116,10 +116,10 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
     for (append_id, byte) in [(0, 0), (3, 50), (5, 9), (28, 100)] {
         let offset = callback.offset(append_id);
         let segment = segments.iter().rfind(|segment| segment.base <= offset).expect("a segment");
-        let (name, at) = (format::file_name(segment.base), offset - segment.base + 4096);
+        let (name, at) = (format::file_name(segment.base), offset - segment.base + HEADER_BLOCK);
         let image = disk.crash();
         image.damage(&name, at as usize + byte);
-        match open_at(&image.disk(), small(), 0) {
+        match open_at(&image.disk(), small_segments(), 0) {
             Err(StorageError::Damaged(text)) => {
                 assert!(text.contains(&format!("{name} at byte {at} ")), "{text}");
             }
@@ -127,26 +127,26 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
         }
         // A replay that starts after the damage fails only if it starts in the damaged segment.
         let after_damage = callback.offset(29);
-        let opened = open_at(&image.disk(), small(), after_damage);
+        let opened = open_at(&image.disk(), small_segments(), after_damage);
         assert_eq!(opened.is_ok(), segment.base < segments[segments.len() - 1].base);
     }
     // Nothing shows that the last frame was durable, so it is discarded as a torn write.
     let image = disk.crash();
     let last = &segments[segments.len() - 1];
-    let at = callback.offset(29) - last.base + 4096;
+    let at = callback.offset(29) - last.base + HEADER_BLOCK;
     image.damage(&format::file_name(last.base), at as usize + 40);
     assert_eq!(open(&image).1.len(), 29);
     // After a clean shutdown, the closing frame proves that the last frame was durable.
     wal.stop();
     disk.damage(&format::file_name(last.base), at as usize + 40);
-    assert!(open_at(&disk.disk(), small(), 0).is_err());
+    assert!(open_at(&disk.disk(), small_segments(), 0).is_err());
 }
 
 /// If the segment size is not a multiple of 8, neither are the offsets of most frames.
 #[tokio::test(start_paused = true)]
 async fn damage_is_reported_with_any_segment_size() {
     let disk = SimDisk::new(1);
-    let config = WalConfig { segment_bytes: 4097, ..small() };
+    let config = WalConfig { segment_bytes: 4097, ..small_segments() };
     // The second start creates its segment after the first one.
     drop(open_at(&disk.disk(), config.clone(), 0).expect("opens"));
     let (wal, _) = open_at(&disk.disk(), config.clone(), 0).expect("opens again");
@@ -155,9 +155,9 @@ async fn damage_is_reported_with_any_segment_size() {
     for append_id in 0..3 {
         store(&wal, &callback, append_id..append_id + 1, 300).await;
     }
-    assert_eq!(callback.offset(0), 4096 + 4097);
+    assert_eq!(callback.offset(0), format::FIRST_BASE + 4097);
     let image = disk.crash();
-    image.damage(&format::file_name(callback.offset(0)), 4096 + 50);
+    image.damage(&format::file_name(callback.offset(0)), HEADER_BLOCK as usize + 50);
     assert!(matches!(open_at(&image.disk(), config, 0), Err(StorageError::Damaged(_))));
 }
 
@@ -168,17 +168,19 @@ async fn a_missing_segment_is_an_error_if_it_is_needed() {
     store(&wal, &callback, 0..40, 300).await;
     let segments = wal.segments();
     assert!(segments.len() > 3);
-    let assert_missing = |image: &SimDisk, from: u64| match open_at(&image.disk(), small(), from) {
-        Err(StorageError::Damaged(text)) => assert!(text.contains("missing"), "{text}"),
-        other => panic!("{:?}", other.map(|opened| opened.1.len())),
-    };
+    let assert_missing =
+        |image: &SimDisk, from: u64| match open_at(&image.disk(), small_segments(), from) {
+            Err(StorageError::Damaged(text)) => assert!(text.contains("missing"), "{text}"),
+            other => panic!("{:?}", other.map(|opened| opened.1.len())),
+        };
     for missing in 0..segments.len() {
         let image = disk.crash();
         image.disk().remove(&format::file_name(segments[missing].base)).expect("removes");
-        let opened = open_at(&image.disk(), small(), 0);
+        let opened = open_at(&image.disk(), small_segments(), 0);
         assert!(matches!(opened, Err(StorageError::Damaged(_))), "segment {missing}");
         if let Some(next) = segments.get(missing + 1) {
-            open_at(&image.disk(), small(), next.base).expect("the missing segment is not needed");
+            open_at(&image.disk(), small_segments(), next.base)
+                .expect("the missing segment is not needed");
         }
     }
     let image = disk.crash();
@@ -186,7 +188,7 @@ async fn a_missing_segment_is_an_error_if_it_is_needed() {
         image.disk().remove(&format::file_name(segment.base)).expect("removes");
     }
     assert_missing(&image, callback.offset(39));
-    assert_missing(&SimDisk::new(2), 4096);
+    assert_missing(&SimDisk::new(2), format::FIRST_BASE);
 }
 
 /// Files of newer versions are rejected.
@@ -200,11 +202,12 @@ async fn unsupported_versions_and_kinds_are_rejected() {
         let file = disk.disk().open(&name).expect("opens");
         file.write_at(&[IoSlice::new(bytes)], at).expect("writes");
     };
-    let open_error = |disk: &SimDisk| match open_at(&disk.disk(), small(), 0) {
+    let open_error = |disk: &SimDisk| match open_at(&disk.disk(), small_segments(), 0) {
         Err(StorageError::Damaged(text)) => text,
         other => panic!("{:?}", other.map(|opened| append_ids(&opened.1))),
     };
     let image = disk.crash();
+    // The version is at byte 8 of the segment header.
     write(&image, &9_u32.to_le_bytes(), 8);
     let text = open_error(&image);
     assert!(text.contains("version 9") && text.contains(&name), "{text}");
@@ -212,7 +215,7 @@ async fn unsupported_versions_and_kinds_are_rejected() {
     let (metadata_len, body_len) = (0, 0);
     let header = FrameHeader { data_crc: 0, synced: 0, metadata_len, body_len, kind: 77 };
     let end = wal.end();
-    write(&image, &header.encode(end, 7), end - wal.first() + 4096);
+    write(&image, &header.encode(end, INCARNATION), end - wal.first() + HEADER_BLOCK);
     let text = open_error(&image);
     assert!(text.contains("unknown frame kind 77") && text.contains(&name), "{text}");
     let image = disk.crash();

@@ -18,8 +18,16 @@ use sluice_storage_testing::simulated::SimDisk;
 use super::{Applier, Frame, FrameKind, Wal, WalConfig};
 use crate::Driver;
 
-/// Replayed frames: offset, kind, metadata, body.
-type Replayed = Vec<(u64, FrameKind, Bytes, Bytes)>;
+/// A frame that was replayed or read from the log.
+#[derive(Debug)]
+struct StoredFrame {
+    offset: u64,
+    kind: FrameKind,
+    metadata: Bytes,
+    body: Bytes,
+}
+
+type Replayed = Vec<StoredFrame>;
 
 /// Records the outcome of each append. A second outcome fails the test.
 #[derive(Default)]
@@ -88,8 +96,10 @@ impl Applier for Applied {
     }
 }
 
-fn small() -> WalConfig {
-    WalConfig { segment_bytes: 4096, incarnation: Some(7), ..WalConfig::default() }
+const INCARNATION: u64 = 7;
+
+fn small_segments() -> WalConfig {
+    WalConfig { segment_bytes: 4096, incarnation: Some(INCARNATION), ..WalConfig::default() }
 }
 
 /// A frame with the append ID in its metadata, and a body that depends on it.
@@ -119,14 +129,19 @@ fn open_at(
     let mut replayed = Vec::new();
     let wal =
         Wal::open(Arc::clone(disk), config, replay_from, &mut |offset, kind, metadata, body| {
-            replayed.push((offset, kind, metadata, body));
+            replayed.push(StoredFrame { offset, kind, metadata, body });
             Ok(())
         })?;
     Ok((wal, replayed))
 }
 
 fn open(disk: &SimDisk) -> (Wal, Replayed) {
-    open_at(&disk.disk(), small(), 0).expect("opens")
+    open_at(&disk.disk(), small_segments(), 0).expect("opens")
+}
+
+fn read_frame(wal: &Wal, offset: u64) -> StoredFrame {
+    let (kind, metadata, body) = wal.read(offset).expect("reads");
+    StoredFrame { offset, kind, metadata, body }
 }
 
 /// Submits durable frames and lets the log write them.
@@ -159,9 +174,9 @@ async fn run_until_idle() {
     }
 }
 
-fn assert_same(found: &(u64, FrameKind, Bytes, Bytes), append_id: u64, offset: u64, len: usize) {
+fn assert_same(found: &StoredFrame, append_id: u64, offset: u64, len: usize) {
     let expected = frame(append_id, len);
-    assert_eq!(found.0, offset, "append {append_id}");
-    assert_eq!(append_id_of(&found.2), append_id);
-    assert_eq!((found.1, &found.3), (expected.kind, &expected.body), "append {append_id}");
+    assert_eq!(found.offset, offset, "append {append_id}");
+    assert_eq!(append_id_of(&found.metadata), append_id);
+    assert_eq!((found.kind, &found.body), (expected.kind, &expected.body), "append {append_id}");
 }

@@ -20,9 +20,9 @@ async fn a_durable_append_completes_after_its_sync() {
     submit(&wal, &callback, 2, 100, Durability::Unsynced);
     run_until_idle().await;
     let trace = disk.trace().split_off(before);
-    let marks = [SimOp::Sync, SimOp::Mark(1), SimOp::Mark(2)];
+    let expected = [SimOp::Sync, SimOp::Mark(1), SimOp::Mark(2)];
     assert!(matches!(trace[0], SimOp::Write { .. }), "{trace:?}");
-    assert_eq!(trace[1..], marks, "one write and one sync for both frames");
+    assert_eq!(trace[1..], expected, "one write and one sync for both frames");
 }
 
 #[tokio::test(start_paused = true)]
@@ -41,7 +41,7 @@ async fn a_group_without_durable_frames_is_not_synced() {
 #[tokio::test(start_paused = true)]
 async fn without_syncs_a_process_restart_loses_nothing() {
     let disk = SimDisk::new(1);
-    let config = WalConfig { sync: SyncMode::Never, ..small() };
+    let config = WalConfig { sync: SyncMode::Never, ..small_segments() };
     let (wal, _) = open_at(&disk.disk(), config.clone(), 0).expect("opens");
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
     let (before, callback) = (disk.syncs(), Outcomes::traced(&disk));
@@ -75,13 +75,7 @@ async fn frames_are_read_and_replayed_from_any_offset() {
     assert_eq!((&applied_at, *applied.end.lock()), (&offsets, wal.end()));
     let read_all = |wal: &Wal| {
         for (append_id, &offset) in offsets.iter().enumerate() {
-            let (kind, metadata, body) = wal.read(offset).expect("reads");
-            assert_same(
-                &(offset, kind, metadata, body),
-                append_id as u64,
-                offset,
-                lens[append_id % 7],
-            );
+            assert_same(&read_frame(wal, offset), append_id as u64, offset, lens[append_id % 7]);
             assert!(wal.read(offset + 8).is_err(), "no frame starts there");
         }
     };
@@ -93,19 +87,20 @@ async fn frames_are_read_and_replayed_from_any_offset() {
             Ok(true)
         });
         assert!(end.is_ok_and(|end| end >= wal.end()));
-        assert!(found.iter().map(|frame| frame.1).eq(offsets.iter().copied()), "{found:?}");
+        assert!(found.iter().map(|(_, offset)| *offset).eq(offsets.iter().copied()), "{found:?}");
     };
     scan_all(&wal);
     assert!(wal.read(wal.end()).is_err() && wal.read(0).is_err());
     for from in 0..50 {
-        let (again, replayed) = open_at(&disk.crash().disk(), small(), offsets[from]).expect("ok");
-        let found: Vec<u64> = replayed.iter().map(|entry| entry.0).collect();
+        let (again, replayed) =
+            open_at(&disk.crash().disk(), small_segments(), offsets[from]).expect("ok");
+        let found: Vec<u64> = replayed.iter().map(|entry| entry.offset).collect();
         assert_eq!(found, offsets[from..]);
         read_all(&again);
         scan_all(&again);
-        assert_eq!(again.incarnation(), 7);
+        assert_eq!(again.incarnation(), INCARNATION);
     }
-    let between = open_at(&disk.crash().disk(), small(), offsets[9] + 8);
+    let between = open_at(&disk.crash().disk(), small_segments(), offsets[9] + 8);
     assert!(matches!(between, Err(StorageError::Damaged(_))), "no frame starts there");
 }
 
@@ -128,9 +123,9 @@ async fn only_unneeded_segments_are_removed() {
     let found = wal.read(callback.offset(59));
     assert_eq!(append_id_of(&found.expect("is kept").1), 59);
     let (_again, replayed) =
-        open_at(&disk.crash().disk(), small(), callback.offset(59)).expect("opens");
+        open_at(&disk.crash().disk(), small_segments(), callback.offset(59)).expect("opens");
     assert_eq!(replayed.len(), 1);
-    let too_early = open_at(&disk.crash().disk(), small(), callback.offset(3));
+    let too_early = open_at(&disk.crash().disk(), small_segments(), callback.offset(3));
     assert!(matches!(too_early, Err(StorageError::Damaged(_))), "this frame was removed");
     wal.remove_before(u64::MAX).expect("removes");
     assert_eq!(wal.segments().len(), 1, "the current segment is kept");
@@ -186,7 +181,8 @@ async fn an_error_during_the_replay_is_returned() {
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
     store(&wal, &Outcomes::traced(&disk), 0..3, 10).await;
     drop(wal);
-    let opened = Wal::open(disk.disk(), small(), 0, &mut |_, _, _, _| Err(StorageError::Fenced));
+    let opened =
+        Wal::open(disk.disk(), small_segments(), 0, &mut |_, _, _, _| Err(StorageError::Fenced));
     assert!(matches!(opened, Err(StorageError::Fenced)));
 }
 

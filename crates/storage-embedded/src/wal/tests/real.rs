@@ -14,11 +14,16 @@ fn open_real(folder: &Path) -> Result<(Wal, Replayed), StorageError> {
     open_at(&RealDisk::open(folder)?, config(), 0)
 }
 
+/// Varies the size of the frames.
+fn body_len(append_id: u64) -> usize {
+    (append_id * 37 % 6000) as usize
+}
+
 #[test]
 fn frames_from_many_threads_are_totally_ordered() {
     let folder = tempfile::tempdir().expect("a folder");
-    let inner = folder.path().join("not/there/yet");
-    let (wal, replayed) = open_real(&inner).expect("creates the folder");
+    let nested = folder.path().join("not/there/yet");
+    let (wal, replayed) = open_real(&nested).expect("creates the folder");
     assert!(replayed.is_empty());
     wal.start(Box::new(Applied::default()), Driver::Thread).expect("starts");
     let callback = Arc::new(Outcomes::default());
@@ -27,13 +32,7 @@ fn frames_from_many_threads_are_totally_ordered() {
             let (wal, callback) = (wal.clone(), &callback);
             scope.spawn(move || {
                 for append_id in thread * 1000..thread * 1000 + 250 {
-                    submit(
-                        &wal,
-                        callback,
-                        append_id,
-                        (append_id * 37 % 6000) as usize,
-                        Durability::Durable,
-                    );
+                    submit(&wal, callback, append_id, body_len(append_id), Durability::Durable);
                 }
             });
         }
@@ -42,22 +41,16 @@ fn frames_from_many_threads_are_totally_ordered() {
     assert!(wal.segments().len() > 20, "the frames fill many segments");
     let incarnation = wal.incarnation();
     drop(wal);
-    let (wal, replayed) = open_real(&inner).expect("opens again");
+    let (wal, replayed) = open_real(&nested).expect("opens again");
     assert_eq!((replayed.len(), wal.incarnation()), (1000, incarnation));
     let mut last = [None; 4];
     for entry in &replayed {
-        let append_id = append_id_of(&entry.2);
+        let append_id = append_id_of(&entry.metadata);
         let previous = &mut last[append_id as usize / 1000];
         assert!(Some(append_id) > *previous, "the frames of each thread are in order");
         *previous = Some(append_id);
-        assert_same(entry, append_id, callback.offset(append_id), (append_id * 37 % 6000) as usize);
-        let (kind, metadata, body) = wal.read(entry.0).expect("reads");
-        assert_same(
-            &(entry.0, kind, metadata, body),
-            append_id,
-            entry.0,
-            (append_id * 37 % 6000) as usize,
-        );
+        assert_same(entry, append_id, callback.offset(append_id), body_len(append_id));
+        assert_same(&read_frame(&wal, entry.offset), append_id, entry.offset, body_len(append_id));
     }
     wal.remove_before(wal.end()).expect("removes");
     assert!(wal.segments().len() <= 2);
