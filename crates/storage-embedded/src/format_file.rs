@@ -30,11 +30,12 @@ pub(super) fn check_and_update(folder: &Path) -> Result<(), StorageError> {
     write(folder, &current).map_err(failed)
 }
 
+/// Replaces the file atomically and durably.
 pub(super) fn write(folder: &Path, format: &DataFormat) -> io::Result<()> {
-    let new = folder.join("FORMAT.new");
-    let mut file = File::create(&new)?;
+    let temporary = folder.join("FORMAT.new");
+    let mut file = File::create(&temporary)?;
     file.write_all(format.encode().as_bytes())?;
     file.sync_all()?;
-    fs::rename(new, folder.join(NAME))?;
+    fs::rename(temporary, folder.join(NAME))?;
     File::open(folder)?.sync_all()
 }

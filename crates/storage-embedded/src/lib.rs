@@ -66,6 +66,7 @@ use self::wal::FolderLock;
 #[derive(Debug)]
 pub struct Embedded {
     checkpointer: Arc<Checkpointer>,
+    /// `None` after [`Embedded::stop`].
     checkpoint_loop: Mutex<Option<LoopHandle>>,
     lock: Mutex<Option<FolderLock>>,
 }
@@ -76,17 +77,17 @@ impl Embedded {
         let Some(checkpoint_loop) = self.checkpoint_loop.lock().take() else { return Ok(()) };
         self.checkpointer.wal.stop();
         end_checkpoint_loop(&self.checkpointer, checkpoint_loop);
-        let last = self.checkpointer.write(CheckpointKind::Final);
+        let last_checkpoint = self.checkpointer.write(CheckpointKind::Final);
         self.checkpointer.database.flush();
         self.checkpointer.database.close();
         // After a clean shutdown, the LOCK file no longer marks the folder as in use.
         if let Some(lock) = self.lock.lock().take()
-            && last.is_ok()
+            && last_checkpoint.is_ok()
             && let Err(error) = lock.end_use()
         {
             tracing::warn!("cannot write the LOCK file: {error}");
         }
-        last
+        last_checkpoint
     }
 
     /// Writes a checkpoint now. Blocks.
@@ -97,11 +98,6 @@ impl Embedded {
     /// Returns a handle for making backups. `folder` must be the data folder of this storage.
     pub fn backups(&self, folder: &Path) -> Backups {
         Backups::new(Arc::clone(&self.checkpointer), folder)
-    }
-
-    fn release(&self) {
-        self.checkpointer.database.close();
-        self.lock.lock().take();
     }
 }
 
@@ -115,7 +111,8 @@ impl Drop for Embedded {
         if let Some(checkpoint_loop) = self.checkpoint_loop.lock().take() {
             end_checkpoint_loop(&self.checkpointer, checkpoint_loop);
             self.checkpointer.wal.stop();
-            self.release();
+            self.checkpointer.database.close();
+            self.lock.lock().take();
         }
     }
 }

@@ -30,11 +30,11 @@ pub(super) struct EmbeddedLog {
     pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     pub(super) tables: Arc<Tables>,
     pub(super) driver: Driver,
-    /// All frames below this log offset are applied.
+    /// All frames below this log offset have been applied to the tables and queues in memory.
     pub(super) applied: Arc<AtomicU64>,
     /// The decisions that recovery found in the log. The consumer takes them when it opens.
     pub(super) decided: Mutex<GroupDecisions>,
-    /// Set while checkpoints fail.
+    /// The error message of the last checkpoint, if it failed.
     pub(super) problem: Arc<Mutex<Option<String>>>,
     pub(super) damage: Arc<Damage>,
 }

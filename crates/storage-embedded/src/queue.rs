@@ -22,11 +22,11 @@ use super::queue_meta::{
     ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta,
 };
 
-/// The maximum number of entries in `trimmed`: as many as can be in flight. Beyond it, the oldest
-/// are counted as dropped.
-const TRIMMED_MAX: usize = 65_535;
+/// The maximum number of entries in `Queue::trimmed`: one per packet id. Beyond it, the oldest are
+/// counted as dropped.
+const MAX_TRIMMED: usize = 65_535;
 /// Memory use of an entry without its message.
-const ENTRY_BYTES: usize = 96;
+const ENTRY_MEMORY_BYTES: usize = 96;
 
 /// For size limits, an entry counts as its topic, properties and payload plus this many bytes.
 const OVERHEAD_BYTES: u64 = 32;
@@ -34,9 +34,11 @@ const OVERHEAD_BYTES: u64 = 32;
 #[derive(Debug)]
 pub(super) struct Queue {
     pub(super) meta: QueueMeta,
-    /// The entries from `hot_first` to `next_seq`.
+    /// The entries in `hot_first..meta.next_seq`. Those that are not in `meta.unacked` only remain
+    /// so that the index of an entry follows from its sequence number.
     hot: VecDeque<QueueEntry>,
     hot_first: u64,
+    /// The memory that the entries in `hot` use, including their messages.
     hot_bytes: usize,
     chunks: Chunks,
     /// A previous checkpoint has stored all entries below this sequence number. The next regular
@@ -49,8 +51,8 @@ pub(super) struct Queue {
     trimmed: BTreeSet<u64>,
     /// Entries below this sequence number may have been sent before the last crash.
     maybe_sent_below: u64,
-    /// The first entry that was added after the log replay, or 0 if there is none yet.
-    first_new_seq: u64,
+    /// The first entry that was added after the log replay, if there is one yet.
+    first_seq_after_replay: Option<u64>,
     /// The current connection may have read the entries below this sequence number.
     read_below: u64,
     expiries: ExpiryOrder,
@@ -82,14 +84,14 @@ const HOT_BYTES_UNDER_PRESSURE: usize = 16 << 10;
 /// together would delay the dispatcher.
 const MAX_INTEGRATION_LAG_IN_MEMORY: u64 = 20_000;
 
-fn hot_cost(entry: &QueueEntry) -> usize {
+fn memory_bytes(entry: &QueueEntry) -> usize {
     let batch = entry.message.batch();
     // The batch stays in memory as a whole, so its messages share the cost.
-    ENTRY_BYTES + batch.body().len() / batch.len().max(1)
+    ENTRY_MEMORY_BYTES + batch.body().len() / batch.len().max(1)
 }
 
 /// The size of an entry, as counted against a size limit.
-fn size(entry: &QueueEntry) -> u64 {
+fn counted_bytes(entry: &QueueEntry) -> u64 {
     entry.message.batch().message_bytes(entry.message.index()) as u64 + OVERHEAD_BYTES
 }
 
@@ -117,7 +119,7 @@ impl Queue {
             stored_floor,
             trimmed: BTreeSet::new(),
             maybe_sent_below: 0,
-            first_new_seq: 0,
+            first_seq_after_replay: None,
             read_below: 0,
             expiries: ExpiryOrder::unknown(),
             scan_due: false,
@@ -149,17 +151,21 @@ impl Queue {
 
     /// Call this before appending entries that are not part of the log replay.
     pub(super) fn end_replay(&mut self) {
-        if self.first_new_seq == 0 {
-            self.first_new_seq = self.meta.next_seq;
+        if self.first_seq_after_replay.is_none() {
+            self.first_seq_after_replay = Some(self.meta.next_seq);
         }
     }
 
     /// The limit neither counts nor removes the entries below this sequence number. They were sent,
-    /// or the client may have acknowledged them before the last crash, and they must not push out
-    /// messages that it has never received. During the replay, the limit still removes those not
-    /// known to be sent, because it may have done so before the crash, too.
+    /// or the client may have acknowledged them before the last crash. Such entries must not push
+    /// out messages that the client has never received.
     fn exempt_below(&self) -> u64 {
-        self.meta.sent_below.max(self.maybe_sent_below.min(self.first_new_seq))
+        match self.first_seq_after_replay {
+            Some(first) => self.meta.sent_below.max(self.maybe_sent_below.min(first)),
+            // During the replay, only entries that were certainly sent are exempt, because the
+            // limit may have removed the others before the crash, too.
+            None => self.meta.sent_below,
+        }
     }
 
     /// The number of entries above the limit.
@@ -200,7 +206,8 @@ impl Queue {
     // === append ===
 
     /// Adds the entries that are not in the queue yet. The caller must have applied the queue's
-    /// time to live to entries without an expiry time.
+    /// time to live to entries without an expiry time. Then enforces `limit`, and evicts messages
+    /// if memory is short.
     pub(super) fn append(
         &mut self,
         mut entries: Vec<QueueEntry>,
@@ -218,7 +225,7 @@ impl Queue {
         let count = (entries.len() - skipped) as u64;
         for entry in entries.drain(skipped..) {
             self.expiries.add(entry.expires_at_ms);
-            let cost = hot_cost(&entry);
+            let cost = memory_bytes(&entry);
             self.hot_bytes += cost;
             delta.hot_bytes += cost as isize;
             self.hot.push_back(entry);
@@ -231,7 +238,8 @@ impl Queue {
                 self.trim_to(max_depth, &mut delta);
             }
             QueueLimit::Bytes(max_bytes) => {
-                let sizes = self.hot.range((first_seq - self.hot_first) as usize..).map(size);
+                let sizes =
+                    self.hot.range((first_seq - self.hot_first) as usize..).map(counted_bytes);
                 let max_bytes = self.retention_bytes.unwrap_or(max_bytes);
                 match max_bytes {
                     // A limit may be set later, for example when the integration starts.
@@ -239,7 +247,7 @@ impl Queue {
                     _ => self.meta.extents.add(first_seq, sizes, max_bytes),
                 }
                 match self.retention_bytes {
-                    Some(_) => self.remove_over_limit(max_bytes, &mut delta),
+                    Some(_) => self.enforce_retention_bytes(max_bytes, &mut delta),
                     None => self.trim_to_bytes(max_bytes, &mut delta),
                 }
             }
@@ -251,7 +259,7 @@ impl Queue {
         };
         if must_evict || self.is_lagging_integration() {
             self.pack(log_range, &mut delta);
-            self.drop_hot_below(self.meta.next_seq, &mut delta);
+            self.evict_below(self.meta.next_seq, &mut delta);
         }
         self.drop_chunks_below_floor(&mut delta);
         (appended, delta)
@@ -315,7 +323,7 @@ impl Queue {
     /// Removes the oldest entries above the limit.
     fn trim_to(&mut self, limit: u64, delta: &mut CounterDelta) {
         let mut excess = self.excess(limit);
-        while excess > 0 && self.trim(u64::MAX, delta) {
+        while excess > 0 && self.trim_oldest(u64::MAX, delta) {
             excess -= 1;
         }
     }
@@ -327,16 +335,17 @@ impl Queue {
             let unsent = self.meta.unacked.above(self.exempt_below().saturating_sub(1)).next();
             self.meta.extents.split_oldest(unsent.unwrap_or(self.meta.next_seq), max_bytes);
             let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) else { return };
-            while self.trim(end, delta) {}
+            while self.trim_oldest(end, delta) {}
         }
     }
 
-    /// DEV-5: removes the oldest entry below `end` that may be removed. Returns `false` if there is
-    /// none. Entries that are known to have been sent stay, because the client knows their packet
-    /// ids and continues the exchange when it reconnects. Entries whose PUBREC has arrived also
-    /// stay. An entry that only has a reserved packet id may or may not have been sent: it is
-    /// removed, and recorded in `trimmed`.
-    fn trim(&mut self, end: u64, delta: &mut CounterDelta) -> bool {
+    /// DEV-5: removes the oldest removable entry below `end`. Returns `false` if there is none.
+    ///
+    /// Entries that are known to have been sent stay, because the client knows their packet ids and
+    /// continues the exchange when it reconnects. Entries whose PUBREC has arrived also stay. An
+    /// entry that only has a reserved packet id may or may not have been sent: it is removed, and
+    /// recorded in `trimmed`.
+    fn trim_oldest(&mut self, end: u64, delta: &mut CounterDelta) -> bool {
         let received = &self.meta.received;
         let from = self.exempt_below();
         let unsent = self.meta.unacked.above(from.saturating_sub(1));
@@ -349,7 +358,7 @@ impl Queue {
             .any(|range| (range.first_seq..range_end(range)).contains(&seq));
         if may_be_in_flight {
             self.trimmed.insert(seq);
-            if self.trimmed.len() > TRIMMED_MAX {
+            if self.trimmed.len() > MAX_TRIMMED {
                 self.trimmed.pop_first();
                 delta.dropped += 1;
             }
@@ -366,14 +375,15 @@ impl Queue {
         if !self.meta.unacked.remove(seq) {
             return false;
         }
-        self.drop_hot_below(self.floor(), delta);
+        self.evict_below(self.floor(), delta);
         true
     }
 
-    fn drop_hot_below(&mut self, seq: u64, delta: &mut CounterDelta) {
+    /// Removes the entries below `seq` from `hot`. Chunks must contain the unacknowledged ones.
+    fn evict_below(&mut self, seq: u64, delta: &mut CounterDelta) {
         while self.hot_first < seq {
             let Some(entry) = self.hot.pop_front() else { break };
-            let cost = hot_cost(&entry);
+            let cost = memory_bytes(&entry);
             self.hot_first += 1;
             self.hot_bytes -= cost;
             delta.hot_bytes -= cost as isize;
@@ -406,10 +416,11 @@ impl Queue {
         log_range: &LogRange,
     ) -> Option<CounterDelta> {
         let max_bytes = self.retention_bytes.filter(|bytes| *bytes != u64::MAX)?;
-        let item = |pointer: &QueuePointer| &batch.items[pointer.item as usize];
+        let item = |pointer: &QueuePointer| &batch.items[pointer.item as usize].1;
+        let position = |pointer: &QueuePointer| batch.items[pointer.item as usize].0;
         let source = |pointer: &QueuePointer| SourceId {
             incarnation: batch.incarnation,
-            position: item(pointer).0,
+            position: position(pointer),
             index: pointer.index,
         };
         let (first, last) = (source(pointers.first()?), source(pointers.last()?));
@@ -429,13 +440,13 @@ impl Queue {
             group: None,
         };
         for (seq, pointer) in (first_seq..).zip(pointers) {
-            let (position, item) = item(pointer);
-            let messages = item.batch();
-            let default = ttl_ms.map(|ttl_ms| messages.received_at_ms().saturating_add(ttl_ms));
+            let messages = item(pointer).batch();
+            let default_expiry =
+                ttl_ms.map(|ttl_ms| messages.received_at_ms().saturating_add(ttl_ms));
             entry.location =
-                MessageLocation::Pointer { offset: position.offset, index: pointer.index };
+                MessageLocation::Pointer { offset: position(pointer).offset, index: pointer.index };
             entry.delivery = pointer.delivery;
-            entry.expires_at_ms = messages.expires_at_ms(pointer.index as usize).or(default);
+            entry.expires_at_ms = messages.expires_at_ms(pointer.index as usize).or(default_expiry);
             self.chunks.push(seq, &entry);
         }
         let added_bytes = self.chunks.unstored_bytes() as isize - before as isize;
@@ -444,7 +455,7 @@ impl Queue {
         self.meta.next_seq += pointers.len() as u64;
         self.hot_first = self.meta.next_seq;
         let sizes = pointers.iter().map(|pointer| {
-            item(pointer).1.batch().message_bytes(pointer.index as usize) as u64 + OVERHEAD_BYTES
+            item(pointer).batch().message_bytes(pointer.index as usize) as u64 + OVERHEAD_BYTES
         });
         self.meta.extents.add(first_seq, sizes, max_bytes);
         let mut delta = self.set_retention_bytes(max_bytes);
@@ -462,16 +473,17 @@ impl Queue {
         IntegrationProgress { first_seq, position, next_seq, unsent_bytes, lost: self.lost }
     }
 
+    /// Sets the size limit of an integration's queue, and removes the entries above it.
     pub(super) fn set_retention_bytes(&mut self, max_bytes: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         self.retention_bytes = Some(max_bytes);
-        self.remove_over_limit(max_bytes, &mut delta);
+        self.enforce_retention_bytes(max_bytes, &mut delta);
         self.prune_metadata(&mut delta);
         delta
     }
 
-    /// Removes the oldest entries until the queue is within its size limit.
-    fn remove_over_limit(&mut self, max_bytes: u64, delta: &mut CounterDelta) {
+    /// Removes the oldest entries, sent or not, until the queue is within its size limit.
+    fn enforce_retention_bytes(&mut self, max_bytes: u64, delta: &mut CounterDelta) {
         loop {
             let floor = self.floor();
             self.meta.extents.split_oldest(floor, max_bytes);
@@ -486,7 +498,7 @@ impl Queue {
         let unsent = self.meta.unacked.remove_below(end);
         delta.dropped += unsent;
         self.lost += unsent;
-        self.drop_hot_below(self.floor(), delta);
+        self.evict_below(self.floor(), delta);
         self.drop_chunks_below_floor(delta);
     }
 
@@ -497,7 +509,7 @@ impl Queue {
         self.meta.sent_below = position;
         self.meta.sent_below_exact = true;
         self.pack(log_range, &mut delta);
-        self.drop_hot_below(position.min(self.meta.next_seq), &mut delta);
+        self.evict_below(position.min(self.meta.next_seq), &mut delta);
         delta
     }
 
@@ -565,6 +577,7 @@ impl Queue {
         }
     }
 
+    /// Records that the PUBREC of these entries is stored.
     pub(super) fn mark_received(&mut self, seqs: &[u64]) {
         // A sequence number from `next_seq` on belongs to an entry that was lost in a crash. The
         // log replay adds it again with the same number.
@@ -573,9 +586,10 @@ impl Queue {
         received.extend(seqs.iter().copied().filter(exists));
     }
 
+    /// Records reserved packet ids. Recording the same range again has no effect.
     pub(super) fn reserve(&mut self, range: PacketIdRange) {
-        let known = self.meta.id_ranges.iter().any(|known| known.first_seq == range.first_seq);
-        if range.count == 0 || known || range_end(&range) <= self.floor() {
+        let is_known = self.meta.id_ranges.iter().any(|known| known.first_seq == range.first_seq);
+        if range.count == 0 || is_known || range_end(&range) <= self.floor() {
             return;
         }
         let at = self.meta.id_ranges.partition_point(|known| known.first_seq < range.first_seq);
@@ -585,10 +599,11 @@ impl Queue {
 
     /// Entries from this sequence number on were never sent.
     fn never_sent_from(&self) -> u64 {
-        let reserved = self.meta.id_ranges.back().map_or(0, range_end).min(self.meta.next_seq);
+        let reserved_below =
+            self.meta.id_ranges.back().map_or(0, range_end).min(self.meta.next_seq);
         match self.meta.sent_below_exact {
             true => self.meta.sent_below,
-            false => self.meta.sent_below.max(reserved).max(self.maybe_sent_below),
+            false => self.meta.sent_below.max(reserved_below).max(self.maybe_sent_below),
         }
     }
 
@@ -631,8 +646,8 @@ impl Queue {
         self.trimmed.split_off(&sent_to.saturating_add(1)).len() as u64
     }
 
-    /// The sequence numbers of the next page if it starts with cold entries. A page never mixes
-    /// cold and hot entries.
+    /// The sequence numbers of the next page and the chunks that contain them, or `None` if the
+    /// page does not start with a cold entry. A page never mixes cold and hot entries.
     pub(super) fn cold_page(
         &self,
         after: u64,
@@ -645,6 +660,7 @@ impl Queue {
         Some((seqs, sources))
     }
 
+    /// The hot entries above `after`. The first one is returned even if it exceeds `max_bytes`.
     pub(super) fn hot_page(
         &self,
         after: u64,
@@ -706,6 +722,7 @@ impl Queue {
             }
         }
         if seen < self.depth() {
+            // The scan has missed some entries, so their expiry times are unknown.
             self.expiries.invalidate();
         }
         for seq in expired {
@@ -724,7 +741,7 @@ impl Queue {
 
     // === expired entries in an APPLICATION queue ===
 
-    /// Records that the connection reads the entries up to `seq`.
+    /// Records that the connection has read the entries up to `seq`.
     pub(super) fn mark_read(&mut self, seq: u64) {
         self.read_below = self.read_below.max(seq + 1);
     }
@@ -736,7 +753,7 @@ impl Queue {
         self.never_sent_from().max(self.read_below)
     }
 
-    /// Removes those of the expired entries `seqs` that are still unread.
+    /// Removes the expired entries `seqs`, unless a connection has read them in the meantime.
     pub(super) fn remove_unread_expired(&mut self, seqs: &[u64]) -> CounterDelta {
         let mut delta = CounterDelta::default();
         let from = self.unread_from();
@@ -766,23 +783,23 @@ impl Queue {
         (ChunkChanges { chunks, list_changed: self.chunks.take_changed(), deleted }, delta)
     }
 
-    /// Finishes a write to the database. The database now contains all entries below the
-    /// sequence number `stored`. `stored` is `None` if the write failed; then the next write must
+    /// Finishes a write to the database. The database now contains all entries below
+    /// `written_below`. If the write failed, `written_below` is `None`, and the next write must
     /// repeat the deletions.
     pub(super) fn finish_batch(
         &mut self,
-        stored: Option<u64>,
+        written_below: Option<u64>,
         deleted: Vec<Chunk>,
         evict: Evict,
     ) -> CounterDelta {
         let mut delta = CounterDelta::default();
         let before = self.chunks.unstored_bytes();
-        self.chunks.finish_batch(stored.is_some(), deleted);
+        self.chunks.finish_batch(written_below.is_some(), deleted);
         delta.unstored_chunk_bytes += self.chunks.unstored_bytes() as isize - before as isize;
-        if let Some(below) = stored.filter(|_| evict != Evict::Nothing) {
+        if let Some(below) = written_below.filter(|_| evict != Evict::Nothing) {
             let keep_from = if evict == Evict::All { below } else { self.stored_below };
             self.stored_below = self.stored_below.max(below);
-            self.drop_hot_below(keep_from, &mut delta);
+            self.evict_below(keep_from, &mut delta);
         }
         // No limit counts the unused part of the buffer, and there can be millions of queues.
         if self.hot.capacity() > 8 * self.hot.len() {
@@ -804,8 +821,7 @@ fn is_in_log(source: &SourceId, log_range: &LogRange) -> bool {
 }
 
 fn same_partition(one: &SourceId, other: &SourceId) -> bool {
-    let of = |source: &SourceId| (source.incarnation, source.position.partition);
-    of(one) == of(other)
+    one.incarnation == other.incarnation && one.position.partition == other.position.partition
 }
 
 /// A pointer to the message, or the message itself if the log no longer contains it or never did.

@@ -14,7 +14,7 @@ use super::settings::EmbeddedSettings;
 /// The size limit is divided into this many extents. When a queue is too large, its oldest extent
 /// is removed.
 const EXTENTS: u64 = 64;
-/// An extent is split before its removal if it is larger than the limit divided by this.
+/// An extent that is larger than 1/16 of the limit is split before its removal.
 const SPLIT_DIVISOR: u64 = 16;
 /// The smallest size limit to assume while the real one is unknown.
 const SMALLEST_ASSUMED_LIMIT: u64 = 1 << 20;
@@ -27,7 +27,7 @@ pub(super) enum QueueLimit {
 }
 
 impl EmbeddedSettings {
-    /// The limit of a queue, and the time to live of messages without an expiry of their own.
+    /// The limit of a queue, and the time to live in ms of messages without their own expiry.
     pub(super) fn limits_of(&self, queue: &QueueKey) -> (QueueLimit, Option<u64>) {
         match queue {
             QueueKey::Device(_) | QueueKey::DeviceGroup(_) => {
@@ -50,10 +50,18 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The end and the size of each extent, oldest first.
+/// Consecutive messages of a queue. An extent starts where the previous one ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Extent {
+    /// The sequence number after its last message.
+    end: u64,
+    bytes: u64,
+}
+
+/// The extents of a queue, oldest first, and their total size.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SizeExtents {
-    extents: VecDeque<(u64, u64)>,
+    extents: VecDeque<Extent>,
     bytes: u64,
 }
 
@@ -64,10 +72,11 @@ impl SizeExtents {
         for (seq, size) in (first_seq..).zip(sizes) {
             self.bytes += size;
             match self.extents.back_mut() {
-                Some((end, bytes)) if *bytes < extent_bytes => {
-                    (*end, *bytes) = (seq + 1, *bytes + size)
+                Some(newest) if newest.bytes < extent_bytes => {
+                    newest.end = seq + 1;
+                    newest.bytes += size;
                 }
-                Some(_) | None => self.extents.push_back((seq + 1, size)),
+                Some(_) | None => self.extents.push_back(Extent { end: seq + 1, bytes: size }),
             }
         }
     }
@@ -84,7 +93,7 @@ impl SizeExtents {
     /// Adds an extent that was loaded from the database.
     pub(super) fn push(&mut self, end: u64, bytes: u64) {
         self.bytes = self.bytes.saturating_add(bytes);
-        self.extents.push_back((end, bytes));
+        self.extents.push_back(Extent { end, bytes });
     }
 
     /// If the total size exceeds `max_bytes`, halves the oldest extent until it is a small part of
@@ -92,13 +101,14 @@ impl SizeExtents {
     /// `first_seq` is the extent's first message. Its messages are assumed to have equal sizes.
     pub(super) fn split_oldest(&mut self, first_seq: u64, max_bytes: u64) {
         while self.bytes > max_bytes
-            && let Some((end, bytes)) = self.extents.front_mut()
-            && *bytes > max_bytes / SPLIT_DIVISOR
-            && end.saturating_sub(first_seq) > 1
+            && let Some(oldest) = self.extents.front_mut()
+            && oldest.bytes > max_bytes / SPLIT_DIVISOR
+            && oldest.end.saturating_sub(first_seq) > 1
         {
-            let older = (first_seq.midpoint(*end), *bytes / 2);
-            *bytes -= older.1;
-            self.extents.push_front(older);
+            let first_half =
+                Extent { end: first_seq.midpoint(oldest.end), bytes: oldest.bytes / 2 };
+            oldest.bytes -= first_half.bytes;
+            self.extents.push_front(first_half);
         }
     }
 
@@ -113,13 +123,13 @@ impl SizeExtents {
 
     /// Removes extents whose messages are all acknowledged.
     pub(super) fn forget_below(&mut self, floor: u64) {
-        while self.extents.front().is_some_and(|(end, _)| *end <= floor) {
+        while self.extents.front().is_some_and(|oldest| oldest.end <= floor) {
             self.pop();
         }
     }
 
     fn pop(&mut self) -> Option<u64> {
-        let (end, bytes) = self.extents.pop_front()?;
+        let Extent { end, bytes } = self.extents.pop_front()?;
         self.bytes -= bytes;
         Some(end)
     }
@@ -128,8 +138,9 @@ impl SizeExtents {
         self.bytes
     }
 
+    /// The end and the size of each extent.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.extents.iter().copied()
+        self.extents.iter().map(|extent| (extent.end, extent.bytes))
     }
 }
 
@@ -162,6 +173,7 @@ mod tests {
     #[test]
     fn the_oldest_extent_is_removed_above_the_limit() {
         let mut extents = SizeExtents::default();
+        // 64 extents with 10 messages each, which exactly reach the limit.
         extents.add(1, (0..640).map(|_| 10), 6400);
         assert_eq!(extents.pop_if_over_limit(6400), None);
         extents.add(641, std::iter::once(10), 6400);

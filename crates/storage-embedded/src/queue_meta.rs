@@ -16,7 +16,9 @@ pub(super) struct QueueMeta {
     /// Identifies the queue: the log offset of the frame that opened it. The database keys of all
     /// its chunks start with this number.
     pub(super) number: u64,
+    /// Distinguishes the session from earlier ones of the same client.
     pub(super) incarnation: u64,
+    /// The sequence number that the next entry gets. The first entry has the number 1.
     pub(super) next_seq: u64,
     /// Entries below this sequence number were sent, as last reported by the connection or
     /// integration that reads the queue.
@@ -91,8 +93,9 @@ pub(super) enum Evict {
 /// What a checkpoint writes and deletes for one queue.
 #[derive(Debug, Default)]
 pub(super) struct ChunkChanges {
+    /// The first sequence number and the database record of each chunk to write.
     pub(super) chunks: Vec<(u64, Vec<u8>)>,
-    /// The list of chunks has changed, too.
+    /// The queue's list of chunks has changed, so it must be written again.
     pub(super) list_changed: bool,
     pub(super) deleted: Vec<Chunk>,
 }

@@ -30,16 +30,16 @@ const SHARDS: usize = 64;
 ///
 /// A crash puts the messages acknowledged since the last checkpoint back into the queue, and the
 /// subscriber must read them again before it receives new ones.
-const ACKED_DIVISOR: u64 = 32;
+const EARLY_CHECKPOINT_DIVISOR: u64 = 32;
 /// For queues that are limited by size, a checkpoint starts early after this many acknowledgements.
-const ACKED_MAX: u64 = 300;
+const EARLY_CHECKPOINT_ACKS: u64 = 300;
 /// A scan for expired entries reads this many at a time.
 const EXPIRY_SCAN_PAGE: usize = 16_384;
-/// The same for APPLICATION queues. It is smaller, because every scan reads a page of each queue.
+/// The page size for APPLICATION queues. It is smaller, because a scan reads a page of each queue.
 const UNREAD_SCAN_PAGE: usize = 1024;
 /// Fixed seeds make simulations reproducible. Hash flooding remains impractical, because an
 /// attacker needs a persistent session for each colliding client ID.
-const SEEDS: (u64, u64, u64, u64) = (0x51_u64, 0x1c, 0xe5, 0x0a);
+const HASH_SEEDS: [u64; 4] = [0x51, 0x1c, 0xe5, 0x0a];
 
 #[derive(Debug)]
 pub(super) struct Queues {
@@ -47,7 +47,7 @@ pub(super) struct Queues {
     hasher: RandomState,
     settings: EmbeddedSettings,
     /// Bytes of messages in memory.
-    hot: AtomicI64,
+    hot_bytes: AtomicI64,
     /// Size of the chunks that the next checkpoint writes.
     unstored_chunk_bytes: AtomicI64,
     /// Removed queues, with their numbers. The next checkpoint deletes their entries.
@@ -64,6 +64,7 @@ pub(super) struct Queues {
 #[derive(Debug, Default)]
 pub(super) struct QueueShard {
     pub(super) queues: HashMap<QueueKey, Queue, RandomState>,
+    /// The queues that the next checkpoint must visit.
     dirty: Vec<QueueKey>,
 }
 
@@ -97,7 +98,8 @@ pub(super) enum PagePlan {
 
 impl Queues {
     pub(super) fn new(settings: EmbeddedSettings) -> Self {
-        let hasher = RandomState::with_seeds(SEEDS.0, SEEDS.1, SEEDS.2, SEEDS.3);
+        let [k0, k1, k2, k3] = HASH_SEEDS;
+        let hasher = RandomState::with_seeds(k0, k1, k2, k3);
         let shard = || {
             let queues = HashMap::with_hasher(hasher.clone());
             Mutex::new(QueueShard { queues, dirty: Vec::new() })
@@ -106,7 +108,7 @@ impl Queues {
             shards: (0..SHARDS).map(|_| shard()).collect(),
             hasher: hasher.clone(),
             settings,
-            hot: AtomicI64::new(0),
+            hot_bytes: AtomicI64::new(0),
             unstored_chunk_bytes: AtomicI64::new(0),
             removed: Mutex::new(Vec::new()),
             expiry_scans: Mutex::new(Vec::new()),
@@ -116,9 +118,9 @@ impl Queues {
     }
 
     pub(super) fn shard(&self, key: &QueueKey) -> MutexGuard<'_, QueueShard> {
-        // The map inside the shard uses the lower half of the hash.
-        let at = self.hasher.hash_one(key) >> 32;
-        self.shards[at as usize % SHARDS].lock()
+        // The map inside the shard chooses its bucket by the lower half of the same hash.
+        let upper_half = self.hasher.hash_one(key) >> 32;
+        self.shards[upper_half as usize % SHARDS].lock()
     }
 
     pub(super) fn shards(&self) -> impl Iterator<Item = &Mutex<QueueShard>> {
@@ -126,7 +128,7 @@ impl Queues {
     }
 
     pub(super) fn hot_bytes(&self) -> u64 {
-        u64::try_from(self.hot.load(Ordering::Relaxed)).unwrap_or(0)
+        u64::try_from(self.hot_bytes.load(Ordering::Relaxed)).unwrap_or(0)
     }
 
     fn memory_pressure(&self) -> MemoryPressure {
@@ -151,7 +153,7 @@ impl Queues {
     /// Applies `delta` to the memory counters and to the metrics of dropped messages.
     pub(super) fn apply_delta(&self, key: &QueueKey, delta: CounterDelta) {
         if delta.hot_bytes != 0 {
-            self.hot.fetch_add(delta.hot_bytes as i64, Ordering::Relaxed);
+            self.hot_bytes.fetch_add(delta.hot_bytes as i64, Ordering::Relaxed);
         }
         if delta.unstored_chunk_bytes != 0 {
             self.unstored_chunk_bytes
@@ -262,8 +264,8 @@ impl Queues {
         }
     }
 
-    /// Applies a frame's change, unless the queue was opened after that frame. A replay can meet
-    /// such a queue if it was removed and then opened again with the same incarnation.
+    /// Applies a frame's change, unless the queue was opened after that frame. This happens in
+    /// a replay if the queue was removed and then opened again with the same incarnation.
     fn apply_change(
         &self,
         offset: u64,
@@ -287,6 +289,7 @@ impl Queues {
         self.removed.lock().push((key.clone(), old.meta.number));
     }
 
+    /// Changes the queue, if it exists with this incarnation, and marks it for the next checkpoint.
     fn modify(&self, key: &QueueKey, incarnation: u64, change: impl FnOnce(&mut Queue)) {
         if let Some(queue) = self.shard(key).find_and_mark_dirty(key, incarnation) {
             change(queue);
@@ -315,8 +318,8 @@ impl Queues {
         let QueueAppend { queue: key, incarnation, mut entries } = append;
         let (limit, ttl_ms) = self.settings.limits_of(&key);
         for entry in entries.iter_mut().filter(|entry| entry.expires_at_ms.is_none()) {
-            let received = entry.message.batch().received_at_ms();
-            entry.expires_at_ms = ttl_ms.map(|ttl_ms| received.saturating_add(ttl_ms));
+            let received_at_ms = entry.message.batch().received_at_ms();
+            entry.expires_at_ms = ttl_ms.map(|ttl_ms| received_at_ms.saturating_add(ttl_ms));
         }
         let pressure = self.memory_pressure();
         let mut shard = self.shard(&key);
@@ -331,6 +334,7 @@ impl Queues {
         }
         let (appended, mut delta) = queue.append(entries, limit, pressure, log_range, now_ms);
         if is_replay {
+            // These drops were counted before the restart.
             delta.dropped = 0;
             queue.forget_trimmed();
         }
@@ -396,7 +400,8 @@ impl Queues {
             PagePlan::Hot(messages, _) => messages.last().map(|last| last.seq),
             PagePlan::Cold { seqs, .. } => seqs.last().copied(),
         };
-        if let Some(last) = last.filter(|_| sent_to != u64::MAX) {
+        let is_inspection = sent_to == u64::MAX;
+        if !is_inspection && let Some(last) = last {
             queue.mark_read(last);
         }
         drop(shard);
@@ -405,6 +410,7 @@ impl Queues {
     }
 
     /// Which of these entries are still unacknowledged, and whether their PUBREC has arrived.
+    /// Returns `None` if the queue no longer exists.
     pub(super) fn unacknowledged(
         &self,
         key: &QueueKey,
@@ -418,7 +424,7 @@ impl Queues {
     }
 
     /// Acknowledges entries. Returns whether the next checkpoint must start early
-    /// ([`ACKED_DIVISOR`]).
+    /// ([`EARLY_CHECKPOINT_DIVISOR`]).
     pub(super) fn ack(
         &self,
         key: &QueueKey,
@@ -427,8 +433,8 @@ impl Queues {
         sent_below: u64,
     ) -> bool {
         let acked_max = match self.settings.limits_of(key).0 {
-            QueueLimit::Messages(limit) => limit / ACKED_DIVISOR,
-            QueueLimit::Bytes(_) => ACKED_MAX,
+            QueueLimit::Messages(limit) => limit / EARLY_CHECKPOINT_DIVISOR,
+            QueueLimit::Bytes(_) => EARLY_CHECKPOINT_ACKS,
         };
         let mut delta = CounterDelta::default();
         let mut is_due = false;
@@ -454,7 +460,7 @@ impl Queues {
 
     // === queues of integrations ===
 
-    /// Registers a new queue if it belongs to an integration.
+    /// If the queue belongs to an integration, marks it as such and adds it to `integrations`.
     fn register_if_integration(&self, key: &QueueKey, queue: Queue) -> Queue {
         if !key.is_integration() {
             return queue;
@@ -510,7 +516,7 @@ impl Queues {
         self.modify(key, incarnation, |queue| {
             let before = queue.acked;
             delta = queue.set_position(position, log_range);
-            is_due = before <= ACKED_MAX && queue.acked > ACKED_MAX;
+            is_due = before <= EARLY_CHECKPOINT_ACKS && queue.acked > EARLY_CHECKPOINT_ACKS;
         });
         self.apply_delta(key, delta);
         is_due
@@ -554,7 +560,7 @@ impl Queues {
         expiry_scans
     }
 
-    /// The next entries that are not in memory, or `None` if there are no more.
+    /// The next cold entries and the chunks that contain them, or `None` if there are no more.
     pub(super) fn cold_after(
         &self,
         key: &QueueKey,
@@ -622,8 +628,8 @@ impl Queues {
         all
     }
 
-    /// Changes the queue with this number, if it still exists. If the second result of `change` is
-    /// `true`, the next checkpoint visits the queue again.
+    /// Changes the queue with this number, if it still exists. `change` returns its effect on the
+    /// counters, and whether the next checkpoint must visit the queue.
     pub(super) fn update(
         &self,
         key: &QueueKey,
@@ -635,9 +641,9 @@ impl Queues {
         else {
             return;
         };
-        let (delta, again) = change(queue);
+        let (delta, is_dirty) = change(queue);
         let incarnation = queue.meta.incarnation;
-        if again {
+        if is_dirty {
             shard.find_and_mark_dirty(key, incarnation);
         }
         drop(shard);

@@ -2,11 +2,13 @@
 //! queue usually has only one range.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// Half-open ranges in ascending order. No two ranges overlap or are adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Ranges {
-    ranges: VecDeque<(u64, u64)>,
+    ranges: VecDeque<Range<u64>>,
+    /// How many numbers the set contains.
     len: u64,
 }
 
@@ -16,71 +18,72 @@ impl Ranges {
     }
 
     pub(super) fn first(&self) -> Option<u64> {
-        self.ranges.front().map(|range| range.0)
+        self.ranges.front().map(|range| range.start)
     }
 
     /// Adds `count` consecutive numbers, beginning with `start`, which must be greater than all
     /// numbers in the set.
     pub(super) fn extend(&mut self, start: u64, count: u64) {
-        debug_assert!(self.ranges.back().is_none_or(|last| last.1 <= start));
+        debug_assert!(self.ranges.back().is_none_or(|last| last.end <= start));
         if count == 0 {
             return;
         }
         self.len += count;
         match self.ranges.back_mut() {
-            Some(last) if last.1 == start => last.1 = start + count,
-            Some(_) | None => self.ranges.push_back((start, start + count)),
+            Some(last) if last.end == start => last.end = start + count,
+            Some(_) | None => self.ranges.push_back(start..start + count),
         }
     }
 
     /// The index of the range that contains `seq`, or of the next one.
-    fn at_or_above(&self, seq: u64) -> usize {
+    fn index_at_or_above(&self, seq: u64) -> usize {
         match self.ranges.front() {
-            Some(first) if seq < first.1 => 0,
-            Some(_) | None => self.ranges.partition_point(|range| range.1 <= seq),
+            // The usual case needs no search.
+            Some(first) if seq < first.end => 0,
+            Some(_) | None => self.ranges.partition_point(|range| range.end <= seq),
         }
     }
 
     pub(super) fn contains(&self, seq: u64) -> bool {
-        self.ranges.get(self.at_or_above(seq)).is_some_and(|range| range.0 <= seq)
+        self.ranges.get(self.index_at_or_above(seq)).is_some_and(|range| range.start <= seq)
     }
 
     /// Returns whether the set contained `seq`.
     pub(super) fn remove(&mut self, seq: u64) -> bool {
-        let at = self.at_or_above(seq);
-        let Some(range) = self.ranges.get_mut(at).filter(|range| range.0 <= seq) else {
+        let at = self.index_at_or_above(seq);
+        let Some(range) = self.ranges.get_mut(at).filter(|range| range.start <= seq) else {
             return false;
         };
         self.len -= 1;
-        let (start, end) = *range;
+        let Range { start, end } = *range;
         match (seq == start, seq + 1 == end) {
             (true, true) => {
                 self.ranges.remove(at);
             }
-            (true, false) => range.0 = seq + 1,
-            (false, true) => range.1 = seq,
+            (true, false) => range.start = seq + 1,
+            (false, true) => range.end = seq,
             (false, false) => {
-                range.1 = seq;
-                self.ranges.insert(at + 1, (seq + 1, end));
+                range.end = seq;
+                self.ranges.insert(at + 1, seq + 1..end);
             }
         }
         true
     }
 
     pub(super) fn count_below(&self, end: u64) -> u64 {
-        let below = self.ranges.iter().take_while(|range| range.0 < end);
-        below.map(|range| range.1.min(end) - range.0).sum()
+        let below = self.ranges.iter().take_while(|range| range.start < end);
+        below.map(|range| range.end.min(end) - range.start).sum()
     }
 
     /// Removes all numbers below `end`, and returns how many there were.
     pub(super) fn remove_below(&mut self, end: u64) -> u64 {
         let mut removed = 0;
-        while let Some(range) = self.ranges.pop_front_if(|range| range.1 <= end) {
-            removed += range.1 - range.0;
+        while let Some(range) = self.ranges.pop_front_if(|range| range.end <= end) {
+            removed += range.end - range.start;
         }
-        if let Some(range) = self.ranges.front_mut().filter(|range| range.0 < end) {
-            removed += end - range.0;
-            range.0 = end;
+        if let Some(range) = self.ranges.front_mut().filter(|range| range.start < end) {
+            removed += end - range.start;
+            range.start = end;
         }
         self.len -= removed;
         removed
@@ -89,12 +92,13 @@ impl Ranges {
     /// The numbers above `after`, in order.
     pub(super) fn above(&self, after: u64) -> impl Iterator<Item = u64> + '_ {
         let from = after.saturating_add(1);
-        let at = self.at_or_above(from);
-        self.ranges.range(at..).flat_map(move |range| range.0.max(from)..range.1)
+        let at = self.index_at_or_above(from);
+        self.ranges.range(at..).flat_map(move |range| range.start.max(from)..range.end)
     }
 
+    /// The start and the end of each range.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.ranges.iter().copied()
+        self.ranges.iter().map(|range| (range.start, range.end))
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) const CHECKPOINT_KEY: &[u8] = b"checkpoint";
 pub(super) struct Checkpoint {
     /// The incarnation of the log.
     pub(super) log: u64,
-    /// All frames below this log offset that change tables or queues are applied to the database.
+    /// The database contains the changes to tables and queues from all frames below this offset.
     pub(super) applied: u64,
     /// The log offset of the dispatcher's last commit, and its state at that offset.
     pub(super) committed: u64,
@@ -54,13 +54,15 @@ impl Checkpoint {
 
 // === rows ===
 
-pub(super) fn row_record(position: u64, value: &[u8]) -> Vec<u8> {
+/// Encodes the value of a table row, and the log offset at which the row was written.
+pub(super) fn row_record(offset: u64, value: &[u8]) -> Vec<u8> {
     let mut out = new_record(9 + value.len());
-    out.put_u64_le(position);
+    out.put_u64_le(offset);
     out.extend_from_slice(value);
     out
 }
 
+/// Returns the log offset and the value of a table row.
 pub(super) fn read_row(bytes: &[u8]) -> Result<(u64, &[u8]), StorageError> {
     let mut reader = open_record("table row", bytes)?;
     Ok((reader.u64()?, reader.rest()))
@@ -74,7 +76,9 @@ const RESERVED: u64 = u64::MAX;
 /// Each queue has a list of its chunks (the records that store its entries). A list of up to this
 /// many chunks is part of the queue record. A longer list has its own record, which is written only
 /// when the list changes.
-const SHORT_LIST: usize = 8;
+const MAX_SHORT_LIST_CHUNKS: usize = 8;
+/// Replaces the number of chunks in a queue record if the list has its own record.
+const SEPARATE_LIST: u8 = u8::MAX;
 
 pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8> {
     let mut out = Vec::with_capacity(128);
@@ -108,7 +112,7 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
             out.push(chunks.len() as u8);
             put_chunks(&mut out, chunks);
         }
-        false => out.push(u8::MAX),
+        false => out.push(SEPARATE_LIST),
     }
     for (end, bytes) in meta.extents.iter() {
         out.put_u64_le(end);
@@ -119,7 +123,7 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
 
 /// Whether the queue record contains the list of chunks.
 pub(super) fn has_short_list(chunks: &VecDeque<Chunk>) -> bool {
-    chunks.len() <= SHORT_LIST
+    chunks.len() <= MAX_SHORT_LIST_CHUNKS
 }
 
 /// Decodes a queue record. The list of chunks is `None` if it has its own record.
@@ -146,14 +150,14 @@ pub(super) fn read_queue(
         meta.id_ranges.push_back(read_id_range(&mut reader)?);
     }
     let mut unacked = Ranges::default();
-    let mut last = 0;
+    let mut previous_end = 0;
     for _ in 0..reader.u32()? {
         let (start, end) = (reader.u64()?, reader.u64()?);
-        if start < last || end <= start || end > meta.next_seq {
+        if start < previous_end || end <= start || end > meta.next_seq {
             return Err(reader.damaged("the sequence numbers are not in order"));
         }
         unacked.extend(start, end - start);
-        last = end;
+        previous_end = end;
     }
     meta.unacked = unacked;
     for _ in 0..reader.u32()? {
@@ -165,7 +169,7 @@ pub(super) fn read_queue(
         return Err(reader.damaged("the format of its entries is not supported"));
     }
     let chunks = match reader.u8()? {
-        u8::MAX => None,
+        SEPARATE_LIST => None,
         count => Some(read_chunks(&mut reader, usize::from(count))?),
     };
     while !reader.is_empty() {
@@ -174,6 +178,7 @@ pub(super) fn read_queue(
     Ok((meta, chunks))
 }
 
+/// Encodes each chunk as its difference from the previous one.
 fn put_chunks(out: &mut Vec<u8>, chunks: &VecDeque<Chunk>) {
     let mut last = Chunk { first: 0, min_offset: 0 };
     for chunk in chunks {
@@ -183,13 +188,14 @@ fn put_chunks(out: &mut Vec<u8>, chunks: &VecDeque<Chunk>) {
     }
 }
 
+/// Reads up to `max_count` chunks, or fewer if the record ends first.
 fn read_chunks(
     reader: &mut FieldReader<'_>,
-    count: usize,
+    max_count: usize,
 ) -> Result<VecDeque<Chunk>, StorageError> {
     let mut chunks = VecDeque::new();
     let mut last = Chunk { first: 0, min_offset: 0 };
-    while chunks.len() < count && !reader.is_empty() {
+    while chunks.len() < max_count && !reader.is_empty() {
         last.first = last.first.saturating_add(reader.varint()?);
         last.min_offset = read_difference(reader, last.min_offset)?;
         chunks.push_back(last);

@@ -22,7 +22,7 @@ pub(super) fn relocated_offset(key: &[u8]) -> Result<u64, StorageError> {
     offset.map_err(|_| StorageError::Damaged("relocated message: wrong key length".into()))
 }
 
-/// Encodes messages of one frame, in order of their index.
+/// Encodes messages of one frame, each with its index in that frame. The indices must ascend.
 pub(super) fn relocated_record(messages: &[(u32, MessageRef)]) -> Vec<u8> {
     let Some((_, first)) = messages.first() else { return new_record(0) };
     let batch = first.batch();
@@ -36,6 +36,8 @@ pub(super) fn relocated_record(messages: &[(u32, MessageRef)]) -> Vec<u8> {
     out
 }
 
+/// Reads the relocated messages of the frame at `offset`. Returns the indices that they had in that
+/// frame, and the messages in the same order.
 pub(super) fn read_relocated(
     database: &dyn Database,
     offset: u64,

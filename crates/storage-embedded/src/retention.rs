@@ -31,9 +31,9 @@ const COPY_BYTES: u64 = 2 << 20;
 const EXCESS_DIVISOR: u64 = 16;
 /// A sweep starts when the total size of the relocated messages has doubled since the last one, and
 /// has grown by at least this many bytes.
-const SWEEP_BYTES: u64 = 64 << 20;
+const MIN_SWEEP_GROWTH_BYTES: u64 = 64 << 20;
 /// How many bytes of relocated messages one checkpoint sweeps.
-const SWEEP_STEP: usize = 4 << 20;
+const SWEEP_STEP_BYTES: usize = 4 << 20;
 
 /// The progress of segment removal, carried from one checkpoint to the next.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ pub(super) struct RetentionProgress {
     /// A synced checkpoint covers the log below this offset.
     pub(super) floor: u64,
     copying: Option<SegmentCopy>,
-    relocated: RelocatedSweep,
+    sweep: RelocatedSweep,
     /// While a backup is running, this protects the segments that it needs.
     pub(super) hold: Weak<LogHold>,
 }
@@ -49,33 +49,34 @@ pub(super) struct RetentionProgress {
 /// The segment whose messages are being copied.
 #[derive(Debug)]
 struct SegmentCopy {
+    /// The log offset at which the segment ends.
     end: u64,
     /// The messages that remain to be copied, as log offset and index in the batch, in descending
     /// order.
-    left: Vec<(u64, u32)>,
+    remaining: Vec<(u64, u32)>,
 }
 
 #[derive(Debug, Default)]
 struct RelocatedSweep {
     /// Bytes relocated since the last sweep began.
-    added: u64,
+    added_bytes: u64,
     /// Bytes that the last sweep kept, because queues still pointed to them.
-    needed: u64,
-    /// The offset at which the current sweep continues.
-    at: Option<u64>,
+    kept_bytes: u64,
+    /// The offset at which the current sweep continues, or `None` between sweeps.
+    resume_at: Option<u64>,
     /// Everything below this offset has been deleted.
-    floor: u64,
+    deleted_below: u64,
 }
 
 impl RetentionProgress {
     pub(super) fn new(floor: u64, relocated_bytes: u64) -> Self {
-        let relocated = RelocatedSweep { added: relocated_bytes, ..RelocatedSweep::default() };
-        Self { floor, copying: None, relocated, hold: Weak::new() }
+        let sweep = RelocatedSweep { added_bytes: relocated_bytes, ..RelocatedSweep::default() };
+        Self { floor, copying: None, sweep, hold: Weak::new() }
     }
 
     /// Makes the next checkpoint copy the current segment from the beginning. After an error,
-    /// messages that were already removed from `SegmentCopy::left` may not have been stored, and
-    /// earlier copies that were not synced may be lost.
+    /// messages that were already removed from `SegmentCopy::remaining` may not have been stored,
+    /// and earlier copies that were not synced may be lost.
     pub(super) fn restart_copy(&mut self) {
         self.copying = None;
     }
@@ -87,7 +88,7 @@ impl RetentionProgress {
     }
 }
 
-fn bytes(segments: &[SegmentInfo]) -> u64 {
+fn total_bytes(segments: &[SegmentInfo]) -> u64 {
     segments.iter().map(|segment| segment.end - segment.base).sum()
 }
 
@@ -106,14 +107,15 @@ impl Checkpointer {
             self.retain_bytes.saturating_add(self.queues.largest_integration_queue_bytes());
         loop {
             let segments = self.wal.segments();
-            let excess = bytes(&segments).saturating_sub(max_bytes);
+            let excess = total_bytes(&segments).saturating_sub(max_bytes);
             if excess == 0 && !checkpoint_synced {
                 break;
             }
-            // The offsets of the first segment reach up to the start of the second one.
+            // The oldest segment can be removed only if everything below the next one can.
             let next = segments.get(1).filter(|next| next.base <= retention.removable_below());
             let Some(end) = next.map(|next| next.base) else { break };
-            // Chunks can still point between the two segments, to frames lost in a power failure.
+            // Use the segment's own end. A power failure can leave a gap before the next segment,
+            // and chunks may still point to the frames that were lost there.
             let range = segments[0].base..segments[0].end;
             if !self.prepare_removal(range, excess, retention, &mut database_synced)? {
                 break;
@@ -125,18 +127,20 @@ impl Checkpointer {
             }
             self.wal.remove_before(end)?;
             retention.copying = None;
-            if self.wal.first() == segments[0].base {
+            let was_removed = self.wal.first() != segments[0].base;
+            if !was_removed {
                 break;
             }
         }
         if checkpoint_synced {
-            self.delete_oldest_relocated(&mut retention.relocated)?;
+            self.delete_oldest_relocated(&mut retention.sweep)?;
         }
-        self.sweep_relocated(&mut retention.relocated)
+        self.sweep_relocated(&mut retention.sweep)
     }
 
     /// Returns whether the segment can be removed: no queue needs it, or all needed messages are
-    /// copied.
+    /// copied. Copies messages only if the log has `excess` bytes above its limit, or if an earlier
+    /// call has begun to copy this segment.
     fn prepare_removal(
         &self,
         range: Range<u64>,
@@ -151,16 +155,18 @@ impl Checkpointer {
             if excess == 0 {
                 return Ok(false);
             }
-            let mut left = self.pointers(&range)?;
-            left.reverse();
-            retention.copying = Some(SegmentCopy { end: range.end, left });
+            let mut remaining = self.needed_messages(&range)?;
+            remaining.reverse();
+            retention.copying = Some(SegmentCopy { end: range.end, remaining });
         }
         let Some(copying) = &mut retention.copying else { return Ok(true) };
         let max_bytes = COPY_BYTES.max(excess / EXCESS_DIVISOR);
-        let copied = self.copy(&mut copying.left, max_bytes)?;
-        retention.relocated.added += copied;
-        *database_synced &= copied == 0;
-        Ok(copying.left.is_empty())
+        let copied = self.relocate(&mut copying.remaining, max_bytes)?;
+        retention.sweep.added_bytes += copied;
+        if copied > 0 {
+            *database_synced = false;
+        }
+        Ok(copying.remaining.is_empty())
     }
 
     /// Reports segments that were found damaged at startup, if queues need them.
@@ -179,7 +185,7 @@ impl Checkpointer {
     /// The messages in this part of the log that queues point to, as log offset and index in the
     /// batch, in ascending order. This includes entries acknowledged since the last checkpoint,
     /// because a crash would restore them.
-    fn pointers(&self, range: &Range<u64>) -> Result<Vec<(u64, u32)>, StorageError> {
+    fn needed_messages(&self, range: &Range<u64>) -> Result<Vec<(u64, u32)>, StorageError> {
         let mut records = Vec::new();
         for shard in self.queues.shards() {
             for queue in shard.lock().queues.values() {
@@ -208,17 +214,21 @@ impl Checkpointer {
         Ok(pointers)
     }
 
-    /// Takes messages from the end of `left`, and copies them into the database until about
+    /// Takes messages from the end of `remaining`, and copies them into the database until about
     /// `max_bytes` bytes are copied. Returns the number of bytes.
-    fn copy(&self, left: &mut Vec<(u64, u32)>, max_bytes: u64) -> Result<u64, StorageError> {
+    fn relocate(
+        &self,
+        remaining: &mut Vec<(u64, u32)>,
+        max_bytes: u64,
+    ) -> Result<u64, StorageError> {
         let mut messages = MessageReader::new(&self.wal, &*self.database);
         let mut copied = 0;
         let mut changes = WriteBatch::default();
-        while let Some((offset, _)) = left.last().copied()
+        while let Some((offset, _)) = remaining.last().copied()
             && copied < max_bytes
         {
             let mut frame = Vec::new();
-            while let Some((_, index)) = left.pop_if(|pointer| pointer.0 == offset) {
+            while let Some((_, index)) = remaining.pop_if(|pointer| pointer.0 == offset) {
                 match messages.at(offset, index) {
                     Ok(message) => frame.extend(message.map(|message| (index, message))),
                     // The queues count the loss when they read the entry.
@@ -246,8 +256,8 @@ impl Checkpointer {
 
     /// Deletes relocated messages below the lowest pointer of any queue. The current state of all
     /// queues must have been synced.
-    fn delete_oldest_relocated(&self, relocated: &mut RelocatedSweep) -> Result<(), StorageError> {
-        if relocated.added == 0 && relocated.needed == 0 {
+    fn delete_oldest_relocated(&self, sweep: &mut RelocatedSweep) -> Result<(), StorageError> {
+        if sweep.added_bytes == 0 && sweep.kept_bytes == 0 {
             return Ok(());
         }
         let mut lowest = self.wal.first();
@@ -256,52 +266,52 @@ impl Checkpointer {
             let pointers = shard.queues.values().filter_map(|queue| queue.chunks().lowest_offset());
             lowest = pointers.min().map_or(lowest, |pointer| pointer.min(lowest));
         }
-        if lowest > relocated.floor {
+        if lowest > sweep.deleted_below {
             self.database.delete_below(Space::Relocated, &relocated_key(lowest))?;
-            relocated.floor = lowest;
+            sweep.deleted_below = lowest;
         }
         Ok(())
     }
 
     /// Deletes relocated messages that no queue points to. Each call continues the sweep for about
-    /// [`SWEEP_STEP`] bytes.
-    fn sweep_relocated(&self, relocated: &mut RelocatedSweep) -> Result<(), StorageError> {
-        let due = relocated.added >= SWEEP_BYTES.max(relocated.needed);
-        let Some(from) = relocated.at.or_else(|| due.then_some(relocated.floor)) else {
+    /// [`SWEEP_STEP_BYTES`] bytes.
+    fn sweep_relocated(&self, sweep: &mut RelocatedSweep) -> Result<(), StorageError> {
+        let due = sweep.added_bytes >= MIN_SWEEP_GROWTH_BYTES.max(sweep.kept_bytes);
+        let Some(from) = sweep.resume_at.or_else(|| due.then_some(sweep.deleted_below)) else {
             return Ok(());
         };
-        if relocated.at.is_none() {
-            (relocated.added, relocated.needed) = (0, 0);
+        if sweep.resume_at.is_none() {
+            (sweep.added_bytes, sweep.kept_bytes) = (0, 0);
         }
         let mut found = Vec::new();
-        let mut read = 0;
+        let mut read_bytes = 0;
         self.database.scan(Space::Relocated, &relocated_key(from), &[], &mut |key, record| {
             found.push((relocated_offset(key)?, record.len() as u64));
-            read += record.len();
-            Ok(read < SWEEP_STEP)
+            read_bytes += record.len();
+            Ok(read_bytes < SWEEP_STEP_BYTES)
         })?;
-        relocated.at = found.last().filter(|_| read >= SWEEP_STEP).map(|(last, _)| last + 1);
+        sweep.resume_at =
+            found.last().filter(|_| read_bytes >= SWEEP_STEP_BYTES).map(|(last, _)| last + 1);
         let Some((last, _)) = found.last() else { return Ok(()) };
-        let pointers = self.pointers(&(from..last + 1))?;
+        let pointers = self.needed_messages(&(from..last + 1))?;
         let mut changes = WriteBatch::default();
         for (offset, bytes) in found {
             let start = pointers.partition_point(|pointer| pointer.0 < offset);
             let end = pointers.partition_point(|pointer| pointer.0 <= offset);
-            relocated.needed +=
-                match pointers.get(start..end).filter(|pointers| !pointers.is_empty()) {
-                    Some(needed) => self.keep_only(offset, needed, &mut changes)?.unwrap_or(bytes),
-                    None => {
-                        changes.delete(Space::Relocated, relocated_key(offset));
-                        0
-                    }
-                };
+            let needed = &pointers[start..end];
+            if needed.is_empty() {
+                changes.delete(Space::Relocated, relocated_key(offset));
+            } else {
+                let new_bytes = self.compact_record(offset, needed, &mut changes)?;
+                sweep.kept_bytes += new_bytes.unwrap_or(bytes);
+            }
         }
         if changes.is_empty() { Ok(()) } else { self.database.commit(changes) }
     }
 
     /// If fewer than half of the relocated messages at `offset` are needed, rewrites their record
     /// with only those, and returns its new size.
-    fn keep_only(
+    fn compact_record(
         &self,
         offset: u64,
         needed: &[(u64, u32)],

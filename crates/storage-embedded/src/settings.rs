@@ -6,12 +6,14 @@ use sluice_storage::Window;
 
 use super::wal::WalConfig;
 
+const SECONDS_PER_WEEK: u64 = 7 * 24 * 3600;
+
 #[derive(Clone, Debug)]
 pub struct EmbeddedSettings {
     pub wal: WalConfig,
     /// The interval between checkpoints.
     pub checkpoint_every: Duration,
-    /// The maximum time until changes that checkpoints have written to the database are synced.
+    /// How often a checkpoint also syncs the database.
     pub sync_every: Duration,
     /// Limits for messages that wait for the dispatcher in memory. Older ones are read from the
     /// log.
@@ -63,11 +65,11 @@ impl Default for EmbeddedSettings {
             batch_bytes: 1 << 20,
             batch_messages: 4096,
             queue_limit: 10_000,
-            queue_ttl: Duration::from_secs(604_800),
-            application_bytes: Some(1_048_576_000),
-            application_ttl: Some(Duration::from_secs(604_800)),
-            shared_bytes: Some(1_048_576_000),
-            shared_ttl: Some(Duration::from_secs(604_800)),
+            queue_ttl: Duration::from_secs(SECONDS_PER_WEEK),
+            application_bytes: Some(1000 << 20),
+            application_ttl: Some(Duration::from_secs(SECONDS_PER_WEEK)),
+            shared_bytes: Some(1000 << 20),
+            shared_ttl: Some(Duration::from_secs(SECONDS_PER_WEEK)),
             hot_bytes: 64 << 20,
             row_bytes: 256 << 20,
             retain_bytes: 1 << 30,

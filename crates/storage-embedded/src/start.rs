@@ -51,7 +51,7 @@ struct RecoveredEngine {
 
 impl Embedded {
     /// Opens the folder, and creates it if necessary. Fails if another process uses it.
-    pub fn open(path: &Path, config: EmbeddedSettings) -> Result<(Self, Stores), StorageError> {
+    pub fn open(path: &Path, settings: EmbeddedSettings) -> Result<(Self, Stores), StorageError> {
         let lock = FolderLock::take(path)?;
         format_file::check_and_update(path)?;
         lock.begin_use(path)?;
@@ -59,9 +59,10 @@ impl Embedded {
             StorageError::Unavailable(format!("cannot finish the restore of a backup: {error}"))
         })?;
         let startup = StartupProgress::watch("opening the state database");
-        let database = FjallDatabase::open(&path.join("state"), config.cache_bytes)?;
+        let database = FjallDatabase::open(&path.join("state"), settings.cache_bytes)?;
         let disk = RealDisk::open(&path.join("log"))?;
-        let (embedded, stores) = build(disk, Arc::new(database), config, Driver::Thread, &startup)?;
+        let (embedded, stores) =
+            build(disk, Arc::new(database), settings, Driver::Thread, &startup)?;
         *embedded.lock.lock() = Some(lock);
         Ok((embedded, stores))
     }
@@ -78,14 +79,15 @@ impl Embedded {
     }
 }
 
+/// Recovers the engine from `disk` and `database`, and starts its background loops.
 pub(super) fn build(
     disk: Arc<dyn Disk>,
     database: Arc<dyn Database>,
-    config: EmbeddedSettings,
+    settings: EmbeddedSettings,
     driver: Driver,
     startup: &StartupProgress,
 ) -> Result<(Embedded, Stores), StorageError> {
-    let recovered = recover(disk, &*database, &config, startup)?;
+    let recovered = recover(disk, &*database, &settings, startup)?;
     let RecoveredEngine { wal, tables, queues, checkpoint, decided } = recovered;
     let end = wal.end();
     // If the dispatcher has never committed, it starts at the first segment.
@@ -93,7 +95,7 @@ pub(super) fn build(
     let state = checkpoint.state.clone();
     queues.set_replay_end(end);
     let consumer_buffer =
-        Arc::new(ConsumerBuffer::new(config.clone(), wal.incarnation(), committed, state, end));
+        Arc::new(ConsumerBuffer::new(settings.clone(), wal.incarnation(), committed, state, end));
     let synced = Instant::now();
     let synced_to = checkpoint.applied;
     let replay_from = checkpoint.applied.min(checkpoint.committed);
@@ -117,15 +119,15 @@ pub(super) fn build(
         checkpoint_trigger: Arc::default(),
         problem: Arc::new(Mutex::new(None)),
         damage: Arc::default(),
-        sync_every: config.sync_every,
-        retain_bytes: config.retain_bytes,
+        sync_every: settings.sync_every,
+        retain_bytes: settings.retain_bytes,
         progress: Mutex::new(progress),
     });
     remove_lost_qos_0_entries(&checkpointer)?;
     checkpointer.report_damaged_segments();
-    let stores = stores(&checkpointer, driver, &config, decided);
+    let stores = create_stores(&checkpointer, driver, &settings, decided);
     wal.start(Box::new(frame_applier(&checkpointer)), driver)?;
-    let checkpoints = write_checkpoints(Arc::clone(&checkpointer), config.checkpoint_every);
+    let checkpoints = write_checkpoints(Arc::clone(&checkpointer), settings.checkpoint_every);
     let checkpoint_loop = driver.spawn("checkpoint", checkpoints)?;
     let embedded = Embedded {
         checkpointer,
@@ -136,7 +138,8 @@ pub(super) fn build(
 }
 
 /// Integrations also queue QoS 0 messages, which are not synced. A power failure can lose such a
-/// message after a checkpoint has stored its entry. Reading that entry would report damage.
+/// message after a checkpoint has stored its entry. This removes such entries, because reading them
+/// would report damage.
 fn remove_lost_qos_0_entries(checkpointer: &Checkpointer) -> Result<(), StorageError> {
     let Checkpointer { database, queues, wal, .. } = checkpointer;
     let lost = wal.lost_tail();
@@ -177,10 +180,10 @@ fn frame_applier(checkpointer: &Checkpointer) -> FrameApplier {
     }
 }
 
-fn stores(
+fn create_stores(
     checkpointer: &Arc<Checkpointer>,
     driver: Driver,
-    config: &EmbeddedSettings,
+    settings: &EmbeddedSettings,
     decided: GroupDecisions,
 ) -> Stores {
     let log = EmbeddedLog {
@@ -197,7 +200,7 @@ fn stores(
         tables: Arc::clone(&checkpointer.tables),
         wal: checkpointer.wal.clone(),
         database: Arc::clone(&checkpointer.database),
-        max_dirty_bytes: config.row_bytes,
+        max_dirty_bytes: settings.row_bytes,
     };
     let queues = EmbeddedQueues {
         queues: Arc::clone(&checkpointer.queues),
@@ -214,23 +217,23 @@ fn stores(
         log: Arc::new(log),
         tables: Arc::new(tables),
         queues: Arc::new(queues),
-        bucket: Arc::new(LocalBucket::new(&config.bucket)),
-        device_bucket: Arc::new(LocalBucket::new(&config.device_bucket)),
+        bucket: Arc::new(LocalBucket::new(&settings.bucket)),
+        device_bucket: Arc::new(LocalBucket::new(&settings.device_bucket)),
         peers: None,
     }
 }
 
 /// Writes checkpoints until it is stopped. If a checkpoint fails, the next one retries its work.
 async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
-    let mut took = Duration::ZERO;
+    let mut last_duration = Duration::ZERO;
     let mut last_regular = Instant::now();
     loop {
-        let pause = (took * PAUSE_FACTOR).min(LONGEST_PAUSE);
+        let pause = (last_duration * PAUSE_FACTOR).min(LONGEST_PAUSE);
         let regular = every.max(pause);
         let soon = ACK_PAUSE.max(pause).min(regular);
         checkpointer
             .checkpoint_trigger
-            .wait(CheckpointDelays { urgent: took.min(pause), soon, regular })
+            .wait(CheckpointDelays { urgent: last_duration.min(pause), soon, regular })
             .await;
         if checkpointer.checkpoint_trigger.stopped() {
             return;
@@ -243,27 +246,28 @@ async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
         let kind = if is_regular { CheckpointKind::Regular } else { CheckpointKind::Early };
         // Treat a failed checkpoint as slow. It has freed no memory, so the next one would
         // otherwise be triggered immediately.
-        took = if checkpointer.write(kind).is_ok() { started.elapsed() } else { every };
+        last_duration = if checkpointer.write(kind).is_ok() { started.elapsed() } else { every };
     }
 }
 
+/// Loads the last checkpoint, and replays the log after it.
 fn recover(
     disk: Arc<dyn Disk>,
     database: &dyn Database,
-    config: &EmbeddedSettings,
+    settings: &EmbeddedSettings,
     startup: &StartupProgress,
 ) -> Result<RecoveredEngine, StorageError> {
     startup.step("loading queues");
     let found = database.get(Space::Meta, CHECKPOINT_KEY)?;
     let stored_checkpoint = found.as_deref().map(Checkpoint::decode).transpose()?;
     let tables = Arc::new(Tables::new());
-    let queues = Arc::new(load_queues(database, config)?);
+    let queues = Arc::new(load_queues(database, settings)?);
     let checkpoint = stored_checkpoint.clone().unwrap_or_default();
     let applied = checkpoint.applied;
     let from = applied.min(checkpoint.committed);
     let mut decided = GroupDecisions::new();
     startup.step("replaying the log");
-    let wal = Wal::open(disk, config.wal.clone(), from, &mut |offset, kind, metadata, body| {
+    let wal = Wal::open(disk, settings.wal.clone(), from, &mut |offset, kind, metadata, body| {
         startup.add_read_bytes((metadata.len() + body.len()) as u64);
         if stored_checkpoint.is_none() {
             // The checkpoint record is written before the first frame, so it must have been lost.
@@ -306,13 +310,16 @@ fn recover(
     Ok(RecoveredEngine { wal, tables, queues, checkpoint, decided })
 }
 
-fn load_queues(database: &dyn Database, config: &EmbeddedSettings) -> Result<Queues, StorageError> {
-    let queues = Queues::new(config.clone());
+fn load_queues(
+    database: &dyn Database,
+    settings: &EmbeddedSettings,
+) -> Result<Queues, StorageError> {
+    let queues = Queues::new(settings.clone());
     database.scan(Space::Queues, &[], &[], &mut |key, record| {
         let (meta, chunks) = read_queue(record)?;
         let chunks = match chunks {
             Some(chunks) => chunks,
-            None => chunk_list(database, meta.number)?,
+            None => load_chunk_list(database, meta.number)?,
         };
         queues.insert_stored(read_key(key)?, meta, chunks);
         Ok(true)
@@ -320,8 +327,9 @@ fn load_queues(database: &dyn Database, config: &EmbeddedSettings) -> Result<Que
     Ok(queues)
 }
 
-fn chunk_list(database: &dyn Database, queue: u64) -> Result<VecDeque<Chunk>, StorageError> {
-    let record = database.get(Space::Entries, &chunk_list_key(queue))?;
-    let missing = || StorageError::Damaged(format!("queue {queue}: the list of chunks is missing"));
+fn load_chunk_list(database: &dyn Database, number: u64) -> Result<VecDeque<Chunk>, StorageError> {
+    let record = database.get(Space::Entries, &chunk_list_key(number))?;
+    let missing =
+        || StorageError::Damaged(format!("queue {number}: the list of chunks is missing"));
     read_chunk_list(&record.ok_or_else(missing)?)
 }

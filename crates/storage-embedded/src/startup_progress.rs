@@ -15,8 +15,7 @@ struct Shared {
     /// `None` once startup has finished.
     step: Mutex<Option<&'static str>>,
     finished: Condvar,
-    /// Bytes read from the log.
-    read: AtomicU64,
+    log_bytes_read: AtomicU64,
 }
 
 /// Periodically logs the current step until it is dropped. `StartupProgress::default()` never logs.
@@ -26,6 +25,7 @@ pub(super) struct StartupProgress {
 }
 
 impl StartupProgress {
+    /// Starts the thread that logs, with `step` as the current step.
     pub(super) fn watch(step: &'static str) -> Self {
         let shared = Arc::new(Shared { step: Mutex::new(Some(step)), ..Shared::default() });
         let watched = Arc::clone(&shared);
@@ -40,7 +40,7 @@ impl StartupProgress {
     }
 
     pub(super) fn add_read_bytes(&self, bytes: u64) {
-        self.shared.read.fetch_add(bytes, Ordering::Relaxed);
+        self.shared.log_bytes_read.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
@@ -55,15 +55,15 @@ impl Shared {
     fn report(&self) {
         let started = Instant::now();
         let mut step = self.step.lock();
-        let mut next = FIRST_LOG_AFTER;
+        let mut next_log_after = FIRST_LOG_AFTER;
         while let Some(name) = *step {
-            let left = next.saturating_sub(started.elapsed());
+            let left = next_log_after.saturating_sub(started.elapsed());
             if !left.is_zero() {
                 self.finished.wait_for(&mut step, left);
                 continue;
             }
-            next += LOG_INTERVAL;
-            let log_mib = self.read.load(Ordering::Relaxed) >> 20;
+            next_log_after += LOG_INTERVAL;
+            let log_mib = self.log_bytes_read.load(Ordering::Relaxed) >> 20;
             let seconds = started.elapsed().as_secs();
             tracing::info!(step = name, seconds, log_mib, "still opening the data folder");
         }

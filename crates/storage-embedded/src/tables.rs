@@ -23,14 +23,14 @@ use super::wal::{Decoded, Frame, FrameKind, Wal};
 pub(super) const ROUTING_TABLES: [Table; 2] = [Table::Subscriptions, Table::Retained];
 
 /// Changed rows by key: the offset in the log, and the value (`None`: deleted).
-type Dirty = HashMap<Bytes, (u64, Option<Bytes>), ahash::RandomState>;
+type DirtyRows = HashMap<Bytes, (u64, Option<Bytes>), ahash::RandomState>;
 
 #[derive(Default)]
 struct TableState {
     /// Rows that are newer than the database.
-    dirty: Dirty,
+    dirty: DirtyRows,
     /// Rows that a checkpoint is currently writing to the database.
-    flushing: Arc<Dirty>,
+    flushing: Arc<DirtyRows>,
     observer: Option<Arc<dyn TableObserver>>,
 }
 
@@ -45,17 +45,21 @@ pub(super) struct Tables {
     tables: [Mutex<TableState>; Table::ALL.len()],
     /// Size of the rows that are newer than the database.
     dirty_bytes: AtomicU64,
-    /// Rows of `ROUTING_TABLES` that are newer than the dispatcher's last commit, in order. The
-    /// database receives them only together with a later commit.
+    /// Rows of `ROUTING_TABLES` that are newer than the dispatcher's last commit, with their log
+    /// offsets, in order. The database receives them only together with a later commit.
     after_commit: Mutex<VecDeque<(u64, Row)>>,
 }
 
+/// The values of `Table` start at 1.
 fn table_index(table: Table) -> usize {
     table as usize - 1
 }
 
+/// The approximate memory use of a row without its key and value.
+const ROW_OVERHEAD_BYTES: usize = 64;
+
 fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> u64 {
-    (key.len() + value.map_or(0, Bytes::len) + 64) as u64
+    (key.len() + value.map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES) as u64
 }
 
 impl Tables {
@@ -84,9 +88,9 @@ impl Tables {
 
     fn mark_dirty(&self, offset: u64, row: Row) {
         let mut state = self.tables[table_index(row.table)].lock();
-        let key_bytes = row_bytes(&row.key, None);
+        let bytes_without_value = row_bytes(&row.key, None);
         if let Some((_, old)) = state.dirty.insert(row.key, (offset, row.value)) {
-            let bytes = key_bytes + old.map_or(0, |old| old.len() as u64);
+            let bytes = bytes_without_value + old.map_or(0, |old| old.len() as u64);
             self.dirty_bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
     }
@@ -125,7 +129,7 @@ impl Tables {
     pub(super) fn start_flush(
         &self,
         tables: impl Iterator<Item = Table>,
-    ) -> Vec<(Table, Arc<Dirty>)> {
+    ) -> Vec<(Table, Arc<DirtyRows>)> {
         let mut taken = Vec::new();
         for table in tables {
             let mut state = self.tables[table_index(table)].lock();
@@ -137,7 +141,7 @@ impl Tables {
         taken
     }
 
-    pub(super) fn add_to_batch(changes: &mut WriteBatch, table: Table, dirty: &Dirty) {
+    pub(super) fn add_to_batch(changes: &mut WriteBatch, table: Table, dirty: &DirtyRows) {
         for (key, (offset, value)) in dirty {
             match value {
                 Some(value) => {
@@ -150,19 +154,19 @@ impl Tables {
 
     /// Ends a flush. If it failed (`stored` is `false`), the rows become dirty again, unless newer
     /// ones have replaced them.
-    pub(super) fn finish_flush(&self, table: Table, dirty: &Arc<Dirty>, stored: bool) {
+    pub(super) fn finish_flush(&self, table: Table, dirty: &Arc<DirtyRows>, stored: bool) {
         let mut state = self.tables[table_index(table)].lock();
         state.flushing = Arc::default();
-        let mut bytes = 0;
-        for (key, row) in dirty.iter() {
-            let newer = state.dirty.contains_key(key);
-            if stored || newer {
-                bytes += row_bytes(key, row.1.as_ref());
+        let mut freed_bytes = 0;
+        for (key, (offset, value)) in dirty.iter() {
+            let is_replaced = state.dirty.contains_key(key);
+            if stored || is_replaced {
+                freed_bytes += row_bytes(key, value.as_ref());
             } else {
-                state.dirty.insert(key.clone(), row.clone());
+                state.dirty.insert(key.clone(), (*offset, value.clone()));
             }
         }
-        self.dirty_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.dirty_bytes.fetch_sub(freed_bytes, Ordering::Relaxed);
     }
 
     pub(super) fn load(
@@ -175,18 +179,19 @@ impl Tables {
             let state = self.tables[table_index(table)].lock();
             (state.dirty.clone(), Arc::clone(&state.flushing))
         };
-        let newest = |key: &[u8]| dirty.get(key).or_else(|| flushing.get(key));
+        let is_in_memory = |key: &[u8]| dirty.contains_key(key) || flushing.contains_key(key);
         let at = |offset| Position { partition: 0, offset };
         database.scan(Space::Table(table), &[], &[], &mut |key, record| {
-            if newest(key).is_none() {
+            if !is_in_memory(key) {
                 let (offset, value) = read_row(record)?;
                 visit(at(offset), key, value);
             }
             Ok(true)
         })?;
-        // Sorted, so that each start applies rows in the same order.
-        let newest: BTreeMap<_, _> = flushing.iter().chain(&dirty).collect();
-        for (key, (offset, value)) in newest {
+        // Sorted, so that each start applies rows in the same order. `dirty` comes last, because
+        // it is newer than `flushing`.
+        let in_memory: BTreeMap<_, _> = flushing.iter().chain(&dirty).collect();
+        for (key, (offset, value)) in in_memory {
             if let Some(value) = value {
                 visit(at(*offset), key, value);
             }

@@ -30,6 +30,7 @@ impl<F: FnOnce()> Write for HookedWriter<F> {
     }
 }
 
+/// Writes a backup, and runs `change` after its first write.
 fn back_up(engine: &Harness, change: impl FnOnce()) -> Vec<u8> {
     let backups = engine.embedded.backups(std::path::Path::new("no-events"));
     let backup = backups.start().expect("starts").expect("no other one is running");
@@ -40,7 +41,7 @@ fn back_up(engine: &Harness, change: impl FnOnce()) -> Vec<u8> {
 }
 
 /// Restores the backup into a temporary folder, and reads the queue.
-async fn restored(bytes: &[u8]) -> Vec<(u64, String)> {
+async fn restore_and_read(bytes: &[u8]) -> Vec<(u64, String)> {
     let folder = TempDir::new().expect("a folder");
     let backup = BackupReader::open(bytes).expect("is a backup");
     backup.restore(folder.path(), false, &mut |_| {}).expect("restores");
@@ -67,18 +68,18 @@ async fn later_changes_are_not_part_of_a_backup() {
             engine.checkpoint();
         }
     }
-    let first = engine.embedded.checkpointer.wal.first();
+    let log_start = engine.embedded.checkpointer.wal.first();
     let all: Vec<u64> = (1..=200).collect();
     let bytes = back_up(&engine, || {
         engine.stores.queues.ack(&engine.queue, 1, &all, 201);
         engine.checkpoint();
-        assert_eq!(engine.embedded.checkpointer.wal.first(), first);
+        assert_eq!(engine.embedded.checkpointer.wal.first(), log_start);
     });
     engine.publish(&["201"]).await;
     engine.route().await;
     engine.checkpoint();
-    assert!(engine.embedded.checkpointer.wal.first() > first, "the segments are removed now");
-    assert_eq!(restored(&bytes).await, numbers(1..201));
+    assert!(engine.embedded.checkpointer.wal.first() > log_start, "the segments are removed now");
+    assert_eq!(restore_and_read(&bytes).await, numbers(1..201));
     assert_eq!(engine.read().await, numbers(201..202));
 }
 

@@ -10,6 +10,7 @@ use sluice_mqtt::{Delivery, QoS};
 use crate::chunks::{ChunkEntry, Chunks, MessageLocation, PageSources, visit_chunk};
 use crate::ranges::Ranges;
 
+/// An entry whose fields vary with `seq`, so that the entries cover every encoding.
 fn entry(seq: u64) -> ChunkEntry {
     let location = match seq % 50 {
         0 => MessageLocation::Inline(Bytes::from(vec![seq as u8; 40])),
@@ -19,13 +20,13 @@ fn entry(seq: u64) -> ChunkEntry {
     ChunkEntry {
         location,
         delivery: Delivery { qos, retain: seq.is_multiple_of(11) },
-        subscription_ids: ids_of(seq),
+        subscription_ids: subscription_ids(seq),
         expires_at_ms: (!seq.is_multiple_of(5)).then_some(1_000_000 - seq),
         group: (seq.is_multiple_of(13)).then_some(u64::MAX - seq),
     }
 }
 
-fn ids_of(seq: u64) -> Arc<[u32]> {
+fn subscription_ids(seq: u64) -> Arc<[u32]> {
     let ids: Vec<u32> = (0..seq % 17 / 8).map(|id| id as u32 * 1000).collect();
     ids.into()
 }
@@ -38,29 +39,32 @@ proptest! {
     fn entries_are_found_as_they_were_added(
         steps in prop::collection::vec((0_u8..6, 1_u64..200, any::<bool>()), 1..20)
     ) {
-        let (mut chunks, mut live) = (Chunks::default(), Ranges::default());
+        let (mut chunks, mut unacked) = (Chunks::default(), Ranges::default());
         let (mut stored, mut next) = (BTreeMap::<u64, Vec<u8>>::new(), 1_u64);
         for (step, count, succeeds) in steps {
             match step {
+                // Add entries.
                 0..3 => {
                     // Entries that were already acknowledged leave a gap.
                     next += count % 4;
-                    live.extend(next, count);
+                    unacked.extend(next, count);
                     for seq in next..next + count {
                         chunks.push(seq, &entry(seq));
                     }
                     next += count;
                     chunks.extend_to(next);
                 }
+                // Acknowledge the oldest entries.
                 3 => {
-                    let gone: Vec<u64> = live.above(0).take(count as usize).collect();
-                    gone.into_iter().for_each(|seq| assert!(live.remove(seq)));
-                    chunks.drop_below(live.first().unwrap_or(next));
+                    let gone: Vec<u64> = unacked.above(0).take(count as usize).collect();
+                    gone.into_iter().for_each(|seq| assert!(unacked.remove(seq)));
+                    chunks.drop_below(unacked.first().unwrap_or(next));
                 }
+                // Write a checkpoint.
                 _ => {
                     let mut batch = Vec::new();
                     let mut put = |first, record| batch.push((first, record));
-                    let deletes = chunks.write_unstored(&live, &mut put);
+                    let deletes = chunks.write_unstored(&unacked, &mut put);
                     if succeeds {
                         deletes.iter().for_each(|chunk| drop(stored.remove(&chunk.first)));
                         stored.extend(batch);
@@ -68,7 +72,7 @@ proptest! {
                     chunks.finish_batch(succeeds, deletes);
                 }
             }
-            let (Some(first), Some(last)) = (live.first(), live.above(0).last()) else {
+            let (Some(first), Some(last)) = (unacked.first(), unacked.above(0).last()) else {
                 continue;
             };
             let PageSources { in_memory, stored: keys } = chunks.sources(first, last);
@@ -85,7 +89,7 @@ proptest! {
             for (first, record) in &in_memory {
                 visit_chunk(*first, record, &mut visit).expect("reads");
             }
-            for seq in live.above(0) {
+            for seq in unacked.above(0) {
                 prop_assert_eq!(found.get(&seq), Some(&entry(seq)));
             }
         }

@@ -123,7 +123,7 @@ impl Node {
     }
 }
 
-fn append(batch: &LogBatch) -> QueueAppend {
+fn queue_append(batch: &LogBatch) -> QueueAppend {
     QueueAppend { queue: client("c"), incarnation: 1, entries: entries(batch) }
 }
 
@@ -139,13 +139,13 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     while first.items.is_empty() {
         first = consumer.next().await.expect("reads");
     }
-    node.stores.queues.append(vec![append(&first)]).await.expect("appends");
+    node.stores.queues.append(vec![queue_append(&first)]).await.expect("appends");
     consumer.commit(first.end, &mut || b"1".to_vec());
     node.publish(&["2"]).await;
     let second = consumer.next().await.expect("reads");
     let checkpointer = Arc::clone(&node.embedded.checkpointer);
     let hook: Hook = Box::new(move || {
-        checkpointer.queues.append(append(&second), &log_range(&checkpointer.wal), 0);
+        checkpointer.queues.append(queue_append(&second), &log_range(&checkpointer.wal), 0);
         checkpointer.consumer_buffer.commit(second.end.offset, b"2".to_vec());
     });
     *node.database.hook.lock() = Some((Space::Queues, hook));
@@ -156,7 +156,7 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     let (committed, mut consumer) = node.stores.log.consumer(0);
     assert_eq!(committed.state, b"1");
     let again = consumer.next().await.expect("reads");
-    node.stores.queues.append(vec![append(&again)]).await.expect("appends");
+    node.stores.queues.append(vec![queue_append(&again)]).await.expect("appends");
     assert_eq!(node.texts().await, [(1, "1".to_owned()), (2, "2".to_owned())]);
 }
 
@@ -165,7 +165,8 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
 #[tokio::test]
 async fn a_queue_opened_during_a_checkpoint_is_kept() {
     let node = open(SimDisk::new(4), Arc::default());
-    node.stores.queues.open(&client("c"), 7).await.expect("opens");
+    let old_incarnation = 7;
+    node.stores.queues.open(&client("c"), old_incarnation).await.expect("opens");
     let rows = vec![Row { table: Table::Settings, key: "k".into(), value: None }];
     let outcomes = Arc::new(AppendOutcomes::default());
     let callback = Arc::<AppendOutcomes>::clone(&outcomes);
@@ -193,11 +194,10 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
         let kind = frame.kind;
         checkpointer.wal.submit(frame, Durability::Durable, callback, 2);
         checkpointer.queues.apply(offset, kind, &metadata).expect("applies");
-        checkpointer.queues.append(append(&batch), &log_range(&checkpointer.wal), 0);
+        checkpointer.queues.append(queue_append(&batch), &log_range(&checkpointer.wal), 0);
     });
     *node.database.hook.lock() = Some((Space::Table(Table::Settings), hook));
     node.embedded.checkpoint().expect("checkpoints");
-    outcomes.stored(2).await;
     assert_eq!(
         outcomes.stored(2).await.offset,
         offset,
@@ -224,7 +224,7 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     while batch.items.is_empty() {
         batch = consumer.next().await.expect("reads");
     }
-    node.stores.queues.append(vec![append(&batch)]).await.expect("appends");
+    node.stores.queues.append(vec![queue_append(&batch)]).await.expect("appends");
     consumer.commit(batch.end, &mut Vec::new);
     // The hook's frame must start at the end of the log, so switch to a segment that has space.
     node.publish(&["not routed"]).await;
@@ -250,8 +250,8 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     assert!(page.expect("the new queue exists").messages.is_empty());
 }
 
-/// Only its record leads to the entries of a queue. So if a checkpoint overwrote the record of a
-/// replaced queue first, a crash would leave the old entries in the database forever.
+/// The entries of a queue can be found only through its record. If a checkpoint overwrote the
+/// record of a replaced queue before deleting its entries, a crash would leave them there forever.
 #[tokio::test]
 async fn an_interrupted_checkpoint_leaves_no_entries_of_a_replaced_queue() {
     let mut engine = Harness::new(settings());
@@ -271,7 +271,7 @@ async fn an_interrupted_checkpoint_leaves_no_entries_of_a_replaced_queue() {
 }
 
 /// A queue is removed and opened again with the same incarnation. A checkpoint stores the new
-/// queue, but not its own record, so recovery replays the frames of the old queue.
+/// queue, but fails to write the checkpoint record, so recovery replays the old queue's frames.
 #[tokio::test]
 async fn a_replayed_pubrec_does_not_affect_a_later_queue() {
     let mut engine = Harness::new(settings());

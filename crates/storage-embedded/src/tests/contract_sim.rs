@@ -29,6 +29,7 @@ impl SimBackend {
     }
 
     fn random_below(&mut self, bound: usize) -> usize {
+        // A linear congruential generator. Its upper bits are the most random ones.
         self.rng = self.rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(99);
         (self.rng >> 33) as usize % bound
     }
@@ -66,6 +67,7 @@ impl Factory for Sim {
     fn make(&self, options: Options) -> BoxFuture<'_, Box<dyn Backend>> {
         Box::pin(async move {
             let mut config = super::contract_real::config(options);
+            // Small sizes and intervals make short tests remove segments and relocate messages.
             config.wal.segment_bytes = 2 << 10;
             config.checkpoint_every = Duration::from_millis(1);
             config.sync_every = Duration::from_millis(10);

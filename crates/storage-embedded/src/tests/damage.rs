@@ -14,8 +14,11 @@ use super::harness::{Harness, numbers, settings};
 use crate::records::{CHECKPOINT_KEY, entry_key};
 use crate::{Embedded, EmbeddedSettings};
 
+/// The number of bytes before the first frame of a segment file.
+const SEGMENT_HEADER_BLOCK: u64 = 4096;
+
 /// Tests hold this lock while they count unreadable messages, because they share the counter.
-static STORAGE_DAMAGED: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static DAMAGE_COUNTER_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 async fn create_folder(path: &Path) {
     let (embedded, stores) = Embedded::open(path, EmbeddedSettings::default()).expect("opens");
@@ -66,6 +69,7 @@ async fn an_incomplete_data_folder_is_rejected() {
 async fn the_error_names_an_unsupported_record_version() {
     for (space, key, expected) in [
         (Space::Meta, CHECKPOINT_KEY.to_vec(), "checkpoint record: unsupported version 9"),
+        // The key of the queue: its kind, and the client ID.
         (Space::Queues, b"cc".to_vec(), "queue record: unsupported version 9"),
     ] {
         let engine = Harness::new(settings());
@@ -73,6 +77,7 @@ async fn the_error_names_an_unsupported_record_version() {
         engine.checkpoint();
         let database = Arc::clone(&engine.database);
         let mut record = database.get(space, &key).expect("reads").expect("is there");
+        // The first byte is the version.
         record[0] = 9;
         let mut changes = WriteBatch::default();
         changes.put(space, key, record);
@@ -178,6 +183,7 @@ async fn the_engine_recovers_from_a_full_disk() {
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
     engine.publish(&["after"]).await;
     assert_eq!(engine.stores.log.problem(), None);
+    // The log contains all stored messages, and the one published afterwards.
     let mut got = 0;
     while got <= stored {
         got += engine.next().await.items.len();
@@ -251,13 +257,13 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
             .filter(move |n| (segment.base..segment.end).contains(&offsets[*n as usize - 1]))
     };
     assert_eq!(engine.stores.log.damage(), None);
-    // Damages one frame, truncates a segment, removes another one, and damages the header of a
-    // third. The damaged header loses no messages, because recovery reconstructs it.
+    // Damage a frame of segment 0, truncate segment 1, remove segment 2, and damage the header of
+    // segment 4. The damaged header loses no messages, because recovery reconstructs it.
     let corrupted = numbers_in_segment(0).nth(3).expect("a frame");
-    let at = offsets[corrupted as usize - 1] - segments[0].base + 4096;
+    let at = offsets[corrupted as usize - 1] - segments[0].base + SEGMENT_HEADER_BLOCK;
     engine.disk.damage(&segment_file(segments[0].base), at as usize + 40);
     let first_truncated = numbers_in_segment(1).nth(9).expect("a frame");
-    let cut_at = offsets[first_truncated as usize - 1] - segments[1].base + 4096;
+    let cut_at = offsets[first_truncated as usize - 1] - segments[1].base + SEGMENT_HEADER_BLOCK;
     let file = engine.disk.disk().open(&segment_file(segments[1].base)).expect("opens");
     file.truncate(cut_at).expect("truncates");
     engine.disk.disk().remove(&segment_file(segments[2].base)).expect("removes");
@@ -273,7 +279,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     let mut engine = Harness::with_storage(disk, database, settings);
     let damage = engine.stores.log.damage().expect("the damage is reported at startup");
     assert!(damage.contains("in 2 place(s)") && damage.contains(".wal"), "{damage}");
-    let _alone = STORAGE_DAMAGED.lock().await;
+    let _guard = DAMAGE_COUNTER_LOCK.lock().await;
     let before = lost();
     let expected: Vec<_> =
         numbers(1..MESSAGES + 1).into_iter().filter(|one| !lost_numbers.contains(&one.0)).collect();
@@ -313,7 +319,7 @@ async fn a_damaged_chunk_blocks_neither_checkpoints_nor_its_queue() {
     assert!(checkpointer.wal.first() > first, "no segment was removed");
     let damage = engine.stores.log.damage().expect("the damage is reported");
     assert!(damage.contains("queue chunk"), "{damage}");
-    let _alone = STORAGE_DAMAGED.lock().await;
+    let _guard = DAMAGE_COUNTER_LOCK.lock().await;
     let before = dropped_so_far(DropReason::StorageDamaged, Direction::Outbound);
     assert_eq!(engine.read().await, numbers(101..201));
     assert_eq!(dropped_so_far(DropReason::StorageDamaged, Direction::Outbound) - before, 100);
@@ -341,7 +347,7 @@ async fn qos_0_messages_lost_in_a_power_failure_are_not_damage() {
     let (disk, database) = (engine.disk.crash(), Arc::new(engine.database.crash(0)));
     drop(engine);
     let file = disk.disk().open(&segment_file(base)).expect("opens");
-    file.truncate(unsynced - base + 4096).expect("truncates");
+    file.truncate(unsynced - base + SEGMENT_HEADER_BLOCK).expect("truncates");
 
     let mut engine = Harness::with_storage(disk, database, settings);
     engine.queue = key;

@@ -24,8 +24,8 @@ pub(super) struct Harness {
     pub(super) stores: Stores,
     pub(super) consumer: Box<dyn LogConsumer>,
     pub(super) outcomes: Arc<AppendOutcomes>,
-    /// The last append ID that was used.
     pub(super) last_append_id: u64,
+    /// The queue that the methods use, always with incarnation 1.
     pub(super) queue: QueueKey,
 }
 
@@ -68,7 +68,7 @@ impl Harness {
         }
     }
 
-    /// Simulates a power failure, and opens the engine again.
+    /// Simulates a power failure, and opens the engine again. Resets `queue` to its default.
     pub(super) fn crash(self) -> Self {
         let Self { disk, database, settings, embedded, .. } = self;
         let (disk, database) = (disk.crash(), Arc::new(database.crash(0)));
@@ -123,7 +123,7 @@ impl Harness {
         self.stores.queues.open(&self.queue, 1).await.expect("opens");
     }
 
-    /// Reads the whole queue.
+    /// Reads the sequence numbers and payloads of the whole queue.
     pub(super) async fn read(&self) -> Vec<(u64, String)> {
         let (mut after, mut all) = (0, Vec::new());
         loop {

@@ -39,7 +39,8 @@ async fn a_slow_consumer_reads_older_items_from_the_log() {
         let (bytes, items) = engine.embedded.checkpointer.consumer_buffer.buffered();
         assert!(bytes <= 4096 && items <= 1000, "{bytes} bytes, {items} items in memory");
     }
-    assert!(engine.stores.log.lag().0 > 20_000);
+    let (lag_bytes, _) = engine.stores.log.lag();
+    assert!(lag_bytes > 20_000);
     let mut got = 0_u64;
     while got < 500 {
         for (_, item) in engine.next().await.items {
@@ -181,6 +182,7 @@ async fn lowering_the_limit_of_an_integration_keeps_the_newest_messages() {
     let queues = Arc::clone(&engine.embedded.checkpointer.queues);
     queues.set_retention_bytes(&engine.queue, 1, 1 << 30);
     queue_large_messages(&mut engine).await;
+    // Only the last ten messages are unsent.
     engine.stores.queues.set_position(&engine.queue, 1, 1491);
     let limits = RetentionLimits { max_bytes: 1 << 20, max_age: Duration::MAX };
     engine.stores.queues.apply_retention(&engine.queue, 1, limits).await.expect("applies");
@@ -281,6 +283,7 @@ async fn expired_messages_leave_an_application_queue_that_nobody_reads() {
         engine.checkpoint();
         let before = expired();
         engine.stores.queues.read(&key, 1, 0, 2, 1 << 20).await.expect("reads");
+        // APPLICATION queues are scanned once per minute. The two messages that were read stay.
         tokio::time::sleep(Duration::from_secs(61)).await;
         engine.checkpoint();
         assert_eq!(engine.stores.queues.depth(&key), 3, "{key}");
@@ -314,11 +317,12 @@ async fn expired_messages_leave_a_full_queue_first() {
                 batch = engine.next().await;
             }
             // Half of the first 40 messages and all after the 60th are expired.
-            let expires = n % 2 == 0 && n <= 40 || n > 60;
-            engine.enqueue_with(&batch, expires.then(|| clock::wall_ms() - 1)).await;
+            let is_expired = (n % 2 == 0 && n <= 40) || n > 60;
+            engine.enqueue_with(&batch, is_expired.then(|| clock::wall_ms() - 1)).await;
         }
-        let live = |n: u64| n <= 60 && (n % 2 == 1 || n > 40);
-        let mut expected: Vec<_> = numbers(1..101).into_iter().filter(|one| live(one.0)).collect();
+        let is_valid = |n: u64| n <= 60 && (n % 2 == 1 || n > 40);
+        let mut expected: Vec<_> =
+            numbers(1..101).into_iter().filter(|one| is_valid(one.0)).collect();
         if cold {
             engine.checkpoint();
             engine.checkpoint();

@@ -27,9 +27,9 @@ use crate::records::{chunk_list_key, entry_key, read_chunk_list, read_queue};
 const SEEDS: u64 = 5;
 const CHECKPOINTS: u64 = 36;
 /// The limit of the DEVICE queue. A full queue has enough chunks for a separate list.
-const LIMIT: u64 = 3000;
+const QUEUE_LIMIT: u64 = 3000;
 
-/// A checkpoint that waits until this value is dropped.
+/// A paused checkpoint. It continues when this value is dropped.
 struct Pause {
     /// The next batch changes queue records.
     changes_queues: bool,
@@ -105,7 +105,7 @@ struct Node {
 impl Node {
     fn open(disk: SimDisk, database: MemoryDatabase, random: &mut Random) -> Self {
         let mut settings = settings();
-        settings.queue_limit = LIMIT;
+        settings.queue_limit = QUEUE_LIMIT;
         settings.retain_bytes = 48 << 10;
         if random.below(3) == 0 {
             // A crash can then discard several checkpoints.
@@ -117,13 +117,13 @@ impl Node {
         let database = Arc::new(PausingDatabase(database));
         let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings);
         let (embedded, stores) = opened.expect("opens");
-        // The engine's own checkpoints would block this thread while the test's one is paused.
+        // The engine's own checkpoints would block this thread while the test pauses one.
         embedded.checkpointer.checkpoint_trigger.stop();
         let (_, consumer) = stores.log.consumer(0);
         Self { disk, database, embedded, stores, consumer }
     }
 
-    /// What a power failure at this moment leaves behind.
+    /// Returns the disk and the database as a power failure at this moment would leave them.
     fn crash(&self, random: &mut Random) -> (SimDisk, MemoryDatabase) {
         let keep = random.below(self.database.0.unsynced() as u64 + 1);
         (self.disk.crash(), self.database.0.crash(keep as usize))
@@ -183,8 +183,7 @@ enum Presence {
 
 #[derive(Debug)]
 struct ModelEntry {
-    /// The payload.
-    number: u64,
+    payload: u64,
     presence: Presence,
     received: bool,
 }
@@ -228,13 +227,13 @@ impl ModelQueue {
         let mut found = found.iter().peekable();
         for (seq, entry) in (1_u64..).zip(&self.entries) {
             let Some(one) = found.next_if(|one| one.seq == seq) else {
-                let may_be_trimmed = !key.is_application() && seq + LIMIT <= count;
+                let may_be_trimmed = !key.is_application() && seq + QUEUE_LIMIT <= count;
                 let is_required = entry.presence == Presence::Required && !may_be_trimmed;
                 assert!(!is_required, "{key}: {seq} is lost");
                 continue;
             };
             assert!(!matches!(entry.presence, Presence::RemovedAfter(_)), "{key}: {seq} is back");
-            assert_eq!(text(&one.message), entry.number.to_string(), "{key}: {seq}");
+            assert_eq!(text(&one.message), entry.payload.to_string(), "{key}: {seq}");
             assert_eq!(one.received, entry.received, "{key}: the PUBREC of {seq}");
         }
         assert_eq!(found.next().map(|one| one.seq), None, "{key}: an unexpected entry");
@@ -246,8 +245,9 @@ struct Scenario {
     node: Node,
     queues: [ModelQueue; 3],
     published: u64,
-    /// The number of checkpoints that have started, and the last one that is known to be synced.
+    /// The number of checkpoints that have started.
     started: u64,
+    /// The last checkpoint that is known to be synced, counted from 1.
     synced: u64,
 }
 
@@ -267,37 +267,39 @@ impl Scenario {
         Self { random, node, queues, published: 0, started: 0, synced: 0 }
     }
 
+    /// Makes one random change to a random queue.
     async fn change(&mut self) {
-        let at = self.random.below(3) as usize;
-        if !self.queues[at].is_open {
-            let incarnation = self.queues[at].incarnation + self.random.below(2);
-            self.open(at, incarnation).await;
+        let index = self.random.below(3) as usize;
+        if !self.queues[index].is_open {
+            let incarnation = self.queues[index].incarnation + self.random.below(2);
+            self.open(index, incarnation).await;
             return;
         }
         // Most queues must live long enough to need a separate list of chunks.
-        let may_end = self.queues[at].entries.len() as u64 > LIMIT || self.random.below(5) == 0;
+        let may_end =
+            self.queues[index].entries.len() as u64 > QUEUE_LIMIT || self.random.below(5) == 0;
         match self.random.below(20) {
-            0 | 1 if may_end => self.open(at, self.queues[at].incarnation + 1).await,
-            2 if may_end => self.remove(at).await,
-            3..7 => self.acknowledge(at),
-            7 => self.trim(at),
+            0 | 1 if may_end => self.open(index, self.queues[index].incarnation + 1).await,
+            2 if may_end => self.remove(index).await,
+            3..7 => self.acknowledge(index),
+            7 => self.trim(index),
             // The DEVICE queue's limit skips entries with a PUBREC, which the model does not cover.
-            8 | 9 if self.queues[at].key.is_application() => self.mark_received(at).await,
-            10 => self.publish_with_outdated_log_range(at).await,
+            8 | 9 if self.queues[index].key.is_application() => self.mark_received(index).await,
+            10 => self.publish_with_outdated_log_range(index).await,
             _ => self.publish().await,
         }
     }
 
-    async fn open(&mut self, at: usize, incarnation: u64) {
-        let key = self.queues[at].key.clone();
+    async fn open(&mut self, index: usize, incarnation: u64) {
+        let key = self.queues[index].key.clone();
         self.node.stores.queues.open(&key, incarnation).await.expect("opens");
-        self.queues[at] = ModelQueue::new(key, incarnation, true);
+        self.queues[index] = ModelQueue::new(key, incarnation, true);
     }
 
-    async fn remove(&mut self, at: usize) {
-        let (key, incarnation) = (self.queues[at].key.clone(), self.queues[at].incarnation);
+    async fn remove(&mut self, index: usize) {
+        let (key, incarnation) = (self.queues[index].key.clone(), self.queues[index].incarnation);
         self.node.stores.queues.remove(&key, incarnation);
-        self.queues[at] = ModelQueue::new(key, incarnation, false);
+        self.queues[index] = ModelQueue::new(key, incarnation, false);
         // A removal reports no outcome. It is applied once a later frame is stored.
         self.publish().await;
     }
@@ -318,7 +320,7 @@ impl Scenario {
             }
             let has_expired = !queue.key.is_application() && self.random.below(8) == 0;
             let presence = if has_expired { Presence::Optional } else { Presence::Required };
-            let entry = |number| ModelEntry { number, presence, received: false };
+            let entry = |payload| ModelEntry { payload, presence, received: false };
             queue.batches.insert(offset, has_expired);
             queue.entries.extend(numbers.clone().map(entry));
         }
@@ -338,40 +340,41 @@ impl Scenario {
 
     /// Messages can arrive after a thread has read the range of the log, and before it adds them to
     /// chunks. They are then stored inline.
-    async fn publish_with_outdated_log_range(&mut self, at: usize) {
+    async fn publish_with_outdated_log_range(&mut self, index: usize) {
         let outdated = log_range(&self.node.embedded.checkpointer.wal);
         self.publish().await;
-        let (queues, queue) = (&self.node.embedded.checkpointer.queues, &self.queues[at]);
+        let (queues, queue) = (&self.node.embedded.checkpointer.queues, &self.queues[index]);
         queues.set_position(&queue.key, queue.incarnation, 1, &outdated);
     }
 
     /// Removes consecutive entries from the model, and returns their sequence numbers.
-    fn take_entries(&mut self, at: usize, skip: u64) -> Vec<u64> {
+    fn take_entries(&mut self, index: usize, skip: u64) -> Vec<u64> {
         let count = 1 + self.random.below(600);
         let mut seqs = Vec::new();
-        for (seq, entry) in self.queues[at].remaining().skip(skip as usize).take(count as usize) {
+        for (seq, entry) in self.queues[index].remaining().skip(skip as usize).take(count as usize)
+        {
             entry.presence = Presence::RemovedAfter(self.started);
             seqs.push(seq);
         }
         seqs
     }
 
-    fn acknowledge(&mut self, at: usize) {
+    fn acknowledge(&mut self, index: usize) {
         let skip = if self.random.below(2) == 0 { self.random.below(1000) } else { 0 };
-        let seqs = self.take_entries(at, skip);
-        let queue = &self.queues[at];
+        let seqs = self.take_entries(index, skip);
+        let queue = &self.queues[index];
         self.node.stores.queues.ack(&queue.key, queue.incarnation, &seqs, 0);
     }
 
     /// Removes the oldest entries, as the retention limits of an integration do.
-    fn trim(&mut self, at: usize) {
-        let Some(last) = self.take_entries(at, 0).pop() else { return };
-        let (queues, queue) = (&self.node.embedded.checkpointer.queues, &self.queues[at]);
+    fn trim(&mut self, index: usize) {
+        let Some(last) = self.take_entries(index, 0).pop() else { return };
+        let (queues, queue) = (&self.node.embedded.checkpointer.queues, &self.queues[index]);
         queues.remove_below(&queue.key, queue.incarnation, last + 1);
     }
 
-    async fn mark_received(&mut self, at: usize) {
-        let queue = &mut self.queues[at];
+    async fn mark_received(&mut self, index: usize) {
+        let queue = &mut self.queues[index];
         let required = queue.remaining().filter(|(_, entry)| entry.presence == Presence::Required);
         let mut seqs = Vec::new();
         for (seq, entry) in required.take(20) {
