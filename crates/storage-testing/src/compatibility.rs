@@ -7,11 +7,11 @@ use std::path::Path;
 
 /// If this environment variable is set, [`check`] writes the samples into the file for the current
 /// release.
-const WRITE: &str = "SLUICE_TESTS_WRITE_DATA";
+const WRITE_VARIABLE: &str = "SLUICE_TESTS_WRITE_DATA";
 
-/// Compares the records in `folder` with `samples`, which the current code has encoded. The path is
-/// relative to the test's crate. The folder has one file for each release. Each line contains the
-/// name of a record and its bytes in hexadecimal.
+/// Compares the records in `folder` with `samples`, which the current code has encoded. A relative
+/// path starts at the test's crate. The folder has one file for each release. Each line contains
+/// the name of a record and its bytes in hexadecimal.
 ///
 /// `read` receives the name and the bytes of a record. It decodes the record according to its name,
 /// and returns a string with all of its fields. A stored record and the sample with the same name
@@ -21,18 +21,19 @@ const WRITE: &str = "SLUICE_TESTS_WRITE_DATA";
 ///
 /// Panics if a record cannot be read, or if its meaning has changed.
 pub fn check(folder: &Path, samples: &[(&str, Vec<u8>)], read: impl Fn(&str, &[u8]) -> String) {
-    if std::env::var_os(WRITE).is_some() {
+    if std::env::var_os(WRITE_VARIABLE).is_some() {
         let line = |(name, bytes): &(&str, Vec<u8>)| format!("{name} {}\n", to_hex(bytes));
         let file = folder.join(format!("{}.txt", env!("CARGO_PKG_VERSION")));
         fs::create_dir_all(folder).expect("the folder can be written");
-        fs::write(file, samples.iter().map(line).collect::<String>()).expect("can be written");
+        fs::write(file, samples.iter().map(line).collect::<String>())
+            .expect("the file can be written");
     }
     let samples: BTreeMap<&str, &[u8]> =
         samples.iter().map(|(name, bytes)| (*name, bytes.as_slice())).collect();
     let mut checked = 0;
     for entry in fs::read_dir(folder).expect("the folder exists") {
-        let path = entry.expect("can be listed").path();
-        for line in fs::read_to_string(&path).expect("can be read").lines() {
+        let path = entry.expect("the folder can be listed").path();
+        for line in fs::read_to_string(&path).expect("the file can be read").lines() {
             let (name, digits) = line.split_once(' ').expect("a name and hexadecimal bytes");
             let sample = samples.get(name).expect("the current code has a sample with this name");
             let location = format!("{name} in {}", path.display());
@@ -40,7 +41,7 @@ pub fn check(folder: &Path, samples: &[(&str, Vec<u8>)], read: impl Fn(&str, &[u
             checked += 1;
         }
     }
-    assert!(checked >= samples.len(), "set {WRITE}=1 to write a file for this release");
+    assert!(checked >= samples.len(), "set {WRITE_VARIABLE}=1 to write a file for this release");
 }
 
 fn to_hex(bytes: &[u8]) -> String {

@@ -20,7 +20,7 @@ struct LinkState {
     is_closed: bool,
 }
 
-/// The other side cannot be reached.
+/// The node could not reach the service before the deadline.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unreachable;
 
@@ -87,7 +87,7 @@ impl Link {
         self.state.lock().rng.below(bound)
     }
 
-    /// Decides at random whether the next append fails without a response. If so, returns
+    /// Decides at random whether the next request to the log gets no response. If so, returns
     /// `Some(is_stored)`.
     pub(super) fn random_in_doubt(&self) -> Option<bool> {
         let in_doubt_per_mille = u64::from(self.state.lock().faults.in_doubt_per_mille);

@@ -2,8 +2,8 @@
 //! production. All of them run in one process.
 //!
 //! The simulated services give exactly the guarantees of Kafka and Redis, and no more. Other nodes
-//! see a record after a delay, a request can be executed even though its response is lost, and the
-//! records of a node that was declared failed have no effect. The queues can lose their newest
+//! see a record after a delay, a request can be executed even though its response is lost, and most
+//! records have no effect if their node has been declared failed. The queues can lose their newest
 //! writes, which the nodes then replay (docs/decisions/013).
 //!
 //! In this diagram, `write` and `read` are tasks of each node:
@@ -47,12 +47,15 @@ use crate::memory::Rng;
 /// A failover can lose queue writes up to this age (`redis.replica-lag-ms`).
 pub const REPLICA_LAG: Duration = Duration::from_secs(5);
 
+/// The maximum time for which a request that was sent before a crash is still in transit.
+const MAX_LATE_REQUEST_DELAY: Duration = Duration::from_secs(2);
+
 /// Faults to inject between a node and the services. By default, there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkFaults {
-    /// Each request and each answer takes up to this long.
+    /// Each request and each response takes up to this long.
     pub delay: Duration,
-    /// How many log appends per thousand fail without an answer. Half of these are stored.
+    /// How many requests to the log per thousand get no response. Half of these are stored.
     pub in_doubt_per_mille: u32,
     /// The node reaches neither the log nor the queues, as if it were suspended.
     pub is_partitioned: bool,
@@ -101,8 +104,8 @@ impl Cluster {
         ClusterNode { log, queues, tasks }
     }
 
-    /// From now on, the replica of the queues lags behind. Durable writes block until replication
-    /// resumes.
+    /// From now on, the replica of the queues lags behind. Durable writes wait until replication
+    /// resumes or the replica is promoted.
     pub fn stop_replication(&self) {
         self.queues.stop_replication();
     }
@@ -176,7 +179,7 @@ impl ClusterNode {
         let late = self.log.take_sent_requests();
         let shared = Arc::clone(self.log.shared());
         let peers = Arc::clone(&self.log.peers);
-        let delay = self.log.link().random_delay(Duration::from_secs(2));
+        let delay = self.log.link().random_delay(MAX_LATE_REQUEST_DELAY);
         task::spawn("late requests", async move {
             tokio::time::sleep(delay).await;
             shared.append(peers.run(), peers.node(), late);

@@ -26,12 +26,22 @@ use crate::memory::Rng;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A node is declared failed after this time without a heartbeat.
 const FAILURE_TIMEOUT_MS: u64 = 6000;
+/// The incarnation of the shared log. The value is arbitrary, because the log is never recreated.
 pub(super) const INCARNATION: u64 = 77;
+/// The append number of membership records, which have no callback. Other appends start at 1.
+const NO_APPEND: u64 = 0;
+/// The maximum time that a starting node needs to read the commits.
+const MAX_COMMIT_READ_TIME: Duration = Duration::from_millis(200);
+/// The maximum time that a starting node needs to load its tables.
+const MAX_TABLE_LOAD_TIME: Duration = Duration::from_millis(500);
+/// The minimum time between two stored commits.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn at(offset: u64) -> Position {
     Position { partition: 0, offset }
 }
 
+/// One node's view of the shared log.
 pub(super) struct NodeLog {
     shared: Arc<SharedLog>,
     link: Arc<Link>,
@@ -46,12 +56,13 @@ pub(super) struct NodeLog {
     /// identifies its append.
     unsent: Mutex<Unsent>,
     has_unsent: Notify,
+    /// An append of messages completes when the response arrives or this node reads it back.
     messages: NodeAppends,
     /// An append of table rows completes only when this node has read it back from the log.
     rows: NodeAppends,
     pub(super) observers: Mutex<SimulatedObservers>,
     pub(super) unrouted: Unrouted,
-    new_commit: Mutex<Option<SimulatedCommit>>,
+    unstored_commit: Mutex<Option<SimulatedCommit>>,
     has_commit: Notify,
     has_consumer: AtomicBool,
 }
@@ -72,11 +83,11 @@ impl NodeLog {
         let peers = Peers::new(name, run, members, decided_below, FAILURE_TIMEOUT_MS);
         peers.record_commit(committed.position, committed.position);
         let joined = MembershipRecord::Joined { node: name.to_owned(), commit: committed.position };
-        sleep(link.random_delay(Duration::from_millis(200))).await;
-        shared.append(run, name, vec![(0, SharedRecord::Membership(joined))]);
+        sleep(link.random_delay(MAX_COMMIT_READ_TIME)).await;
+        shared.append(run, name, vec![(NO_APPEND, SharedRecord::Membership(joined))]);
         shared.store_first_commit(name, &committed);
-        // Simulates the time to load the tables, during which other nodes keep writing.
-        sleep(link.random_delay(Duration::from_millis(500))).await;
+        // Other nodes keep writing while this one loads its tables.
+        sleep(link.random_delay(MAX_TABLE_LOAD_TIME)).await;
         let end_at_start = shared.end();
         peers.set_members((*shared.members_at(end_at_start)).clone());
         Arc::new(Self {
@@ -92,7 +103,7 @@ impl NodeLog {
             messages: NodeAppends::default(),
             rows: NodeAppends::default(),
             observers: Mutex::default(),
-            new_commit: Mutex::default(),
+            unstored_commit: Mutex::default(),
             has_commit: Notify::new(),
             has_consumer: AtomicBool::new(false),
         })
@@ -148,7 +159,7 @@ impl NodeLog {
         request
     }
 
-    /// Stores the last commit, and leaves the cluster.
+    /// Waits for pending appends, stores the last commit, and leaves the cluster.
     pub(super) async fn leave(&self) {
         while !(self.messages.is_empty() && self.rows.is_empty()) {
             sleep(Duration::from_millis(2)).await;
@@ -160,19 +171,19 @@ impl NodeLog {
             self.shared.append(
                 self.peers.run(),
                 self.peers.node(),
-                vec![(0, SharedRecord::Membership(left))],
+                vec![(NO_APPEND, SharedRecord::Membership(left))],
             );
         }
     }
 
     pub(super) fn commit(&self, position: u64, state: Vec<u8>) {
         let members = self.shared.members_at(position);
-        *self.new_commit.lock() = Some(SimulatedCommit { position, members, state });
+        *self.unstored_commit.lock() = Some(SimulatedCommit { position, members, state });
         self.has_commit.notify_one();
     }
 
     fn store_commit(&self) {
-        let commit = self.new_commit.lock().take();
+        let commit = self.unstored_commit.lock().take();
         if let Some(commit) = commit.filter(|_| !self.peers.is_fenced()) {
             let position = commit.position;
             self.shared.store_commit(self.peers.node(), commit);
@@ -183,7 +194,7 @@ impl NodeLog {
     /// Finds the messages after the commit that were already assigned to a member of a shared
     /// group. Returns each decision with the position of the member's copy. When these messages are
     /// routed again, they must not go to another member.
-    fn decided(&self) -> Vec<(Position, GroupDecision)> {
+    fn group_decisions(&self) -> Vec<(Position, GroupDecision)> {
         let from = self.committed.position;
         let mut decided = Vec::new();
         for position in from..self.end_at_start {
@@ -213,7 +224,8 @@ impl NodeLog {
             complete(AppendOutcome::NotStored);
             return self.unrouted.skip(position);
         }
-        // The tables and the member list that the node loaded at startup include older records.
+        // The tables and the member list that the node loaded at startup already include the
+        // records below `end_at_start`.
         let is_new = position >= self.end_at_start;
         match &logged.record {
             SharedRecord::Messages { item, retained } => {
@@ -283,6 +295,7 @@ pub(super) async fn write(node: Arc<NodeLog>) {
     }
 }
 
+/// Reads the shared log, starting at the node's commit.
 pub(super) async fn read(node: Arc<NodeLog>) {
     let mut next = node.committed.position;
     loop {
@@ -298,7 +311,7 @@ pub(super) async fn read(node: Arc<NodeLog>) {
 /// Writes this node's heartbeats into the log, and declares silent nodes failed.
 pub(super) async fn send_heartbeats(node: Arc<NodeLog>) {
     let send = |record| {
-        let record = vec![(0, SharedRecord::Membership(record))];
+        let record = vec![(NO_APPEND, SharedRecord::Membership(record))];
         node.shared.append(node.peers.run(), node.peers.node(), record)
     };
     while !node.peers.is_fenced() {
@@ -318,7 +331,7 @@ pub(super) async fn write_commits(node: Arc<NodeLog>) {
         node.has_commit.notified().await;
         node.link.transfer().await;
         node.store_commit();
-        sleep(Duration::from_millis(20)).await;
+        sleep(COMMIT_INTERVAL).await;
     }
 }
 
@@ -331,7 +344,7 @@ impl PublishLog for LogStores {
     fn append(
         &self,
         batch: Arc<Batch>,
-        _: Durability,
+        _durability: Durability,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
@@ -377,7 +390,8 @@ impl PublishLog for LogStores {
         let had_consumer = self.0.has_consumer.swap(true, Ordering::Relaxed);
         assert!(!had_consumer, "a partition has one consumer");
         let SimulatedCommit { position, state, .. } = self.0.committed.clone();
-        let committed = Committed { position: at(position), state, decided: self.0.decided() };
+        let committed =
+            Committed { position: at(position), state, decided: self.0.group_decisions() };
         (committed, Box::new(NodeConsumer::new(Arc::clone(&self.0))))
     }
 

@@ -14,7 +14,8 @@ struct NodeAppend {
     outcome: Option<AppendOutcome>,
 }
 
-/// Pending appends, in the order in which they complete.
+/// Pending appends, oldest first. Their callbacks run in this order, even if the outcomes arrive in
+/// a different order.
 #[derive(Default)]
 pub(super) struct NodeAppends(Mutex<VecDeque<NodeAppend>>);
 

@@ -21,7 +21,11 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) enum ServerRequest {
     Write(ServerWrite),
-    Read(QueueKey, u64, QueueRead),
+    Read {
+        queue: QueueKey,
+        incarnation: u64,
+        read: QueueRead,
+    },
     /// Answered once all earlier calls have been executed.
     Barrier,
 }
@@ -39,6 +43,7 @@ pub(super) struct SimulatedCall {
 pub(super) struct Pipeline {
     waiting: Mutex<VecDeque<SimulatedCall>>,
     has_calls: Notify,
+    /// The number of calls that have been sent, but not answered yet.
     in_progress: Mutex<usize>,
 }
 
@@ -58,8 +63,8 @@ impl Pipeline {
         calls
     }
 
-    /// Puts calls that were not answered back at the front, except those whose callers have given
-    /// up.
+    /// Puts unanswered calls back at the front of the pipeline, or fails them if their deadline has
+    /// passed.
     fn put_back(&self, calls: Vec<SimulatedCall>) {
         let now = Instant::now();
         let is_overdue =
@@ -75,9 +80,9 @@ impl Pipeline {
     }
 }
 
-/// Sends the calls of one pipeline. If they are `durable`, they are answered when a replica has
-/// them.
-pub(super) async fn run(node: Arc<NodeQueues>, pipeline: Arc<Pipeline>, durable: bool) {
+/// Sends the calls of one pipeline. With `waits_for_replica`, a call is answered only when the
+/// replica has its write.
+pub(super) async fn run(node: Arc<NodeQueues>, pipeline: Arc<Pipeline>, waits_for_replica: bool) {
     loop {
         if pipeline.waiting.lock().is_empty() {
             pipeline.has_calls.notified().await;
@@ -91,11 +96,11 @@ pub(super) async fn run(node: Arc<NodeQueues>, pipeline: Arc<Pipeline>, durable:
         let term = node.replay_if_new_master();
         let replies: Vec<ServerReply> =
             calls.iter().map(|call| node.execute(&call.request)).collect();
-        if durable {
+        if waits_for_replica {
             node.server.wait_for_replica().await;
         }
         let answered = node.link.transfer_until(Instant::now() + TIMEOUT).await;
-        // A new master may lack these writes.
+        // Repeat the calls if the replies were lost, or if a new master may lack the writes.
         if answered.is_err() || node.server.term() != term {
             pipeline.put_back(calls);
             continue;

@@ -12,14 +12,17 @@ use tokio::sync::Notify;
 
 use crate::memory::MemoryQueue;
 
+/// The maximum number of messages in a DEVICE queue (DEV-5).
 pub(super) const QUEUE_LIMIT: u64 = 10_000;
+/// The epoch of a write that the node makes on behalf of no connection. It is never fenced.
+pub(super) const NO_EPOCH: u64 = 0;
 
 /// An idempotent change to one queue.
 #[derive(Clone, Debug)]
 pub(super) struct ServerWrite {
     pub(super) queue: QueueKey,
     pub(super) incarnation: u64,
-    /// The epoch of the connection that makes the change. 0: the node itself makes it.
+    /// The epoch of the connection that makes the change, or [`NO_EPOCH`].
     pub(super) epoch: u64,
     pub(super) change: QueueChange,
 }
@@ -56,8 +59,11 @@ pub(super) enum QueueRead {
 
 #[derive(Debug)]
 pub(super) enum ServerReply {
-    /// The queue's state, and the `sent_below` that a connection last reported.
-    Opened(QueueState, u64),
+    Opened {
+        state: QueueState,
+        /// The `sent_below` that a connection last reported. The one in `state` can be higher.
+        reported_sent_below: u64,
+    },
     Appended(Appended),
     Page(Page),
     Summary(QueueSummary),
@@ -77,7 +83,7 @@ pub(super) struct QueueServer {
 #[derive(Default)]
 struct QueueServerState {
     queues: ServerQueues,
-    /// The queues of a replica that lags behind. `None`: it has all writes.
+    /// The queues of a replica that lags behind. `None`: the replica is up to date.
     replica: Option<ServerQueues>,
     /// Increases with each new master.
     term: u64,
@@ -211,15 +217,15 @@ impl QueueServerState {
             *queue = MemoryQueue::new(incarnation);
             queue.record_epoch_and_check_fenced(epoch);
         }
-        let reported = queue.sent_below;
-        let opened = queue.attach();
+        let reported_sent_below = queue.sent_below;
+        let state = queue.attach();
         queue.mark_sent_below_inexact();
-        ServerReply::Opened(opened, reported)
+        ServerReply::Opened { state, reported_sent_below }
     }
 
     fn restore(&mut self, key: QueueKey, incarnation: u64, start: ReplayStart) {
         let existing = self.queues.get(&key).map(|queue| queue.incarnation);
-        if existing > Some(incarnation) || existing == Some(incarnation) && start.is_estimate {
+        if existing > Some(incarnation) || (existing == Some(incarnation) && start.is_estimate) {
             return;
         }
         let queue =

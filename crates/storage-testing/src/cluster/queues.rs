@@ -19,11 +19,12 @@ use super::REPLICA_LAG;
 use super::link::Link;
 use super::pipeline::{OnReply, Pipeline, ServerRequest, SimulatedCall, TIMEOUT, run};
 use super::queue_server::{
-    QUEUE_LIMIT, QueueChange, QueueRead, QueueServer, ServerReply, ServerWrite,
+    NO_EPOCH, QUEUE_LIMIT, QueueChange, QueueRead, QueueServer, ServerReply, ServerWrite,
 };
 use super::tracer::{self, Tracer};
 
-const TTL_MS: u64 = 604_800_000;
+/// The default time to live of queued messages: seven days (DEV-6).
+const TTL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 /// How often a node checks whether there is a new master.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,15 +40,17 @@ struct CachedQueue {
 struct SimulatedMaster {
     /// Increases with each failover.
     term: u64,
+    /// When this node started to use this master.
     since: Instant,
     last_reply: Instant,
 }
 
 /// A write that a new master may lack.
 struct UnreplicatedWrite {
-    at: Instant,
+    written_at: Instant,
     write: ServerWrite,
-    /// The next sequence number of the queue before this write.
+    /// The next sequence number of the queue before this write. `None`: the write does not affect
+    /// where a replay starts.
     next_seq: Option<u64>,
     /// The number of entries in an append, if the queue already had all of them; otherwise 0.
     repeated: u64,
@@ -106,10 +109,10 @@ impl NodeQueues {
 
     pub(super) fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
         let mut tasks = vec![task::spawn("queue master monitor", monitor_master(Arc::clone(self)))];
-        for (pipeline, durable) in
+        for (pipeline, waits_for_replica) in
             [(&self.appends, false), (&self.sessions, false), (&self.durable, true)]
         {
-            let run = run(Arc::clone(self), Arc::clone(pipeline), durable);
+            let run = run(Arc::clone(self), Arc::clone(pipeline), waits_for_replica);
             tasks.push(task::spawn("queue calls", run));
         }
         tasks
@@ -131,17 +134,17 @@ impl NodeQueues {
         if master.term != term {
             let mut recent = self.recent_writes.lock();
             let mut replay_starts = replay_starts(&recent);
-            for UnreplicatedWrite { at, write, .. } in &mut *recent {
+            for UnreplicatedWrite { written_at, write, .. } in &mut *recent {
                 // The new master may lack the queue, or the entries before the first replayed
                 // write.
                 let queue = (write.queue.clone(), write.incarnation);
                 if let Some(start) = replay_starts.remove(&queue) {
                     let change = QueueChange::Restore(start);
-                    self.execute_write(&ServerWrite { epoch: 0, change, ..write.clone() });
+                    self.execute_write(&ServerWrite { epoch: NO_EPOCH, change, ..write.clone() });
                 }
                 self.execute_write(write);
                 // The replayed write can be lost again.
-                *at = now;
+                *written_at = now;
             }
             // After a take-over, this node may have appended duplicates of entries that it had
             // already removed. The old master skipped them, but the new one may store them, so
@@ -165,7 +168,7 @@ impl NodeQueues {
     pub(super) fn execute(&self, request: &ServerRequest) -> ServerReply {
         match request {
             ServerRequest::Write(write) => self.execute_write(write),
-            ServerRequest::Read(queue, incarnation, read) => {
+            ServerRequest::Read { queue, incarnation, read } => {
                 self.server.read(queue, *incarnation, read)
             }
             ServerRequest::Barrier => ServerReply::Done,
@@ -179,7 +182,7 @@ impl NodeQueues {
         let mut open = self.open.lock();
         let write = match request {
             ServerRequest::Write(write) => write,
-            ServerRequest::Read(queue, ..) => {
+            ServerRequest::Read { queue, .. } => {
                 if let ServerReply::Page(page) = reply {
                     let known = open.entry(queue).or_default();
                     known.next_seq = known.next_seq.max(page.next_seq);
@@ -189,7 +192,7 @@ impl NodeQueues {
             ServerRequest::Barrier => return,
         };
         let (next_seq, repeated) = match (&write.change, reply) {
-            (QueueChange::Open, ServerReply::Opened(state, _)) => {
+            (QueueChange::Open, ServerReply::Opened { state, .. }) => {
                 let (epoch, next_seq) = (write.epoch, state.next_seq);
                 open.insert(write.queue.clone(), CachedQueue { epoch, next_seq });
                 // As in the cluster engine, opening the queue of a shared group does not determine
@@ -206,7 +209,8 @@ impl NodeQueues {
                     let next_seq = first_seq + (entries.len() - skipped) as u64;
                     known.next_seq = known.next_seq.max(next_seq);
                 }
-                match *skipped == entries.len() {
+                let all_are_duplicates = *skipped == entries.len();
+                match all_are_duplicates {
                     true => (Some(*first_seq), *skipped as u64),
                     false => (Some(first_seq.saturating_sub(*skipped as u64).max(1)), 0),
                 }
@@ -216,8 +220,9 @@ impl NodeQueues {
         };
         drop(open);
         let mut recent = self.recent_writes.lock();
-        recent.push_back(UnreplicatedWrite { at: now, write, next_seq, repeated });
-        while recent.front().is_some_and(|first| now.duration_since(first.at) > REPLICA_LAG) {
+        recent.push_back(UnreplicatedWrite { written_at: now, write, next_seq, repeated });
+        while recent.front().is_some_and(|first| now.duration_since(first.written_at) > REPLICA_LAG)
+        {
             recent.pop_front();
         }
     }
@@ -225,7 +230,7 @@ impl NodeQueues {
     // === calls ===
 
     fn epoch(&self, queue: &QueueKey) -> u64 {
-        self.open.lock().get(queue).map_or(0, |open| open.epoch)
+        self.open.lock().get(queue).map_or(NO_EPOCH, |open| open.epoch)
     }
 
     fn write_request(
@@ -301,7 +306,7 @@ impl DurableQueues for NodeQueues {
         let queue = queue.clone();
         Box::pin(async move {
             let (state, reported_sent_below) = match reply.await? {
-                ServerReply::Opened(state, reported) => (state, reported),
+                ServerReply::Opened { state, reported_sent_below } => (state, reported_sent_below),
                 ServerReply::Fenced => return Err(StorageError::Fenced),
                 other => return Err(other.unexpected()),
             };
@@ -328,7 +333,8 @@ impl DurableQueues for NodeQueues {
                 let received_ms = entry.message.batch().received_at_ms();
                 entry.expires_at_ms.get_or_insert(received_ms + TTL_MS);
             }
-            let append = self.write_request(&queue, incarnation, 0, QueueChange::Append(entries));
+            let append =
+                self.write_request(&queue, incarnation, NO_EPOCH, QueueChange::Append(entries));
             replies.push(self.call(&self.appends, append));
         }
         Box::pin(async move {
@@ -357,7 +363,8 @@ impl DurableQueues for NodeQueues {
             seq: known.unwrap_or_else(wall_ms),
             is_estimate: false,
         });
-        let reply = self.call(&self.sessions, self.write_request(queue, incarnation, 0, restore));
+        let reply =
+            self.call(&self.sessions, self.write_request(queue, incarnation, NO_EPOCH, restore));
         Box::pin(async move { reply.await.map(|_| ()) })
     }
 
@@ -377,8 +384,8 @@ impl DurableQueues for NodeQueues {
     ) -> BoxFuture<'_, Result<Page, StorageError>> {
         let epoch = self.epoch(queue);
         let read = QueueRead::Page { epoch, after, max_messages, max_bytes };
-        let reply =
-            self.call(&self.sessions, ServerRequest::Read(queue.clone(), incarnation, read));
+        let reply = self
+            .call(&self.sessions, ServerRequest::Read { queue: queue.clone(), incarnation, read });
         Box::pin(async move {
             match reply.await? {
                 ServerReply::Page(page) => Ok(page),
@@ -415,7 +422,7 @@ impl DurableQueues for NodeQueues {
         seqs: &[u64],
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let removal = QueueChange::RemoveEntries(seqs.to_vec());
-        self.send(self.write_request(queue, incarnation, 0, removal));
+        self.send(self.write_request(queue, incarnation, NO_EPOCH, removal));
         let executed = self.call(&self.sessions, ServerRequest::Barrier);
         Box::pin(async move { executed.await.map(|_| ()) })
     }
@@ -448,7 +455,7 @@ impl DurableQueues for NodeQueues {
 
     fn remove(&self, queue: &QueueKey, incarnation: u64) {
         self.open.lock().remove(queue);
-        self.send(self.write_request(queue, incarnation, 0, QueueChange::Remove));
+        self.send(self.write_request(queue, incarnation, NO_EPOCH, QueueChange::Remove));
     }
 
     fn depth(&self, queue: &QueueKey) -> u64 {
@@ -461,7 +468,8 @@ impl DurableQueues for NodeQueues {
         queue: &QueueKey,
         incarnation: u64,
     ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
-        let request = ServerRequest::Read(queue.clone(), incarnation, QueueRead::Summary);
+        let request =
+            ServerRequest::Read { queue: queue.clone(), incarnation, read: QueueRead::Summary };
         let reply = self.call(&self.sessions, request);
         Box::pin(async move {
             match reply.await? {

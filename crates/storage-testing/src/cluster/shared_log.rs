@@ -30,7 +30,7 @@ pub(super) struct SharedLogEntry {
 }
 
 pub(super) enum SharedRecord {
-    /// Messages, and the rows of those that are retained.
+    /// Messages, and a table row for each retained message among them.
     Messages {
         item: LogItem,
         retained: Vec<Row>,
@@ -44,8 +44,8 @@ pub(super) enum SharedRecord {
 }
 
 impl SharedRecord {
-    /// Whether the record takes effect only if a live node wrote it. Messages that clients have
-    /// published always take effect, but Wills do not.
+    /// Whether the record takes effect only if a live node wrote it. This is true for Wills, but
+    /// not for the messages that clients have published.
     fn needs_live_node(&self) -> bool {
         match self {
             Self::Messages { item: LogItem::Publishes(batch), .. } => {
@@ -68,6 +68,7 @@ pub(super) struct SimulatedCommit {
 /// The rows of a table that have taken effect, in log order.
 #[derive(Default)]
 struct TableRows {
+    /// Each row with its position.
     rows: Vec<(u64, Row)>,
     /// All rows of the log below this position are included.
     complete_below: u64,
@@ -93,7 +94,8 @@ impl SharedLog {
         Self { state: Mutex::default(), arrived: Notify::new(), tracer }
     }
 
-    /// Appends the records that `node` sent in one request. Returns the position of the first one.
+    /// Appends the records that `node` sent in one request, each with the number of its append.
+    /// Returns the position of the first record.
     pub(super) fn append(&self, run: u64, node: &str, records: Vec<(u64, SharedRecord)>) -> u64 {
         let mut state = self.state.lock();
         let first = state.log.len() as u64 + 1;
@@ -140,6 +142,7 @@ impl SharedLog {
     /// The cluster members before the record at this position.
     pub(super) fn members_at(&self, position: u64) -> Arc<Members> {
         let state = self.state.lock();
+        // Positions start at 1, so the previous record has the index `position - 2`.
         let before = position.checked_sub(2).and_then(|index| state.log.get(index as usize));
         before.map(|logged| Arc::clone(&logged.members)).unwrap_or_default()
     }
@@ -167,20 +170,21 @@ impl SharedLog {
     /// everything below it.
     pub(super) fn start_commit(&self, node: &str) -> (u64, SimulatedCommit) {
         let state = self.state.lock();
-        let own = state.commits.get(node).map_or(0, |commit| commit.position);
+        let routed_below = state.commits.get(node).map_or(0, |commit| commit.position);
         let newest = state.commits.values().max_by_key(|commit| commit.position);
         let Some(newest) = newest else {
-            return (own, SimulatedCommit { position: 1, ..SimulatedCommit::default() });
+            return (routed_below, SimulatedCommit { position: 1, ..SimulatedCommit::default() });
         };
         let members = state.commits.iter().filter(|(node, _)| newest.members.contains(node));
         let oldest = members.map(|(_, commit)| commit).min_by_key(|commit| commit.position);
-        (own, oldest.unwrap_or(newest).clone())
+        (routed_below, oldest.unwrap_or(newest).clone())
     }
 
     // === tables ===
 
     /// The rows of a table that have taken effect below `end`, in log order. Rows that no node has
-    /// read yet are passed to `resolve`, which returns `None` if they have no effect.
+    /// read yet are passed to `resolve`, with their position and the earlier rows of the table. It
+    /// returns `None` if a row has no effect.
     pub(super) fn table(
         &self,
         table: Table,
@@ -228,7 +232,7 @@ impl SharedLog {
         keys
     }
 
-    /// Stores the rows that have taken effect at a position, unless another node has done it.
+    /// Stores the rows that have taken effect at a position, unless another node has stored them.
     ///
     /// # Panics
     ///

@@ -1,4 +1,4 @@
-//! The tables of one node.
+//! Implements `TableStore` for one node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::shared_log::SharedRecord;
 #[derive(Default)]
 pub(super) struct SimulatedObservers {
     by_table: BTreeMap<Table, Arc<dyn TableObserver>>,
-    /// For tables that several nodes write.
+    /// A resolver decides whether a row takes effect if several nodes write to its table.
     resolvers: BTreeMap<Table, Resolver>,
 }
 

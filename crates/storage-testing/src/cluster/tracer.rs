@@ -8,7 +8,7 @@ use sluice_storage::{Batch, LogItem, QueueEntry};
 use super::queue_server::{QueueChange, ServerReply, ServerWrite};
 use super::shared_log::SharedRecord;
 
-/// Receives the name of a node, and what it has done.
+/// Receives the name of a node, and a description of the change that it has stored.
 type TraceObserver = Box<dyn Fn(&str, String) + Send + Sync>;
 
 /// Does nothing until an observer is set.
@@ -21,24 +21,26 @@ impl Tracer {
         drop(self.0.set(observer));
     }
 
-    pub(super) fn record(&self, node: &str, what: impl FnOnce() -> Option<String>) {
+    pub(super) fn record(&self, node: &str, describe: impl FnOnce() -> Option<String>) {
         if let Some(observer) = self.0.get()
-            && let Some(text) = what()
+            && let Some(text) = describe()
         {
             observer(node, text);
         }
     }
 }
 
-/// Returns the start of a payload, which is enough to identify the message.
-fn payload(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(&bytes[..bytes.len().min(12)]).into_owned()
+/// This many bytes of a payload are enough to identify a message.
+const PAYLOAD_PREFIX_BYTES: usize = 12;
+
+fn payload_prefix(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(&bytes[..bytes.len().min(PAYLOAD_PREFIX_BYTES)]).into_owned()
 }
 
-fn messages(batch: &Batch) -> String {
+fn describe_batch(batch: &Batch) -> String {
     let message = |index| {
         let view = batch.view(index);
-        format!("{:?} {} {:?}", view.kind, view.topic, payload(view.payload))
+        format!("{:?} {} {:?}", view.kind, view.topic, payload_prefix(view.payload))
     };
     let all: Vec<String> = (0..batch.len()).map(message).collect();
     let publisher = batch.publisher();
@@ -53,16 +55,16 @@ pub(super) fn describe_record(
     is_void: bool,
 ) -> Option<String> {
     let text = match record {
-        SharedRecord::Messages { item: LogItem::Publishes(batch), .. } => messages(batch),
+        SharedRecord::Messages { item: LogItem::Publishes(batch), .. } => describe_batch(batch),
         SharedRecord::Messages { item: LogItem::Addressed { to, batch, copies, .. }, .. } => {
             let origins: Vec<_> = copies.iter().map(|copy| &copy.origin).collect();
-            format!("for {to}: {} {origins:?}", messages(batch))
+            format!("for {to}: {} {origins:?}", describe_batch(batch))
         }
         SharedRecord::Rows { rows, .. } => {
             let row = |row: &sluice_storage::Row| {
                 let key = String::from_utf8_lossy(&row.key);
-                let bytes = row.value.as_ref().map(|value| value.len());
-                format!("{:?} {key:?} {bytes:?}", row.table)
+                let value_len = row.value.as_ref().map(|value| value.len());
+                format!("{:?} {key:?} {value_len:?}", row.table)
             };
             rows.iter().map(row).collect::<Vec<_>>().join(", ")
         }
@@ -74,7 +76,11 @@ pub(super) fn describe_record(
 
 pub(super) fn describe_write(write: &ServerWrite, reply: &ServerReply) -> String {
     let entry = |entry: &QueueEntry| {
-        format!("{} {:?}", entry.source.position.offset, payload(entry.message.view().payload))
+        format!(
+            "{} {:?}",
+            entry.source.position.offset,
+            payload_prefix(entry.message.view().payload)
+        )
     };
     let change = match &write.change {
         QueueChange::Append(entries) => {

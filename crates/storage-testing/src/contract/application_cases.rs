@@ -10,11 +10,12 @@ use sluice_storage::{Appended, QueueKey, StorageError};
 use super::harness::{client, id_range};
 use super::{Factory, Harness, Options};
 
-/// The queues of a client and of a shared group, with a name that needs escaping in Kafka and
-/// Redis.
+/// A name that needs escaping in Kafka and Redis.
+const NAME: &str = "$share/g/+/{x} ü/#";
+
+/// The queues of a client and of a shared group with the same name.
 fn queue_keys() -> [QueueKey; 2] {
-    let name = "$share/g/+/{x} ü/#";
-    [QueueKey::Application(ClientId::new(name)), QueueKey::ApplicationGroup(Arc::from(name))]
+    [QueueKey::Application(ClientId::new(NAME)), QueueKey::ApplicationGroup(Arc::from(NAME))]
 }
 
 fn texts(queue: &[(u64, String)]) -> Vec<&str> {
@@ -47,7 +48,7 @@ pub async fn application_queues_are_read_in_order(factory: &dyn Factory) {
     }
     let other = harness.stores.queues.read(&queue_keys()[0], 8, 0, 9, 9999).await;
     assert!(matches!(other, Err(StorageError::Fenced)), "the queue has another incarnation");
-    assert_eq!(harness.stores.queues.depth(&client("$share/g/+/{x} ü/#")), 0);
+    assert_eq!(harness.stores.queues.depth(&client(NAME)), 0);
 }
 
 /// APP-2, SHR-4: after a clean restart and after a crash, a queue contains only the unacknowledged

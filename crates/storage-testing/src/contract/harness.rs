@@ -32,13 +32,13 @@ pub(super) async fn within_timeout<T>(what: &str, future: impl Future<Output = T
 #[derive(Debug, Default)]
 pub struct AppendOutcomes {
     outcomes: Mutex<Vec<(u64, AppendOutcome)>>,
-    more: Notify,
+    changed: Notify,
 }
 
 impl AppendCallback for AppendOutcomes {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
         self.outcomes.lock().push((append_id, outcome));
-        self.more.notify_waiters();
+        self.changed.notify_waiters();
     }
 }
 
@@ -50,12 +50,12 @@ impl AppendOutcomes {
     pub async fn outcome(&self, append_id: u64) -> AppendOutcome {
         let wait = async {
             loop {
-                let more = self.more.notified();
+                let changed = self.changed.notified();
                 let completed = self.all().into_iter().find(|completed| completed.0 == append_id);
                 if let Some((_, outcome)) = completed {
                     return outcome;
                 }
-                more.await;
+                changed.await;
             }
         };
         within_timeout("an append's outcome", wait).await
@@ -97,11 +97,14 @@ pub fn client(name: &str) -> QueueKey {
     QueueKey::Device(ClientId::new(name))
 }
 
+/// The time at which all test messages were received.
+pub(super) const RECEIVED_AT_MS: u64 = 1_000_000;
+
 /// A batch with one QoS 1 message for each text. `expiry_s` is the publisher's expiry interval.
 pub fn batch_of(publisher: &str, texts: &[&str], expiry_s: Option<u32>) -> Arc<Batch> {
     let client_id = ClientId::new(publisher);
     let publisher = Arc::new(Publisher { client_id, incarnation: 3, epoch: 4 });
-    let mut builder = BatchBuilder::new(publisher, 1_000_000);
+    let mut builder = BatchBuilder::new(publisher, RECEIVED_AT_MS);
     for text in texts {
         builder.push(&MessageView {
             kind: Kind::Publish,
@@ -138,6 +141,7 @@ pub(super) fn messages(batch: &LogBatch) -> Vec<(SourceId, MessageRef)> {
     all
 }
 
+/// A QoS 1 queue entry with an arbitrary subscription ID.
 pub(super) fn entry(source: SourceId, message: MessageRef) -> QueueEntry {
     let expires_at_ms = message.expires_at_ms();
     let subscription_ids = Arc::from([7_u32]);
@@ -145,8 +149,13 @@ pub(super) fn entry(source: SourceId, message: MessageRef) -> QueueEntry {
     QueueEntry { source, message, delivery: QOS1, subscription_ids, expires_at_ms, group }
 }
 
-/// The stores of an open engine. They are dropped before the engine is closed, because they keep
-/// parts of it alive.
+/// A queue entry for each message of a batch.
+pub(super) fn entries_of(batch: &LogBatch) -> Vec<QueueEntry> {
+    messages(batch).into_iter().map(|(source, message)| entry(source, message)).collect()
+}
+
+/// The stores and the log consumer of an open engine. They are dropped before the engine is closed,
+/// because they keep parts of it alive.
 pub struct OpenStores(Option<(Stores, Box<dyn LogConsumer>)>);
 
 impl std::ops::Deref for OpenStores {
@@ -174,6 +183,7 @@ pub struct Harness {
     pub backend: Box<dyn Backend>,
     pub stores: OpenStores,
     pub outcomes: Arc<AppendOutcomes>,
+    /// The commit that the consumer found when the engine was last opened.
     pub committed: Committed,
     last_append_id: u64,
     /// The position of the last published batch.
@@ -254,6 +264,7 @@ impl Harness {
         self.outcomes.stored(append_id).await
     }
 
+    /// Returns the position and the value of each key in the table.
     pub fn load(&self, table: Table) -> HashMap<String, (Position, String)> {
         let mut found = HashMap::new();
         let mut visit = |position: Position, key: &[u8], value: &[u8]| {
@@ -290,6 +301,7 @@ impl Harness {
         tokio::time::timeout(max_wait, self.next()).await.ok()
     }
 
+    /// Commits the consumer's position together with `state`.
     pub fn commit(&mut self, state: &str) {
         let read = self.read;
         self.stores.consumer().commit(read, &mut || state.as_bytes().to_vec());
@@ -310,9 +322,7 @@ impl Harness {
         let mut results = Vec::new();
         while self.read <= self.last_published {
             let batch = self.next().await;
-            let unread = messages(&batch).into_iter();
-            let entries = unread.map(|(source, message)| entry(source, message)).collect();
-            results.push(self.enqueue(queue, incarnation, entries).await);
+            results.push(self.enqueue(queue, incarnation, entries_of(&batch)).await);
         }
         results
     }
@@ -341,9 +351,11 @@ impl Harness {
 
     /// Reads the whole queue, page by page. Returns the sequence number and text of each message.
     pub async fn queue(&self, queue: &QueueKey, incarnation: u64) -> Vec<(u64, String)> {
+        // Small pages make even short queues span several of them.
+        const PAGE_MESSAGES: usize = 3;
         let (mut after, mut all) = (0, Vec::new());
         loop {
-            let page = self.page(queue, incarnation, after, 3).await;
+            let page = self.page(queue, incarnation, after, PAGE_MESSAGES).await;
             let Some(last) = page.messages.last() else { return all };
             assert!(
                 page.messages[0].seq > after,
@@ -368,11 +380,13 @@ impl Harness {
     }
 }
 
+/// Assigns `count` packet ids, from `first_id` on, to the entries from `first_seq` on.
 pub(super) fn id_range(first_seq: u64, first_id: u16, count: u16) -> PacketIdRange {
     let first_id = PacketId::new(first_id).expect("cases use ids above 0");
     PacketIdRange { first_seq, first_id, count }
 }
 
+/// A table row. Without a value, it deletes the key.
 pub(super) fn row(table: Table, key: &str, value: Option<&str>) -> Row {
     let bytes = |text: &str| bytes::Bytes::copy_from_slice(text.as_bytes());
     Row { table, key: bytes(key), value: value.map(bytes) }

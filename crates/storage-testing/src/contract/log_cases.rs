@@ -30,12 +30,12 @@ pub async fn appends_complete_and_are_consumed_in_order(factory: &dyn Factory) {
     }
     let completed: Vec<u64> = harness.outcomes.all().iter().map(|completed| completed.0).collect();
     assert_eq!(completed, append_ids, "each completes once, in the order of the calls");
-    let (mut got, mut at) = (Vec::new(), None);
+    let (mut got, mut previous) = (Vec::new(), None);
     while got.len() < texts.len() {
         let batch = harness.next().await;
         for (position, _) in &batch.items {
-            assert!(Some(*position) > at, "positions increase within and between batches");
-            at = Some(*position);
+            assert!(Some(*position) > previous, "positions increase within and between batches");
+            previous = Some(*position);
         }
         assert!(batch.end > batch.items[batch.items.len() - 1].0);
         got.extend(messages(&batch).iter().map(|(_, message)| text(message)));
@@ -96,10 +96,10 @@ pub async fn a_consumer_continues_after_its_last_commit(factory: &dyn Factory) {
     harness.publish(&["two"]).await;
     harness.drain().await;
     harness.commit("after two");
-    let at = harness.read;
+    let last_commit = harness.read;
     harness.restart().await;
     assert_eq!(harness.committed.state, b"after two");
-    assert!(harness.committed.position >= at);
+    assert!(harness.committed.position >= last_commit);
     harness.publish(&["three"]).await;
     assert_eq!(harness.drain().await, ["three"]);
 }
@@ -194,7 +194,7 @@ pub async fn a_second_consumer_of_a_partition_panics(factory: &dyn Factory) {
     assert!(std::panic::catch_unwind(second).is_err());
 }
 
-/// IN-8: the lag includes records until they are committed.
+/// IN-8: a record counts towards the lag until it is committed.
 pub async fn lag_includes_unprocessed_records(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     assert_eq!(harness.stores.log.lag().0, 0);

@@ -77,10 +77,11 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { queue_limit: 10_000, queue_ttl_ms: 604_800_000, tokens: 100, seed: 1 }
+        Self { queue_limit: 10_000, queue_ttl_ms: 7 * 24 * 60 * 60 * 1000, tokens: 100, seed: 1 }
     }
 }
 
+/// Creates the engines on which the cases run.
 pub trait Factory: Send + Sync {
     /// Creates a new, empty engine.
     fn make(&self, options: Options) -> BoxFuture<'_, Box<dyn Backend>>;

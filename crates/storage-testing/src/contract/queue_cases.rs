@@ -5,23 +5,24 @@ use std::sync::Arc;
 use sluice_storage::{Appended, QueueAppend, QueueEntry, QueueKey, StorageError};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
-use super::harness::{client, entry, id_range, messages, text};
+use super::harness::{RECEIVED_AT_MS, client, entries_of, id_range, text};
 use super::{Factory, Harness, Options};
 
+/// Opens the queue with incarnation 1, publishes the texts, and appends them to the queue.
 async fn fill_queue(harness: &mut Harness, queue: &QueueKey, texts: &[&str]) -> Vec<QueueEntry> {
     harness.open(queue, 1).await;
     harness.publish(texts).await;
     let mut entries: Vec<QueueEntry> = Vec::new();
     while entries.len() < texts.len() {
         let batch = harness.next().await;
-        entries.extend(messages(&batch).into_iter().map(|(source, one)| entry(source, one)));
+        entries.extend(entries_of(&batch));
     }
     harness.enqueue(queue, 1, entries.clone()).await;
     entries
 }
 
 fn seqs(queue: &[(u64, String)]) -> Vec<u64> {
-    queue.iter().map(|one| one.0).collect()
+    queue.iter().map(|(seq, _)| *seq).collect()
 }
 
 /// DEV-8: sequence numbers start at 1 and increase by one. Appended entries are visible
@@ -37,8 +38,7 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
     let results = harness.route(&queue, 1).await;
     assert_eq!(results[0], Appended::Added { first_seq: 1, skipped: 0 });
     harness.publish(&["c"]).await;
-    let entries: Vec<QueueEntry> =
-        messages(&harness.next().await).into_iter().map(|(s, m)| entry(s, m)).collect();
+    let entries = entries_of(&harness.next().await);
     let append_to = |queue: &QueueKey| QueueAppend {
         queue: queue.clone(),
         incarnation: 1,
@@ -55,7 +55,7 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
     let page = harness.page(&queue, 1, 0, 10).await;
     assert_eq!(page.next_seq, 4);
     let found: Vec<(u64, String)> =
-        page.messages.iter().map(|one| (one.seq, text(&one.message))).collect();
+        page.messages.iter().map(|queued| (queued.seq, text(&queued.message))).collect();
     assert_eq!(found, [(1, "a".into()), (2, "b".into()), (3, "c".into())]);
     let (stored, original) = (&page.messages[2], &entries[0]);
     assert_eq!((stored.delivery, stored.received), (original.delivery, false));
@@ -74,7 +74,7 @@ pub async fn each_message_is_added_once(factory: &dyn Factory) {
     let again = harness.enqueue(&queue, 1, entries.clone()).await;
     assert_eq!(again, Appended::Added { first_seq: 4, skipped: 3 });
     harness.publish(&["d"]).await;
-    let fresh = messages(&harness.next().await).into_iter().map(|(s, m)| entry(s, m));
+    let fresh = entries_of(&harness.next().await);
     let overlap: Vec<QueueEntry> = entries[1..].iter().cloned().chain(fresh).collect();
     let appended = harness.enqueue(&queue, 1, overlap).await;
     assert_eq!(appended, Appended::Added { first_seq: 4, skipped: 2 });
@@ -91,13 +91,13 @@ pub async fn pages_respect_their_limits(factory: &dyn Factory) {
     let large = "x".repeat(1000);
     fill_queue(&mut harness, &queue, &[&large, &large, "y"]).await;
     let page = harness.page(&queue, 1, 1, 1).await;
-    assert_eq!(page.messages.iter().map(|one| one.seq).collect::<Vec<_>>(), [2]);
+    assert_eq!(page.messages.iter().map(|queued| queued.seq).collect::<Vec<_>>(), [2]);
     let queues = &harness.stores.queues;
-    let page = queues.read(&queue, 1, 0, 10, 1).await.expect("reads");
+    let page = queues.read(&queue, 1, 0, 10, 1).await.expect("the queue can be read");
     assert_eq!(page.messages.len(), 1, "at least one message");
-    let page = queues.read(&queue, 1, 0, 10, 2500).await.expect("reads");
+    let page = queues.read(&queue, 1, 0, 10, 2500).await.expect("the queue can be read");
     assert!((2..=3).contains(&page.messages.len()), "about as many bytes as requested");
-    let page = queues.read(&queue, 1, 3, 10, 2500).await.expect("reads");
+    let page = queues.read(&queue, 1, 3, 10, 2500).await.expect("the queue can be read");
     assert!(page.messages.is_empty() && page.next_seq == 4);
 }
 
@@ -119,7 +119,7 @@ pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory
     let queue = client("c");
     let entries = fill_queue(&mut harness, &queue, &["a", "b"]).await;
     harness.publish(&["c"]).await;
-    let fresh = messages(&harness.next().await).into_iter().map(|(s, m)| entry(s, m)).collect();
+    let fresh = entries_of(&harness.next().await);
     assert_eq!(harness.enqueue(&queue, 2, fresh).await, Appended::NoQueue);
     assert_eq!(harness.enqueue(&client("d"), 1, entries).await, Appended::NoQueue);
     harness.stores.queues.ack(&queue, 2, &[1], 9);
@@ -134,7 +134,10 @@ pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory
     let state = harness.open(&queue, 1).await;
     assert_eq!((state.next_seq, state.id_ranges.len()), (3, 0));
     let page = harness.page(&queue, 1, 0, 9).await;
-    assert_eq!(page.messages.iter().map(|one| one.received).collect::<Vec<_>>(), [false, false]);
+    assert_eq!(
+        page.messages.iter().map(|queued| queued.received).collect::<Vec<_>>(),
+        [false, false]
+    );
 }
 
 /// DEV-8: a clean start empties the queue, and its messages are counted as `Session ended`.
@@ -195,17 +198,23 @@ pub async fn the_summary_reports_size_and_age(factory: &dyn Factory) {
     assert!(queues.summary(&queue, 1).await.is_err(), "there is no queue");
     let mut entries = fill_queue(&mut harness, &queue, &["a", "b"]).await;
     entries.extend(fill_queue(&mut harness, &queue, &["c"]).await);
-    for (acked, oldest) in [(0, Some(1)), (2, Some(1)), (1, Some(3)), (3, None)] {
-        if acked > 0 {
-            queues.ack(&queue, 1, &[acked], 4);
+    for (acked, oldest_seq) in
+        [(None, Some(1)), (Some(2), Some(1)), (Some(1), Some(3)), (Some(3), None)]
+    {
+        if let Some(seq) = acked {
+            queues.ack(&queue, 1, &[seq], 4);
         }
         let summary = queues.summary(&queue, 1).await.expect("the queue exists");
-        let received = |seq: usize| entries[seq - 1].message.batch().received_at_ms();
-        assert_eq!(summary.oldest_ms, oldest.map(received), "after the acknowledgement of {acked}");
+        let received_at_ms = |seq: usize| entries[seq - 1].message.batch().received_at_ms();
+        assert_eq!(
+            summary.oldest_ms,
+            oldest_seq.map(received_at_ms),
+            "after acknowledging {acked:?}"
+        );
         assert_eq!(summary.messages, queues.depth(&queue));
     }
     assert_eq!(queues.depth(&queue), 0);
-    assert!(queues.summary(&queue, 2).await.is_err(), "that is another session");
+    assert!(queues.summary(&queue, 2).await.is_err(), "the queue has another incarnation");
 }
 
 /// DEV-5: a message whose PUBREC has arrived stays, because its exchange must finish.
@@ -220,8 +229,8 @@ pub async fn messages_with_a_pubrec_are_never_dropped(factory: &dyn Factory) {
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 4, 5]);
 }
 
-/// DEV-5: a message that was sent stays until it is acknowledged. The client knows its packet id
-/// and continues the exchange on its next connection. It does not count towards the limit.
+/// DEV-5: a message that was sent stays until it is acknowledged. It does not count towards the
+/// limit. The client knows its packet id, and continues the exchange on its next connection.
 pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
     let options = Options { queue_limit: 3, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
@@ -245,7 +254,7 @@ pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
 }
 
 /// DEV-5: an open connection can report messages as sent without acknowledging any. They stay, even
-/// if they fill the whole queue. The report is not final: the connection may send more.
+/// if they fill the whole queue. The connection may send more messages after its report.
 pub async fn messages_marked_as_sent_are_never_dropped(factory: &dyn Factory) {
     let options = Options { queue_limit: 2, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
@@ -271,7 +280,7 @@ pub async fn a_pubrec_marks_its_message_as_received(factory: &dyn Factory) {
     fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     harness.mark_received(&queue, 1, &[2, 99]).await;
     let page = harness.page(&queue, 1, 0, 9).await;
-    let received: Vec<bool> = page.messages.iter().map(|one| one.received).collect();
+    let received: Vec<bool> = page.messages.iter().map(|queued| queued.received).collect();
     assert_eq!(received, [false, true, false]);
     harness.stores.queues.ack(&queue, 1, &[2], 3);
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 3]);
@@ -320,14 +329,14 @@ pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
     let mut entries: Vec<QueueEntry> = Vec::new();
     while entries.len() < 5 {
         let batch = harness.next().await;
-        entries.extend(messages(&batch).into_iter().map(|(source, one)| entry(source, one)));
+        entries.extend(entries_of(&batch));
     }
     entries[2].group = Some(u64::MAX - 7);
     harness.enqueue(&queue, 1, entries.clone()).await;
     harness.reserve(&queue, 1, id_range(1, 1, 8)).await;
     harness.stores.queues.ack(&queue, 1, &[], 3);
     let page = harness.page(&queue, 1, 0, 9).await;
-    let groups: Vec<Option<u64>> = page.messages.iter().map(|one| one.group).collect();
+    let groups: Vec<Option<u64>> = page.messages.iter().map(|queued| queued.group).collect();
     assert_eq!(groups, [None, None, Some(u64::MAX - 7), None, None]);
     let queues = Arc::clone(&harness.stores.queues);
     queues.remove_entries(&queue, 2, &[1]).await.expect("ignores another incarnation");
@@ -351,13 +360,13 @@ pub async fn messages_without_an_expiry_get_the_configured_one(factory: &dyn Fac
     let queue = client("c");
     harness.open(&queue, 1).await;
     harness.publish(&["a", "b"]).await;
-    let mut entries: Vec<QueueEntry> =
-        messages(&harness.next().await).into_iter().map(|(s, m)| entry(s, m)).collect();
+    let mut entries = entries_of(&harness.next().await);
     entries[1].expires_at_ms = Some(77);
     harness.enqueue(&queue, 1, entries).await;
     let page = harness.page(&queue, 1, 0, 9).await;
-    let expiries: Vec<Option<u64>> = page.messages.iter().map(|one| one.expires_at_ms).collect();
-    assert_eq!(expiries, [Some(1_005_000), Some(77)]);
+    let expiries: Vec<Option<u64>> =
+        page.messages.iter().map(|queued| queued.expires_at_ms).collect();
+    assert_eq!(expiries, [Some(RECEIVED_AT_MS + 5_000), Some(77)]);
 }
 
 /// QUO-1: `draw` returns at most the available tokens. Giving tokens back never fills the bucket
@@ -366,11 +375,11 @@ pub async fn the_token_bucket_is_limited(factory: &dyn Factory) {
     let options = Options { tokens: 10, ..Options::default() };
     let harness = Harness::with(factory, options).await;
     let bucket = &harness.stores.bucket;
-    assert_eq!(bucket.draw(4).await.expect("draws"), 4);
-    assert_eq!(bucket.draw(100).await.expect("draws"), 6);
-    assert_eq!(bucket.draw(1).await.expect("draws"), 0);
-    bucket.give_back(3).await.expect("returns the tokens");
-    assert_eq!(bucket.draw(100).await.expect("draws"), 3);
-    bucket.give_back(1000).await.expect("returns the tokens");
-    assert_eq!(bucket.draw(1000).await.expect("draws"), 10);
+    assert_eq!(bucket.draw(4).await.expect("tokens can be drawn"), 4);
+    assert_eq!(bucket.draw(100).await.expect("tokens can be drawn"), 6);
+    assert_eq!(bucket.draw(1).await.expect("tokens can be drawn"), 0);
+    bucket.give_back(3).await.expect("tokens can be returned");
+    assert_eq!(bucket.draw(100).await.expect("tokens can be drawn"), 3);
+    bucket.give_back(1000).await.expect("tokens can be returned");
+    assert_eq!(bucket.draw(1000).await.expect("tokens can be drawn"), 10);
 }

@@ -8,6 +8,10 @@ use sluice_storage::{PacketIdRange, QueueKey};
 use super::harness::{client, id_range, text};
 use super::{Factory, Harness, Options};
 
+const STEPS: u32 = 120;
+/// The queue is compared with the model once in this many steps.
+const CHECK_EVERY: u32 = 5;
+
 /// A xorshift generator.
 #[derive(Debug)]
 pub(super) struct Xorshift(u64);
@@ -39,9 +43,9 @@ struct Model {
 impl Model {
     fn publish(&mut self, count: u64) -> Vec<String> {
         let texts: Vec<String> = (0..count).map(|n| (self.published + n).to_string()).collect();
-        for one in &texts {
+        for text in &texts {
             self.published += 1;
-            self.texts.insert(self.published, one.clone());
+            self.texts.insert(self.published, text.clone());
         }
         texts
     }
@@ -68,18 +72,23 @@ impl Model {
     }
 }
 
+/// Returns the sequence number and text of each queued message, and whether its PUBREC has arrived.
 async fn read_all(harness: &Harness, queue: &QueueKey) -> Vec<(u64, String, bool)> {
     let (mut after, mut all) = (0, Vec::new());
     loop {
         let page = harness.page(queue, 1, after, 5).await;
         let Some(last) = page.messages.last() else { return all };
         after = last.seq;
-        all.extend(page.messages.iter().map(|one| (one.seq, text(&one.message), one.received)));
+        all.extend(
+            page.messages.iter().map(|queued| (queued.seq, text(&queued.message), queued.received)),
+        );
     }
 }
 
+/// Performs one random operation on both the engine and the model.
 async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &mut Xorshift) {
     match rng.below(12) {
+        // Publish a batch.
         0..4 => {
             let texts = model.publish(1 + rng.below(4));
             let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
@@ -88,24 +97,27 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
                 harness.route(queue, 1).await;
             }
         }
+        // Acknowledge messages, sometimes out of order.
         4..7 => {
             harness.route(queue, 1).await;
             let queued = read_all(harness, queue).await;
             let start = if rng.below(3) == 0 { rng.below(4) as usize } else { 0 };
             let picked = queued.iter().skip(start).take(1 + rng.below(6) as usize);
-            let seqs: Vec<u64> = picked.map(|one| one.0).collect();
+            let seqs: Vec<u64> = picked.map(|(seq, ..)| *seq).collect();
             let sent_below = seqs.last().map_or(0, |last| last + 1);
             harness.stores.queues.ack(queue, 1, &seqs, sent_below);
             model.acked.extend(&seqs);
             model.acked_since_crash.extend(&seqs);
         }
+        // Record PUBRECs.
         7 => {
             harness.route(queue, 1).await;
             let queued = read_all(harness, queue).await;
-            let seqs: Vec<u64> = queued.iter().take(2).map(|one| one.0).collect();
+            let seqs: Vec<u64> = queued.iter().take(2).map(|(seq, ..)| *seq).collect();
             harness.mark_received(queue, 1, &seqs).await;
             model.received.extend(&seqs);
         }
+        // Reserve packet ids.
         8 => {
             let first =
                 model.id_ranges.last().map_or(1, |range| range.first_seq + u64::from(range.count));
@@ -136,12 +148,13 @@ pub async fn queues_survive_random_crashes(factory: &dyn Factory) {
     for seed in 1..=factory.seeds() {
         let options = Options { seed, ..Options::default() };
         let mut harness = Harness::with(factory, options).await;
+        // Xorshift starts poorly from a small seed, so spread the seed over all 64 bits.
         let mut rng = Xorshift(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
         let (mut model, queue) = (Model::default(), client("c"));
         harness.open(&queue, 1).await;
-        for number in 0..120 {
+        for number in 0..STEPS {
             step(&mut harness, &queue, &mut model, &mut rng).await;
-            if number % 5 != 0 {
+            if number % CHECK_EVERY != 0 {
                 continue;
             }
             harness.route(&queue, 1).await;
@@ -152,7 +165,7 @@ pub async fn queues_survive_random_crashes(factory: &dyn Factory) {
             assert_eq!(state.next_seq, model.published + 1, "{context}");
             let is_needed = |range: &&PacketIdRange| {
                 let covers = range.first_seq..range.first_seq + u64::from(range.count);
-                found.iter().any(|one| covers.contains(&one.0)) || covers.end > state.next_seq
+                found.iter().any(|(seq, ..)| covers.contains(seq)) || covers.end > state.next_seq
             };
             let id_ranges: Vec<PacketIdRange> =
                 model.id_ranges.iter().filter(is_needed).copied().collect();

@@ -2,7 +2,7 @@
 
 use sluice_storage::Durability;
 
-use super::harness::{client, id_range, text};
+use super::harness::{client, entry, id_range, messages, text};
 use super::{Factory, Harness};
 
 /// After a crash, the recovered position and state come from the same commit, though not
@@ -15,16 +15,17 @@ pub async fn commit_and_state_match_after_a_crash(factory: &dyn Factory) {
         harness.drain().await;
         harness.commit(&n.to_string());
         commits.push((harness.read, n.to_string()));
+        // Crash after every seventh commit.
         if n % 7 != 6 {
             continue;
         }
         harness.crash().await;
         let found = String::from_utf8_lossy(&harness.committed.state).into_owned();
-        let at = commits.iter().position(|commit| commit.1 == found).expect("a committed state");
+        let index = commits.iter().position(|commit| commit.1 == found).expect("a committed state");
         // The recovered position may be higher: an engine may skip records that it does not pass to
         // the log consumer, such as table rows.
-        assert!(harness.committed.position >= commits[at].0);
-        commits.truncate(at + 1);
+        assert!(harness.committed.position >= commits[index].0);
+        commits.truncate(index + 1);
         let next = found.parse::<u64>().map_or(0, |state| state + 1);
         let next = (next <= n).then(|| next.to_string());
         let replayed = harness.drain().await;
@@ -152,11 +153,11 @@ pub async fn opened_and_removed_queues_survive_crashes(factory: &dyn Factory) {
         let mut found_second = false;
         while !found_second {
             let batch = harness.next().await;
-            for (source, message) in super::harness::messages(&batch) {
+            for (source, message) in messages(&batch) {
                 let text = text(&message);
                 let incarnation = if text == "for the first" { 1 } else { 2 };
                 found_second |= text == "for the second";
-                let entries = vec![super::harness::entry(source, message)];
+                let entries = vec![entry(source, message)];
                 if text != "filler" {
                     harness.enqueue(&kept, incarnation, entries).await;
                 }

@@ -8,6 +8,7 @@ use sluice_storage::{AppendOutcome, Durability, Position, Row, Table};
 use super::harness::row;
 use super::{Factory, Harness, RecordedRows};
 
+/// How long to wait before concluding that nothing arrives.
 const SHORT_WAIT: Duration = Duration::from_millis(30);
 
 fn observe(harness: &Harness, table: Table) -> Arc<RecordedRows> {
@@ -101,7 +102,7 @@ pub async fn subscriptions_are_loaded_as_of_the_last_commit(factory: &dyn Factor
         let commit = harness.committed.position;
         let found = harness.load(table);
         let (committed, uncommitted): (Vec<_>, Vec<_>) =
-            puts.iter().cloned().partition(|p| p.0 < commit);
+            puts.iter().cloned().partition(|(position, _)| *position < commit);
         for key in ["a", "b"] {
             let newest = committed.iter().rev().find(|(_, row)| row.key == key.as_bytes());
             let newest = newest.filter(|(_, row)| row.value.is_some());
@@ -166,9 +167,9 @@ pub async fn retained_rows_wait_for_the_consumer(factory: &dyn Factory) {
     harness.publish(&["before"]).await;
     let at = harness.put(vec![row(Table::Retained, "t", Some("v"))], Durability::Durable).await;
     harness.publish(&["after"]).await;
-    assert!(seen.rows().is_empty(), "the publish before it was not dispatched yet");
+    assert!(seen.rows().is_empty(), "the message before the row has not been read yet");
     harness.next().await;
-    assert!(seen.rows().is_empty(), "the record before it is being dispatched");
+    assert!(seen.rows().is_empty(), "the message before the row is still being dispatched");
     harness.drain().await;
     assert!(harness.next_within(SHORT_WAIT).await.is_none());
     assert_eq!(seen.rows(), [(at, row(Table::Retained, "t", Some("v")))]);

@@ -17,9 +17,9 @@ use tokio::sync::Notify;
 use super::queue::MemoryQueue;
 use super::{Faults, MemoryConfig};
 
-/// How many snapshots are kept.
-const SNAPSHOTS: usize = 4;
+const MAX_SNAPSHOTS: usize = 4;
 
+/// A record of the log. Records about a queue start with its key and its incarnation.
 #[derive(Clone, Debug)]
 pub(super) enum MemoryRecord {
     Item(LogItem),
@@ -44,6 +44,7 @@ pub(super) struct SubmittedAppend {
     append_id: u64,
 }
 
+/// The offset and the value of the newest row, for each table and key.
 pub(super) type RowsByKey = BTreeMap<(Table, Bytes), (u64, Bytes)>;
 pub(super) type QueuesByKey = BTreeMap<QueueKey, Arc<MemoryQueue>>;
 
@@ -51,7 +52,7 @@ pub(super) type QueuesByKey = BTreeMap<QueueKey, Arc<MemoryQueue>>;
 #[derive(Clone, Debug)]
 struct Snapshot {
     /// The snapshot includes all records below this offset.
-    applied: u64,
+    applied_below: u64,
     commit: (u64, Vec<u8>),
     queues: QueuesByKey,
     rows: Arc<RowsByKey>,
@@ -67,13 +68,14 @@ impl Rng {
         Self(seed)
     }
 
-    /// Derives an independent generator from this one.
+    /// Derives an independent generator from this one. Its seed combines two draws of 31 bits.
     pub(crate) fn fork(&mut self) -> Self {
         Self(self.below(u64::MAX) << 31 ^ self.below(u64::MAX))
     }
 
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
+        // The high bits of this generator are more random than the low ones.
         (self.0 >> 33) % bound.max(1)
     }
 }
@@ -82,6 +84,7 @@ pub(super) struct EngineState {
     pub(super) incarnation: u64,
     pub(super) rng: Rng,
     pub(super) faults: Faults,
+    /// The maximum number of messages in a DEVICE queue.
     pub(super) limit: u64,
     pub(super) ttl_ms: u64,
     pub(super) stopped: bool,
@@ -94,7 +97,7 @@ pub(super) struct EngineState {
     pub(super) consumer_opened: bool,
     /// The offset that the consumer reads next.
     pub(super) next: u64,
-    /// The end of the last batch.
+    /// The end of the last batch that the consumer has returned.
     pub(super) batch_end: u64,
     /// The consumer has finished with the records below this offset. The others count as lag.
     pub(super) processed: u64,
@@ -199,21 +202,24 @@ pub(super) async fn complete_appends(engine: Arc<Engine>) {
     }
 }
 
+/// Completes all pending appends without a delay.
 pub(super) fn complete_now(engine: &Engine) {
     loop {
         let mut state = engine.state.lock();
         let Some(pending) = state.pending.pop_front() else { return };
         let SubmittedAppend { record, durability, callback, append_id } = pending;
-        let (stored, doubt) = match &record {
-            MemoryRecord::Item(_) if state.faults.reject_messages => (false, false),
+        let DrawnOutcome { is_stored, is_in_doubt } = match &record {
+            MemoryRecord::Item(_) if state.faults.reject_messages => DrawnOutcome::REJECTED,
             _ => state.draw_outcome(),
         };
-        let outcome = match (stored, doubt) {
-            (_, true) => AppendOutcome::InDoubt,
-            (true, false) => AppendOutcome::Stored(Position { partition: 0, offset: state.end }),
-            (false, false) => AppendOutcome::NotStored,
+        let outcome = if is_in_doubt {
+            AppendOutcome::InDoubt
+        } else if is_stored {
+            AppendOutcome::Stored(Position { partition: 0, offset: state.end })
+        } else {
+            AppendOutcome::NotStored
         };
-        let notifications = if stored { state.store(record, durability) } else { Vec::new() };
+        let notifications = if is_stored { state.store(record, durability) } else { Vec::new() };
         let end = state.end;
         drop(state);
         for (observer, position, row) in notifications {
@@ -233,19 +239,29 @@ fn put(rows: &mut RowsByKey, offset: u64, row: &Row) {
     };
 }
 
+/// What happens to an append. If it is in doubt, the caller does not learn whether it is stored.
+struct DrawnOutcome {
+    is_stored: bool,
+    is_in_doubt: bool,
+}
+
+impl DrawnOutcome {
+    const REJECTED: Self = Self { is_stored: false, is_in_doubt: false };
+}
+
 type Notifications = Vec<(Arc<dyn TableObserver>, Position, Row)>;
 
 impl EngineState {
     /// Decides whether the next append is stored, and whether its outcome is in doubt.
-    fn draw_outcome(&mut self) -> (bool, bool) {
+    fn draw_outcome(&mut self) -> DrawnOutcome {
         let draw = self.rng.below(1000);
         let Faults { not_stored_per_mille, in_doubt_per_mille, .. } = self.faults;
         if draw < u64::from(not_stored_per_mille) {
-            (false, false)
+            DrawnOutcome::REJECTED
         } else if draw < u64::from(not_stored_per_mille + in_doubt_per_mille) {
-            (self.rng.below(2) == 0, true)
+            DrawnOutcome { is_stored: self.rng.below(2) == 0, is_in_doubt: true }
         } else {
-            (true, false)
+            DrawnOutcome { is_stored: true, is_in_doubt: false }
         }
     }
 
@@ -266,6 +282,7 @@ impl EngineState {
                 if !unsynced {
                     rows.iter().for_each(|row| self.record_row(offset, row));
                 }
+                // The consumer applies the rows of retained messages when it reaches them.
                 let others = rows.iter().filter(|row| row.table != Table::Retained);
                 let notifications = others.filter_map(|row| {
                     let observer = self.observers.get(&row.table)?;
@@ -342,17 +359,17 @@ impl EngineState {
     /// Saves a snapshot that a crash can restore.
     pub(super) fn snapshot(&mut self) {
         self.snapshots.push_back(Snapshot {
-            applied: self.end,
+            applied_below: self.end,
             commit: self.commit.clone(),
             queues: self.queues.clone(),
             rows: Arc::clone(&self.rows),
             routing_rows: Arc::clone(&self.routing_rows),
         });
-        if self.snapshots.len() > SNAPSHOTS {
+        if self.snapshots.len() > MAX_SNAPSHOTS {
             self.snapshots.pop_front();
         }
         let oldest = self.snapshots.front();
-        let needed = oldest.map_or(0, |oldest| oldest.commit.0.min(oldest.applied));
+        let needed = oldest.map_or(0, |oldest| oldest.commit.0.min(oldest.applied_below));
         while self.log.front().is_some_and(|logged| logged.offset < needed) {
             self.log.pop_front();
         }
@@ -385,8 +402,8 @@ impl EngineState {
 
     /// A crash can happen after an append was stored and before its outcome was reported.
     fn store_some_pending(&mut self) {
-        let survive = self.rng.below(self.pending.len() as u64 + 1);
-        for _ in 0..survive {
+        let survivors = self.rng.below(self.pending.len() as u64 + 1);
+        for _ in 0..survivors {
             if let Some(pending) = self.pending.pop_front() {
                 let durable = pending.durability == Durability::Durable;
                 let offset = self.end;
@@ -398,24 +415,24 @@ impl EngineState {
 
     /// Removes a random number of records after the last durable one.
     fn lose_tail(&mut self) {
-        let durable = self.log.iter().rposition(|logged| logged.durable).map_or(0, |at| at + 1);
-        let keep = durable as u64 + self.rng.below((self.log.len() - durable) as u64 + 1);
+        let durable_len = self.log.iter().rposition(|logged| logged.durable).map_or(0, |at| at + 1);
+        let keep = durable_len as u64 + self.rng.below((self.log.len() - durable_len) as u64 + 1);
         self.log.truncate(keep as usize);
-        // The offsets of removed records are not used again.
+        // The offsets of removed records are not used again, and one more is skipped.
         self.end += 1;
     }
 
     fn reopen(&mut self, snapshot: Option<Snapshot>, is_clean: bool) -> EngineState {
-        let start = || Snapshot {
-            applied: 1,
+        let empty = || Snapshot {
+            applied_below: 1,
             commit: (1, Vec::new()),
             queues: BTreeMap::new(),
             rows: Arc::default(),
             routing_rows: Arc::default(),
         };
-        let Snapshot { applied, commit, queues, rows, routing_rows } =
-            snapshot.unwrap_or_else(start);
-        let mut next = EngineState {
+        let Snapshot { applied_below, commit, queues, rows, routing_rows } =
+            snapshot.unwrap_or_else(empty);
+        let mut reopened = EngineState {
             incarnation: self.incarnation,
             rng: self.rng.clone(),
             faults: self.faults,
@@ -438,14 +455,14 @@ impl EngineState {
             snapshots: VecDeque::new(),
         };
         for LoggedRecord { offset, record, .. } in &self.log {
-            if *offset >= applied {
-                next.apply(*offset, record);
+            if *offset >= applied_below {
+                reopened.apply(*offset, record);
             }
         }
         if !is_clean {
-            next.queues.values_mut().for_each(|queue| Arc::make_mut(queue).after_recovery());
+            reopened.queues.values_mut().for_each(|queue| Arc::make_mut(queue).after_recovery());
         }
-        next.snapshot();
-        next
+        reopened.snapshot();
+        reopened
     }
 }

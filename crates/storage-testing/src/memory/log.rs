@@ -11,8 +11,7 @@ use sluice_telemetry::clock::wall_ms;
 
 use super::engine::{Engine, EngineState, LoggedRecord, MemoryRecord};
 
-/// The maximum number of items in a batch.
-const BATCH_ITEMS: u64 = 64;
+const MAX_BATCH_ITEMS: u64 = 64;
 /// On average, one in this many commits creates a snapshot.
 const SNAPSHOT_EVERY: u64 = 3;
 
@@ -90,7 +89,7 @@ impl PublishLog for MemoryLog {
 
     fn problem(&self) -> Option<String> {
         let state = self.engine.state.lock();
-        (state.faults.rejects_all()).then(|| "every append is refused".into())
+        state.faults.rejects_all().then(|| "every append is refused".into())
     }
 }
 
@@ -116,7 +115,7 @@ fn group_decisions(logged: &LoggedRecord) -> Vec<(Position, GroupDecision)> {
 
 enum LogRead {
     Batch(LogBatch),
-    /// Rows of retained messages, which the consumer applies before it reads on.
+    /// Rows of retained messages, which the consumer applies before it continues to read.
     Retained(Option<Arc<dyn TableObserver>>, Position, Vec<Row>),
     Nothing,
 }
@@ -125,7 +124,7 @@ impl EngineState {
     fn read_batch(&mut self) -> LogRead {
         self.processed = self.processed.max(self.next);
         // The size of batches varies, so that callers cannot rely on it.
-        let max_items = 1 + self.rng.below(BATCH_ITEMS);
+        let max_items = 1 + self.rng.below(MAX_BATCH_ITEMS);
         let mut items: Vec<(Position, LogItem)> = Vec::new();
         let from = self.log.partition_point(|logged| logged.offset < self.next);
         let mut reached_end = true;
@@ -181,8 +180,8 @@ impl LogConsumer for MemoryConsumer {
                 match read {
                     LogRead::Batch(batch) => return Ok(batch),
                     LogRead::Retained(observer, position, rows) => {
-                        for row in observer.iter().flat_map(|_| &rows) {
-                            if let Some(observer) = &observer {
+                        if let Some(observer) = observer {
+                            for row in &rows {
                                 observer.apply(position, row);
                             }
                         }

@@ -32,7 +32,7 @@ pub struct Faults {
     pub not_stored_per_mille: u32,
     /// How many appends per thousand end as `InDoubt`. Some of these are stored.
     pub in_doubt_per_mille: u32,
-    /// Rejects all messages and accepts table rows.
+    /// Rejects all messages, but not table rows or queue updates.
     pub reject_messages: bool,
     /// A crash loses records that are not durable, and may restore an older snapshot.
     pub rollback: bool,
@@ -57,7 +57,7 @@ pub struct MemoryConfig {
 
 impl Default for MemoryConfig {
     fn default() -> Self {
-        let queue_ttl = Duration::from_secs(604_800);
+        let queue_ttl = Duration::from_secs(7 * 24 * 60 * 60);
         Self { seed: 1, queue_limit: 10_000, queue_ttl, bucket: Vec::new() }
     }
 }
@@ -105,7 +105,7 @@ impl Memory {
         self.reopen(state)
     }
 
-    /// Shuts down cleanly and opens again. Pending appends complete first.
+    /// Shuts the engine down cleanly, and opens it again. Pending appends complete first.
     #[must_use]
     pub fn restart(self) -> Self {
         engine::complete_now(&self.engine);

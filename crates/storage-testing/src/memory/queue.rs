@@ -1,4 +1,4 @@
-//! A simple implementation of one queue.
+//! One durable queue. Both in-memory engines use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,8 @@ pub(crate) struct MemoryQueue {
     id_ranges: BTreeMap<u64, PacketIdRange>,
     /// The QoS 2 entries for which the client has sent PUBREC.
     received: BTreeSet<u64>,
-    /// Entries removed by the queue limit while they may have been in flight.
+    /// Entries that the queue limit removed while they may have been in flight. They do not count
+    /// as dropped yet, because the client may still acknowledge them.
     trimmed: BTreeSet<u64>,
     /// The connection has reported that it has sent all entries below this sequence number.
     pub(crate) sent_below: u64,
@@ -32,7 +33,8 @@ pub(crate) struct MemoryQueue {
     pub(crate) removal_pending: bool,
 }
 
-fn end(range: &PacketIdRange) -> u64 {
+/// The first sequence number after the range.
+fn end_seq(range: &PacketIdRange) -> u64 {
     range.first_seq + u64::from(range.count)
 }
 
@@ -81,7 +83,7 @@ impl MemoryQueue {
     /// Called after a crash or a failover: all entries with reserved packet ids now count as sent.
     pub(crate) fn after_recovery(&mut self) {
         self.sent_below_exact = false;
-        self.maybe_sent_below = self.id_ranges.values().map(end).max().unwrap_or(0);
+        self.maybe_sent_below = self.id_ranges.values().map(end_seq).max().unwrap_or(0);
         self.removal_pending = false;
     }
 
@@ -89,12 +91,12 @@ impl MemoryQueue {
         let first_seq = self.next_seq;
         let mut skipped = 0;
         for entry in entries {
-            let at = (entry.source.incarnation, entry.source.position.partition);
-            if self.last_sources.get(&at).is_some_and(|last| entry.source <= *last) {
+            let partition = (entry.source.incarnation, entry.source.position.partition);
+            if self.last_sources.get(&partition).is_some_and(|last| entry.source <= *last) {
                 skipped += 1;
                 continue;
             }
-            self.last_sources.insert(at, entry.source);
+            self.last_sources.insert(partition, entry.source);
             self.entries.insert(self.next_seq, entry);
             self.next_seq += 1;
         }
@@ -110,7 +112,7 @@ impl MemoryQueue {
         let mut unsent = self.entries.range(self.sent_below..).map(|(seq, _)| *seq);
         let Some(seq) = unsent.find(|seq| !self.received.contains(seq)) else { return false };
         self.entries.remove(&seq);
-        if self.id_ranges.values().any(|range| (range.first_seq..end(range)).contains(&seq)) {
+        if self.id_ranges.values().any(|range| (range.first_seq..end_seq(range)).contains(&seq)) {
             self.trimmed.insert(seq);
         } else {
             dropped(DropReason::QueueLimitExceeded, Direction::Outbound, 1);
@@ -131,7 +133,7 @@ impl MemoryQueue {
         // Only a connection's last call has an empty `seqs`.
         self.sent_below_exact = seqs.is_empty();
         let lowest = self.lowest_unacked();
-        self.id_ranges.retain(|_, range| end(range) > lowest);
+        self.id_ranges.retain(|_, range| end_seq(range) > lowest);
         let (entries, next) = (&self.entries, self.next_seq);
         self.received.retain(|seq| *seq >= next || entries.contains_key(seq));
     }
@@ -149,12 +151,13 @@ impl MemoryQueue {
 
     pub(crate) fn mark_received(&mut self, seqs: &[u64]) {
         let (entries, next) = (&self.entries, self.next_seq);
+        // After a crash, a PUBREC can be recovered before the replay restores its entry.
         let unacked = seqs.iter().copied().filter(|seq| *seq >= next || entries.contains_key(seq));
         self.received.extend(unacked);
     }
 
     pub(crate) fn reserve(&mut self, range: PacketIdRange) {
-        if range.count > 0 && end(&range) > self.lowest_unacked() {
+        if range.count > 0 && end_seq(&range) > self.lowest_unacked() {
             self.id_ranges.entry(range.first_seq).or_insert(range);
             self.sent_below_exact = false;
         }
@@ -164,14 +167,15 @@ impl MemoryQueue {
     pub(crate) fn attach(&mut self) -> QueueState {
         let lost = std::mem::take(&mut self.trimmed).len() as u64;
         dropped(DropReason::QueueLimitExceeded, Direction::Outbound, lost);
-        let reserved = self.id_ranges.values().map(end).max().unwrap_or(0).min(self.next_seq);
+        let reserved_below =
+            self.id_ranges.values().map(end_seq).max().unwrap_or(0).min(self.next_seq);
         let sent_below = match self.sent_below_exact {
             true => self.sent_below,
-            false => self.sent_below.max(reserved).max(self.maybe_sent_below),
+            false => self.sent_below.max(reserved_below).max(self.maybe_sent_below),
         };
         let is_needed = |range: &&PacketIdRange| {
-            end(range) > self.next_seq
-                || self.entries.range(range.first_seq..end(range)).next().is_some()
+            end_seq(range) > self.next_seq
+                || self.entries.range(range.first_seq..end_seq(range)).next().is_some()
         };
         QueueState {
             incarnation: self.incarnation,
