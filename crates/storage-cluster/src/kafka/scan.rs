@@ -40,14 +40,14 @@ pub(super) fn open_consumer(
     let callbacks = HealthCallbacks(Arc::clone(health));
     let consumer: BaseConsumer<HealthCallbacks> =
         BaseConsumer::from_config_and_context(config, callbacks).map_err(failed)?;
-    let mut list = TopicPartitionList::new();
+    let mut assignment = TopicPartitionList::new();
     for partition in 0..partitions {
-        list.add_partition_offset(topic, partition as i32, from).map_err(failed)?;
+        assignment.add_partition_offset(topic, partition as i32, from).map_err(failed)?;
     }
-    // If the leader of a partition is unknown when it is assigned, librdkafka tries again only
-    // after half a second. If this request fails, the consumer finds the leader by itself.
+    // Look up the leaders first: if one is unknown when its partition is assigned, librdkafka
+    // pauses for half a second. A failed lookup costs only that pause.
     consumer.fetch_metadata(Some(topic), METADATA_TIMEOUT).ok();
-    consumer.assign(&list).map_err(failed)?;
+    consumer.assign(&assignment).map_err(failed)?;
     Ok(consumer)
 }
 
@@ -77,7 +77,7 @@ pub(super) fn parse<'a>(
 }
 
 /// Visits all records from `from` up to the current end of the topic, and possibly some newer ones.
-/// Fails if Kafka does not answer for `timeout`.
+/// Blocks. Fails if Kafka does not answer for `timeout`.
 pub(super) fn scan_topic(
     config: &ClientConfig,
     health: &Arc<KafkaHealth>,
@@ -93,7 +93,7 @@ pub(super) fn scan_topic(
     config.set("fetch.wait.max.ms", "10");
     let consumer = open_consumer(&config, health, topic, partitions, from)?;
     // Under steady traffic there may never be an end-of-partition event, so compare offsets, too.
-    let ends: Vec<u64> = (0..partitions as i32)
+    let end_offsets: Vec<u64> = (0..partitions as i32)
         .map(|partition| {
             watermarks(consumer.client(), topic, partition, timeout).map(|(_, end)| end)
         })
@@ -109,7 +109,7 @@ pub(super) fn scan_topic(
                 }
                 let partition = message.partition() as usize;
                 let next_offset = u64::try_from(message.offset() + 1).unwrap_or(0);
-                if ends.get(partition).is_some_and(|end| next_offset >= *end) {
+                if end_offsets.get(partition).is_some_and(|end| next_offset >= *end) {
                     is_done[partition] = true;
                 }
             }

@@ -15,10 +15,13 @@ const PRODUCER_MAX_BYTES: usize = 1_000_000_000;
 /// The log producer's `linger.ms`. Compared with 1 ms, this halves the CPU time of Kafka and the
 /// node at 5,000 messages per second.
 const LOG_LINGER_MS: &str = "3";
+/// The `linger.ms` of all other producers.
 const LINGER_MS: &str = "1";
+/// The space that a Kafka message needs for its key and its header, in addition to the payload.
+const KEY_AND_HEADER_BYTES: usize = 3 * 65_536;
 
 /// Settings that operators cannot change: durability, ordering and fencing depend on them.
-const FIXED: &[&str] = &[
+const FIXED_SETTINGS: &[&str] = &[
     "acks",
     "allow.auto.create.topics",
     "auto.offset.reset",
@@ -38,7 +41,7 @@ const FIXED: &[&str] = &[
 ];
 
 /// Settings of the Java client that librdkafka does not have. They are ignored.
-const JAVA_ONLY: &[&str] = &[
+const JAVA_ONLY_SETTINGS: &[&str] = &[
     "auto.include.jmx.reporter",
     "buffer.memory",
     "key.deserializer",
@@ -57,7 +60,7 @@ const JAVA_ONLY: &[&str] = &[
 #[derive(Clone, Debug)]
 pub struct KafkaSettings {
     pub config: KafkaConfig,
-    /// This node's name. If two processes use the same name, the later one fences the other.
+    /// This node's name. If two processes use the same name, the later one fences the earlier.
     pub node: String,
     /// The name of the log's consumer. It is part of Kafka's `client.id`, `group.id` and
     /// `transactional.id`, and of the keys under which commits are stored.
@@ -108,6 +111,7 @@ impl KafkaSettings {
         }
     }
 
+    /// The defaults for all clients.
     fn base(&self) -> ClientConfig {
         let mut base = ClientConfig::new();
         base.set("bootstrap.servers", &self.config.servers)
@@ -119,6 +123,7 @@ impl KafkaSettings {
             // Also limits the pause before the client asks again for a new partition leader.
             .set("retry.backoff.max.ms", "200")
             .set("topic.metadata.refresh.interval.ms", "60000")
+            // The syslog level "info".
             .set("log_level", "6");
         base
     }
@@ -150,6 +155,7 @@ impl KafkaSettings {
             .set("linger.ms", linger_ms)
             .set("batch.num.messages", "10000")
             .set("batch.size", "1000000")
+            // Set so high that Sluice's own limits apply before librdkafka's queue is full.
             .set("queue.buffering.max.messages", "10000000")
             .set("queue.buffering.max.kbytes", "2097151");
         apply(&mut producer, &self.config.common);
@@ -159,6 +165,7 @@ impl KafkaSettings {
             .set("acks", "all")
             .set("enable.idempotence", "true")
             .set("enable.gapless.guarantee", "true")
+            // No timeout: records wait until Kafka is available again.
             .set("message.timeout.ms", "0")
             .set("message.max.bytes", self.max_message_bytes().to_string());
         producer
@@ -191,6 +198,7 @@ impl KafkaSettings {
     /// The producer of table rows. It is transactional: opening it fences all earlier ones.
     pub(super) fn row_producer(&self) -> ClientConfig {
         let mut producer = self.state_producer();
+        // A transaction cannot leave a gap: an error aborts all of it.
         producer.remove("enable.gapless.guarantee");
         producer
             .set("transactional.id", format!("{}{}-rows", self.config.prefix, self.consumer_name))
@@ -236,20 +244,20 @@ impl KafkaSettings {
 
     /// The largest message that a topic must accept: the payload, its key and its header.
     pub(super) fn max_message_bytes(&self) -> usize {
-        self.max_record_bytes + 3 * 65_536
+        self.max_record_bytes + KEY_AND_HEADER_BYTES
     }
 }
 
-/// Applies an operator's settings. Some Java client property names are translated to their
-/// librdkafka equivalents.
+/// Applies an operator's settings. Translates some property names of the Java client, and an alias
+/// of `linger.ms`, to the names that Sluice uses with librdkafka.
 fn apply(config: &mut ClientConfig, settings: &[(String, String)]) {
     for (name, value) in settings {
         let name = match name.as_str() {
-            fixed if FIXED.contains(&fixed) => {
+            fixed if FIXED_SETTINGS.contains(&fixed) => {
                 tracing::info!(setting = fixed, "ignoring a Kafka setting that cannot be changed");
                 continue;
             }
-            ignored if JAVA_ONLY.contains(&ignored) => continue,
+            ignored if JAVA_ONLY_SETTINGS.contains(&ignored) => continue,
             "sasl.jaas.config" => {
                 if let Some(username) = jaas_option(value, "username") {
                     config.set("sasl.username", username);
@@ -296,8 +304,8 @@ mod tests {
     fn a_jaas_configuration_sets_username_and_password() {
         let jaas_config = "org.apache.kafka.common.security.scram.ScramLoginModule required \
                     username=\"u\" password=\"p w\";";
-        let producer = settings(&[("sasl.jaas.config", jaas_config), ("sasl.mechanism", "PLAIN")]);
-        let producer = producer.producer(&TopicConfig::default());
+        let settings = settings(&[("sasl.jaas.config", jaas_config), ("sasl.mechanism", "PLAIN")]);
+        let producer = settings.producer(&TopicConfig::default());
         assert_eq!(producer.get("sasl.username"), Some("u"));
         assert_eq!(producer.get("sasl.password"), Some("p w"));
         assert_eq!(producer.get("sasl.mechanism"), Some("PLAIN"));
@@ -332,8 +340,8 @@ mod tests {
         assert_eq!(producer.get("acks"), Some("all"));
         assert_eq!(producer.get("enable.idempotence"), Some("true"));
         assert_eq!(producer.get("linger.ms"), Some("7"));
-        let other = settings(&[("queue.buffering.max.ms", "8")]).log_producer();
-        assert_eq!(other.get("linger.ms"), Some("8"));
+        let with_alias = settings(&[("queue.buffering.max.ms", "8")]).log_producer();
+        assert_eq!(with_alias.get("linger.ms"), Some("8"));
     }
 
     #[test]

@@ -29,12 +29,12 @@ fn copy(origin: CopyOrigin) -> [AddressedCopy; 1] {
     }]
 }
 
-fn decided() -> CopyOrigin {
+fn decided_origin() -> CopyOrigin {
     let position = Position { partition: 0, offset: u64::MAX };
     CopyOrigin::Decided(GroupDecision { position, index: 3, group: u64::MAX })
 }
 
-fn moved() -> CopyOrigin {
+fn moved_origin() -> CopyOrigin {
     let queue = QueueKey::DeviceGroup(Arc::from("group"));
     let from = Arc::new(SourceQueue { queue, incarnation: 4, epoch: Some(8) });
     CopyOrigin::Moved(MovedFrom { from, seq: 6, group: 5 })
@@ -55,21 +55,21 @@ fn commit() -> Commit {
     Commit { position: 12, tables_written_below: 11, members, state: vec![1, 2, 3] }
 }
 
-/// The names are also in the stored files, so they cannot change. `direct` is an `Addressed`
-/// record.
+/// A named sample of each kind of record. The names are also in the stored files, so they cannot
+/// change: `direct` is an `Addressed` record, and `retaining` a `PublishesWithRetained` record.
 fn samples() -> Vec<(&'static str, Vec<u8>)> {
     let header = RecordHeader { kind: RecordKind::Rows, writer: 7, number: u64::MAX };
     let header = header.to_headers().get(0).value.expect("has a value").to_vec();
     let batch = batch_of("publisher", &["first", "second"], Some(9));
-    let one = batch_of("publisher", &["first"], None);
+    let single = batch_of("publisher", &["first"], None);
     let to = QueueKey::Application(ClientId::new("client"));
     let node = || "a".to_owned();
     vec![
         ("header", header),
         ("publishes", batch.body().to_vec()),
         ("retaining", encode_publishes_with_retained(&[1], &batch)),
-        ("direct", encode_addressed(&to, 5, &one, &copy(decided())).1),
-        ("moved", encode_addressed(&to, 5, &one, &copy(moved())).1),
+        ("direct", encode_addressed(&to, 5, &single, &copy(decided_origin())).1),
+        ("moved", encode_addressed(&to, 5, &single, &copy(moved_origin())).1),
         ("rows", encode_rows(&rows())),
         ("table_row", encode_value(b"value")),
         ("commit", encode_state(&commit())),
@@ -100,7 +100,8 @@ fn describe_batch(batch: &Batch) -> String {
     format!("{:?} {} {views:?}", batch.publisher(), batch.received_at_ms())
 }
 
-fn read(name: &str, bytes: &[u8]) -> String {
+/// Decodes a sample, and returns its content as text.
+fn describe_sample(name: &str, bytes: &[u8]) -> String {
     let kinds = BTreeMap::from([
         ("publishes", RecordKind::Publishes),
         ("retaining", RecordKind::PublishesWithRetained),
@@ -123,6 +124,7 @@ fn read(name: &str, bytes: &[u8]) -> String {
         "table_row" => format!("{:?}", decode_value(bytes)),
         "commit" => format!("{:?}", decode_state::<Commit>(bytes)),
         "pinned" => format!("{:?}", decode_state::<PinnedProperties>(bytes)),
+        // The text changes with each release, so check only that it is there.
         "format" => format!("{:?}", decode_state::<String>(bytes).map(|text| text.len() > 3)),
         _ => format!("{:?}", decode_state::<MembershipRecord>(bytes)),
     }
@@ -132,7 +134,7 @@ fn read(name: &str, bytes: &[u8]) -> String {
 #[test]
 fn stored_records_can_be_read() {
     compatibility::check(Path::new("src/kafka/stored_records"), &samples(), |name, bytes| {
-        let text = read(name, bytes);
+        let text = describe_sample(name, bytes);
         assert!(!text.contains("Err("), "{name}: {text}");
         text
     });

@@ -36,6 +36,7 @@ type ValidClaim = (ClientId, Arc<str>);
 /// sessions, and a node that refused to start would find the same rows at its next start.
 type UnobservedRows = BTreeMap<Table, VecDeque<(Position, Row)>>;
 
+/// The observers and resolvers of all tables.
 #[derive(Default)]
 struct Observers {
     by_table: BTreeMap<Table, Arc<dyn TableObserver>>,
@@ -48,7 +49,7 @@ struct Observers {
     waiting_resolvers: BTreeMap<Table, Resolver>,
     /// The position and current value of each key, for the table that has an active resolver but no
     /// observer yet (there can be only one at a time).
-    current: HashMap<Bytes, (u64, Bytes), ahash::RandomState>,
+    current_values: HashMap<Bytes, (u64, Bytes), ahash::RandomState>,
 }
 
 impl Observers {
@@ -63,24 +64,24 @@ impl Observers {
         };
         let observer = self.by_table.get(&row.table);
         if !resolver.needs_previous && observer.is_some() {
-            return (resolver.resolve)(at(position), None, row);
+            return (resolver.resolve)(log_position(position), None, row);
         }
         let current = match observer {
             Some(observer) => observer.current_value(&row.key),
-            None => self.current.get(&row.key).cloned(),
+            None => self.current_values.get(&row.key).cloned(),
         };
-        let is_loaded = current.as_ref().is_some_and(|(newest, _)| *newest >= position);
-        if is_loaded && resolver.needs_previous {
+        let was_loaded = current.as_ref().is_some_and(|(loaded, _)| *loaded >= position);
+        if was_loaded && resolver.needs_previous {
             // This row, or a newer one, was already loaded from the table's topic.
             return None;
         }
         let current = current.as_ref().map(|(_, value)| value.as_ref());
-        let resolved = (resolver.resolve)(at(position), current, row)?;
+        let resolved = (resolver.resolve)(log_position(position), current, row)?;
         if observer.is_none() {
             let key = resolved.row.key.clone();
             match &resolved.row.value {
-                Some(value) => drop(self.current.insert(key, (position, value.clone()))),
-                None => drop(self.current.remove(&key)),
+                Some(value) => drop(self.current_values.insert(key, (position, value.clone()))),
+                None => drop(self.current_values.remove(&key)),
             }
         }
         Some(resolved)
@@ -99,8 +100,10 @@ impl Observers {
         let live = newest.iter().filter_map(|(key, (position, value))| {
             Some((key.clone(), (*position, value.clone()?)))
         });
-        self.current = live.collect();
+        self.current_values = live.collect();
         if resolver.needs_previous {
+            // These rows have not been resolved. They are resolved below, and the load returns the
+            // result.
             self.unobserved.remove(&table);
         }
         let rows = unwritten.queue_for(table);
@@ -109,8 +112,8 @@ impl Observers {
                 rows.push_back((position, row));
                 continue;
             }
-            let is_loaded = newest.get(&row.key).is_some_and(|(newest, _)| *newest >= position);
-            if is_loaded && resolver.needs_previous {
+            let was_loaded = newest.get(&row.key).is_some_and(|(loaded, _)| *loaded >= position);
+            if was_loaded && resolver.needs_previous {
                 continue;
             }
             if let Some(resolved) = self.resolve(position, row) {
@@ -155,7 +158,7 @@ fn affects_routing(table: Table) -> bool {
     }
 }
 
-/// The newest row of each key, with its position.
+/// The position and value of each key's newest row. A value of `None` is a deletion.
 type NewestRows = HashMap<Bytes, (u64, Option<Bytes>)>;
 
 fn update_newest(newest: &mut NewestRows, key: Bytes, position: u64, value: Option<Bytes>) {
@@ -184,7 +187,7 @@ pub(super) struct KafkaTableStore {
     /// Set by the first `put`, which marks the end of startup. From then on, rows are not kept for
     /// observers that register later.
     is_startup_over: AtomicBool,
-    /// The node has loaded its tables, so rows may be written to the table topics.
+    /// Whether the node has loaded its tables, so that rows may be written to the table topics.
     is_loaded: AtomicBool,
     pub(super) unwritten: Mutex<UnwrittenRows>,
     /// Held while rows are written to their topics, and while a load reads the topics and the
@@ -194,12 +197,13 @@ pub(super) struct KafkaTableStore {
     pub(super) committed: Mutex<u64>,
 }
 
-fn at(offset: u64) -> Position {
+/// Converts a plain position to a [`Position`]. The log has only one partition.
+fn log_position(offset: u64) -> Position {
     Position { partition: 0, offset }
 }
 
 fn add_unobserved(unobserved: &mut UnobservedRows, position: u64, row: &Row) {
-    unobserved.entry(row.table).or_default().push_back((at(position), row.clone()));
+    unobserved.entry(row.table).or_default().push_back((log_position(position), row.clone()));
 }
 
 impl KafkaTableStore {
@@ -250,15 +254,15 @@ impl KafkaTableStore {
             let Some(ResolvedRow { row, claimed }) = observers.resolve(position, row) else {
                 continue;
             };
-            if let Some(by) = claimed {
+            if let Some(node) = claimed {
                 let client = ClientId::new(&String::from_utf8_lossy(&row.key));
-                claims.push((client, by));
+                claims.push((client, node));
             }
             // Retained rows are applied when the dispatcher has reached them. All others are
             // applied at once: the resolver may need them for the next row.
             if row.table != Table::Retained {
                 if let Some(observer) = observers.by_table.get(&row.table) {
-                    observer.apply(at(position), &row);
+                    observer.apply(log_position(position), &row);
                 } else if !is_startup_over {
                     add_unobserved(&mut observers.unobserved, position, &row);
                 }
@@ -288,7 +292,7 @@ impl KafkaTableStore {
         let mut unwritten = self.unwritten.lock();
         let UnwrittenRows { immediate, after_commit } = &mut *unwritten;
         for rows in [immediate, after_commit] {
-            while rows.pop_front_if(|(at, _)| *at < position).is_some() {}
+            while rows.pop_front_if(|(row_position, _)| *row_position < position).is_some() {}
         }
     }
 
@@ -300,7 +304,7 @@ impl KafkaTableStore {
             if !observer.accept(position, row) {
                 // The row is outdated, so it must not be written to its topic either.
                 let rows = &mut self.unwritten.lock().after_commit;
-                rows.retain(|(at, other)| *at != position.offset || other != row);
+                rows.retain(|(offset, other)| *offset != position.offset || other != row);
             }
         }
     }
@@ -314,7 +318,7 @@ impl KafkaTableStore {
 
     /// The newest row of each key, including deletions.
     fn newest_rows(&self, table: Table) -> Result<NewestRows, StorageError> {
-        let _reading = self.write_lock.lock();
+        let _not_writing = self.write_lock.lock();
         let mut newest = NewestRows::new();
         let (topic, partitions) = self.topic_of(table);
         let config = self.settings.consumer(self.settings.table_topic(table));
@@ -333,6 +337,7 @@ impl KafkaTableStore {
         let mut observers = self.observers.lock();
         let mut unwritten = self.unwritten.lock();
         observers.activate_resolver(table, &newest, &mut unwritten);
+        // Add the unwritten rows. The tables for routing are loaded as they were at the commit.
         let end = if affects_routing(table) { committed } else { u64::MAX };
         unwritten.queue_for(table).retain(|(position, row)| {
             if row.table != table || *position >= end {
@@ -377,7 +382,7 @@ impl TableStore for KafkaTableStore {
     ) -> Result<(), StorageError> {
         for (key, (position, value)) in self.newest_rows(table)? {
             if let Some(value) = value {
-                visit(at(position), &key, &value);
+                visit(log_position(position), &key, &value);
             }
         }
         Ok(())
@@ -392,7 +397,7 @@ impl TableStore for KafkaTableStore {
         let needs_previous =
             observers.resolvers.get(&table).is_some_and(|resolver| resolver.needs_previous);
         if observers.resolvers.contains_key(&table) {
-            observers.current = HashMap::default();
+            observers.current_values = HashMap::default();
         }
         observers.by_table.insert(table, Arc::clone(&observer));
         for (position, row) in observers.unobserved.remove(&table).unwrap_or_default() {
@@ -418,7 +423,7 @@ mod tests {
     fn a_row_that_arrives_during_a_load_is_resolved_with_the_loaded_rows() {
         let (table, key) = (Table::Sessions, Bytes::from("client"));
         let only_updates =
-            |_, before: Option<&[u8]>, row| before.map(|_| ResolvedRow { row, claimed: None });
+            |_, previous: Option<&[u8]>, row| previous.map(|_| ResolvedRow { row, claimed: None });
         let (mut observers, mut unwritten) = (Observers::default(), UnwrittenRows::default());
         observers.set_resolver(
             table,
@@ -430,7 +435,7 @@ mod tests {
         }
         let loaded = NewestRows::from([(key.clone(), (10, Some("old".into())))]);
         observers.activate_resolver(table, &loaded, &mut unwritten);
-        assert_eq!(Vec::from_iter(observers.current), [(key, (20, "new".into()))]);
+        assert_eq!(Vec::from_iter(observers.current_values), [(key, (20, "new".into()))]);
     }
 
     /// The resolver of subscriptions usually looks at the observer's state, which is still empty
@@ -439,8 +444,8 @@ mod tests {
     fn every_resolver_gets_the_previous_value_until_its_table_is_observed() {
         let table = Table::Subscriptions;
         let row = |key: &'static str| Row { table, key: key.into(), value: Some("new".into()) };
-        let only_inserts = |_, before: Option<&[u8]>, row| {
-            before.is_none().then_some(ResolvedRow { row, claimed: None })
+        let only_inserts = |_, previous: Option<&[u8]>, row| {
+            previous.is_none().then_some(ResolvedRow { row, claimed: None })
         };
         let (mut observers, mut unwritten) = (Observers::default(), UnwrittenRows::default());
         let resolver = Resolver { resolve: Arc::new(only_inserts), needs_previous: false };

@@ -1,5 +1,5 @@
-//! Tests how appends behave when Kafka fails, using librdkafka's mock cluster. The contract tests
-//! run on a real Kafka (`tests/cluster`).
+//! Tests appends while Kafka fails, and recovery at startup, using librdkafka's mock cluster. The
+//! contract tests run on a real Kafka (`tests/cluster`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,8 @@ impl Fixture {
     }
 
     /// Starts a node whose log already contains these records. A `State` record goes to the state
-    /// topic instead, as the commit of node `a`, or of this node if [`EARLIER_RUN`] wrote it.
+    /// topic instead. It is this node's commit if [`EARLIER_RUN`] wrote it, and otherwise that of
+    /// node `a`.
     async fn with_log(records: Vec<(RecordHeader, Vec<u8>)>) -> Self {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         let mut config =
@@ -108,8 +109,8 @@ async fn read_payloads(consumer: &mut dyn LogConsumer, count: usize) -> Vec<Stri
         while found.len() < count {
             for (_, item) in consumer.next().await.expect("reads").items {
                 let LogItem::Publishes(batch) = item else { continue };
-                let all = 0..batch.len();
-                found.extend(all.map(|at| text(&MessageRef::new(Arc::clone(&batch), at))));
+                let messages = (0..batch.len()).map(|i| MessageRef::new(Arc::clone(&batch), i));
+                found.extend(messages.map(|message| text(&message)));
             }
         }
     };
@@ -201,6 +202,7 @@ async fn a_failed_producer_is_replaced() {
 async fn only_the_record_that_is_too_large_is_rejected() {
     let mut fixture = Fixture::new().await;
     let before = fixture.append("before");
+    // The fixture limits records to 64 KiB.
     let large = fixture.append(&"x".repeat(70_000));
     let after = fixture.append("after");
     fixture.outcomes.stored(before).await;

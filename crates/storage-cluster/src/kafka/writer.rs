@@ -22,8 +22,8 @@ use super::pending_appends::PendingAppends;
 use super::position;
 
 /// How often `serve_reports` checks whether it must stop, and whether the producer has had a fatal
-/// error. `poll` sleeps for the remaining time rounded down to whole milliseconds, and busy-polls
-/// for the rest. Without the extra 0.1 ms, it would busy-poll for almost a millisecond.
+/// error. `poll` rounds the remaining time down to whole milliseconds, sleeps that long, and spins
+/// for the rest. With exactly 100 ms, it would sleep for 99 ms and spin for almost one.
 const POLL_TIMEOUT: Duration = Duration::from_micros(100_100);
 /// If more than this many bytes have been read from the log but not yet routed, the accumulator
 /// waits longer before it sends a request. This is a few tens of milliseconds of traffic at full
@@ -48,6 +48,10 @@ pub(super) struct AllPendingAppends {
 }
 
 impl AllPendingAppends {
+    fn list(&self, is_rows: bool) -> &PendingAppends {
+        if is_rows { &self.rows } else { &self.messages }
+    }
+
     fn set_all_outcomes(&self, outcome: AppendOutcome) {
         self.messages.set_all_outcomes(outcome);
         self.rows.set_all_outcomes(outcome);
@@ -114,13 +118,16 @@ fn pack_opaque(number: u64, is_rows: bool) -> usize {
     (number as usize) << 1 | usize::from(is_rows)
 }
 
+fn unpack_opaque(opaque: usize) -> (u64, bool) {
+    ((opaque >> 1) as u64, opaque & 1 == 1)
+}
+
 impl ProducerContext for DeliveryReports {
     type DeliveryOpaque = usize;
 
     fn delivery(&self, result: &DeliveryResult<'_>, opaque: usize) {
-        let number = (opaque >> 1) as u64;
-        let is_rows = opaque & 1 == 1;
-        let appends = if is_rows { &self.pending.rows } else { &self.pending.messages };
+        let (number, is_rows) = unpack_opaque(opaque);
+        let appends = self.pending.list(is_rows);
         match result {
             Ok(message) => {
                 self.health.clear_problem();
@@ -162,6 +169,7 @@ pub(super) struct LogWriter {
     accumulator: Arc<RecordAccumulator<QueuedRecord>>,
     health: Arc<KafkaHealth>,
     max_record_bytes: usize,
+    /// `None` after [`Self::abort`], and while a failed producer cannot be replaced.
     producer: RwLock<Option<BaseProducer<DeliveryReports>>>,
 }
 
@@ -219,13 +227,12 @@ impl LogWriter {
     ) {
         let is_rows = matches!(kind, RecordKind::Rows | RecordKind::UnsyncedRows);
         let length = content.payload().len();
-        let (appends, bytes) =
-            if is_rows { (&self.pending.rows, 0) } else { (&self.pending.messages, length as u64) };
+        let message_bytes = if is_rows { 0 } else { length as u64 };
         // Always lock the producer before the pending appends: `replace_producer` holds the
         // producer lock while it waits for the last delivery reports, which lock the pending
         // appends.
         let producer = self.producer.read();
-        appends.push(callback, append_id, bytes, |number| {
+        self.pending.list(is_rows).push(callback, append_id, message_bytes, |number| {
             // Reject an oversized record here, because a rejection by Kafka is fatal for the
             // producer.
             if producer.is_none() || length > self.max_record_bytes {
@@ -271,9 +278,7 @@ impl LogWriter {
             );
             if let Err((error, _)) = sent {
                 tracing::debug!(%error, topic = self.topic, "the producer rejected a record");
-                let appends =
-                    if record.is_rows { &self.pending.rows } else { &self.pending.messages };
-                appends.set_outcome(number, AppendOutcome::NotStored);
+                self.pending.list(record.is_rows).set_outcome(number, AppendOutcome::NotStored);
                 self.accumulator.answered();
             }
         }
@@ -339,7 +344,7 @@ impl LogWriter {
         }
     }
 
-    /// Discards all records that were not delivered, as a crash does.
+    /// Discards all undelivered records, as a crash would.
     pub(super) fn abort(&self) {
         drop(self.producer.write().take());
     }

@@ -11,13 +11,13 @@ use super::connection::{MasterConnection, refused, unavailable};
 use super::entry::encode;
 use super::keys::RedisKeys;
 use super::pipeline::{Reply, script_call};
-use super::recent_writes::RecentWrite;
+use super::recent_writes::{QueueBefore, RecentWrite};
 use super::script::Script;
 use super::shards::{ConnectionPurpose, Shard, Shards};
 use crate::redis_settings::RedisKind;
 
 /// Roughly the number of appends that a master processes in 10 ms.
-const QUEUES_PER_PIPELINE: usize = 512;
+const APPENDS_PER_PIPELINE: usize = 512;
 /// How many times an append is sent before it fails. Redis Cluster uses `max_redirects` instead.
 const ATTEMPTS: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -28,7 +28,7 @@ pub(super) struct Appender {
 
 /// An append that has not been executed yet.
 struct PendingQueueAppend<'a> {
-    append: &'a QueueAppend,
+    request: &'a QueueAppend,
     keys: Arc<RedisKeys>,
     /// The index of its reply.
     index: usize,
@@ -50,7 +50,7 @@ impl Appender {
             .enumerate()
             .map(|(index, append)| {
                 let keys = Arc::new(RedisKeys::new(prefix, &append.queue));
-                PendingQueueAppend { append, keys, index }
+                PendingQueueAppend { request: append, keys, index }
             })
             .collect();
         let mut replies = vec![Appended::NoQueue; appends.len()];
@@ -65,7 +65,7 @@ impl Appender {
             }
             for (shard, mut appends) in self.group_by_shard(std::mem::take(&mut pending)) {
                 while !appends.is_empty() {
-                    let rest = appends.split_off(appends.len().min(QUEUES_PER_PIPELINE));
+                    let rest = appends.split_off(appends.len().min(APPENDS_PER_PIPELINE));
                     pending.extend(self.send(&shard, appends, &mut replies).await?);
                     appends = rest;
                 }
@@ -103,7 +103,7 @@ impl Appender {
         let mut pipeline = Pipeline::with_capacity(appends.len());
         let mut writes = Vec::with_capacity(appends.len());
         for append in &appends {
-            let (command, bytes) = self.command(&append.keys, append.append);
+            let (command, bytes) = self.command(&append.keys, append.request);
             pipeline.add_command(command.clone());
             let keys = Arc::clone(&append.keys);
             writes.push(RecentWrite {
@@ -138,6 +138,7 @@ impl Appender {
         let ttl_ms = u64::try_from(settings.queue_ttl.as_millis()).unwrap_or(u64::MAX);
         let mut cmd = script_call(Script::Append, keys);
         cmd.arg(&keys.identity).arg(&append.incarnation.to_le_bytes()).arg(settings.queue_limit);
+        // `lua/append.lua` describes the arguments. A source and a position have 12 bytes each.
         let mut source = Vec::with_capacity(12);
         let mut positions = Vec::with_capacity(12 * append.entries.len());
         if let Some(first) = append.entries.first() {
@@ -175,7 +176,7 @@ impl Appender {
         let mut retries = Vec::new();
         let mut needs_scripts = false;
         let mut executed = Vec::new();
-        let mut failed = None;
+        let mut last_error = None;
         for ((append, write), value) in answered {
             match Reply::new(value) {
                 Reply::Value(value) => match self.parse_reply(&append, value) {
@@ -183,21 +184,22 @@ impl Appender {
                         replies[append.index] = reply;
                         // An empty append changes nothing, so a failover cannot lose it.
                         if let Appended::Added { first_seq, skipped } = reply
-                            && !append.append.entries.is_empty()
+                            && !append.request.entries.is_empty()
                         {
-                            // After a failover, this append is replayed. The new master may lack
-                            // the entries that were skipped as duplicates, and then stores them
-                            // too. Their sequence numbers come before that of the first new entry.
-                            let all_skipped = skipped == append.append.entries.len();
+                            // After a failover, this append is replayed. If the new master lacks
+                            // the skipped duplicates, it stores them too. So the replay must start
+                            // at their sequence numbers, which directly precede `first_seq`.
+                            let all_skipped = skipped == append.request.entries.len();
                             let (next_seq, repeated) = match all_skipped {
                                 true => (first_seq, skipped as u64),
                                 false => (first_seq.saturating_sub(skipped as u64).max(1), 0),
                             };
-                            let queue_before = Some((append.append.incarnation, next_seq));
+                            let incarnation = append.request.incarnation;
+                            let queue_before = Some(QueueBefore { incarnation, next_seq });
                             executed.push(RecentWrite { queue_before, repeated, ..write });
                         }
                     }
-                    Err(error) => failed = Some(error),
+                    Err(error) => last_error = Some(error),
                 },
                 Reply::NoScript => {
                     needs_scripts = true;
@@ -208,11 +210,11 @@ impl Appender {
                     if must_reconnect {
                         shard.drop_connection(ConnectionPurpose::Append, connection);
                     }
-                    failed = Some(refused(reason));
+                    last_error = Some(refused(reason));
                 }
                 // A retry cannot repair this queue; continue with the others.
                 Reply::Failed(error) => {
-                    let queue = &append.append.queue;
+                    let queue = &append.request.queue;
                     tracing::error!(%queue, %error, "cannot append to a queue");
                 }
             }
@@ -221,7 +223,7 @@ impl Appender {
             shard.drop_connection(ConnectionPurpose::Append, connection);
             return Err(error);
         }
-        failed.map_or(Ok((retries, needs_scripts)), Err)
+        last_error.map_or(Ok((retries, needs_scripts)), Err)
     }
 
     fn parse_reply(
@@ -250,7 +252,7 @@ impl Appender {
         append.keys.count_dropped(DropReason::MessageExpired, expired as u64);
         let first_seq = first as u64;
         let skipped = skipped as usize;
-        let next_seq = first_seq + (append.append.entries.len() - skipped) as u64;
+        let next_seq = first_seq + (append.request.entries.len() - skipped) as u64;
         self.shards.open_queues.update_after_append(append.keys.tag, depth as u64, next_seq);
         Ok(Appended::Added { first_seq, skipped })
     }

@@ -19,6 +19,7 @@ pub(super) struct RedisBucket {
 }
 
 impl RedisBucket {
+    /// All buckets have the hash tag `{sluice}`, so they are on the same master.
     pub(super) fn new(shards: Arc<Shards>, name: &str, windows: Vec<Window>) -> Self {
         let key = format!("{}{{sluice}}{name}", shards.settings.prefix).into_bytes();
         Self { shards, windows, key, slot: slot(b"sluice") }

@@ -22,8 +22,8 @@ use tokio::time::Instant;
 use super::script::SCRIPTS;
 use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
-/// A replica that disappears may have been promoted to master. Sentinel announces a promotion
-/// within this time. Until then, writes still wait for a replica.
+/// How long writes keep waiting for a replica after the last one has disappeared. It may have been
+/// promoted to master, and Sentinel announces a promotion within this time.
 const PROMOTION_DELAY: Duration = Duration::from_secs(4);
 
 /// A hash of the `run_id` and `master_replid` that a Redis server reports. All bytes zero: no term.
@@ -56,6 +56,7 @@ pub(super) fn refused(error: impl fmt::Display) -> StorageError {
     unavailable(format!("Redis refused a command: {error}"))
 }
 
+/// Converts an error of the Redis client.
 pub(super) fn failed(error: &RedisError) -> StorageError {
     server_error("Redis", error)
 }
@@ -86,7 +87,7 @@ pub(super) async fn connect(
             Some(read.map_err(|_| unavailable("cannot read the certificates for Redis"))??)
         }
     };
-    let client = client(settings, address, password, username, certificates);
+    let client = create_client(settings, address, password, username, certificates);
     let cannot_connect = |error| server_error(&format!("Redis at {address}"), &error);
     let client = client.map_err(cannot_connect)?;
     let config = AsyncConnectionConfig::new()
@@ -96,7 +97,7 @@ pub(super) async fn connect(
     connection.map_err(cannot_connect)
 }
 
-fn client(
+fn create_client(
     settings: &RedisSettings,
     address: &RedisAddress,
     password: Option<&RedisPassword>,
@@ -163,7 +164,7 @@ impl MasterConnection {
         }
         connection.load_scripts().await?;
         if let Some(name) = &settings.client_name {
-            // The name only helps operators. A server may refuse it.
+            // The name only helps operators, so it does not matter if the server refuses it.
             drop(connection.query_one::<()>(redis::cmd("CLIENT").arg("SETNAME").arg(name)).await);
         }
         Ok(Self { term: role.term, ..connection })
@@ -287,7 +288,7 @@ mod tests {
         let client_tls = Some(ClientTlsConfig { client_cert: Vec::new(), client_key });
         let certificates = Some(TlsCertificates { client_tls, root_cert: None });
         let address = RedisAddress { host: "localhost".into(), port: 6379 };
-        let client = client(&RedisSettings::default(), &address, None, None, certificates);
+        let client = create_client(&RedisSettings::default(), &address, None, None, certificates);
         let error = client.expect_err("the key is invalid").to_string();
         assert!(error.contains("invalid PEM") && !error.contains("65, 65"), "{error}");
     }

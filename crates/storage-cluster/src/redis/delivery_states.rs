@@ -67,6 +67,7 @@ impl DeliveryStateStore {
         self.run(session, "remove", &[], false).await.map(|_| ())
     }
 
+    /// Runs an operation of `lua/delivery_state.lua`. With `durable`, also waits for a replica.
     async fn run(
         &self,
         session: &SessionRef,
@@ -82,7 +83,7 @@ impl DeliveryStateStore {
         call.arg(&session.epoch.to_be_bytes()).arg(operation).arg(state).ignore_errors();
         for _ in 0..ATTEMPTS {
             let (reply, connection) = self.shards.run_script(keys.slot, purpose, &call).await?;
-            let found = match reply {
+            let stored_state = match reply {
                 Value::Int(0) => None,
                 Value::Int(_) => return Err(StorageError::Fenced),
                 Value::BulkString(state) => Some(state),
@@ -92,7 +93,7 @@ impl DeliveryStateStore {
                 }
             };
             if !durable || connection.wait_for_replica(REPLICA_TIMEOUT).await? {
-                return Ok(found);
+                return Ok(stored_state);
             }
             metrics::REDIS_REPLICA_LATE.inc();
         }

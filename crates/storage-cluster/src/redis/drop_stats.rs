@@ -15,6 +15,10 @@ use super::shared_keys::SharedKeys;
 const ROWS_PER_COMMAND: usize = 500;
 /// Rows of a node that no longer updates them expire after a week.
 const EXPIRY_S: i64 = 7 * 24 * 3600;
+/// The set of the nodes that have rows.
+const NODES_KEY: &str = "dropped-nodes";
+/// Counts the calls of [`DropStats::delete`], so that the other nodes notice them.
+const DELETIONS_KEY: &str = "dropped-deletions";
 /// The value of `deletions` until this node has read the counter from Redis.
 const UNKNOWN: u64 = u64::MAX;
 
@@ -22,8 +26,7 @@ const UNKNOWN: u64 = u64::MAX;
 pub(super) struct ClusterDropStats {
     keys: SharedKeys,
     node: String,
-    /// The last value that this node has seen of a Redis counter. [`DropStats::delete`] increments
-    /// the counter, which tells the other nodes that their rows were deleted.
+    /// The value of [`DELETIONS_KEY`] when this node last saw it.
     deletions: AtomicU64,
 }
 
@@ -40,15 +43,15 @@ impl ClusterDropStats {
     ) -> Result<bool, StorageError> {
         let own_key = self.node_key(&self.node);
         let mut commands = Pipeline::new();
-        commands.get(self.keys.key("dropped-deletions"));
+        commands.get(self.keys.key(DELETIONS_KEY));
         if replace_all {
             commands.del(&own_key).ignore();
         }
         for chunk in rows.chunks(ROWS_PER_COMMAND) {
             commands.cmd("HSET").arg(&own_key).arg(chunk).ignore();
         }
-        if commands.len() > 1 {
-            commands.sadd(self.keys.key("dropped-nodes"), &self.node).ignore();
+        if replace_all || !rows.is_empty() {
+            commands.sadd(self.keys.key(NODES_KEY), &self.node).ignore();
             commands.expire(&own_key, EXPIRY_S).ignore();
         }
         let (deletions,): (Option<u64>,) = self.keys.run(&commands).await?;
@@ -87,7 +90,7 @@ impl ClusterDropStats {
     /// every recreated container has a new name. A node that still exists registers again when it
     /// writes rows.
     async fn unregister(&self, node: &str) -> Result<(), StorageError> {
-        let nodes = self.keys.key("dropped-nodes");
+        let nodes = self.keys.key(NODES_KEY);
         let mut remove = Pipeline::new();
         remove.srem(&nodes, node).ignore().exists(self.node_key(node));
         let (has_rows,): (bool,) = self.keys.run(&remove).await?;
@@ -100,7 +103,7 @@ impl ClusterDropStats {
 
     async fn delete_rows(&self) -> Result<(), StorageError> {
         let mut commands = Pipeline::new();
-        commands.cmd("INCR").arg(self.keys.key("dropped-deletions"));
+        commands.cmd("INCR").arg(self.keys.key(DELETIONS_KEY));
         for node in self.nodes().await? {
             commands.del(self.node_key(&node)).ignore();
         }
@@ -110,8 +113,7 @@ impl ClusterDropStats {
     }
 
     async fn nodes(&self) -> Result<Vec<String>, StorageError> {
-        let (nodes,) =
-            self.keys.run(Pipeline::new().smembers(self.keys.key("dropped-nodes"))).await?;
+        let (nodes,) = self.keys.run(Pipeline::new().smembers(self.keys.key(NODES_KEY))).await?;
         Ok(nodes)
     }
 

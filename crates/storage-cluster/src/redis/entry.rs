@@ -8,8 +8,8 @@
 //!
 //! Numbers are little endian. Lengths, counts and subscription ids are varints, with seven bits per
 //! byte. When a PUBREC arrives, a Lua script in Redis sets the lowest bit of the flags. The scripts
-//! also read the QoS and the expiry time. Fields that only the dispatcher needs, such as the packet
-//! id, are not included.
+//! also read the QoS and both times. Fields that only the dispatcher needs, such as the publisher's
+//! packet id, are not included.
 
 use std::sync::Arc;
 
@@ -19,20 +19,23 @@ use sluice_storage::{
     StorageError, put_varint,
 };
 
+// The bits of `flags`, which describe the delivery to the subscriber.
 const PUBREC_RECEIVED: u8 = 1;
 const QOS_SHIFT: u8 = 1;
 const RETAIN: u8 = 1 << 3;
 /// Identifies this version of the format.
 const VERSION: u8 = 1 << 4;
-const VERSION_BITS: u8 = 0b1101_0000;
+const VERSION_MASK: u8 = 0b1101_0000;
 /// The ID of a shared group follows the subscription ids.
 const HAS_GROUP: u8 = 1 << 5;
 
+// The bits of `message flags`, which describe the PUBLISH. The lowest two are its QoS.
 const MESSAGE_RETAIN: u8 = 1 << 2;
 const MESSAGE_WILL: u8 = 1 << 3;
 const MESSAGE_EXPIRES: u8 = 1 << 4;
 
-const U48: u64 = (1 << 48) - 1;
+const QOS_MASK: u8 = 0b11;
+const U48_MAX: u64 = (1 << 48) - 1;
 
 /// Encodes an entry. `expires_at_ms` is the entry's own expiry time, or else the default one.
 pub(super) fn encode(entry: &QueueEntry, expires_at_ms: u64) -> Vec<u8> {
@@ -44,19 +47,19 @@ pub(super) fn encode(entry: &QueueEntry, expires_at_ms: u64) -> Vec<u8> {
     let retain = if entry.delivery.retain { RETAIN } else { 0 };
     let group_flag = if entry.group.is_some() { HAS_GROUP } else { 0 };
     out.push(VERSION | group_flag | retain | entry.delivery.qos.bits() << QOS_SHIFT);
-    out.extend_from_slice(&expires_at_ms.min(U48).to_le_bytes()[..6]);
-    out.extend_from_slice(&batch.received_at_ms().min(U48).to_le_bytes()[..6]);
+    out.extend_from_slice(&expires_at_ms.min(U48_MAX).to_le_bytes()[..6]);
+    out.extend_from_slice(&batch.received_at_ms().min(U48_MAX).to_le_bytes()[..6]);
     put_varint(&mut out, entry.subscription_ids.len() as u64);
     entry.subscription_ids.iter().for_each(|id| put_varint(&mut out, u64::from(*id)));
     if let Some(group) = entry.group {
         out.extend_from_slice(&group.to_le_bytes());
     }
     put_bytes(&mut out, publisher);
-    let mut flags = view.qos.bits();
-    flags |= if view.retain { MESSAGE_RETAIN } else { 0 };
-    flags |= if view.kind == Kind::Will { MESSAGE_WILL } else { 0 };
-    flags |= if view.expiry_s.is_some() { MESSAGE_EXPIRES } else { 0 };
-    out.push(flags);
+    let mut message_flags = view.qos.bits();
+    message_flags |= if view.retain { MESSAGE_RETAIN } else { 0 };
+    message_flags |= if view.kind == Kind::Will { MESSAGE_WILL } else { 0 };
+    message_flags |= if view.expiry_s.is_some() { MESSAGE_EXPIRES } else { 0 };
+    out.push(message_flags);
     if let Some(expiry_s) = view.expiry_s {
         out.extend_from_slice(&expiry_s.to_le_bytes());
     }
@@ -83,13 +86,14 @@ impl EntryDecoder {
     pub(super) fn decode(&mut self, seq: u64, raw: &[u8]) -> Result<QueuedMessage, StorageError> {
         let mut input = FieldReader::new("a queue entry in Redis", raw);
         let flags = input.u8()?;
-        let qos = QoS::from_bits(flags >> QOS_SHIFT & 3).ok_or_else(|| invalid_qos(&input))?;
-        if flags & VERSION_BITS != VERSION {
+        let qos =
+            QoS::from_bits(flags >> QOS_SHIFT & QOS_MASK).ok_or_else(|| invalid_qos(&input))?;
+        if flags & VERSION_MASK != VERSION {
             return Err(input.damaged("unknown version"));
         }
         let expires_at_ms = read_u48(&mut input)?;
         let received_at_ms = read_u48(&mut input)?;
-        let subscription_ids = self.ids(&mut input)?;
+        let subscription_ids = self.read_subscription_ids(&mut input)?;
         let group = if flags & HAS_GROUP != 0 { Some(input.u64()?) } else { None };
         let publisher = self.publisher(read_text(&mut input)?);
         let message_flags = input.u8()?;
@@ -98,7 +102,7 @@ impl EntryDecoder {
         let properties = read_bytes(&mut input)?;
         let view = MessageView {
             kind: if message_flags & MESSAGE_WILL != 0 { Kind::Will } else { Kind::Publish },
-            qos: QoS::from_bits(message_flags & 3).ok_or_else(|| invalid_qos(&input))?,
+            qos: QoS::from_bits(message_flags & QOS_MASK).ok_or_else(|| invalid_qos(&input))?,
             retain: message_flags & MESSAGE_RETAIN != 0,
             packet_id: None,
             expiry_s,
@@ -120,7 +124,10 @@ impl EntryDecoder {
         })
     }
 
-    fn ids(&mut self, input: &mut FieldReader<'_>) -> Result<Arc<[u32]>, StorageError> {
+    fn read_subscription_ids(
+        &mut self,
+        input: &mut FieldReader<'_>,
+    ) -> Result<Arc<[u32]>, StorageError> {
         let count = input.varint()?;
         let mut ids = Vec::new();
         for _ in 0..count {
@@ -185,7 +192,7 @@ mod tests {
         };
         let samples = [
             ("plain", encode(&entry(None, None, &[]), 1_800_000_000_000)),
-            ("all_fields", encode(&entry(Some(9), Some(u64::MAX), &[7, 268_435_455]), U48)),
+            ("all_fields", encode(&entry(Some(9), Some(u64::MAX), &[7, 268_435_455]), U48_MAX)),
         ];
         compatibility::check(Path::new("src/redis/stored_entries"), &samples, |_, bytes| {
             let entry = EntryDecoder::default().decode(3, bytes).expect("can be read");

@@ -25,7 +25,7 @@ impl RedisExport {
         self.0.health.term_count()
     }
 
-    /// Visits the unacknowledged messages of each queue. Blocks.
+    /// Visits the unacknowledged messages of each queue, given by its key and incarnation. Blocks.
     pub(crate) fn read_queues(
         &self,
         runtime: &Handle,
@@ -43,6 +43,7 @@ impl RedisExport {
             let first = runtime.block_on(first).map_err(|_| unavailable("the node is stopping"))?;
             let (state, mut messages) = first?;
             while let Some(last) = messages.last().map(|message| message.seq) {
+                // Skip the messages that were appended after the first page was read.
                 for message in messages.iter().filter(|message| message.seq < state.next_seq) {
                     visit(queue, message, state.sent_id(message.seq))?;
                 }
@@ -55,6 +56,7 @@ impl RedisExport {
         Ok(())
     }
 
+    /// Reads the state of a queue, and a page of its messages after the sequence number `after`.
     async fn page(
         &self,
         queue: &QueueKey,

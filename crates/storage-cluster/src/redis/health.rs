@@ -63,7 +63,7 @@ impl RedisHealth {
         }
     }
 
-    /// Forgets masters that are not in this list.
+    /// Forgets the outages of servers that are not among `masters`.
     pub(super) fn retain(&self, masters: &[String]) {
         let mut inner = self.inner.lock();
         inner.unavailable.retain(|master, _| masters.contains(master));

@@ -10,8 +10,9 @@ use sluice_storage::QueueKey;
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
 /// Scripts compare longer ids by their digest, so that calls stay small.
-const MAX_INLINE_ID: usize = 64;
-const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+const MAX_INLINE_ID_BYTES: usize = 64;
+const BASE64_DIGITS: &[u8; 64] =
+    b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 /// The length of a hash tag: 128 bits, at six bits per base64 digit.
 const TAG_DIGITS: usize = 22;
 pub(super) const SLOTS: u16 = 16_384;
@@ -22,7 +23,7 @@ pub(super) struct RedisKeys {
     /// The hash tag as a number: the first half of the id's digest.
     pub(super) tag: u128,
     pub(super) slot: u16,
-    /// The common part of all keys, up to the closing brace.
+    /// The start of all keys of the queue: `<prefix>{<hash tag>}`.
     stem: Vec<u8>,
     /// A byte for the kind of the queue, followed by the id or its digest. Scripts compare this
     /// with the value stored in the queue.
@@ -56,7 +57,7 @@ impl KeyKind {
 
 impl RedisKeys {
     pub(super) fn new(prefix: &str, queue: &QueueKey) -> Self {
-        // Long and short ids have different kind bytes.
+        // The kind byte also tells whether `identity` contains the id or only its digest.
         let (short_kind, long_kind, id) = match queue {
             QueueKey::Device(id) => (b'c', b'C', id.as_str().as_bytes()),
             QueueKey::DeviceGroup(name) => (b'g', b'G', name.as_bytes()),
@@ -67,7 +68,7 @@ impl RedisKeys {
         hash.update([short_kind]);
         hash.update(id);
         let digest: [u8; 32] = hash.finalize().into();
-        let (identity, long_id) = if id.len() <= MAX_INLINE_ID {
+        let (identity, long_id) = if id.len() <= MAX_INLINE_ID_BYTES {
             ([&[short_kind], id].concat(), None)
         } else {
             ([&[long_kind], &digest[..]].concat(), Some(id.to_vec()))
@@ -75,7 +76,7 @@ impl RedisKeys {
         let mut first_half = [0; 16];
         first_half.copy_from_slice(&digest[..16]);
         let tag = u128::from_be_bytes(first_half);
-        let digits = digits(tag);
+        let digits = base64_digits(tag);
         let slot = slot(&digits);
         let mut stem = Vec::with_capacity(prefix.len() + TAG_DIGITS + 3);
         stem.extend_from_slice(prefix.as_bytes());
@@ -104,10 +105,10 @@ impl RedisKeys {
     }
 }
 
-fn digits(tag: u128) -> [u8; TAG_DIGITS] {
+fn base64_digits(tag: u128) -> [u8; TAG_DIGITS] {
     let mut digits = [0; TAG_DIGITS];
     for (index, digit) in digits.iter_mut().enumerate() {
-        *digit = DIGITS[(tag >> (6 * index)) as usize & 63];
+        *digit = BASE64_DIGITS[(tag >> (6 * index)) as usize & 63];
     }
     digits
 }
@@ -137,10 +138,10 @@ mod tests {
     #[test]
     fn different_ids_have_different_keys() {
         let long = "x".repeat(65_535);
-        let longer = format!("{}y", &long[1..]);
+        let similar = format!("{}y", &long[1..]);
         let ids = [
             "", " ", "a", "A", "a b", "a{b}", "{a}b", "{}", "a{", "}", "a:b", "a%2Fb", "../x", "é",
-            "e\u{301}", "a\u{0}", "c", "ca", &long, &longer,
+            "e\u{301}", "a\u{0}", "c", "ca", &long, &similar,
         ];
         let mut seen = HashSet::new();
         for id in ids {
@@ -151,10 +152,10 @@ mod tests {
             for keys in [client, group, application, shared] {
                 let key = keys.key(KeyKind::Meta);
                 assert_eq!(key.len(), 26);
-                assert!(keys.identity.len() <= 1 + MAX_INLINE_ID);
-                let inner = &key[2..24];
-                assert!(inner.iter().all(|byte| DIGITS.contains(byte)));
-                assert_eq!(keys.slot, slot(inner));
+                assert!(keys.identity.len() <= 1 + MAX_INLINE_ID_BYTES);
+                let hash_tag = &key[2..24];
+                assert!(hash_tag.iter().all(|byte| BASE64_DIGITS.contains(byte)));
+                assert_eq!(keys.slot, slot(hash_tag));
                 assert!(seen.insert(key), "{id:?} has the key of another id");
             }
         }

@@ -97,7 +97,7 @@ impl Redis {
         self.shards.health.problem()
     }
 
-    /// Returns a function that does the same as [`Self::problem`].
+    /// Returns [`Self::problem`] as a function that does not borrow the backend.
     pub fn health(&self) -> impl Fn() -> Option<String> + Send + Sync + 'static {
         let shards = Arc::clone(&self.shards);
         move || shards.health.problem()
@@ -141,8 +141,8 @@ impl Redis {
         let deadline = Instant::now() + timeout;
         let prefix = &self.shards.settings.prefix;
         // Every call needs keys, but this one is only a PING that waits for all earlier calls.
-        let any_queue = QueueKey::Device(ClientId::new(""));
-        let keys = Arc::new(RedisKeys::new(prefix, &any_queue));
+        let dummy_queue = QueueKey::Device(ClientId::new(""));
+        let keys = Arc::new(RedisKeys::new(prefix, &dummy_queue));
         let incomplete =
             || StorageError::Unavailable("Redis did not execute all calls before shutdown".into());
         // Two passes, because a call can move to a master whose pipelines were already drained.
@@ -165,10 +165,9 @@ impl Redis {
         Ok(())
     }
 
-    /// When a connection ends, it stores its final send position, which marks the entries that it
-    /// has sent. Opening the queue again marks that position as provisional. This method makes it
-    /// final again if nothing has been sent since, so that the next connection does not set DUP
-    /// needlessly.
+    /// Makes the send positions final again for queues that have sent nothing since they were
+    /// opened, so that their next connections do not set DUP needlessly. A connection stores its
+    /// final send position when it ends, and opening the queue makes that position provisional.
     fn restore_send_positions(&self) {
         for (epoch, position) in self.shards.open_queues.previous_positions() {
             let keys = Arc::new(RedisKeys::new(&self.shards.settings.prefix, &position.queue));

@@ -15,6 +15,7 @@ pub(super) struct OpenQueues {
 
 #[derive(Clone, Debug)]
 pub(super) struct OpenQueue {
+    /// The number of unacknowledged entries, as Redis last reported it.
     pub(super) depth: u64,
     /// The sequence number of the next entry.
     pub(super) next_seq: u64,

@@ -15,6 +15,11 @@ const SEQUENCE_BITS: u32 = 22;
 /// The reports of all nodes expire if no node renews them.
 const REPORT_EXPIRY_S: i64 = 3600;
 
+/// A hash with the report of each node.
+const REPORTS_KEY: &str = "nodes";
+/// A hash with the run of each node that has been asked to drain.
+const DRAIN_REQUESTS_KEY: &str = "drained";
+
 /// An entry of a stream: its id, and the name and the value of its only field.
 type StreamEntry = (String, (String, String));
 
@@ -44,6 +49,7 @@ impl EventStream {
         let ms = after >> SEQUENCE_BITS;
         let sequence = after % (1 << SEQUENCE_BITS);
         let mut range = Pipeline::new();
+        // The parenthesis excludes the entry at `after`.
         range.cmd("XRANGE").arg(&self.key).arg(format!("({ms}-{sequence}")).arg("+");
         range.arg("COUNT").arg(EVENTS_PER_PAGE);
         let (entries,): (Vec<StreamEntry>,) = self.keys.run(&range).await?;
@@ -79,17 +85,17 @@ impl ClusterNodeReports {
         Self { keys: SharedKeys::new(Arc::clone(&shards)), shards, node: node.to_owned() }
     }
 
-    async fn exchange_reports(&self, own: String) -> Result<Vec<String>, StorageError> {
-        let key = self.keys.key("nodes");
+    async fn exchange_reports(&self, own_report: String) -> Result<Vec<String>, StorageError> {
+        let key = self.keys.key(REPORTS_KEY);
         let mut commands = Pipeline::new();
-        commands.hset(&key, &self.node, own).ignore().expire(&key, REPORT_EXPIRY_S).ignore();
+        commands.hset(&key, &self.node, own_report).ignore().expire(&key, REPORT_EXPIRY_S).ignore();
         let (reports,) = self.keys.run(commands.hvals(&key)).await?;
         Ok(reports)
     }
 
     async fn remove_report(&self, node: &str) -> Result<(), StorageError> {
         let mut commands = Pipeline::new();
-        for name in ["nodes", "drained"] {
+        for name in [REPORTS_KEY, DRAIN_REQUESTS_KEY] {
             commands.hdel(self.keys.key(name), node).ignore();
         }
         self.keys.run(&commands).await
@@ -97,7 +103,7 @@ impl ClusterNodeReports {
 
     async fn store_drain_request(&self, node: &str, run: Option<u64>) -> Result<(), StorageError> {
         let mut commands = Pipeline::new();
-        let key = self.keys.key("drained");
+        let key = self.keys.key(DRAIN_REQUESTS_KEY);
         let command = match run {
             Some(run) => commands.hset(key, node, run),
             None => commands.hdel(key, node),
@@ -106,7 +112,8 @@ impl ClusterNodeReports {
     }
 
     async fn read_drain_requests(&self) -> Result<Vec<(String, u64)>, StorageError> {
-        let (nodes,) = self.keys.run(Pipeline::new().hgetall(self.keys.key("drained"))).await?;
+        let (nodes,) =
+            self.keys.run(Pipeline::new().hgetall(self.keys.key(DRAIN_REQUESTS_KEY))).await?;
         Ok(nodes)
     }
 
@@ -119,14 +126,15 @@ impl ClusterNodeReports {
         }
         Ok(StorageUse {
             used_bytes: masters.iter().map(|master| master.used_bytes).sum(),
+            // `None` if any master has no memory limit.
             free_bytes: masters.iter().map(|master| master.free_bytes).sum(),
         })
     }
 }
 
 impl NodeReports for ClusterNodeReports {
-    fn exchange(&self, own: String) -> BoxFuture<'_, Result<Vec<String>, StorageError>> {
-        Box::pin(self.exchange_reports(own))
+    fn exchange(&self, own_report: String) -> BoxFuture<'_, Result<Vec<String>, StorageError>> {
+        Box::pin(self.exchange_reports(own_report))
     }
 
     fn remove<'a>(&'a self, node: &'a str) -> BoxFuture<'a, Result<(), StorageError>> {

@@ -22,13 +22,15 @@ use tokio::time::Instant;
 use super::connection::{MasterConnection, MasterTerm, refused, unavailable};
 use super::keys::{KeyKind, RedisKeys};
 use super::open_queues::OpenQueues;
-use super::recent_writes::RecentWrite;
+use super::recent_writes::{QueueBefore, RecentWrite};
 use super::script::Script;
 use super::sentinel;
 use super::shards::{ConnectionPurpose, Shard, Shards};
 
 const CALLS_PER_PIPELINE: usize = 256;
-/// The delay between retries while a master is unavailable.
+/// The size of a sequence number in the arguments and replies of the scripts.
+pub(super) const SEQ_BYTES: usize = 6;
+/// While a master is unavailable, the delay between retries doubles from this to the maximum.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(1000);
 /// The timeout of one WAIT command. The command is repeated until a replica has the writes.
@@ -69,7 +71,7 @@ pub(super) enum SendPositionKind {
 
 pub(super) enum QueueOperation {
     Open {
-        /// Other nodes may still have to replay writes after a failover.
+        /// Whether other nodes may still have to replay writes after a failover.
         is_recovering: bool,
     },
     Read {
@@ -97,9 +99,10 @@ pub(super) enum QueueOperation {
     },
     /// Returns the queue's depth and the time of its oldest message, for an administrator.
     Summary,
-    /// Does nothing. The reply arrives once all earlier calls for the same queue have been executed.
+    /// Does nothing. Completes once Redis has executed all earlier calls for the same queue.
     Barrier,
-    /// Like `Barrier`, but for all queues. It stays on its master even if earlier calls move.
+    /// Like `Barrier`, but for all queues of one master. It stays there even if earlier calls move
+    /// to another master.
     BarrierAll,
 }
 
@@ -275,7 +278,9 @@ impl Call {
             | QueueOperation::BarrierAll => {
                 return None;
             }
-            QueueOperation::Ack { seqs, .. } | QueueOperation::Received { seqs } => 6 * seqs.len(),
+            QueueOperation::Ack { seqs, .. } | QueueOperation::Received { seqs } => {
+                SEQ_BYTES * seqs.len()
+            }
             QueueOperation::Open { .. }
             | QueueOperation::Reserve { .. }
             | QueueOperation::Remove
@@ -286,7 +291,8 @@ impl Call {
             keys: Arc::clone(&self.keys),
             command: command.clone(),
             // `if_executed` replaces the 0 with the sequence number from the reply.
-            queue_before: is_open.then_some((self.incarnation, 0)),
+            queue_before: is_open
+                .then_some(QueueBefore { incarnation: self.incarnation, next_seq: 0 }),
             repeated: 0,
             removes_entries: matches!(
                 self.operation,
@@ -308,6 +314,7 @@ impl Call {
             (ReplyWaiter::None, Value::Int(dropped @ 1..)) if is_removal => {
                 self.keys.count_dropped(DropReason::SessionEnded, dropped as u64);
             }
+            // The only other calls without a waiter are acknowledgements.
             (ReplyWaiter::None, Value::Int(depth @ 0..)) if !is_removal => {
                 open_queues.set_depth(self.keys.tag, depth as u64);
             }
@@ -333,11 +340,11 @@ pub(super) fn script_call(script: Script, keys: &RedisKeys) -> Cmd {
     cmd
 }
 
-/// Packs sequence numbers into 6 bytes each.
 fn pack_seqs(seqs: &[u64]) -> Vec<u8> {
-    let mut packed = Vec::with_capacity(6 * seqs.len() + 4);
+    // `Reserve` appends four more bytes.
+    let mut packed = Vec::with_capacity(SEQ_BYTES * seqs.len() + 4);
     for seq in seqs {
-        packed.extend_from_slice(&seq.to_le_bytes()[..6]);
+        packed.extend_from_slice(&seq.to_le_bytes()[..SEQ_BYTES]);
     }
     packed
 }
@@ -497,10 +504,11 @@ impl RecentWrite {
     fn if_executed(self, reply: &Value) -> Option<Self> {
         match (reply, self.queue_before) {
             (Value::ServerError(_), _) => None,
-            // The reply to `Open` contains the next sequence number of the queue.
-            (Value::Array(fields), Some((incarnation, _))) => match fields.get(3) {
+            // Field 3 of the reply to `Open` is the next sequence number (`lua/open.lua`).
+            (Value::Array(fields), Some(before)) => match fields.get(3) {
                 Some(Value::Int(next_seq)) => {
-                    Some(Self { queue_before: Some((incarnation, *next_seq as u64)), ..self })
+                    let queue_before = Some(QueueBefore { next_seq: *next_seq as u64, ..before });
+                    Some(Self { queue_before, ..self })
                 }
                 Some(_) | None => None,
             },
@@ -595,7 +603,7 @@ async fn wait_for_replica(
         // No replica has confirmed. One may have been promoted to master, so ask the Sentinels.
         sentinel::poll(&shards.settings).await.confirm(&connection.address)?;
         // Or the replica may have disconnected. `role` checks whether the server still has
-        // replicas, so that we do not wait forever.
+        // replicas, so that this loop does not wait forever.
         if !connection.role().await?.is_master {
             return Err(unavailable("the server is no longer the Redis master"));
         }

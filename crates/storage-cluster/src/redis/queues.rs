@@ -18,7 +18,7 @@ use super::connection::unavailable;
 use super::entry::EntryDecoder;
 use super::keys::RedisKeys;
 use super::open_queues::{OpenQueue, PreviousSendPosition};
-use super::pipeline::{Call, QueueOperation, ReplyWaiter, SendPositionKind};
+use super::pipeline::{Call, QueueOperation, ReplyWaiter, SEQ_BYTES, SendPositionKind};
 use super::shards::Shards;
 
 pub(super) struct RedisQueues {
@@ -52,7 +52,7 @@ impl RedisQueues {
         }
     }
 
-    /// Queues a call immediately. The returned receiver gets the reply.
+    /// Queues a call without waiting. The returned receiver gets the reply.
     fn call(
         &self,
         keys: Arc<RedisKeys>,
@@ -99,8 +99,10 @@ impl RedisQueues {
         if number(0)? == 0 {
             return Err(StorageError::Fenced);
         }
-        keys.count_dropped(DropReason::SessionEnded, number(1)?);
-        keys.count_dropped(DropReason::QueueLimitExceeded, number(2)?);
+        let of_earlier_session = number(1)?;
+        keys.count_dropped(DropReason::SessionEnded, of_earlier_session);
+        let trimmed = number(2)?;
+        keys.count_dropped(DropReason::QueueLimitExceeded, trimmed);
         let Some(Value::BulkString(id_ranges)) = fields.get(7) else { return Err(unexpected()) };
         let state = QueueState {
             incarnation,
@@ -109,9 +111,10 @@ impl RedisQueues {
             id_ranges: parse_ranges(id_ranges)?,
         };
         let has_final_position = number(6)? == 1;
-        // The connection that reserved these ids may have ended before the reservation reached a
+        let reported_sent_below = number(8)?;
+        // An earlier connection may have ended before its reservation of packet ids reached a
         // replica. Repeat the reservation, and wait for a replica to confirm it.
-        if let Some(range) = state.unconfirmed_range(number(8)?) {
+        if let Some(range) = state.unconfirmed_range(reported_sent_below) {
             let reserve = QueueOperation::Reserve { range };
             let replicated = self.call(Arc::clone(&keys), incarnation, epoch, reserve);
             let no_replica = |_| unavailable("no Redis replica is responding");
@@ -181,18 +184,21 @@ impl RedisQueues {
     }
 }
 
+/// Parses reserved packet ids. Each range consists of its first sequence number, its first id
+/// (`u16`) and its length (`u16`).
 pub(super) fn parse_ranges(raw: &[u8]) -> Result<Vec<PacketIdRange>, StorageError> {
     let range = |raw: &[u8]| {
+        let (seq, ids) = raw.split_at(SEQ_BYTES);
         let mut first_seq = [0; 8];
-        first_seq[..6].copy_from_slice(&raw[..6]);
-        let first_id = PacketId::new(u16::from_le_bytes([raw[6], raw[7]]));
+        first_seq[..SEQ_BYTES].copy_from_slice(seq);
+        let first_id = PacketId::new(u16::from_le_bytes([ids[0], ids[1]]));
         Ok(PacketIdRange {
             first_seq: u64::from_le_bytes(first_seq),
             first_id: first_id.ok_or_else(unexpected)?,
-            count: u16::from_le_bytes([raw[8], raw[9]]),
+            count: u16::from_le_bytes([ids[2], ids[3]]),
         })
     };
-    raw.chunks_exact(10).map(range).collect()
+    raw.chunks_exact(SEQ_BYTES + 4).map(range).collect()
 }
 
 /// Parses the entries of a page. First come `parked` pairs of sequence number and entry: old
@@ -248,7 +254,8 @@ impl DurableQueues for RedisQueues {
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let keys = self.keys(queue);
         // If the queue is not open here, another node may have it open. In that case, use the
-        // current time: it exceeds all earlier sequence numbers, so it is safe for every node.
+        // time in milliseconds: it exceeds all earlier sequence numbers, so it is safe for every
+        // node.
         let next_seq = self.shards.open_queues.next_seq(keys.tag).unwrap_or_else(wall_ms);
         let restored = self.call(keys, incarnation, 0, QueueOperation::Restore { next_seq });
         Box::pin(async move { receive(restored).await.map(|_| ()) })

@@ -21,18 +21,17 @@ use super::keys::RedisKeys;
 const RECENT_WRITES_BYTES: usize = 64 << 20;
 
 /// Estimated memory of a command, without its arguments.
-const OVERHEAD: usize = 512;
+const COMMAND_OVERHEAD: usize = 512;
 
-static DISCARDED: Throttle = Throttle::per_minute();
+static DISCARD_LOG_THROTTLE: Throttle = Throttle::per_minute();
 
 /// A command that a master has executed.
 #[derive(Debug)]
 pub(super) struct RecentWrite {
     pub(super) keys: Arc<RedisKeys>,
     pub(super) command: Cmd,
-    /// For an open or an append: the session's incarnation, and the next sequence number of the
-    /// queue before this write.
-    pub(super) queue_before: Option<(u64, u64)>,
+    /// Set only for writes that open a queue or append to it.
+    pub(super) queue_before: Option<QueueBefore>,
     /// How many entries the append contained, if all of them were already in the queue; otherwise
     /// 0. The reply to such an append does not show which sequence numbers the entries have.
     pub(super) repeated: u64,
@@ -42,6 +41,13 @@ pub(super) struct RecentWrite {
     pub(super) opens_backlog: bool,
     /// The approximate size of the command's arguments.
     pub(super) bytes: usize,
+}
+
+/// The state of a queue before a write. A replay restores it if the new master has lost it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct QueueBefore {
+    pub(super) incarnation: u64,
+    pub(super) next_seq: u64,
 }
 
 /// The recent writes to one master. Above [`RECENT_WRITES_BYTES`], the oldest are discarded.
@@ -82,21 +88,21 @@ impl RecentWrites {
         let now = Instant::now();
         let mut inner = self.inner.lock();
         for write in writes {
-            inner.bytes += write.bytes + OVERHEAD;
+            inner.bytes += write.bytes + COMMAND_OVERHEAD;
             inner.writes.push_back((now, Arc::new(write)));
         }
         let mut over_limit = false;
         while let Some((at, write)) = inner.writes.front() {
-            let old = now.duration_since(*at) > self.window;
-            if !old && inner.bytes <= RECENT_WRITES_BYTES {
+            let is_expired = now.duration_since(*at) > self.window;
+            if !is_expired && inner.bytes <= RECENT_WRITES_BYTES {
                 break;
             }
-            over_limit |= !old;
-            inner.bytes -= write.bytes + OVERHEAD;
+            over_limit |= !is_expired;
+            inner.bytes -= write.bytes + COMMAND_OVERHEAD;
             inner.writes.pop_front();
         }
         drop(inner);
-        if over_limit && let Some(suppressed) = DISCARDED.ready() {
+        if over_limit && let Some(suppressed) = DISCARD_LOG_THROTTLE.ready() {
             tracing::info!(
                 limit_bytes = RECENT_WRITES_BYTES,
                 suppressed,
@@ -111,7 +117,7 @@ impl RecentWrites {
         let all = std::mem::take(&mut inner.writes);
         let (taken, kept): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|(_, write)| selects(write.keys.slot));
-        inner.bytes -= taken.iter().map(|(_, write)| write.bytes + OVERHEAD).sum::<usize>();
+        inner.bytes -= taken.iter().map(|(_, write)| write.bytes + COMMAND_OVERHEAD).sum::<usize>();
         inner.writes = kept.into();
         taken
     }
@@ -120,13 +126,14 @@ impl RecentWrites {
     fn put_back(&self, writes: Vec<(Instant, Arc<RecentWrite>)>) {
         let now = Instant::now();
         let mut inner = self.inner.lock();
-        inner.bytes += writes.iter().map(|(_, write)| write.bytes + OVERHEAD).sum::<usize>();
+        inner.bytes +=
+            writes.iter().map(|(_, write)| write.bytes + COMMAND_OVERHEAD).sum::<usize>();
         inner.writes.extend(writes.into_iter().map(|(_, write)| (now, write)));
     }
 }
 
-/// For each queue and incarnation, the sequence number at which the replay starts. A new master may
-/// not have the queue, or may have lost its newest entries.
+/// For each queue (by hash tag and incarnation), the sequence number at which the replay starts.
+/// A new master may not have the queue, or may have lost its newest entries.
 ///
 /// Writes that open the backlog of a shared group are ignored. All nodes append the same entries to
 /// a backlog. So after a lagging node has opened it, the node may still append entries that other
@@ -136,7 +143,7 @@ pub(super) fn first_seqs(
 ) -> HashMap<(u128, u64), ReplayStart> {
     let mut first_seqs = HashMap::new();
     for (_, write) in writes.iter().rev().filter(|(_, write)| !write.opens_backlog) {
-        let Some((incarnation, next_seq)) = write.queue_before else { continue };
+        let Some(QueueBefore { incarnation, next_seq }) = write.queue_before else { continue };
         let start = first_seqs.entry((write.keys.tag, incarnation));
         start.or_insert(ReplayStart::new(next_seq)).include(next_seq, write.repeated);
     }
@@ -177,7 +184,8 @@ mod tests {
         recent.add([write(4)]);
         tokio::time::advance(Duration::from_secs(6)).await;
         recent.add([write(5)]);
-        let sizes: Vec<usize> = recent.take(|_| true).iter().map(|(_, one)| one.bytes).collect();
+        let sizes: Vec<usize> =
+            recent.take(|_| true).iter().map(|(_, write)| write.bytes).collect();
         assert_eq!(sizes, [5]);
     }
 
@@ -186,10 +194,8 @@ mod tests {
     #[tokio::test]
     async fn repeated_entries_keep_their_sequence_numbers_in_a_replay() {
         let appended = |next_seq, repeated| {
-            (
-                Instant::now(),
-                Arc::new(RecentWrite { queue_before: Some((1, next_seq)), repeated, ..write(1) }),
-            )
+            let queue_before = Some(QueueBefore { incarnation: 1, next_seq });
+            (Instant::now(), Arc::new(RecentWrite { queue_before, repeated, ..write(1) }))
         };
         let first_seq =
             |writes: &[_]| first_seqs(writes).into_values().next().map(|start| start.seq);
@@ -202,7 +208,8 @@ mod tests {
     /// Other nodes have stored the entries 1 to 3 of a backlog, and this node opens it afterwards.
     #[tokio::test]
     async fn opening_a_backlog_does_not_determine_where_a_replay_starts() {
-        let open = RecentWrite { queue_before: Some((1, 4)), opens_backlog: true, ..write(0) };
+        let queue_before = Some(QueueBefore { incarnation: 1, next_seq: 4 });
+        let open = RecentWrite { queue_before, opens_backlog: true, ..write(0) };
         assert!(first_seqs(&[(Instant::now(), Arc::new(open))]).is_empty());
     }
 

@@ -494,7 +494,7 @@ async fn replay(
         for (_, write) in batch {
             // The new master may lack the queue, or the entries before the first replayed write. So
             // first restore the queue and its next sequence number.
-            if let Some((incarnation, _)) = write.queue_before
+            if let Some(incarnation) = write.queue_before.map(|before| before.incarnation)
                 && let Some(start) = first_seqs.remove(&(write.keys.tag, incarnation))
             {
                 let mut restore = script_call(Script::Restore, &write.keys);
