@@ -33,16 +33,16 @@ struct WindowTokens {
 impl WindowTokens {
     fn refill(&mut self, now: Instant) {
         let Window { capacity, period } = self.window;
-        let nanos = period.as_nanos().max(1);
-        let passed = now.duration_since(self.refilled_until).as_nanos();
-        let fresh = passed * u128::from(capacity) / nanos;
-        if u128::from(self.tokens) + fresh >= u128::from(capacity) {
+        let period_ns = period.as_nanos().max(1);
+        let elapsed_ns = now.duration_since(self.refilled_until).as_nanos();
+        let new_tokens = elapsed_ns * u128::from(capacity) / period_ns;
+        if u128::from(self.tokens) + new_tokens >= u128::from(capacity) {
             self.tokens = capacity;
             self.refilled_until = now;
-        } else if fresh > 0 {
-            self.tokens += fresh as u64;
-            let spent = fresh * nanos / u128::from(capacity);
-            self.refilled_until += Duration::from_nanos(spent as u64);
+        } else if new_tokens > 0 {
+            self.tokens += new_tokens as u64;
+            let refilled_ns = new_tokens * period_ns / u128::from(capacity);
+            self.refilled_until += Duration::from_nanos(refilled_ns as u64);
         }
     }
 }

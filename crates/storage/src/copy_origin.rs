@@ -23,8 +23,8 @@ pub struct GroupDecision {
 pub struct SourceQueue {
     pub queue: QueueKey,
     pub incarnation: u64,
-    /// For the queue of a session in a cluster: the message is moved only if this is still the
-    /// session's latest connection.
+    /// For the queue of a session in a cluster: the message is moved only if the connection with
+    /// this epoch is still the session's latest.
     pub epoch: Option<u64>,
 }
 

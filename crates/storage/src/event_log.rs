@@ -1,5 +1,5 @@
-//! Monitoring data shared by all nodes: event logs and node status reports. Nothing depends on it,
-//! so it may be lost.
+//! Monitoring data shared by all nodes: event logs and node status reports. It is only for
+//! operators, so a store may lose it.
 
 use super::traits::{BoxFuture, StorageError};
 

@@ -21,10 +21,10 @@ pub type VisitQueued<'a> =
 
 /// Reads the storage of a cluster without affecting queues or connections.
 pub trait ClusterExport: Send + Sync {
-    /// All records that any node has stored so far are below this log offset. Blocks.
+    /// Returns a log offset above all records that any node has stored so far. This call blocks.
     fn log_end(&self) -> Result<u64, StorageError>;
 
-    /// This node has read the log up to this offset.
+    /// Returns the offset up to which this node has read the log.
     fn read_to(&self) -> u64;
 
     /// A counter that increases whenever this node notices a restart or failover of Redis.
@@ -32,7 +32,7 @@ pub trait ClusterExport: Send + Sync {
 
     /// Visits the unacknowledged messages of each queue (given by key and incarnation) in order.
     /// Messages added after the queue's first page was read are omitted. A queue that does not
-    /// exist is empty. One page of each queue can be in memory at the same time. Blocks.
+    /// exist is empty. One page of each queue can be in memory at the same time. This call blocks.
     fn read_queues(
         &self,
         queues: &[(QueueKey, u64)],
@@ -45,13 +45,14 @@ pub trait ClusterExport: Send + Sync {
 }
 
 impl QueueState {
-    /// The packet id of an entry that may have been sent.
+    /// The packet id of an entry that may have been sent. `None` for all other entries.
     pub fn sent_id(&self, seq: u64) -> Option<PacketId> {
         if seq >= self.sent_below {
             return None;
         }
         self.id_ranges.iter().rev().find_map(|range| {
             let index = seq.checked_sub(range.first_seq).filter(|at| *at < range.count.into())?;
+            // Packet ids wrap around from 65,535 to 1.
             let id = (u64::from(range.first_id.get()) - 1 + index) % u64::from(u16::MAX) + 1;
             PacketId::new(id as u16)
         })
@@ -65,6 +66,7 @@ pub struct ReturnedMessages(Mutex<Collected>);
 
 #[derive(Debug, Default)]
 struct Collected {
+    /// Each message with the hash of its group's filter.
     messages: Vec<(u64, MessageRef)>,
     /// The entries collected so far, for deduplication: several nodes can return the same entry.
     entries: HashSet<(Arc<SourceQueue>, u64)>,

@@ -23,8 +23,8 @@ pub struct Peers {
     fenced: watch::Sender<Option<String>>,
     failures: Mutex<FailureDetector>,
     started: Instant,
-    /// Whether this run has read its own `Joined` record. From then on, not being a member means
-    /// that it is fenced.
+    /// Whether this run has read its own `Joined` record. From then on, it is fenced as soon as it
+    /// is no longer a member.
     joined: AtomicBool,
     has_seen_other_heartbeat: AtomicBool,
     /// The offset of this node's last stored commit. The next heartbeat reports it.
@@ -37,7 +37,8 @@ pub struct Peers {
 
 impl Peers {
     /// `members` is the state at the position where this node starts to read the log. An earlier
-    /// run of this node has routed everything below `decided_below`.
+    /// run of this node has routed everything below `decided_below`. Another node has failed after
+    /// `timeout_ms` without a heartbeat.
     pub fn new(
         node: &str,
         run: u64,
@@ -137,7 +138,7 @@ impl Peers {
         }
     }
 
-    /// Applies a membership record of the log.
+    /// Applies a record that `run` has written at `position`. Every record counts as a heartbeat.
     pub fn apply(&self, position: u64, run: u64, record: &MembershipRecord) {
         let now_ms = self.now_ms();
         match run == self.run {

@@ -24,17 +24,17 @@ impl AppendCallback for OneshotCallback {
 pub struct PendingAppend {
     receiver: oneshot::Receiver<AppendOutcome>,
     /// The outcome is cached, because the channel returns it only once.
-    known: Option<AppendOutcome>,
+    cached: Option<AppendOutcome>,
 }
 
 impl PendingAppend {
     /// Waits for the outcome. Can be called again after it has returned. Cancel safe: yes.
     pub async fn outcome(&mut self) -> AppendOutcome {
-        if let Some(known) = self.known {
-            return known;
+        if let Some(cached) = self.cached {
+            return cached;
         }
         let outcome = (&mut self.receiver).await.unwrap_or(AppendOutcome::InDoubt);
-        self.known = Some(outcome);
+        self.cached = Some(outcome);
         outcome
     }
 }
@@ -42,7 +42,7 @@ impl PendingAppend {
 /// Returns a callback to pass to one append, and a [`PendingAppend`] that waits for its outcome.
 pub fn pending_append() -> (Arc<dyn AppendCallback>, PendingAppend) {
     let (sender, receiver) = oneshot::channel();
-    (Arc::new(OneshotCallback(Mutex::new(Some(sender)))), PendingAppend { receiver, known: None })
+    (Arc::new(OneshotCallback(Mutex::new(Some(sender)))), PendingAppend { receiver, cached: None })
 }
 
 /// A callback that only logs failures. The string describes the data, for the log line.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::ClientId;
 
-/// The client ids of integrations begin with this. Clients cannot use such an id.
+/// The prefix of every integration's client id. Clients cannot use such an id.
 pub const INTEGRATION_PREFIX: &str = "$integration/";
 
 /// Whether a client id belongs to an integration.

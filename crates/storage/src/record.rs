@@ -25,14 +25,18 @@ use super::traits::StorageError;
 /// The only supported version of the batch format.
 pub const BATCH_VERSION: u8 = 1;
 
-const HEADER: usize = 28;
+/// The size of the fields before the client id.
+const HEADER_BYTES: usize = 28;
 /// Batches of at least this size release their unused capacity.
 const MIN_SHRINK_BYTES: usize = 4096;
+
+// The flags of a message.
 const QOS: u8 = 0b0000_0011;
 const RETAIN: u8 = 0b0000_0100;
 const WILL: u8 = 0b0000_1000;
 const RELEASE: u8 = 0b0001_0000;
 const EXPIRES: u8 = 0b0010_0000;
+const UNUSED_FLAGS: u8 = 0b1100_0000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publisher {
@@ -60,8 +64,10 @@ pub enum Kind {
     Release,
 }
 
+/// The decoded header of a message.
 #[derive(Clone, Copy)]
 struct BatchEntry {
+    /// The offset of the topic in the batch. Properties and payload follow it.
     topic_at: u32,
     properties_len: u32,
     payload_len: u32,
@@ -192,7 +198,7 @@ impl Batch {
 
     pub fn parse(body: Bytes) -> Result<Self, StorageError> {
         let mut reader = FieldReader::open("batch", &body, BATCH_VERSION)?;
-        reader.u8()?;
+        let _reserved = reader.u8()?;
         let id_len = reader.u16()?;
         let incarnation = reader.u64()?;
         let epoch = reader.u64()?;
@@ -231,7 +237,8 @@ impl BatchEntry {
 fn allocated(bytes: usize) -> usize {
     const LARGE: usize = 16 * 1024;
     const PAGE: usize = 4096;
-    let below = bytes.max(128) - 1;
+    const SMALLEST: usize = 128;
+    let below = bytes.max(SMALLEST) - 1;
     let step = 1 << (below.ilog2() - 2);
     let rounded = below / step * step + step;
     if rounded < LARGE { rounded } else { rounded + PAGE }
@@ -291,7 +298,7 @@ pub struct BatchBuilder {
 impl BatchBuilder {
     pub fn new(publisher: Arc<Publisher>, received_at_ms: u64) -> Self {
         let id = publisher.client_id.as_str().as_bytes();
-        let mut body = Vec::with_capacity(HEADER + id.len());
+        let mut body = Vec::with_capacity(HEADER_BYTES + id.len());
         body.extend_from_slice(&[BATCH_VERSION, 0]);
         body.extend_from_slice(&(id.len() as u16).to_le_bytes());
         body.extend_from_slice(&publisher.incarnation.to_le_bytes());
@@ -392,7 +399,7 @@ impl BatchEntry {
     /// `batch_len` is the size of the whole batch.
     fn read(reader: &mut FieldReader<'_>, batch_len: usize) -> Result<Self, StorageError> {
         let flags = reader.u8()?;
-        if flags & QOS == QOS || flags & 0b1100_0000 != 0 {
+        if flags & QOS == QOS || flags & UNUSED_FLAGS != 0 {
             return Err(reader.damaged(&format!("unknown message flags {flags:#04x}")));
         }
         let packet_id = reader.u16()?;

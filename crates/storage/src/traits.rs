@@ -105,8 +105,8 @@ pub enum LogItem {
     Publishes(Arc<Batch>),
     /// Copies that a node has created and addressed to one queue or session: retained messages, and
     /// messages of a shared group for the selected member. `incarnation` is that of the queue or
-    /// session. Routing also uses this record to note copies that a rate limit has refused and,
-    /// without any copies, to fence a client's queue or to delete a group's backlog.
+    /// session. Routing also records copies that a rate limit has refused in this way. A record
+    /// without any copies fences a client's queue, or deletes a group's backlog.
     Addressed { to: QueueKey, incarnation: u64, batch: Arc<Batch>, copies: Arc<[AddressedCopy]> },
 }
 
@@ -126,6 +126,7 @@ pub struct AddressedCopy {
     pub origin: CopyOrigin,
 }
 
+/// Consecutive records of the log, as the consumer reads them. Each item has its own [`Batch`].
 #[derive(Clone, Debug)]
 pub struct LogBatch {
     /// The incarnation of the log.
@@ -167,8 +168,8 @@ pub struct Committed {
 ///   the consumer, in the same order. `append` never blocks, so the caller must limit the number of
 ///   pending appends.
 /// * A `Durable` append completes once the record would survive a crash, and an `Unsynced` one when
-///   its position is known. The consumer sees a batch only after its append has completed as
-///   `Stored`.
+///   its position is known. The consumer sees a batch only once it is stored in this way, which
+///   can also be true of an append that completes as `InDoubt`.
 /// * After a crash, the log contains every `Durable` record that was reported as `Stored`. It may
 ///   contain others.
 /// * A record is kept until every consumer has committed it and no queue points to it (IN-8).
@@ -356,9 +357,10 @@ pub struct Resolver {
 
 /// Tables of key-value rows.
 ///
-/// * `put` stores all its rows or none, in order. The positions of a key only increase, even across
-///   restarts. `Unsynced` rows are ordered with the durable rows of the same key and are applied
-///   without waiting for the storage medium. A restart may lose them.
+/// * `put` stores all its rows or none, in order, and applies them together.
+/// * For each key, puts complete in order, and positions only increase, even across restarts.
+/// * `Unsynced` rows are ordered with the durable rows of the same key and are applied without
+///   waiting for the storage medium. A restart may lose them.
 /// * A retained message and its row are in the same record, or the row directly follows the
 ///   message.
 /// * `load` visits the newest row of every key, with its position. Call it before `observe`, and
@@ -367,7 +369,6 @@ pub struct Resolver {
 ///   consumer's last commit. Later durable rows follow in order: subscriptions when `observe` is
 ///   called, and retained messages when the consumer reaches them. This ensures that the records
 ///   after the commit are routed as they were the first time.
-/// * The rows of one `put` are applied together. For each key, puts complete in order.
 pub trait TableStore: Send + Sync {
     fn put(
         &self,
@@ -425,8 +426,8 @@ pub struct QueuePointer {
     pub delivery: Delivery,
 }
 
-/// The result of an append. The first `skipped` entries were already in the queue, because of a
-/// replay. The others have the sequence numbers `first_seq`, `first_seq + 1`, …
+/// The result of a [`QueueAppend`]. The first `skipped` entries were already in the queue, because
+/// of a replay. The others have the sequence numbers `first_seq`, `first_seq + 1`, …
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Appended {
     Added {
@@ -469,6 +470,7 @@ impl QueueState {
     }
 }
 
+/// A [`QueueEntry`] that was read from its queue.
 #[derive(Clone, Debug)]
 pub struct QueuedMessage {
     pub seq: u64,
@@ -481,6 +483,7 @@ pub struct QueuedMessage {
     pub received: bool,
 }
 
+/// The result of [`DurableQueues::read`].
 #[derive(Clone, Debug, Default)]
 pub struct Page {
     /// Unacknowledged messages in the order of their sequence numbers.
@@ -541,8 +544,8 @@ pub struct IntegrationProgress {
 ///   message is sent again with DUP=1. `mark_received` and `reserve_ids` are durable once their
 ///   callbacks report `Stored`. Until then, PUBREL must not be sent, and the packet ids must not be
 ///   used.
-/// * Every call carries the session's incarnation. Calls with a different one have no effect, and
-///   `read` returns `Fenced`, as it does if the queue does not exist.
+/// * Calls with a different incarnation than the queue's have no effect, except those that open
+///   it. `read` then returns `Fenced`, as it does if the queue does not exist.
 pub trait DurableQueues: Send + Sync {
     /// Opens the queue for the connection with this epoch, and creates it if necessary. If it
     /// belongs to another incarnation, its messages are removed and counted as `Session ended`

@@ -16,8 +16,7 @@ use super::drop_stats;
 /// Maximum number of counters of one connection. Drops without a counter go through
 /// `record_dropped`, which takes a lock.
 const COUNTERS_PER_CONNECTION: usize = 4;
-/// Maximum number of counters of all connections together. Beyond it, `record_dropped` is used,
-/// too.
+/// Maximum number of counters of all connections together.
 const COUNTERS_MAX: usize = 100_000;
 
 /// Drops that the statistics task has not collected yet.

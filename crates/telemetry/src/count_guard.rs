@@ -24,7 +24,7 @@ mod tests {
     use super::super::metrics::PAUSED_READERS;
     use super::*;
 
-    /// MET-1.
+    /// MET-1: a gauge stays correct if a task is aborted.
     #[tokio::test]
     async fn an_aborted_task_is_no_longer_counted() {
         let before = PAUSED_READERS.get();

@@ -59,8 +59,8 @@ pub struct DroppedRow {
 }
 
 impl DroppedRow {
-    /// Encodes the row as key and value, to share it with other nodes. Neither client ids nor
-    /// topics contain U+0000, which separates them.
+    /// Encodes the row as key and value, to share it with other nodes. The fields of the key are
+    /// separated by U+0000, which cannot occur in client ids and topics.
     pub fn to_pair(&self) -> (Vec<u8>, Vec<u8>) {
         let direction = match self.direction {
             Direction::Inbound => "in",
@@ -138,13 +138,20 @@ impl RowTotals {
 
 type DropKind = (DropReason, Direction);
 
-type Map<V> = HashMap<Key, V, RandomState>;
+type RowMap = HashMap<Key, RowTotals, RandomState>;
+
+#[derive(Debug)]
+struct ShardRow {
+    hash: u64,
+    key: Key,
+    count: u64,
+}
 
 #[derive(Debug)]
 struct DropCollector {
     hasher: RandomState,
-    /// Hash, key and count of drops that are not in the table yet.
-    shards: [Mutex<hashbrown::HashTable<(u64, Key, u64)>>; SHARDS],
+    /// Drops that are not in the table yet.
+    shards: [Mutex<hashbrown::HashTable<ShardRow>>; SHARDS],
     /// Drops that connections count themselves.
     counters: DropCounters,
     table: Mutex<DropTable>,
@@ -163,7 +170,7 @@ impl Default for DropCollector {
 
 #[derive(Debug, Default)]
 struct DropTable {
-    rows: Map<RowTotals>,
+    rows: RowMap,
     /// Drops without a row of their own: the value of the metric minus the counts in `rows` and
     /// `deleted`.
     unattributed: HashMap<DropKind, RowTotals>,
@@ -181,16 +188,16 @@ impl DropCollector {
         }
         let hash = self.hasher.hash_one((client, topic, reason, direction));
         let mut shard = self.shards[hash as usize % SHARDS].lock();
-        let same = |(other, key, _): &(u64, Key, u64)| {
-            *other == hash
+        let same = |ShardRow { hash: row_hash, key, .. }: &ShardRow| {
+            *row_hash == hash
                 && (key.reason, key.direction) == (reason, direction)
                 && (&*key.client, &*key.topic) == (client, topic)
         };
-        if let Some((_, _, count)) = shard.find_mut(hash, same) {
-            *count += n;
+        if let Some(row) = shard.find_mut(hash, same) {
+            row.count += n;
         } else if shard.len() < SHARD_ROWS_MAX {
             let key = Key { client: client.into(), topic: topic.into(), reason, direction };
-            shard.insert_unique(hash, (hash, key, n), |(hash, _, _)| *hash);
+            shard.insert_unique(hash, ShardRow { hash, key, count: n }, |row| row.hash);
         }
     }
 
@@ -199,7 +206,7 @@ impl DropCollector {
         let mut table = self.table.lock();
         for shard in &self.shards {
             let counts = std::mem::take(&mut *shard.lock());
-            for (_, key, count) in counts {
+            for ShardRow { key, count, .. } in counts {
                 table.add(key, count, now_ms);
             }
         }
@@ -236,10 +243,10 @@ impl DropTable {
         let surplus = self.rows.len() - ROWS_MAX * 9 / 10;
         let (older, &mut cutoff_ms, _) = times.select_nth_unstable(surplus - 1);
         // Many rows can have the time of the cutoff. Only some of them are removed.
-        let mut ties = 1 + older.iter().filter(|time_ms| **time_ms == cutoff_ms).count();
+        let mut ties_to_remove = 1 + older.iter().filter(|time_ms| **time_ms == cutoff_ms).count();
         self.rows.retain(|_, totals| {
-            let is_removed_tie = totals.last_ms == cutoff_ms && ties > 0;
-            ties -= usize::from(is_removed_tie);
+            let is_removed_tie = totals.last_ms == cutoff_ms && ties_to_remove > 0;
+            ties_to_remove -= usize::from(is_removed_tie);
             totals.last_ms >= cutoff_ms && !is_removed_tie
         });
     }
@@ -250,6 +257,7 @@ impl DropTable {
         self.select(from_ms, include_empty, |_, _| true)
     }
 
+    /// Like [`Self::since`], but only the rows whose client and topic match.
     fn select(
         &self,
         from_ms: u64,
@@ -363,14 +371,17 @@ pub fn changes(cursor: Cursor) -> Changes {
     STATS.merge(now_ms);
     let table = STATS.table.lock();
     let is_complete = cursor.removals != Some(table.removals);
-    let rows = table.since(if is_complete { 0 } else { cursor.read_at_ms }, !is_complete);
+    let from_ms = if is_complete { 0 } else { cursor.read_at_ms };
+    // An empty row overwrites the old count in the caller's copy.
+    let include_empty = !is_complete;
+    let rows = table.since(from_ms, include_empty);
     let cursor = Cursor { read_at_ms: now_ms, removals: Some(table.removals) };
     Changes { rows, is_complete, cursor }
 }
 
 /// Merges the rows of several nodes.
 pub fn merged(rows: impl IntoIterator<Item = DroppedRow>) -> Vec<DroppedRow> {
-    let mut table: Map<RowTotals> = Map::default();
+    let mut table = RowMap::default();
     for row in rows {
         let DroppedRow { client, topic, reason, direction, count, first_ms, last_ms } = row;
         let key = Key { client, topic, reason, direction };

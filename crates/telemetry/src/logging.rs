@@ -59,14 +59,14 @@ pub fn log_filter() -> String {
 /// Replaces the filter until the process ends. An empty string selects the default.
 pub fn set_log_filter(text: &str) -> Result<(), LoggingError> {
     let current = FILTER.get().ok_or(LoggingError::NotConfigured)?;
-    let filter = filter(text)?;
-    let mut shown = current.text.lock();
+    let filter = parse_filter(text)?;
+    let mut current_text = current.text.lock();
     (current.replace)(filter).map_err(|_| LoggingError::NotConfigured)?;
-    *shown = shown_filter(text);
+    *current_text = effective_filter(text);
     Ok(())
 }
 
-fn shown_filter(text: &str) -> String {
+fn effective_filter(text: &str) -> String {
     if text.trim().is_empty() { DEFAULT_FILTER.into() } else { text.trim().to_owned() }
 }
 
@@ -80,8 +80,8 @@ pub enum LogFormat {
 /// Configures logging for this process. Panics are logged as errors.
 pub fn init(format: LogFormat) -> Result<(), LoggingError> {
     let value = std::env::var("RUST_LOG").unwrap_or_default();
-    let filter = filter(&value)?;
-    let current = |replace| CurrentFilter { text: Mutex::new(shown_filter(&value)), replace };
+    let filter = parse_filter(&value)?;
+    let current = |replace| CurrentFilter { text: Mutex::new(effective_filter(&value)), replace };
     let result = match format {
         LogFormat::Text => {
             let (filter, handle) = reload::Layer::new(filter);
@@ -260,7 +260,7 @@ fn read_json_string(chars: &mut Chars<'_>, limit: usize) -> String {
     text
 }
 
-fn filter(value: &str) -> Result<Targets, LoggingError> {
+fn parse_filter(value: &str) -> Result<Targets, LoggingError> {
     // `Targets` would read an empty directive as `error`.
     let directives = value.split(',').map(str::trim).filter(|directive| !directive.is_empty());
     let directives = directives.collect::<Vec<_>>().join(",");
@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn an_empty_filter_selects_the_default() {
         for empty in ["", " ", ","] {
-            let filter = filter(empty).unwrap().to_string();
+            let filter = parse_filter(empty).unwrap().to_string();
             let mut directives: Vec<&str> = filter.split(',').collect();
             directives.sort_unstable();
             assert_eq!(directives, ["fjall=warn", "info", "lsm_tree=warn", "rustls=error"]);
@@ -381,16 +381,16 @@ mod tests {
     #[test]
     fn a_misspelled_level_is_an_error() {
         for invalid in ["warning", "inof,sluice=debug"] {
-            assert!(filter(invalid).is_err(), "{invalid}");
+            assert!(parse_filter(invalid).is_err(), "{invalid}");
         }
         for valid in ["WARN", "off", "sluice", "info,sluice_server::session", "fjall=trace"] {
-            assert!(filter(valid).is_ok(), "{valid}");
+            assert!(parse_filter(valid).is_ok(), "{valid}");
         }
     }
 
     #[test]
     fn an_invalid_filter_is_quoted_in_the_error() {
-        let error = filter("sluice=loud").unwrap_err().to_string();
+        let error = parse_filter("sluice=loud").unwrap_err().to_string();
         assert!(error.contains("sluice=loud"), "{error}");
     }
 }

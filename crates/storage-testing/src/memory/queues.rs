@@ -1,4 +1,4 @@
-//! Implements `DurableQueues`.
+//! The [`DurableQueues`] of the in-memory engine.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ pub(super) struct MemoryQueues {
     pub(super) engine: Arc<Engine>,
 }
 
-fn unavailable(what: &str) -> StorageError {
-    StorageError::Unavailable(what.into())
+fn unavailable(reason: &str) -> StorageError {
+    StorageError::Unavailable(reason.into())
 }
 
 impl MemoryQueues {
@@ -78,8 +78,8 @@ impl DurableQueues for MemoryQueues {
             for QueueAppend { queue, incarnation, mut entries } in appends {
                 for entry in &mut entries {
                     let received = entry.message.batch().received_at_ms();
-                    let default = Some(received.saturating_add(ttl_ms));
-                    entry.expires_at_ms = entry.expires_at_ms.or(default);
+                    let default_expiry = Some(received.saturating_add(ttl_ms));
+                    entry.expires_at_ms = entry.expires_at_ms.or(default_expiry);
                 }
                 let limit = if queue.is_application() { u64::MAX } else { limit };
                 let found = state.queue(&queue, incarnation);

@@ -1,4 +1,4 @@
-//! Implements `TableStore`.
+//! The [`TableStore`] of the in-memory engine.
 
 use std::sync::Arc;
 
@@ -41,7 +41,9 @@ impl TableStore for MemoryTables {
             | Table::Settings
             | Table::Integrations => Arc::clone(&self.engine.state.lock().rows),
         };
-        for ((_, key), (offset, value)) in rows.iter().filter(|(key, _)| key.0 == table) {
+        for ((_, key), (offset, value)) in
+            rows.iter().filter(|((row_table, _), _)| *row_table == table)
+        {
             visit(Position { partition: 0, offset: *offset }, key, value);
         }
         Ok(())
@@ -50,7 +52,8 @@ impl TableStore for MemoryTables {
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
         let mut state = self.engine.state.lock();
         if table == Table::Subscriptions {
-            let uncommitted = state.routing_rows_from(state.commit.0).into_iter();
+            let (commit_offset, _) = state.commit;
+            let uncommitted = state.routing_rows_from(commit_offset).into_iter();
             for (offset, row) in uncommitted.filter(|(_, row)| row.table == table) {
                 observer.apply(Position { partition: 0, offset }, &row);
             }

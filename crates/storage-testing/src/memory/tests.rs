@@ -92,17 +92,17 @@ async fn injected_faults_never_report_a_wrong_outcome() {
     outcomes.outcome(299).await;
     let completed = outcomes.all();
     assert_eq!(
-        completed.iter().map(|completed| completed.0).collect::<Vec<_>>(),
+        completed.iter().map(|(append_id, _)| *append_id).collect::<Vec<_>>(),
         (0..300).collect::<Vec<_>>()
     );
     let count =
-        |kind: fn(&AppendOutcome) -> bool| completed.iter().filter(|one| kind(&one.1)).count();
-    assert!(count(|one| *one == AppendOutcome::NotStored) > 20);
-    assert!(count(|one| *one == AppendOutcome::InDoubt) > 20);
+        |wanted: AppendOutcome| completed.iter().filter(|(_, outcome)| *outcome == wanted).count();
+    assert!(count(AppendOutcome::NotStored) > 20);
+    assert!(count(AppendOutcome::InDoubt) > 20);
     let (_, mut consumer) = stores.log.consumer(0);
     let mut positions = Vec::new();
     while let Ok(batch) = tokio::time::timeout(delay, consumer.next()).await {
-        positions.extend(batch.expect("reads").items.iter().map(|item| item.0));
+        positions.extend(batch.expect("reads").items.iter().map(|(position, _)| *position));
     }
     for (append_id, outcome) in completed {
         match outcome {

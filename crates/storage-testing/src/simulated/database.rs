@@ -53,14 +53,14 @@ impl MemoryDatabase {
         self.state.lock().failing = failing;
     }
 
-    /// Makes only the commits that change this key space fail.
+    /// Makes every commit that changes this key space fail. `None` removes the fault.
     pub fn fail_space(&self, space: Option<Space>) {
         self.state.lock().failing_space = space;
     }
 }
 
 impl MemoryState {
-    fn check(&self) -> Result<(), StorageError> {
+    fn check_not_failing(&self) -> Result<(), StorageError> {
         if self.failing {
             return Err(StorageError::Unavailable("simulated database error".into()));
         }
@@ -105,16 +105,16 @@ impl Database for MemoryDatabase {
 
     fn commit(&self, changes: WriteBatch) -> Result<(), StorageError> {
         let mut state = self.state.lock();
-        state.check()?;
+        state.check_not_failing()?;
         if changes.list.iter().any(|write| Some(write.space) == state.failing_space) {
             return Err(StorageError::Unavailable("simulated commit error".into()));
         }
         let mut undo = Vec::with_capacity(changes.list.len());
         for Write { space, key, value } in changes.list {
-            let at = (space, key.clone());
+            let full_key = (space, key.clone());
             let old = match value {
-                Some(value) => state.contents.insert(at, value),
-                None => state.contents.remove(&at),
+                Some(value) => state.contents.insert(full_key, value),
+                None => state.contents.remove(&full_key),
             };
             undo.push((space, key, old));
         }
@@ -124,25 +124,25 @@ impl Database for MemoryDatabase {
 
     fn sync(&self) -> Result<(), StorageError> {
         let mut state = self.state.lock();
-        state.check()?;
+        state.check_not_failing()?;
         state.unsynced.clear();
         Ok(())
     }
 
     fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError> {
         let mut state = self.state.lock();
-        state.check()?;
-        let is_deleted = |at: Space, key: &[u8]| at == space && key < end;
-        state.contents.retain(|(at, key), _| !is_deleted(*at, key));
+        state.check_not_failing()?;
+        let is_deleted = |key_space: Space, key: &[u8]| key_space == space && key < end;
+        state.contents.retain(|(key_space, key), _| !is_deleted(*key_space, key));
         for undo in &mut state.unsynced {
-            undo.retain(|(at, key, _)| !is_deleted(*at, key));
+            undo.retain(|(key_space, key, _)| !is_deleted(*key_space, key));
         }
         Ok(())
     }
 
     fn bytes(&self, space: Space) -> u64 {
         let state = self.state.lock();
-        let all = state.contents.iter().filter(|((at, _), _)| *at == space);
+        let all = state.contents.iter().filter(|((key_space, _), _)| *key_space == space);
         all.map(|((_, key), value)| (key.len() + value.len()) as u64).sum()
     }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sluice_storage_io::{Disk, DiskFile};
 
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 /// When the trace reaches this length, its older half is discarded.
 const TRACE_MAX: usize = 1 << 16;
 
@@ -22,6 +22,7 @@ const TRACE_MAX: usize = 1 << 16;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SimOp {
     Create(String),
+    /// Contains the new name.
     Rename(String),
     Remove(String),
     SyncDir,
@@ -44,23 +45,23 @@ pub struct SimDisk {
 struct DiskState {
     names: BTreeMap<String, SharedInode>,
     durable_names: BTreeMap<String, SharedInode>,
+    /// Changes to `names` since the last sync of the folder, in order.
     name_ops: Vec<NameOp>,
     faults: DiskFaults,
     random: Random,
     syncs: u64,
     trace: Vec<SimOp>,
     /// The disk as it was when the power failed.
-    image: Option<SimDisk>,
+    crash_image: Option<SimDisk>,
 }
 
 #[derive(Debug, Default)]
 struct DiskFaults {
-    /// The number of upcoming writes that fail.
-    writes: u64,
+    writes_to_fail: u64,
     /// This many bytes can be written before one write fails.
     write_bytes_left: Option<u64>,
-    /// The number of upcoming syncs that fail.
-    syncs: u64,
+    syncs_to_fail: u64,
+    /// The limit on the total size of all files.
     bytes_max: Option<u64>,
     /// The power fails after this many more modifying operations, including syncs.
     crash_in: Option<u64>,
@@ -80,8 +81,8 @@ struct Inode {
 
 #[derive(Clone, Debug)]
 enum FileChange {
-    Bytes(usize, Vec<u8>),
-    Len(usize),
+    Write { at: usize, bytes: Vec<u8> },
+    Resize(usize),
 }
 
 #[derive(Clone, Debug)]
@@ -104,6 +105,7 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
+    /// A random number in `0..bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next_u64() % bound
     }
@@ -112,15 +114,15 @@ impl Random {
 impl Inode {
     fn resize(&mut self, len: usize) {
         self.data.resize(len, 0);
-        self.pending.push(FileChange::Len(len));
+        self.pending.push(FileChange::Resize(len));
     }
 
     /// Makes all pending changes durable.
     fn sync(&mut self) {
         for change in std::mem::take(&mut self.pending) {
             match change {
-                FileChange::Bytes(at, bytes) => put(&mut self.durable, at, &bytes),
-                FileChange::Len(len) => self.durable.resize(len, 0),
+                FileChange::Write { at, bytes } => write_extending(&mut self.durable, at, &bytes),
+                FileChange::Resize(len) => self.durable.resize(len, 0),
             }
         }
     }
@@ -128,19 +130,22 @@ impl Inode {
     /// Makes a random subset of the pending changes durable, sector by sector, and discards the
     /// rest.
     fn sync_partially(&mut self, random: &mut Random) {
-        // Each sector or length change survives with probability `keep` / 4. The probability is 0,
-        // 1 or 1/2, so that losing everything and losing nothing are both common.
-        let keep = [0, 4, 2][random.below(3) as usize];
+        // Each sector or length change survives with a probability of 0/4, 4/4 or 2/4, so that
+        // losing everything and losing nothing are both common.
+        let quarters = [0, 4, 2][random.below(3) as usize];
         for change in std::mem::take(&mut self.pending) {
             match change {
-                FileChange::Len(len) if random.below(4) < keep => self.durable.resize(len, 0),
-                FileChange::Len(_) => {}
-                FileChange::Bytes(at, bytes) => {
+                FileChange::Resize(len) if random.below(4) < quarters => {
+                    self.durable.resize(len, 0);
+                }
+                FileChange::Resize(_) => {}
+                FileChange::Write { at, bytes } => {
                     let mut from = 0;
                     while from < bytes.len() {
-                        let to = (from + SECTOR - (at + from) % SECTOR).min(bytes.len());
-                        if random.below(4) < keep {
-                            put(&mut self.durable, at + from, &bytes[from..to]);
+                        let to =
+                            (from + SECTOR_BYTES - (at + from) % SECTOR_BYTES).min(bytes.len());
+                        if random.below(4) < quarters {
+                            write_extending(&mut self.durable, at + from, &bytes[from..to]);
                         }
                         from = to;
                     }
@@ -150,7 +155,7 @@ impl Inode {
     }
 }
 
-fn put(data: &mut Vec<u8>, at: usize, bytes: &[u8]) {
+fn write_extending(data: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     if data.len() < at + bytes.len() {
         data.resize(at + bytes.len(), 0);
     }
@@ -165,7 +170,7 @@ impl DiskState {
         self.trace.push(op);
     }
 
-    fn used(&self) -> u64 {
+    fn used_bytes(&self) -> u64 {
         self.names.values().map(|inode| inode.lock().data.len() as u64).sum()
     }
 
@@ -193,7 +198,7 @@ impl DiskState {
         match self.faults.crash_in {
             Some(0) => {
                 self.faults.crash_in = None;
-                self.image = Some(self.crash());
+                self.crash_image = Some(self.crash());
             }
             Some(left) => self.faults.crash_in = Some(left - 1),
             None => {}
@@ -204,14 +209,14 @@ impl DiskState {
         self.names.get(name).cloned().ok_or(io::ErrorKind::NotFound.into())
     }
 
-    fn change(&mut self, op: NameOp) {
+    fn change_names(&mut self, op: NameOp) {
         apply(&mut self.names, &op);
         self.name_ops.push(op);
     }
 
     fn check_space(&self, more: u64) -> io::Result<()> {
         match self.faults.bytes_max {
-            Some(max) if self.used() + more > max => Err(io::ErrorKind::StorageFull.into()),
+            Some(max) if self.used_bytes() + more > max => Err(io::ErrorKind::StorageFull.into()),
             Some(_) | None => Ok(()),
         }
     }
@@ -239,7 +244,7 @@ impl SimDisk {
             random: Random(seed),
             syncs: 0,
             trace: Vec::new(),
-            image: None,
+            crash_image: None,
         };
         SimDisk { state: Arc::new(Mutex::new(state)) }
     }
@@ -264,22 +269,22 @@ impl SimDisk {
 
     /// The disk after the power failure of [`Self::crash_in`], once it has happened.
     pub fn crashed(&self) -> Option<SimDisk> {
-        self.state.lock().image.clone()
+        self.state.lock().crash_image.clone()
     }
 
     /// The next `count` writes fail and change nothing.
     pub fn fail_writes(&self, count: u64) {
-        self.state.lock().faults.writes = count;
+        self.state.lock().faults.writes_to_fail = count;
     }
 
-    /// One write fails after `bytes` more bytes, possibly in the middle.
+    /// Accepts `bytes` more bytes, which may cut a write short, and then fails one write.
     pub fn fail_write_after(&self, bytes: u64) {
         self.state.lock().faults.write_bytes_left = Some(bytes);
     }
 
     /// The next `count` syncs fail, and a random part of their data becomes durable.
     pub fn fail_syncs(&self, count: u64) {
-        self.state.lock().faults.syncs = count;
+        self.state.lock().faults.syncs_to_fail = count;
     }
 
     /// Limits the total size of all files.
@@ -329,9 +334,9 @@ impl Disk for SimDisk {
         state.tick();
         state.check_space(bytes)?;
         let data = vec![0; bytes as usize];
-        let pending = vec![FileChange::Len(data.len())];
+        let pending = vec![FileChange::Resize(data.len())];
         let inode = Arc::new(Mutex::new(Inode { data, durable: Vec::new(), pending }));
-        state.change(NameOp::Created(name.into(), Arc::clone(&inode)));
+        state.change_names(NameOp::Created(name.into(), Arc::clone(&inode)));
         state.record(SimOp::Create(name.into()));
         drop(state);
         Ok(self.file(inode))
@@ -346,7 +351,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.tick();
         state.find(from)?;
-        state.change(NameOp::Renamed(from.into(), to.into()));
+        state.change_names(NameOp::Renamed(from.into(), to.into()));
         state.record(SimOp::Rename(to.into()));
         Ok(())
     }
@@ -355,7 +360,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.tick();
         state.find(name)?;
-        state.change(NameOp::Removed(name.into()));
+        state.change_names(NameOp::Removed(name.into()));
         state.record(SimOp::Remove(name.into()));
         Ok(())
     }
@@ -385,8 +390,8 @@ impl DiskFile for SimFile {
         let mut bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
         let mut state = self.disk.state.lock();
         state.tick();
-        if state.faults.writes > 0 {
-            state.faults.writes -= 1;
+        if state.faults.writes_to_fail > 0 {
+            state.faults.writes_to_fail -= 1;
             return Err(io::Error::other("simulated write error"));
         }
         if let Some(left) = state.faults.write_bytes_left {
@@ -400,8 +405,8 @@ impl DiskFile for SimFile {
         let at_byte = at as usize;
         let count = bytes.len();
         let mut inode = self.inode.lock();
-        put(&mut inode.data, at_byte, &bytes);
-        inode.pending.push(FileChange::Bytes(at_byte, bytes));
+        write_extending(&mut inode.data, at_byte, &bytes);
+        inode.pending.push(FileChange::Write { at: at_byte, bytes });
         drop(inode);
         state.record(SimOp::Write { at, bytes: count });
         Ok(count)
@@ -418,8 +423,8 @@ impl DiskFile for SimFile {
     fn sync(&self) -> io::Result<()> {
         let mut state = self.disk.state.lock();
         state.tick();
-        if state.faults.syncs > 0 {
-            state.faults.syncs -= 1;
+        if state.faults.syncs_to_fail > 0 {
+            state.faults.syncs_to_fail -= 1;
             self.inode.lock().sync_partially(&mut state.random);
             return Err(io::Error::other("simulated sync error"));
         }

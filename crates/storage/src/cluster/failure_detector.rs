@@ -10,45 +10,50 @@ pub struct FailureDetector {
     /// If this node has not read one of its own heartbeats from the log for this long, it assumes
     /// that the log is unavailable, and declares no node failed.
     own_timeout_ms: u64,
-    /// When each of the other nodes last sent a heartbeat, as seen by this node. The key is the run
-    /// id, which changes whenever a node restarts.
-    received: HashMap<u64, u64>,
-    /// The time at which this node last read back its own heartbeat, and the time since which it
-    /// has read them back without interruption.
-    own_heartbeats: Option<(u64, u64)>,
+    /// When this node last received a heartbeat from each of the others. The key is the ID of the
+    /// run, which changes whenever a node restarts.
+    last_received_ms: HashMap<u64, u64>,
+    own_heartbeats: Option<OwnHeartbeats>,
+}
+
+/// The latest period in which this node has read back its own heartbeats without interruption.
+#[derive(Clone, Copy, Debug)]
+struct OwnHeartbeats {
+    first_ms: u64,
+    last_ms: u64,
 }
 
 impl FailureDetector {
     pub fn new(timeout_ms: u64, own_timeout_ms: u64) -> Self {
-        Self { timeout_ms, own_timeout_ms, received: HashMap::new(), own_heartbeats: None }
+        Self { timeout_ms, own_timeout_ms, last_received_ms: HashMap::new(), own_heartbeats: None }
     }
 
     /// Records a heartbeat from another node, which is identified by its run.
     pub fn received(&mut self, run: u64, now_ms: u64) {
-        self.received.insert(run, now_ms);
+        self.last_received_ms.insert(run, now_ms);
     }
 
     /// Records that this node has read back its own heartbeat.
     pub fn received_own(&mut self, now_ms: u64) {
-        let since = match self.own_heartbeats {
-            Some((last, since)) if now_ms.saturating_sub(last) <= self.own_timeout_ms => since,
-            Some(_) | None => now_ms,
-        };
-        self.own_heartbeats = Some((now_ms, since));
+        let first_ms = self.log_available_since(now_ms).unwrap_or(now_ms);
+        self.own_heartbeats = Some(OwnHeartbeats { first_ms, last_ms: now_ms });
     }
 
-    /// Returns which of these runs have failed. Time during which the log was unavailable does not
-    /// count.
+    /// Returns `None` if the log is unavailable.
+    fn log_available_since(&self, now_ms: u64) -> Option<u64> {
+        let own = self.own_heartbeats?;
+        (now_ms.saturating_sub(own.last_ms) <= self.own_timeout_ms).then_some(own.first_ms)
+    }
+
+    /// Returns which of these runs have failed. After the log was unavailable, all timeouts start
+    /// again.
     pub fn failed(&mut self, runs: impl Iterator<Item = u64>, now_ms: u64) -> Vec<u64> {
-        let recent_own = self
-            .own_heartbeats
-            .filter(|(last, _)| now_ms.saturating_sub(*last) <= self.own_timeout_ms);
         let runs: Vec<u64> = runs.collect();
-        self.received.retain(|run, _| runs.contains(run));
-        let Some((_, since)) = recent_own else { return Vec::new() };
+        self.last_received_ms.retain(|run, _| runs.contains(run));
+        let Some(since) = self.log_available_since(now_ms) else { return Vec::new() };
         let mut failed = Vec::new();
         for run in runs {
-            let last = *self.received.entry(run).or_insert(now_ms);
+            let last = *self.last_received_ms.entry(run).or_insert(now_ms);
             if now_ms.saturating_sub(last.max(since)) >= self.timeout_ms {
                 failed.push(run);
             }

@@ -27,13 +27,14 @@ pub struct Member {
     pub run: u64,
     /// The position of the node's `Joined` record.
     pub joined: u64,
-    /// `commit` and `tables_written_below` are the offsets reported in
-    /// [`MembershipRecord::Heartbeat`].
+    /// The node has routed everything below this offset.
     pub commit: u64,
+    /// See [`MembershipRecord::Heartbeat`].
     pub tables_written_below: u64,
     /// The position at which the node left or failed.
     pub left_at: Option<u64>,
-    /// Whether the node failed. This is not stored, so nodes that start later do not see it.
+    /// Whether the node failed rather than shut down cleanly. This is not stored, so nodes that
+    /// start later do not see it.
     #[serde(skip)]
     pub failed: bool,
 }
@@ -55,13 +56,11 @@ impl Members {
                 // Keep the lower commit, so that the log keeps the records that an earlier run did
                 // not route.
                 let commit = self.nodes.get(node).map_or(*commit, |old| old.commit.min(*commit));
-                let joined = position;
-                let tables_written_below = 0;
                 let member = Member {
                     run,
-                    joined,
+                    joined: position,
                     commit,
-                    tables_written_below,
+                    tables_written_below: 0,
                     left_at: None,
                     failed: false,
                 };
@@ -69,8 +68,8 @@ impl Members {
                 true
             }
             MembershipRecord::Left { node } => self.mark_left(position, node, run, false),
-            MembershipRecord::Failed { node, run: failed } => {
-                self.is_active(run) && self.mark_left(position, node, *failed, true)
+            MembershipRecord::Failed { node, run: failed_run } => {
+                self.is_active(run) && self.mark_left(position, node, *failed_run, true)
             }
             MembershipRecord::Heartbeat { node, commit, tables_written_below } => {
                 if let Some(member) = self.alive_mut(node).filter(|member| member.run == run) {
@@ -208,6 +207,7 @@ mod tests {
         MembershipRecord::Heartbeat { node: node.into(), commit, tables_written_below: 0 }
     }
 
+    /// The nodes a, b and c, with the runs 100 to 102. They join at the positions 10 to 12.
     fn three_nodes() -> Members {
         let mut members = Members::default();
         for (at, node) in ["a", "b", "c"].into_iter().enumerate() {
