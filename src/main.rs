@@ -73,6 +73,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let Cli { config, command } = Cli::parse();
+    // A `--config` after the command takes precedence over one before it.
     let file = |args: ConfigArgs| args.file.or(config.file);
     match command.unwrap_or(Command::Serve(ConfigArgs::default())) {
         Command::Serve(args) => with_config(file(args), serve),

@@ -21,6 +21,9 @@ use super::BoxError;
 use super::incomplete_marker::{Incomplete, IncompleteMarker};
 use crate::config::Config;
 
+/// The publish log has only one partition.
+const PARTITION: u32 = 0;
+
 /// A node that has loaded the stored data, but has not started its tasks.
 pub struct LoadedNode {
     sessions: Sessions,
@@ -47,7 +50,7 @@ pub struct Node {
 impl Node {
     /// Loads the stored data. This function blocks.
     pub fn load(config: &Config, stores: &Stores) -> Result<LoadedNode, BoxError> {
-        let (committed, consumer) = stores.log.consumer(0);
+        let (committed, consumer) = stores.log.consumer(PARTITION);
         let dispatcher = dispatcher(config, stores, &committed)?;
         let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
         let incomplete_marker =
@@ -59,7 +62,7 @@ impl Node {
             config.integrations.clone(),
             Arc::clone(&stores.tables),
         )?;
-        // This comes last because it may write rows. All tables must be loaded before that.
+        // This comes last because it may write rows, which must wait until all tables are loaded.
         sessions.load(Duration::from_millis(WILL_GRACE_MS))?;
         let log = Arc::clone(&stores.log);
         Ok(LoadedNode {
@@ -126,8 +129,8 @@ impl LoadedNode {
         self.incomplete_marker.incomplete()
     }
 
-    /// Starts all tasks. Returns when the messages that the last run left in the log are routed, so
-    /// that clients see their effects.
+    /// Starts all tasks. Returns after routing the messages that the previous run left in the log,
+    /// so that the first clients find them in their queues.
     pub async fn start(self) -> Node {
         let LoadedNode {
             sessions,
@@ -144,7 +147,7 @@ impl LoadedNode {
         let backlogs = Arc::clone(&dispatcher.backlogs);
         let limits = Arc::clone(&dispatcher.limits);
         GroupRedelivery::new(dispatcher.clone()).return_after_crash(committed.position).await;
-        let log_end = log.end(0).offset;
+        let log_end = log.end(PARTITION).offset;
         let mut tasks = super::limits::start_quotas(&dispatcher.limits);
         tasks.push(dispatcher.start(consumer, committed.decided));
         if committed.position.offset < log_end {
@@ -164,7 +167,7 @@ fn dispatcher(
 ) -> Result<Dispatcher, BoxError> {
     let session_handles = Arc::new(SessionHandles::default());
     let routing = &config.routing;
-    let log_end = stores.log.end(0).offset;
+    let log_end = stores.log.end(PARTITION).offset;
     let (dedup, backlogs) = GroupBacklogs::decode(committed, log_end)?;
     let shared =
         SharedSubscriptions::new(routing.shared_policy, routing.shared_skip_non_writable_apps);
@@ -180,6 +183,7 @@ fn dispatcher(
         )),
         dedup: Arc::new(dedup),
         backlogs: Arc::new(backlogs),
+        // Refills may use half of a queue, which leaves room for new messages.
         refill_limit: (config.storage.device_queue_messages as u64 / 2)
             .clamp(1, QUEUE_REFILL_LIMIT as u64),
         replay_end: log_end,

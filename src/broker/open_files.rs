@@ -4,8 +4,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sluice_limits::RESERVED_FILES;
 use sluice_server::listener;
 
-/// Raises the soft limit to the hard limit, and reserves a part of it for storage, HTTP and
-/// connections to other services.
+/// Raises the soft limit to the hard limit, and caps `max_connections` so that enough files remain
+/// for storage, HTTP and connections to other services.
 pub(super) fn limit_connections(config: &mut listener::Config) {
     let Some(open_files) = raise_soft_limit() else { return };
     let limit = max_connections(open_files);

@@ -10,11 +10,11 @@ use crate::plan::{Plan, PlanError};
 
 /// After a plan has expired, a running node accepts new sessions for this long.
 const GRACE_MS: u64 = 72 * 3600 * 1000;
-const LOG_INTERVAL: Duration = Duration::from_secs(3600);
+const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Reads the plan, if one is configured. Its throughput replaces the configured one, even if that
-/// is lower. For the number of sessions, the lower of the two limits applies. An invalid or expired
-/// plan is an error.
+/// Reads the plan, if one is configured. Its throughput replaces the configured one, whether that
+/// is higher or lower. For the number of sessions, the lower of the two limits applies. An invalid
+/// or expired plan is an error.
 pub(super) fn apply(config: &mut Config) -> Result<Option<Plan>, PlanError> {
     let Some(file) = &config.plan_file else { return Ok(None) };
     let plan = Plan::load(file, wall_ms() / 1000)?;
@@ -44,14 +44,14 @@ pub(super) async fn log_expiry(plan: Plan) {
         let now_s = wall_ms() / 1000;
         if plan.check_expiry(now_s).is_ok() {
             let left = Duration::from_secs(plan.expires_at_s - now_s);
-            tokio::time::sleep(left.min(LOG_INTERVAL)).await;
+            tokio::time::sleep(left.min(WARNING_INTERVAL)).await;
             continue;
         }
         tracing::warn!(
             name = plan.name,
             "the plan has expired; new sessions are rejected 72 hours after its expiry"
         );
-        tokio::time::sleep(LOG_INTERVAL).await;
+        tokio::time::sleep(WARNING_INTERVAL).await;
     }
 }
 

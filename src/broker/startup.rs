@@ -21,6 +21,7 @@ use crate::admin::{self, Admin, Component, HealthSource, HttpSocket, Info};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// A temporary HTTP server that reports the node as down while it starts.
 pub(super) struct Startup {
     waiting_for: WaitingFor,
     stop: DropGuard,
@@ -80,7 +81,8 @@ impl WaitingFor {
             let error = match open().await {
                 Err(error @ StorageError::Unavailable(_)) => error,
                 opened => {
-                    if self.0.lock().take().is_some() && opened.is_ok() {
+                    let had_to_wait = self.0.lock().take().is_some();
+                    if had_to_wait && opened.is_ok() {
                         let seconds = started.elapsed().as_secs_f64();
                         tracing::info!(seconds, "{service} is available");
                     }
@@ -88,7 +90,8 @@ impl WaitingFor {
                 }
             };
             let text = format!("waiting for {service}: {error}");
-            if self.0.lock().replace(text).is_none() {
+            let is_first_failure = self.0.lock().replace(text).is_none();
+            if is_first_failure {
                 tracing::warn!(%error, "waiting for {service}");
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

@@ -23,9 +23,12 @@ use crate::config::{Config, EngineKind};
 /// The typical size of a history or audit log event on disk.
 const EVENT_BYTES: u64 = 250;
 
-// The reserved file descriptors must cover the database, HTTP connections, and another 180 for the
+// The reserved file descriptors must cover the database, HTTP connections, and all other uses: the
 // log, the listeners, the runtime and connections to an authentication service.
-const _: () = assert!(STATE_FILES + ADMIN_CONNECTIONS + 180 <= RESERVED_FILES);
+const _: () = {
+    let other_files = 180;
+    assert!(STATE_FILES + ADMIN_CONNECTIONS + other_files <= RESERVED_FILES);
+};
 
 /// A function that describes the current problem of a component, or returns `None` if it is
 /// healthy.
@@ -161,8 +164,8 @@ async fn open_embedded(config: &Config) -> Result<(StorageEngine, Stores), BoxEr
     settings.application_ttl = config.storage.application.ttl;
     settings.shared_bytes = config.storage.application_shared.bytes;
     settings.shared_ttl = config.storage.application_shared.ttl;
-    let total = config.session.total_rate.windows.as_ref();
-    settings.bucket = super::limits::bucket_windows(total);
+    let total_rate = config.session.total_rate.windows.as_ref();
+    settings.bucket = super::limits::bucket_windows(total_rate);
     settings.device_bucket =
         super::limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
     if embedded.sync == SyncMode::Never {

@@ -32,8 +32,11 @@ pub(super) fn watchdog_interval() -> Option<Duration> {
     let number = |name| env::var(name).ok()?.parse::<u64>().ok();
     let is_for_other_pid =
         number("WATCHDOG_PID").is_some_and(|pid| pid != u64::from(std::process::id()));
+    if is_for_other_pid {
+        return None;
+    }
     // systemd recommends half the watchdog timeout.
-    number("WATCHDOG_USEC").filter(|_| !is_for_other_pid).map(|us| Duration::from_micros(us / 2))
+    number("WATCHDOG_USEC").map(|timeout_us| Duration::from_micros(timeout_us / 2))
 }
 
 /// Notifies systemd as long as the runtime that serves clients is responsive.

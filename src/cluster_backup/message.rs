@@ -14,6 +14,7 @@ struct MessageFields<'a> {
     retain: bool,
     subscription_ids: Vec<u32>,
     expires_at_ms: Option<u64>,
+    /// For a message of a shared group: the hash of the group's filter.
     group: Option<u64>,
     /// 0: the message was not sent.
     packet_id: u16,
@@ -24,7 +25,8 @@ struct MessageFields<'a> {
 }
 
 pub(super) fn encode_queue(queue: &QueueKey) -> Bytes {
-    encode_row(&(queue.client().is_some(), queue.is_application(), queue.name()))
+    let is_client = queue.client().is_some();
+    encode_row(&(is_client, queue.is_application(), queue.name()))
 }
 
 pub(crate) fn decode_queue(key: &[u8]) -> Result<QueueKey, StorageError> {

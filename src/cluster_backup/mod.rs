@@ -27,7 +27,7 @@ pub const NON_SESSION_TABLES: [Table; 5] =
     [Table::Credentials, Table::Blocked, Table::Settings, Table::Integrations, Table::Retained];
 
 /// How long a backup waits for a node that is behind.
-const PROCESSING_TIMEOUT: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How many queues are read at the same time.
 const PARALLEL_QUEUES: usize = 32;
@@ -58,7 +58,7 @@ impl ClusterBackups {
             let mut out = ClusterBackupWriter::start(out)?;
             let written = self
                 .write(&mut out, &returned)
-                .and_then(|()| self.check_redis(redis_master_changes));
+                .and_then(|()| self.check_redis_masters_unchanged(redis_master_changes));
             drop(returned);
             out.finish(written)
         })
@@ -70,7 +70,8 @@ impl ClusterBackups {
         returned: &ReturnedMessages,
     ) -> Result<(), BackupError> {
         self.wait_until_queued()?;
-        // Wait again, because messages of shared groups pass through the log a second time.
+        // Wait again: a message for a shared group is written to the log a second time when a
+        // member is picked for it.
         let mut queued_below = self.wait_until_queued()?;
         let backlogs = self.backlogs.queues();
         if !backlogs.is_empty() {
@@ -96,7 +97,7 @@ impl ClusterBackups {
     }
 
     /// A new Redis master may have lost queues, and a lost queue looks like an empty one.
-    fn check_redis(&self, changes_at_start: usize) -> Result<(), BackupError> {
+    fn check_redis_masters_unchanged(&self, changes_at_start: usize) -> Result<(), BackupError> {
         if self.export.redis_master_changes() == changes_at_start {
             return Ok(());
         }
@@ -111,7 +112,8 @@ impl ClusterBackups {
         let end = self.export.log_end()?;
         self.wait_for(|| {
             let members = self.peers.members();
-            let is_behind = |node: &&str| members.get(node).is_some_and(|one| one.commit < end);
+            let is_behind =
+                |node: &&str| members.get(node).is_some_and(|member| member.commit < end);
             members.names().find(is_behind).map(str::to_owned)
         })?;
         Ok(end)
@@ -120,7 +122,7 @@ impl ClusterBackups {
     /// Polls `node_behind`, which returns the name of a node that is still behind, until it returns
     /// `None`. Fails after a timeout.
     fn wait_for(&self, node_behind: impl Fn() -> Option<String>) -> Result<(), StorageError> {
-        let deadline = Instant::now() + PROCESSING_TIMEOUT + self.replica_lag;
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT + self.replica_lag;
         while let Some(node) = node_behind() {
             if Instant::now() > deadline {
                 let text = format!("node {node} is still processing the log; try again later");
@@ -151,12 +153,12 @@ impl ClusterBackups {
         written
     }
 
-    /// Writes the persistent sessions that began before the committed offset `below`. The
+    /// Writes the persistent sessions that began before the committed offset `queued_below`. The
     /// subscriptions of later sessions may not be in their table yet.
     fn write_sessions(
         &self,
         out: &mut ClusterBackupWriter<'_>,
-        below: u64,
+        queued_below: u64,
     ) -> Result<SessionQueues, BackupError> {
         let mut sessions = SessionQueues::new();
         self.write_table(out, Table::Sessions, |key, value| {
@@ -164,8 +166,9 @@ impl ClusterBackups {
             // A session's incarnation is normally the log offset at which it began. But earlier
             // versions of `sluice import` assigned incarnations beyond the end of the log. Such
             // sessions are not new, so the range has an upper bound.
-            let is_new = (below..self.export.read_to()).contains(&session.incarnation);
-            if is_new || session.expiry_s == Some(0) {
+            let is_new = (queued_below..self.export.read_to()).contains(&session.incarnation);
+            let is_persistent = session.expiry_s != Some(0);
+            if is_new || !is_persistent {
                 return Ok(false);
             }
             let client_id = ClientId::new(&String::from_utf8_lossy(key));
@@ -176,6 +179,8 @@ impl ClusterBackups {
         Ok(sessions)
     }
 
+    /// Writes the subscriptions of `sessions`, and returns the shared groups among them. A group
+    /// with any APPLICATION member gets an APPLICATION backlog.
     fn write_subscriptions(
         &self,
         out: &mut ClusterBackupWriter<'_>,
@@ -200,6 +205,7 @@ impl ClusterBackups {
         Ok(groups)
     }
 
+    /// Writes the messages of the queues, each of which is given by its key and incarnation.
     fn write_queues(
         &self,
         out: &mut ClusterBackupWriter<'_>,
@@ -208,6 +214,7 @@ impl ClusterBackups {
         let mut written = Ok(());
         let read = self.export.read_queues(queues, &mut |queue, message, packet_id| {
             written = out.message(&encode_queue(queue), &encode_message(message, packet_id));
+            // This error only stops the reading. The caller gets the original one in `written`.
             written.as_ref().copied().map_err(|error| StorageError::Unavailable(error.to_string()))
         });
         written.and(read.map_err(BackupError::from))

@@ -178,9 +178,8 @@ fn the_documentation_is_current() {
 fn table(prefixes: &[&str]) -> String {
     let mut rows: Vec<(String, String)> = Vec::new();
     for prefix in prefixes {
-        for setting in
-            schema().comments().iter().filter(|setting| section_prefix(&setting.key) == *prefix)
-        {
+        let comments = schema().comments();
+        for setting in comments.iter().filter(|setting| section_prefix(&setting.key) == *prefix) {
             let SettingComment { key, variable, format, default, effect } = setting;
             let names = format!("`{key}`<br>`{variable}`");
             let text = format!("{}<br>{format} | {effect}", format_default(default));
@@ -197,7 +196,8 @@ fn table(prefixes: &[&str]) -> String {
 
 /// Returns the longest prefix in `GROUPS` that matches this key.
 fn section_prefix(key: &str) -> &'static str {
-    let prefixes = GROUPS.iter().flat_map(|(_, sections)| *sections).flat_map(|(_, all)| *all);
+    let prefixes =
+        GROUPS.iter().flat_map(|(_, sections)| *sections).flat_map(|(_, prefixes)| *prefixes);
     let matches = |prefix: &&&str| {
         key.strip_prefix(**prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
     };

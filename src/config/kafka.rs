@@ -3,13 +3,16 @@
 use sluice_settings::{Reader, host_and_port, items};
 use sluice_storage_cluster::{KafkaConfig, TopicConfig, Topics};
 
+/// Kafka allows 249 characters in a topic name. This limit leaves room for a prefix or suffix.
+const MAX_NAME_BYTES: usize = 200;
+
 pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
     KafkaConfig {
         servers: r.read("queue.kafka.bootstrap.servers", "host:port,host:port,…", |text| {
             let are_servers = items(text).all(|server| host_and_port(server).is_some());
             (!text.is_empty() && are_servers).then(|| text.to_owned())
         }),
-        prefix: name(r, "queue.kafka.kafka-prefix"),
+        prefix: topic_name(r, "queue.kafka.kafka-prefix"),
         common: r.pairs("queue.kafka.default.config"),
         consumer: r.pairs("queue.kafka.default.consumer.config"),
         producer: r.pairs("queue.kafka.default.producer.config"),
@@ -28,7 +31,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
             application: topic(r, "app-persisted-msg"),
             // These topics share the producer and consumer settings of `application`.
             application_shared: TopicConfig {
-                name: name(r, "queue.kafka.app-persisted-msg-shared.topic"),
+                name: topic_name(r, "queue.kafka.app-persisted-msg-shared.topic"),
                 properties: r.pairs("queue.kafka.app-persisted-msg-shared.topic-properties"),
                 ..TopicConfig::default()
             },
@@ -39,17 +42,17 @@ pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
 fn topic(r: &mut Reader<'_>, section: &str) -> TopicConfig {
     let key = |setting: &str| format!("queue.kafka.{section}.{setting}");
     TopicConfig {
-        name: name(r, &key("topic")),
+        name: topic_name(r, &key("topic")),
         properties: r.pairs(&key("topic-properties")),
         consumer: r.pairs(&key("additional-consumer-config")),
         producer: r.pairs(&key("additional-producer-config")),
     }
 }
 
-/// A topic name or prefix.
-fn name(r: &mut Reader<'_>, key: &str) -> String {
+/// Reads a topic name or prefix.
+fn topic_name(r: &mut Reader<'_>, key: &str) -> String {
     r.read(key, "letters, digits, dot, _ and -", |text| {
         let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-        (text.len() <= 200 && text.chars().all(is_valid)).then(|| text.to_owned())
+        (text.len() <= MAX_NAME_BYTES && text.chars().all(is_valid)).then(|| text.to_owned())
     })
 }

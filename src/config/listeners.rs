@@ -12,21 +12,22 @@ use sluice_server::listener::{
 use sluice_settings::{Reader, items};
 
 /// The largest possible MQTT packet, with its fixed header.
-const PACKET_MAX: usize = 268_435_460;
+const MAX_PACKET_BYTES: usize = 268_435_460;
 const CONNECTIONS_MAX: usize = 10_000_000;
 
 pub(super) fn read(r: &mut Reader<'_>) -> Config {
-    let proxy = r.flag("listener.proxy_enabled");
-    let [tcp, ssl, ws, wss] = ["tcp", "ssl", "ws", "wss"].map(|name| listener(r, name, proxy));
-    let mut buffer = |key| r.limit(key, "KB", 1_048_576).map(|kb: usize| kb * KB);
+    let default_proxy = r.flag("listener.proxy_enabled");
+    let [tcp, ssl, ws, wss] =
+        ["tcp", "ssl", "ws", "wss"].map(|name| listener(r, name, default_proxy));
+    let mut buffer_bytes = |key| r.limit(key, "KB", 1_048_576).map(|kb: usize| kb * KB);
     Config {
         tcp,
         ssl,
         ws,
         wss,
-        so_receive_buffer_bytes: buffer("listener.so_receive_buffer"),
-        so_send_buffer_bytes: buffer("listener.so_send_buffer"),
-        unix: unix(r, proxy),
+        so_receive_buffer_bytes: buffer_bytes("listener.so_receive_buffer"),
+        so_send_buffer_bytes: buffer_bytes("listener.so_send_buffer"),
+        unix: unix(r, default_proxy),
         max_connections: r.limit("listener.max_connections", "connections", CONNECTIONS_MAX),
         max_connections_per_address: r.limit(
             "listener.max_connections_per_address",
@@ -59,21 +60,26 @@ fn connection_rate(r: &mut Reader<'_>) -> ConnectionRateConfig {
 }
 
 /// `None` if the listener is disabled. Its settings are checked even then.
-fn listener(r: &mut Reader<'_>, name: &str, proxy: bool) -> Option<TcpListenerConfig> {
+fn listener(r: &mut Reader<'_>, name: &str, default_proxy: bool) -> Option<TcpListenerConfig> {
     let key = |setting: &str| format!("listener.{name}.{setting}");
     let is_enabled = r.flag(&key("enabled"));
     // This TBMQ setting has no effect. Sluice still validates its value.
     r.seconds(&key("netty.shutdown_timeout"), 0..=600);
     let config = TcpListenerConfig {
         bind: r.socket(&key("bind_address"), &key("bind_port")),
-        max_packet_bytes: r.number(&key("netty.max_payload_size"), "bytes", 128..=PACKET_MAX),
+        max_packet_bytes: r.number(&key("netty.max_payload_size"), "bytes", 128..=MAX_PACKET_BYTES),
         max_connections: r.limit(&key("max_connections"), "connections", CONNECTIONS_MAX),
         so_keep_alive: r.flag(&key("netty.so_keep_alive")),
-        proxy: r.choice(&key("proxy_enabled"), &[("true", true), ("false", false), ("", proxy)]),
+        proxy: proxy_enabled(r, &key("proxy_enabled"), default_proxy),
         tls: matches!(name, "ssl" | "wss").then(|| mqtt_tls(r, &key("config"), is_enabled)),
         ws: matches!(name, "ws" | "wss").then(|| websocket(r, &key, is_enabled)),
     };
     is_enabled.then_some(config)
+}
+
+/// Whether a listener expects the PROXY protocol. If its setting is empty, `default` applies.
+fn proxy_enabled(r: &mut Reader<'_>, key: &str, default: bool) -> bool {
+    r.choice(key, &[("true", true), ("false", false), ("", default)])
 }
 
 fn mqtt_tls(r: &mut Reader<'_>, section: &str, is_enabled: bool) -> TlsConfig {
@@ -125,8 +131,7 @@ pub(super) fn https(r: &mut Reader<'_>) -> Option<TlsConfig> {
 /// The settings that all TLS servers have.
 fn tls(r: &mut Reader<'_>, section: &str) -> TlsConfig {
     let key = |setting: &str| format!("{section}.{setting}");
-    // `docs/security.md` describes how to convert TBMQ's KEYSTORE format, which Sluice does not
-    // support, to PEM.
+    // Rejects TBMQ's KEYSTORE format. `docs/security.md` describes how to convert it to PEM.
     r.choice(&key("credentials.type"), &[("PEM", ())]);
     let versions = [("TLSv1.2", TlsVersion::V12), ("TLSv1.3", TlsVersion::V13)];
     let key_password = r.text(&key("credentials.pem.key_password"));
@@ -177,16 +182,16 @@ fn is_origin(text: &str) -> bool {
     is_name(scheme) && is_name(authority)
 }
 
-fn unix(r: &mut Reader<'_>, proxy: bool) -> Option<UnixListenerConfig> {
+fn unix(r: &mut Reader<'_>, default_proxy: bool) -> Option<UnixListenerConfig> {
     let key = |setting: &str| format!("listener.unix.{setting}");
     let config = UnixListenerConfig {
         path: r.file(&key("path")),
         mode: r.read(&key("mode"), "permission bits, 000 to 777", |text| {
             u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777)
         }),
-        max_packet_bytes: r.number(&key("max_payload_size"), "bytes", 128..=PACKET_MAX),
+        max_packet_bytes: r.number(&key("max_payload_size"), "bytes", 128..=MAX_PACKET_BYTES),
         max_connections: r.limit(&key("max_connections"), "connections", CONNECTIONS_MAX),
-        proxy: r.choice(&key("proxy_enabled"), &[("true", true), ("false", false), ("", proxy)]),
+        proxy: proxy_enabled(r, &key("proxy_enabled"), default_proxy),
     };
     r.flag(&key("enabled")).then_some(config)
 }
@@ -213,12 +218,14 @@ pub(super) fn check(r: &mut Reader<'_>, config: &Config, http: SocketAddr) {
 
 fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
     let (a_ip, b_ip) = (a.ip().to_canonical(), b.ip().to_canonical());
-    a.port() == b.port() && a.port() != 0 && (includes(a_ip, b_ip) || includes(b_ip, a_ip))
+    a.port() == b.port()
+        && a.port() != 0
+        && (accepts_connections_to(a_ip, b_ip) || accepts_connections_to(b_ip, a_ip))
 }
 
-/// Whether a socket that is bound to `bound` accepts connections to `other`. `::` includes the
+/// Whether a socket that is bound to `bound` accepts connections to `other`. `::` covers the
 /// addresses of both IP versions, but `0.0.0.0` only those of IPv4.
-fn includes(bound: IpAddr, other: IpAddr) -> bool {
+fn accepts_connections_to(bound: IpAddr, other: IpAddr) -> bool {
     bound == other || (bound.is_unspecified() && (bound.is_ipv6() || other.is_ipv4()))
 }
 

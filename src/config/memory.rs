@@ -8,17 +8,17 @@ use std::path::Path;
 /// neither is known. `root` is `/`, except in tests.
 pub(super) fn bytes(root: &Path) -> Option<u64> {
     let meminfo = read_to_string(root.join("proc/meminfo")).unwrap_or_default();
-    machine(&meminfo).into_iter().chain(cgroups(root)).min()
+    machine_bytes(&meminfo).into_iter().chain(cgroup_limits(root)).min()
 }
 
-fn machine(meminfo: &str) -> Option<u64> {
+fn machine_bytes(meminfo: &str) -> Option<u64> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = total.trim().strip_suffix(" kB")?.parse().ok()?;
     Some(kib * 1024)
 }
 
 /// The limits of the process's cgroup and of its parents, which apply as well.
-fn cgroups(root: &Path) -> Vec<u64> {
+fn cgroup_limits(root: &Path) -> Vec<u64> {
     let own = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let mut limits = Vec::new();
     for line in own.lines() {
@@ -32,8 +32,8 @@ fn cgroups(root: &Path) -> Vec<u64> {
         } else {
             continue;
         };
-        // A container sees its own cgroup as the root, so the file may be missing. "max" means
-        // no limit.
+        // The file may be missing, because a container sees its own cgroup as the root. The value
+        // "max" does not parse, and so sets no limit.
         let limit = |cgroup: &Path| {
             let text = read_to_string(root.join(mount).join(cgroup).join(file)).ok()?;
             text.trim().parse::<u64>().ok()

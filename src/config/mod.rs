@@ -58,7 +58,7 @@ pub struct ServiceConfig {
     pub memory_bytes: Option<u64>,
     /// Threads of the runtime; `None`: one per processor.
     pub worker_threads: Option<usize>,
-    /// At shutdown, connections that are not finished after this time are closed.
+    /// How long a shutdown waits for connections to end.
     pub drain_timeout: Duration,
     /// How fast a cluster node disconnects its clients when it is drained or shuts down.
     pub disconnects_per_second: usize,
@@ -78,7 +78,7 @@ impl Loaded {
     }
 }
 
-/// All settings that this program has.
+/// The schema of all settings, including those of the authentication providers.
 pub fn schema() -> Schema {
     Schema::with(sluice_security::provider_settings())
 }

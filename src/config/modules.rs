@@ -15,7 +15,7 @@ use super::{Config, EngineKind, ServiceConfig, listeners, memory, security, stor
 use crate::admin;
 
 /// A water mark above this value was probably given in bytes instead of KB (OUT-1).
-const PLAUSIBLE_KB_MAX: usize = 16_384;
+const MAX_PLAUSIBLE_WATERMARK_KB: usize = 16_384;
 
 pub(super) fn read(r: &mut Reader<'_>) -> Config {
     let memory_bytes = memory::bytes(Path::new("/"));
@@ -161,17 +161,17 @@ fn routing(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_routing::Con
     }
 }
 
-/// Reads a limit. With `auto`, the limit is derived from the size of the memory, and one client may
-/// use half of the limit. If an operator has set a number, one client may use the whole limit,
-/// because that client may be a bridge.
+/// Reads a limit. If the setting is `auto`, the limit is `auto_total`, and one client may use half
+/// of it. If an operator has set a number, one client may use the whole limit, because that client
+/// may be a bridge. Returns `None` if there is no limit.
 fn limit_or_auto(
     r: &mut Reader<'_>,
     key: &str,
     unit: &str,
-    auto: Option<u64>,
+    auto_total: Option<u64>,
 ) -> Option<DataLimit> {
     let limit = r.read(key, format!("{unit}, 0 to {PIB}, or auto"), |text| match text {
-        "auto" => Some(auto.map(|total| DataLimit { total, per_client: total / 2 })),
+        "auto" => Some(auto_total.map(|total| DataLimit { total, per_client: total / 2 })),
         text => number(text, &(0..=PIB)).map(|total| Some(DataLimit { total, per_client: total })),
     });
     limit.filter(|limit| limit.total > 0)
@@ -187,8 +187,8 @@ fn delivery(r: &mut Reader<'_>) -> sluice_delivery::Config {
     }
     let outgoing_rate = r.rate("mqtt.rate-limits.outgoing-publish.client-config");
     sluice_delivery::Config {
-        write_buffer_high_bytes: watermark(r, "listener.write_buffer_high_water_mark"),
-        write_buffer_low_bytes: watermark(r, "listener.write_buffer_low_water_mark"),
+        write_buffer_high_bytes: watermark_bytes(r, "listener.write_buffer_high_water_mark"),
+        write_buffer_low_bytes: watermark_bytes(r, "listener.write_buffer_low_water_mark"),
         v3_receive_maximum: r.number(
             "mqtt.flow-control.mqtt3x-receive-max",
             "messages",
@@ -220,9 +220,9 @@ fn delivery(r: &mut Reader<'_>) -> sluice_delivery::Config {
     }
 }
 
-fn watermark(r: &mut Reader<'_>, key: &str) -> usize {
+fn watermark_bytes(r: &mut Reader<'_>, key: &str) -> usize {
     let kb: usize = r.number(key, "KB", 1..=4_194_304);
-    if kb > PLAUSIBLE_KB_MAX {
+    if kb > MAX_PLAUSIBLE_WATERMARK_KB {
         r.warnings.push(format!(
             "{key} = {kb} means {kb} KB; for {kb} bytes, set it to {}",
             (kb / KB).max(1)
@@ -234,6 +234,7 @@ fn watermark(r: &mut Reader<'_>, key: &str) -> usize {
 fn admin(r: &mut Reader<'_>) -> admin::Config {
     let include = "management.endpoints.web.exposure.include";
     let exposed = r.names(include, &["health", "info", "prometheus"]);
+    // Health checks need no login, so `when-authorized` never shows the details.
     let details = [("never", false), ("when-authorized", false), ("always", true)];
     admin::Config {
         tls: listeners::https(r),
@@ -246,10 +247,10 @@ fn admin(r: &mut Reader<'_>) -> admin::Config {
 }
 
 fn history(r: &mut Reader<'_>) -> history::Config {
-    let ttl: u64 = r.number("history.ttl-days", "days", 1..=365);
+    let ttl_days: u64 = r.number("history.ttl-days", "days", 1..=365);
     history::Config {
         max_events: r.number("history.max-events", "events", 1..=100_000_000),
-        ttl_ms: ttl * 24 * 3600 * 1000,
+        ttl_ms: ttl_days * 24 * 3600 * 1000,
     }
 }
 

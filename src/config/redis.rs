@@ -6,6 +6,8 @@ use std::sync::Arc;
 use sluice_settings::{Reader, host_and_port, items};
 use sluice_storage_cluster::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
+const MAX_PREFIX_BYTES: usize = 200;
+
 /// Does not set the queue limits and the rate limits, which come from other sections. The broker
 /// adds them when it connects to Redis.
 pub(super) fn read(r: &mut Reader<'_>) -> RedisSettings {
@@ -21,7 +23,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> RedisSettings {
     let prefix = r.read("cache.cache-prefix", "text without braces", |text| {
         // In a Redis Cluster, braces would form a hash tag, which determines the hash slot of a
         // key.
-        (text.len() <= 200 && !text.contains(['{', '}'])).then_some(text)
+        (text.len() <= MAX_PREFIX_BYTES && !text.contains(['{', '}'])).then_some(text)
     });
     RedisSettings {
         kind: kind(r),
@@ -39,6 +41,7 @@ fn kind(r: &mut Reader<'_>) -> RedisKind {
     let standalone = RedisKind::Standalone(RedisAddress {
         host: r.read("redis.standalone.host", "host name or IP address", |text| match text {
             "" => Some("localhost".to_owned()),
+            // Rejects a URL with a password, which would otherwise appear in the log.
             host => (!host.contains('@')).then(|| host.to_owned()),
         }),
         port: r.number("redis.standalone.port", "port", 1..=u16::MAX),
@@ -91,37 +94,38 @@ mod tests {
     use super::*;
     use crate::config::{ConfigErrors, Loaded, load};
 
-    fn with(env: &[(&str, &str)]) -> Result<Loaded, ConfigErrors> {
+    fn try_load(env: &[(&str, &str)]) -> Result<Loaded, ConfigErrors> {
         let env = env.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
         load(None, &env)
     }
 
     fn settings(env: &[(&str, &str)]) -> RedisSettings {
-        with(env).unwrap().config.storage.redis
+        try_load(env).unwrap().config.storage.redis
     }
 
-    fn at(host: &str, port: u16) -> RedisAddress {
+    fn address(host: &str, port: u16) -> RedisAddress {
         RedisAddress { host: host.into(), port }
     }
 
     #[test]
     fn every_kind_of_redis_can_be_configured() {
-        assert_eq!(settings(&[]).kind, RedisKind::Standalone(at("localhost", 6379)));
+        assert_eq!(settings(&[]).kind, RedisKind::Standalone(address("localhost", 6379)));
         let env = [("REDIS_HOST", "::1"), ("REDIS_PORT", "7"), ("REDIS_DB", "3")];
         let read = settings(&env);
-        assert_eq!((read.kind, read.db), (RedisKind::Standalone(at("::1", 7)), 3));
+        assert_eq!((read.kind, read.db), (RedisKind::Standalone(address("::1", 7)), 3));
         let env = [
             ("REDIS_CONNECTION_TYPE", "sentinel"),
             ("REDIS_MASTER", "mymaster"),
             ("REDIS_SENTINELS", "a:1, [::1]:2"),
             ("REDIS_SENTINEL_PASSWORD", "p"),
         ];
-        let sentinels = vec![at("a", 1), at("::1", 2)];
+        let sentinels = vec![address("a", 1), address("::1", 2)];
         let password = Some(RedisPassword::new("p"));
         let kind = RedisKind::Sentinel { master: "mymaster".into(), sentinels, password };
         assert_eq!(settings(&env).kind, kind);
         let env = [("REDIS_CONNECTION_TYPE", "cluster"), ("REDIS_NODES", "a:1,b:2")];
-        let kind = RedisKind::Cluster { nodes: vec![at("a", 1), at("b", 2)], max_redirects: 12 };
+        let kind =
+            RedisKind::Cluster { nodes: vec![address("a", 1), address("b", 2)], max_redirects: 12 };
         assert_eq!(settings(&env).kind, kind);
     }
 
@@ -148,7 +152,7 @@ mod tests {
             ("REDIS_PASSWORD", "s3cret"),
             ("CACHE_PREFIX", "mine:"),
         ];
-        let loaded = with(&env).unwrap();
+        let loaded = try_load(&env).unwrap();
         let read = &loaded.config.storage.redis;
         let client = Some(("me.pem".into(), "me.key".into()));
         assert_eq!(read.tls, Some(RedisTls { ca: Some("ca.pem".into()), client }));
@@ -167,7 +171,7 @@ mod tests {
             ("REDIS_SSL_USER_KEY_FILE", "me.key"),
             ("CACHE_PREFIX", "{mine}"),
         ];
-        let errors = with(&env).unwrap_err().to_string();
+        let errors = try_load(&env).unwrap_err().to_string();
         for key in [
             "redis.sentinel.sentinels",
             "redis.standalone.port",
@@ -178,6 +182,6 @@ mod tests {
             assert!(errors.contains(key), "{key}: {errors}");
         }
         let env = [("REDIS_CONNECTION_TYPE", "sentinel")];
-        assert!(with(&env).unwrap_err().to_string().contains("redis.sentinel.master"));
+        assert!(try_load(&env).unwrap_err().to_string().contains("redis.sentinel.master"));
     }
 }

@@ -18,19 +18,19 @@ const ANONYMOUS: [(&str, Anonymous); 3] = [
     ("false", Anonymous::Refused),
 ];
 const YEAR_S: u64 = 365 * 24 * 3600;
-/// The key that signs tokens must be at least as long as the output of the HMAC's hash function.
-const SIGNING_KEY_BYTES: usize = 64;
+/// The key that signs tokens with HS512 must be at least as long as a SHA-512 hash.
+const MIN_SIGNING_KEY_BYTES: usize = 64;
 
 pub(super) fn read(r: &mut Reader<'_>) -> sluice_security::Config {
-    let mut for_listener = ANONYMOUS.map(|(name, value)| (name, Some(value))).to_vec();
+    let mut listener_choices = ANONYMOUS.map(|(name, value)| (name, Some(value))).to_vec();
     // If the setting is empty, `security.allow-anonymous` applies to the listener.
-    for_listener.push(("", None));
+    listener_choices.push(("", None));
     let anonymous_by_listener = ListenerKind::ALL.into_iter().filter_map(|listener| {
         let key = format!("listener.{}.allow_anonymous", listener.text());
-        Some((listener, r.choice(&key, &for_listener)?))
+        Some((listener, r.choice(&key, &listener_choices)?))
     });
     let anonymous_by_listener = anonymous_by_listener.collect();
-    let ttl_minutes: u64 = r.number("mqtt.blocked-client.cleanup.ttl", "min", 0..=5_256_000);
+    let ttl_minutes: u64 = r.number("mqtt.blocked-client.cleanup.ttl", "min", 0..=10 * YEAR_S / 60);
     sluice_security::Config {
         anonymous: r.choice("security.allow-anonymous", &ANONYMOUS),
         anonymous_by_listener,
@@ -70,9 +70,9 @@ fn accounts(r: &mut Reader<'_>) -> AccountsConfig {
 fn signing_key(r: &mut Reader<'_>) -> Option<Arc<[u8]>> {
     const SETTING: &str = "security.jwt.signing-key";
     let text = r.secret(SETTING)?;
-    let key = STANDARD.decode(text).ok().filter(|key| key.len() >= SIGNING_KEY_BYTES);
+    let key = STANDARD.decode(text).ok().filter(|key| key.len() >= MIN_SIGNING_KEY_BYTES);
     if key.is_none() {
-        let expected = format!("expected at least {SIGNING_KEY_BYTES} bytes in base64");
+        let expected = format!("expected at least {MIN_SIGNING_KEY_BYTES} bytes in base64");
         r.contradiction(&[SETTING], &expected);
     }
     key.map(Arc::from)

@@ -100,9 +100,11 @@ pub(super) fn read(r: &mut Reader<'_>) -> StorageConfig {
 /// storage, too (APP-3).
 fn retention(r: &mut Reader<'_>, topic: &TopicConfig) -> Retention {
     let mut number = |name: &str| {
+        // If a property is given twice, the last value applies.
         let (_, text) = topic.properties.iter().rev().find(|(key, _)| key == name)?;
         let number = text.parse::<i64>().map_err(|_| format!("{text:?} is not a whole number"));
         let number = r.checked(&format!("{name} of {}", topic.name), number)?;
+        // In Kafka, -1 means no limit.
         u64::try_from(number).ok()
     };
     Retention {

@@ -190,7 +190,7 @@ fn a_tbmq_file_is_accepted_with_one_warning() {
         assert!(!warning.contains(supported), "{supported}: {warning}");
     }
     let changed: Vec<&str> = loaded.changed().iter().map(|changed| changed.key.as_str()).collect();
-    let differ = [
+    let expected = [
         "listener.ssl.netty.max_payload_size",
         "listener.tcp.netty.max_payload_size",
         "listener.ws.netty.max_payload_size",
@@ -207,7 +207,7 @@ fn a_tbmq_file_is_accepted_with_one_warning() {
         "queue.kafka.retained-msg.topic-properties",
         "server.ssl.credentials.pem.key_password",
     ];
-    assert_eq!(changed, differ, "everything else has TBMQ's default");
+    assert_eq!(changed, expected, "everything else has TBMQ's default");
     let other_port = valid(TBMQ, &[("LISTENER_TCP_BIND_PORT", "2883")]);
     assert_eq!(other_port.config.listener.tcp.unwrap().bind.port(), 2883);
 }
@@ -364,10 +364,9 @@ fn values(loaded: &Loaded) -> Config {
 
 #[test]
 fn rate_limit_keys_are_read_with_and_without_the_mqtt_prefix() {
-    let tail = "rate-limits:\n    incoming-publish:\n      enabled: true\n      \
-                client-config: \"5:1\"\n";
-    let short = valid(&tail.replace("\n    ", "\n  ").replace("\n      ", "\n    "), &[]);
-    let long = valid(&format!("mqtt:\n  {tail}"), &[]);
+    let section = r#"rate-limits: {incoming-publish: {enabled: true, client-config: "5:1"}}"#;
+    let short = valid(section, &[]);
+    let long = valid(&format!("mqtt:\n  {section}"), &[]);
     assert_eq!(values(&short), values(&long));
     let rate = long.config.session.incoming_rate.unwrap();
     assert_eq!(rate.windows()[0].limit, 5);
@@ -486,7 +485,6 @@ fn a_cluster_requires_the_cargo_feature() {
     assert_eq!(modules::check_engine(EngineKind::Embedded, false), Ok(()));
 }
 
-/// Values can contain escaped semicolons.
 #[cfg(feature = "cluster")]
 #[test]
 fn kafka_settings_of_tbmq_are_supported() {
@@ -496,6 +494,7 @@ fn kafka_settings_of_tbmq_are_supported() {
         ("STORAGE_TYPE", "cluster"),
         ("TB_KAFKA_SERVERS", "k1:9092,k2:9093"),
         ("TB_KAFKA_PREFIX", "prod."),
+        // Values can contain colons and escaped semicolons.
         ("TB_KAFKA_DEFAULT_PRODUCER_CONSUMER_CONFIG", "a.b:c:d ; e:f\\;g;"),
         ("TB_KAFKA_CLIENT_SESSION_TOPIC_PROPERTIES", "partitions:3;replication.factor:2"),
     ];

@@ -22,7 +22,7 @@ use crate::config::{self, Config, ConfigErrors, Env, Origin};
 /// The configuration file and the environment variables of the service in the Debian package.
 const SERVICE_CONFIG_FILE: &str = "/etc/sluice/sluice.yml";
 const SERVICE_ENV_FILE: &str = "/etc/default/sluice";
-const DATA_FOLDER: &str = "storage.embedded.path";
+const DATA_FOLDER_KEY: &str = "storage.embedded.path";
 
 pub(super) struct ConfigFile {
     /// An absolute path.
@@ -34,13 +34,13 @@ pub(super) struct ConfigFile {
     /// Why the file could be opened only for reading.
     write_error: Option<io::Error>,
     env: Env,
-    /// All settings before the import.
+    /// The settings before the import. `merge` removes those that it copies into a new file.
     current: BTreeMap<String, Setting>,
     /// The settings to append, as lines of YAML.
     pub(super) added: Vec<String>,
     /// Describes each imported setting for which the operator has set another value.
     pub(super) conflicts: Vec<String>,
-    /// The conflicts that stop the import. See [`changes_access`].
+    /// The conflicts that stop the import. See [`breaks_access_control`].
     pub(super) access_conflicts: Vec<String>,
 }
 
@@ -48,16 +48,16 @@ impl ConfigFile {
     pub(super) fn read(path: &Path) -> Result<Self, ConfigErrors> {
         let failed = |error: io::Error| ConfigErrors(vec![format!("{}: {error}", path.display())]);
         let path = std::path::absolute(path).map_err(failed)?;
-        let (file, write_error) = match open(&path, true) {
+        let (file, write_error) = match open(&path, Access::ReadAndAppend) {
             Ok(file) => (Some(file), None),
             Err(error) if error.kind() == io::ErrorKind::NotFound => (None, None),
-            Err(error) => (Some(open(&path, false).map_err(failed)?), Some(error)),
+            Err(error) => (Some(open(&path, Access::ReadOnly).map_err(failed)?), Some(error)),
         };
         let text = file.as_ref().map(io::read_to_string).transpose().map_err(failed)?;
         let mut env = process_env();
         if path == Path::new(SERVICE_CONFIG_FILE) {
             // Ignore errors: the environment file is optional, and only root can read it.
-            env.extend(variables(&fs::read_to_string(SERVICE_ENV_FILE).unwrap_or_default()));
+            env.extend(parse_env_file(&fs::read_to_string(SERVICE_ENV_FILE).unwrap_or_default()));
         }
         let current = config::schema()
             .load_text(Some(&path), text.as_deref().unwrap_or_default(), &env)?
@@ -78,11 +78,11 @@ impl ConfigFile {
         // The default data folder is a relative path. Make it absolute in a new file, so that
         // Sluice finds the data from any working directory.
         if is_new
-            && let Some(setting) = self.current.get_mut(DATA_FOLDER)
+            && let Some(setting) = self.current.get_mut(DATA_FOLDER_KEY)
             && let Ok(folder) = std::path::absolute(&setting.text)
         {
             setting.text = folder.display().to_string();
-            imported.insert(DATA_FOLDER.into(), setting.text.clone());
+            imported.insert(DATA_FOLDER_KEY.into(), setting.text.clone());
         }
         // A listener's own `allow_anonymous` would override the imported value, so it must be
         // empty.
@@ -97,13 +97,13 @@ impl ConfigFile {
                 Some(Setting { text, default, .. }) if *text == value => {
                     // Write the value to a new file even if an environment variable already sets
                     // it. The variable is then no longer needed.
-                    if is_new && (text != default || key == DATA_FOLDER) {
+                    if is_new && (text != default || key == DATA_FOLDER_KEY) {
                         self.current.remove(&key);
                         self.added.push(line);
                     }
                 }
                 None | Some(Setting { origin: Origin::Default, .. }) => self.added.push(line),
-                Some(Setting { text, origin, .. }) if changes_access(&key, text, &value) => {
+                Some(Setting { text, origin, .. }) if breaks_access_control(&key, text, &value) => {
                     let conflict =
                         format!("{key} is {text:?} (from {origin}), but must be {value:?}");
                     self.access_conflicts.push(conflict);
@@ -179,11 +179,13 @@ impl ConfigFile {
                 &created
             }
         };
-        let length = file.metadata()?.len();
+        let original_len = file.metadata()?.len();
         let appended = self.append(file, config).map_err(|error| failed(&error));
         appended.and_then(|()| store()).map_err(|error| {
             let is_new = self.text.is_none();
-            match if is_new { fs::remove_file(&self.path) } else { file.set_len(length) } {
+            let restored =
+                if is_new { fs::remove_file(&self.path) } else { file.set_len(original_len) };
+            match restored {
                 Ok(()) => error,
                 Err(cause) => {
                     format!("{error}\n{} could not be restored: {cause}", self.path.display())
@@ -205,11 +207,19 @@ impl ConfigFile {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    ReadOnly,
+    ReadAndAppend,
+}
+
 /// Opens an existing file. When running as root, rejects a path with a symbolic link that another
 /// user owns. That user could otherwise make the import append to any file.
-fn open(path: &Path, append: bool) -> io::Result<File> {
+fn open(path: &Path, access: Access) -> io::Result<File> {
+    let append = access == Access::ReadAndAppend;
     let link_owner =
         |path: &Path| path.symlink_metadata().ok().filter(|it| it.is_symlink()).map(|it| it.uid());
+    // `NOFOLLOW` makes the open fail if someone replaces the file with a link after this check.
     let flags = if link_owner(path).is_some() { OFlags::empty() } else { OFlags::NOFOLLOW };
     if geteuid().is_root() && path.ancestors().filter_map(link_owner).any(|user| user != 0) {
         return Err(io::Error::other("the path contains another user's link; use the real path"));
@@ -219,7 +229,7 @@ fn open(path: &Path, append: bool) -> io::Result<File> {
 
 /// Whether keeping the operator's `own` value would give clients more access than the old broker
 /// did, or lock the imported users out.
-fn changes_access(key: &str, own: &str, imported: &str) -> bool {
+fn breaks_access_control(key: &str, own: &str, imported: &str) -> bool {
     let address = |text: &str| text.parse::<IpAddr>().ok();
     match key.rsplit('.').next().unwrap_or_default() {
         "enabled" if key.starts_with("security.") => imported == "true",
@@ -237,7 +247,7 @@ fn changes_access(key: &str, own: &str, imported: &str) -> bool {
 }
 
 /// Reads the `NAME=value` lines of a systemd environment file.
-fn variables(text: &str) -> impl Iterator<Item = (String, String)> {
+fn parse_env_file(text: &str) -> impl Iterator<Item = (String, String)> {
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
     lines.filter_map(|line| line.split_once('=')).map(|(name, value)| {
         (name.trim().to_owned(), value.trim().trim_matches(['"', '\'']).to_owned())
@@ -269,7 +279,7 @@ mod tests {
 
     #[test]
     fn a_systemd_environment_file_is_parsed() {
-        let found: Vec<_> = variables("# A=1\n\nB=x=y\n C = \"two words\"\n").collect();
+        let found: Vec<_> = parse_env_file("# A=1\n\nB=x=y\n C = \"two words\"\n").collect();
         assert_eq!(found, [("B".into(), "x=y".into()), ("C".into(), "two words".into())]);
     }
 }

@@ -135,6 +135,7 @@ struct InvalidSettings {
     errors: ConfigErrors,
 }
 
+/// The imported settings can give a listener the port that the web console uses.
 fn port_advice(errors: &ConfigErrors) -> &'static str {
     if errors.0.iter().any(|error| error.contains("server.port")) {
         "\nTo keep the port for your clients, move the web console: add `server.port: 18083`."
@@ -186,16 +187,16 @@ fn store(config: Config, import: Import, overwrite: bool) -> Result<Vec<String>,
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Fails if the folder belongs to another program: Mosquitto's folder is often named `data`, too.
-/// The import would mix that program's files with Sluice's, and change their owner.
+/// Fails if the folder belongs to another program, such as Mosquitto, whose folder is often named
+/// `data` too. The import would mix that program's files with Sluice's, and change their owner.
 fn check_data_folder(folder: &Path, config_file: &Path) -> Result<(), BoxError> {
     let folder = std::path::absolute(folder)?;
-    let is_own = ["FORMAT", "LOCK"].iter().any(|name| folder.join(name).exists());
+    let belongs_to_sluice = ["FORMAT", "LOCK"].iter().any(|name| folder.join(name).exists());
     let mut entries = std::fs::read_dir(&folder).into_iter().flatten().flatten();
     let is_harmless = |path: PathBuf| {
         path == config_file || path.ends_with("lost+found") || path.ends_with(".gitkeep")
     };
-    if is_own || entries.all(|entry| is_harmless(entry.path())) {
+    if belongs_to_sluice || entries.all(|entry| is_harmless(entry.path())) {
         return Ok(());
     }
     Err(format!(

@@ -31,7 +31,7 @@ pub(super) fn preparation(file: &ConfigFile, config: &Config) -> String {
     let mut text = String::new();
     if file.is_for_service() {
         let is_hidden =
-            |path: &mut PathBuf| HIDDEN_FROM_SERVICE.iter().any(|top| path.starts_with(top));
+            |path: &mut PathBuf| HIDDEN_FROM_SERVICE.iter().any(|folder| path.starts_with(folder));
         let hidden = files.extract_if(.., is_hidden).map(|path| path.display().to_string());
         text += &section(
             "The service cannot see these files. Move them to /etc/sluice, and change their paths \
@@ -96,7 +96,9 @@ fn tls_files(config: &Config) -> Vec<PathBuf> {
     let listeners = [&config.listener.ssl, &config.listener.wss].into_iter().flatten();
     let mut files = BTreeSet::new();
     for tls in listeners.filter_map(|listener| listener.tls.as_ref()) {
-        files.extend(tls.identities.iter().flat_map(|one| [&one.cert_file, &one.key_file]));
+        files.extend(
+            tls.identities.iter().flat_map(|identity| [&identity.cert_file, &identity.key_file]),
+        );
         files.extend(tls.ca_file.iter().chain(&tls.crl_file));
     }
     files.into_iter().cloned().collect()
@@ -114,9 +116,9 @@ struct User {
 impl User {
     fn new(owner: FolderOwner) -> Self {
         let id = owner.user.to_string();
-        let account = accounts("/etc/passwd").into_iter().find(|[_, _, user, _]| *user == id);
+        let account = read_entries("/etc/passwd").into_iter().find(|[_, _, user, _]| *user == id);
         let name = account.map_or(id, |[name, ..]| name);
-        let groups = accounts("/etc/group")
+        let groups = read_entries("/etc/group")
             .into_iter()
             .filter(|[.., members]| members.split(',').any(|member| member == name))
             .filter_map(|[_, _, group, _]| group.parse().ok().map(Gid::from_raw))
@@ -125,6 +127,7 @@ impl User {
     }
 
     fn can_read(&self, path: &Path) -> bool {
+        // A separate thread switches to the user, because it cannot switch back.
         let open = || -> io::Result<File> {
             set_thread_groups(&self.groups)?;
             set_thread_gid(Gid::from_raw(self.owner.group))?;
@@ -154,8 +157,9 @@ impl User {
     }
 }
 
-/// Returns the first four fields of each line in `/etc/passwd` or `/etc/group`.
-fn accounts(file: &str) -> Vec<[String; 4]> {
+/// Returns the first four fields of each line in `/etc/passwd` (name, password, user ID, group ID)
+/// or `/etc/group` (name, password, group ID, members).
+fn read_entries(file: &str) -> Vec<[String; 4]> {
     let fields = |line: &str| line.split(':').take(4).map(str::to_owned).collect::<Vec<_>>();
     let text = fs::read_to_string(file).unwrap_or_default();
     text.lines().filter_map(|line| fields(line).try_into().ok()).collect()

@@ -16,7 +16,7 @@ impl<'a> Report<'a> {
         let others = &import.other_credentials;
         let certificates = others
             .iter()
-            .filter(|one| matches!(one.value, CredentialValue::Certificate(_)))
+            .filter(|credential| matches!(credential.value, CredentialValue::Certificate(_)))
             .count();
         let subscriptions = import.sessions.iter().map(|session| session.subscriptions.len());
         let queued = import.sessions.iter().map(|session| session.queue.len());
@@ -47,10 +47,10 @@ impl<'a> Report<'a> {
         self.text("Imported", "Added to") + &section(heading, &preexisting)
     }
 
-    fn text(&self, imported: &str, added_to: &str) -> String {
+    fn text(&self, counts_heading: &str, file_heading: &str) -> String {
         let text = [
-            section(imported, &self.counts),
-            section(&format!("{added_to} {}", self.file.path.display()), &self.file.added),
+            section(counts_heading, &self.counts),
+            section(&format!("{file_heading} {}", self.file.path.display()), &self.file.added),
             section("Different in Sluice, or not imported", &self.notes),
             section("Check these conflicts with your own settings", &self.file.conflicts),
         ];

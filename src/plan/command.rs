@@ -11,6 +11,7 @@ use super::{Plan, PlanError, PrivateKey, PublicKey, built_in_key, read_file, sig
 
 const EXIT_FAILURE: u8 = 1;
 const EXIT_INVALID_PLAN: u8 = 2;
+const DAY_S: u64 = 24 * 3600;
 
 #[derive(Debug, Args)]
 pub struct PlanArgs {
@@ -53,16 +54,16 @@ pub fn run(args: PlanArgs) -> ExitCode {
     let output = match args.command {
         PlanCommand::Inspect { file, key } => inspect(&file, key.as_deref(), now_s),
         PlanCommand::Sign { key, name, throughput, sessions, days } => {
-            let expires_at_s = now_s + u64::from(days) * 86_400;
+            let expires_at_s = now_s + u64::from(days) * DAY_S;
             let sessions = Some(sessions).filter(|sessions| *sessions > 0);
             sign_plan(&key, &Plan { name, throughput, sessions, expires_at_s })
         }
     };
     // If standard error is closed, the exit code has to be enough.
     match output {
-        Ok((out, message)) => {
-            let _written = writeln!(io::stderr(), "{message}");
-            match writeln!(io::stdout(), "{out}") {
+        Ok(CommandOutput { stdout, stderr }) => {
+            let _written = writeln!(io::stderr(), "{stderr}");
+            match writeln!(io::stdout(), "{stdout}") {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(_) => ExitCode::from(EXIT_FAILURE),
             }
@@ -74,8 +75,11 @@ pub fn run(args: PlanArgs) -> ExitCode {
     }
 }
 
-/// Text for standard output, and for standard error.
-type CommandOutput = (String, String);
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct CommandOutput {
+    pub(super) stdout: String,
+    pub(super) stderr: String,
+}
 
 pub(super) fn inspect(
     file: &Path,
@@ -89,18 +93,19 @@ pub(super) fn inspect(
     let plan = Plan::verify(file, &key)?;
     plan.check_expiry(now_s)?;
     let sessions = plan.sessions.map_or("no limit".into(), |sessions| sessions.to_string());
-    let days = (plan.expires_at_s - now_s) / 86_400;
-    let out = format!(
+    let days = (plan.expires_at_s - now_s) / DAY_S;
+    let stdout = format!(
         "name: {}\nthroughput: {} messages per second\nsessions: {sessions}\nexpires: {} (in \
          {days} days)",
         plan.name, plan.throughput, plan.expires_at_s
     );
-    Ok((out, "the signature is valid".into()))
+    Ok(CommandOutput { stdout, stderr: "the signature is valid".into() })
 }
 
 pub(super) fn sign_plan(key: &Path, plan: &Plan) -> Result<CommandOutput, PlanError> {
     let key = PrivateKey::parse(&read_file(key)?)?;
     let token = sign(plan, &key)?;
     let public = key.public().text();
-    Ok((token, format!("to accept this plan, build with SLUICE_PLAN_PUBLIC_KEY={public}")))
+    let stderr = format!("to accept this plan, build with SLUICE_PLAN_PUBLIC_KEY={public}");
+    Ok(CommandOutput { stdout: token, stderr })
 }

@@ -1,7 +1,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
-use super::command::{inspect, sign_plan};
+use super::command::{CommandOutput, inspect, sign_plan};
 use super::*;
 
 const NOW_S: u64 = 1_800_000_000;
@@ -99,11 +99,11 @@ fn the_commands_sign_and_inspect_a_plan() {
          MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n\
          -----END PUBLIC KEY-----\n",
     );
-    let (token, message) = sign_plan(&private, &plan()).unwrap();
+    let CommandOutput { stdout: token, stderr: message } = sign_plan(&private, &plan()).unwrap();
     let public_key = "SLUICE_PLAN_PUBLIC_KEY=Gb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=";
     assert!(message.contains(public_key), "{message}");
     let token = write("plan.jwt", &format!("{token}\n"));
-    let (out, _) = inspect(&token, Some(&public), NOW_S).unwrap();
+    let out = inspect(&token, Some(&public), NOW_S).unwrap().stdout;
     for part in ["a customer", "500 messages per second", "sessions: 1000", "in 30 days"] {
         assert!(out.contains(part), "{part} is not in {out}");
     }

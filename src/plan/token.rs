@@ -28,6 +28,7 @@ struct PlanClaims {
     throughput: u32,
     /// 0: no limit.
     sessions: u32,
+    /// The expiry time in seconds since the Unix epoch.
     exp: u64,
 }
 
@@ -36,9 +37,9 @@ pub(super) fn verify(token: &str, key: &PublicKey) -> Result<Plan, PlanError> {
     if token.len() > MAX_TOKEN_BYTES {
         return Err(malformed("it is too long"));
     }
-    let three_parts = || malformed("it does not have three parts");
-    let (signed, signature) = token.rsplit_once('.').ok_or_else(three_parts)?;
-    let (header, claims) = signed.split_once('.').ok_or_else(three_parts)?;
+    let missing_part = || malformed("it does not have three parts");
+    let (signed, signature) = token.rsplit_once('.').ok_or_else(missing_part)?;
+    let (header, claims) = signed.split_once('.').ok_or_else(missing_part)?;
     let header: Header = decode_json(header)?;
     // Other algorithms are never tried. An attacker could otherwise use `none`, or HMAC with the
     // public key as its secret.
@@ -69,7 +70,7 @@ pub fn sign(plan: &Plan, key: &PrivateKey) -> Result<String, PlanError> {
         sessions: plan.sessions.unwrap_or(0),
         exp: plan.expires_at_s,
     };
-    let signed = format!("{}.{}", encode(&header)?, encode(&claims)?);
+    let signed = format!("{}.{}", encode_json(&header)?, encode_json(&claims)?);
     let signature = key.0.sign(signed.as_bytes());
     Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
 }
@@ -86,7 +87,7 @@ fn decode_json<T: for<'a> Deserialize<'a>>(part: &str) -> Result<T, PlanError> {
     serde_json::from_slice(&decode(part)?).map_err(|error| malformed(&error.to_string()))
 }
 
-fn encode<T: Serialize>(part: &T) -> Result<String, PlanError> {
+fn encode_json<T: Serialize>(part: &T) -> Result<String, PlanError> {
     let json = serde_json::to_vec(part).map_err(|error| malformed(&error.to_string()))?;
     Ok(URL_SAFE_NO_PAD.encode(json))
 }
