@@ -1,11 +1,12 @@
-//! Extractors for requests: the account, the client's address, the body and the query.
+//! Extractors for the account, the client's address, the body and the query of a request, and the
+//! middleware that buffers requests. A handler requires a role by taking [`Viewer`] or
+//! [`Administrator`] as an argument.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::rejection::JsonRejection;
 use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Query, Request};
 use axum::http::StatusCode;
 use axum::http::header::AUTHORIZATION;
@@ -118,11 +119,12 @@ async fn run_to_completion(handler: impl Future<Output = Response> + Send + 'sta
 fn token(parts: &Parts) -> &str {
     let header = parts.headers.get(TOKEN_HEADER).or_else(|| parts.headers.get(AUTHORIZATION));
     let text = header.and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let token = text.split_once(' ').filter(|(kind, _)| kind.eq_ignore_ascii_case("bearer"));
+    let token = text.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
     token.map_or("", |(_, token)| token.trim())
 }
 
-fn account(parts: &Parts, api: &Api) -> Result<Arc<Account>, ApiError> {
+/// Returns the account for the request's token, and marks the connection as authenticated.
+fn authenticate(parts: &Parts, api: &Api) -> Result<Arc<Account>, ApiError> {
     let account = api.security.account_of(token(parts)).ok_or_else(ApiError::unauthorized)?;
     if let Some(ConnectInfo(connection)) = parts.extensions.get::<ConnectInfo<ConnectionInfo>>() {
         connection.mark_authenticated();
@@ -134,7 +136,7 @@ impl FromRequestParts<Arc<Api>> for StreamViewer {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
-        account(parts, api).map(|_| Self { token: token(parts).to_owned() })
+        authenticate(parts, api).map(|_| Self { token: token(parts).to_owned() })
     }
 }
 
@@ -142,7 +144,7 @@ impl FromRequestParts<Arc<Api>> for Viewer {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
-        account(parts, api).map(Self)
+        authenticate(parts, api).map(Self)
     }
 }
 
@@ -150,7 +152,7 @@ impl FromRequestParts<Arc<Api>> for Administrator {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
-        let account = account(parts, api)?;
+        let account = authenticate(parts, api)?;
         if account.role == Role::Viewer {
             return Err(ApiError::forbidden());
         }
@@ -174,13 +176,9 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         match Json::<T>::from_request(request, state).await {
             Ok(Json(body)) => Ok(Self(body)),
-            Err(error) => Err(rejection_error(&error)),
+            Err(error) => Err(ApiError::new(error.status(), error.body_text())),
         }
     }
-}
-
-fn rejection_error(error: &JsonRejection) -> ApiError {
-    ApiError::new(error.status(), error.body_text())
 }
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for QueryParams<T> {

@@ -82,6 +82,7 @@ async fn check(
     }))
 }
 
+/// Returns the broker setting, if any, that forbids the topic for all clients.
 fn restriction_of(config: &session::Config, query: &AccessQuery<'_>) -> Option<TopicRestriction> {
     if query.operation == Operation::Publish {
         return config.has_too_many_levels(query.topic).then_some(TopicRestriction::TooManyLevels);

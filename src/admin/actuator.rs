@@ -15,13 +15,13 @@ use super::{Component, Config, HealthSource, Info, Status};
 #[derive(Clone)]
 struct HealthEndpoint {
     source: Arc<dyn HealthSource>,
-    details: bool,
+    show_components: bool,
 }
 
 pub(super) fn router(config: &Config, info: Info, source: Arc<dyn HealthSource>) -> Router {
     let mut router = Router::new();
     if config.health {
-        let health = HealthEndpoint { source, details: config.health_details };
+        let health = HealthEndpoint { source, show_components: config.health_details };
         router = router.route("/actuator/health", get(health_reply).with_state(health));
     }
     if config.info {
@@ -42,8 +42,9 @@ async fn health_reply(State(health): State<HealthEndpoint>) -> Response {
     let worst = components.iter().map(|component| component.status).max().unwrap_or(Status::Up);
     let mut body = Map::new();
     body.insert("status".into(), worst.text().into());
-    if health.details {
-        let components = components.into_iter().map(|part| (part.name.into(), describe(part)));
+    if health.show_components {
+        let components =
+            components.into_iter().map(|component| (component.name.into(), describe(component)));
         body.insert("components".into(), Value::Object(components.collect()));
     }
     // DEGRADED returns 200, so that a health check does not restart a broker that works.

@@ -32,7 +32,7 @@ const OPENAPI_PATH: &str = "/v3/api-docs";
 
 /// Allows scripts and styles only from this server, and forbids framing the console. This makes
 /// HTML in a client ID or payload harmless, even if a page showed it by mistake.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self' data:; connect-src 'self'; form-action 'self'; base-uri 'none'; \
     frame-ancestors 'none'";
 
@@ -40,11 +40,11 @@ pub(super) fn router(api: Api) -> Router {
     let (router, mut document) = documented_routes().split_for_parts();
     add_required_fields(&mut document);
     let document: Arc<str> = Arc::from(document.to_json().unwrap_or_default());
-    let served = get(document_reply).with_state(document);
+    let document_route = get(document_reply).with_state(document);
     router
         .with_state(Arc::new(api))
         .method_not_allowed_fallback(wrong_method)
-        .route(OPENAPI_PATH, served)
+        .route(OPENAPI_PATH, document_route)
         .merge(api_explorer::router())
         .merge(console::router())
         .fallback(unknown_path)
@@ -55,7 +55,7 @@ pub(super) fn router(api: Api) -> Router {
 /// could read the console's token.
 async fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in [
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
         (header::CACHE_CONTROL, "no-store"),
@@ -154,10 +154,10 @@ pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&Api) -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let Ok(permit) = BLOCKING_PERMITS.acquire().await else { return Err(ApiError::storage()) };
-    let done = tokio::task::spawn_blocking(move || {
-        let done = work(&api);
+    let job = tokio::task::spawn_blocking(move || {
+        let output = work(&api);
         drop(permit);
-        done
+        output
     });
-    Ok(done.await?)
+    Ok(job.await?)
 }

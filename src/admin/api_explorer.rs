@@ -36,7 +36,11 @@ fn from_archive(name: &str, content_type: &'static str) -> Router {
 /// Returns the file whose path ends with `suffix` from a zip archive, in gzip format. Both formats
 /// contain a deflate stream and its CRC-32: only the header and the trailer differ.
 fn extract(archive: &[u8], suffix: &str) -> Option<bytes::Bytes> {
+    // The magic number, the method (deflate), no flags, no time, and an unknown operating system.
     const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
+    // The sizes of the fixed parts of two zip records.
+    const DIRECTORY_ENTRY_SIZE: usize = 46;
+    const LOCAL_HEADER_SIZE: usize = 30;
     let u16_at = |at: usize| Some(u16::from_le_bytes(*archive.get(at..)?.first_chunk()?) as usize);
     let u32_at = |at: usize| Some(u32::from_le_bytes(*archive.get(at..)?.first_chunk()?) as usize);
 
@@ -45,16 +49,19 @@ fn extract(archive: &[u8], suffix: &str) -> Option<bytes::Bytes> {
     let mut entry = u32_at(end_of_directory + 16)?;
     while archive.get(entry..)?.starts_with(b"PK\x01\x02") {
         let name_length = u16_at(entry + 28)?;
-        if archive.get(entry + 46..entry + 46 + name_length)?.ends_with(suffix.as_bytes()) {
-            let crc_and_sizes = archive.get(entry + 16..entry + 28)?;
-            let header = u32_at(entry + 42)?;
-            let start = header + 30 + u16_at(header + 26)? + u16_at(header + 28)?;
-            let deflated = archive.get(start..start + u32_at(entry + 20)?)?;
-            let crc = &crc_and_sizes[..4];
-            let size = &crc_and_sizes[8..];
-            return Some([&GZIP_HEADER, deflated, crc, size].concat().into());
+        let name_start = entry + DIRECTORY_ENTRY_SIZE;
+        if archive.get(name_start..name_start + name_length)?.ends_with(suffix.as_bytes()) {
+            let crc = archive.get(entry + 16..entry + 20)?;
+            let deflated_size = u32_at(entry + 20)?;
+            let original_size = archive.get(entry + 24..entry + 28)?;
+            let local_header = u32_at(entry + 42)?;
+            let name_and_extra_length = u16_at(local_header + 26)? + u16_at(local_header + 28)?;
+            let data_start = local_header + LOCAL_HEADER_SIZE + name_and_extra_length;
+            let deflated = archive.get(data_start..data_start + deflated_size)?;
+            return Some([&GZIP_HEADER, deflated, crc, original_size].concat().into());
         }
-        entry += 46 + name_length + u16_at(entry + 30)? + u16_at(entry + 32)?;
+        let extra_and_comment_length = u16_at(entry + 30)? + u16_at(entry + 32)?;
+        entry = name_start + name_length + extra_and_comment_length;
     }
     None
 }

@@ -85,8 +85,8 @@ impl From<&Account> for AccountView {
     }
 }
 
-/// Returns tokens for a user name and password. If ten logins for one user name, or 50 in total,
-/// fail from one address within a minute, further ones are rejected with 429 until the minute is
+/// Returns tokens for a user name and password. Each address may have ten failed logins per user
+/// name in a minute, and 50 in total. Further logins are rejected with 429 until the minute is
 /// over.
 #[utoipa::path(post, path = "/api/auth/login", tag = "auth", security(()),
     request_body = LoginBody,

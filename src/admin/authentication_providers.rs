@@ -26,7 +26,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 
 #[derive(Serialize, ToSchema)]
 struct ProviderBody {
-    /// The same as `type`.
+    /// The `{id}` in the paths that enable and disable the provider. It equals `type`.
     id: &'static str,
     /// `MQTT_BASIC`, `X_509`, `JWT`, `HTTP` or `SCRAM`.
     #[serde(rename = "type")]

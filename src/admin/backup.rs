@@ -55,7 +55,7 @@ async fn create(
 ) -> Result<Response, ApiError> {
     let write = match api.backups.clone() {
         BackupSource::Embedded(backups) => {
-            let backup = start(backups).await?;
+            let backup = start_embedded(backups).await?;
             Box::new(move |out: &mut BodyWriter| backup.write(out)) as WriteBackup
         }
         BackupSource::Cluster(backups) => {
@@ -67,7 +67,7 @@ async fn create(
     let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let out = BodyWriter { sender, runtime: Handle::current(), stop: api.stop.clone() };
     // If the connection is closed, the next write fails, which ends the thread.
-    drop(tokio::task::spawn_blocking(move || run(write, out)));
+    drop(tokio::task::spawn_blocking(move || write_and_log(write, out)));
     let chunks = chunks(receiver, connection.start_request());
     let chunks = chunks.take_until(api.stop.clone().cancelled_owned());
     let headers = [(header::CONTENT_TYPE, "application/octet-stream")];
@@ -84,12 +84,12 @@ fn busy() -> ApiError {
     ApiError::new(StatusCode::CONFLICT, "another backup is running")
 }
 
-async fn start(backups: Backups) -> Result<Backup, ApiError> {
+async fn start_embedded(backups: Backups) -> Result<Backup, ApiError> {
     let started = tokio::task::spawn_blocking(move || backups.start()).await?;
     started.map_err(|error| unavailable(&error))?.ok_or_else(busy)
 }
 
-fn run(write: WriteBackup, mut out: BodyWriter) {
+fn write_and_log(write: WriteBackup, mut out: BodyWriter) {
     match write(&mut out) {
         Ok(()) => tracing::info!("backup complete"),
         Err(error) => tracing::warn!(%error, "backup failed"),
@@ -100,7 +100,7 @@ fn chunks(
     receiver: mpsc::Receiver<Bytes>,
     request: RequestGuard,
 ) -> impl Stream<Item = io::Result<Bytes>> {
-    // Without the guard, the connection would be closed as idle.
+    // The stream holds the `RequestGuard`. Otherwise, the connection would be closed as idle.
     unfold((receiver, request), async |(mut receiver, request)| {
         let chunk = receiver.recv().await?;
         Some((Ok(chunk), (receiver, request)))

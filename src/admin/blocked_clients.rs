@@ -1,4 +1,4 @@
-//! Blocked clients, and clients that were rejected.
+//! The block list, and the list of recently rejected ("unauthorized") clients.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ struct BlockBody {
     #[schema(value_type = Option<String>)]
     regex_match_target: Option<MatchTarget>,
     description: Option<String>,
-    /// When the block expires, in milliseconds since 1970-01-01 UTC. Omitted: never.
+    /// When the block expires, in milliseconds since 1970-01-01 UTC. Omitted or 0: never.
     expiration_time: Option<u64>,
 }
 
@@ -114,8 +114,8 @@ impl From<&UnauthorizedClient> for UnauthorizedView {
     }
 }
 
-/// Blocks clients. Connected clients are disconnected with 0x98, new connections are rejected with
-/// 0x8A (MQTT 3.x: return code 5).
+/// Blocks clients. Connected clients are disconnected with 0x98 (Administrative action). New
+/// connections are rejected with 0x8A (Banned), or with return code 5 in MQTT 3.x.
 #[utoipa::path(post, path = "/api/blockedClient", tag = "blocked clients",
     request_body = BlockBody,
     responses((status = 200, body = BlockView), (status = 400, body = ErrorBody)))]

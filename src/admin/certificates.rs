@@ -34,6 +34,7 @@ struct CertificateBody {
     subject: String,
     /// In milliseconds since 1970-01-01 UTC.
     not_before: u64,
+    /// In milliseconds since 1970-01-01 UTC.
     not_after: u64,
 }
 
@@ -41,12 +42,12 @@ struct CertificateBody {
 #[utoipa::path(get, path = "/api/certificates", tag = "certificates",
     responses((status = 200, body = CertificatesBody)))]
 async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<CertificatesBody> {
-    let body = |one: CertificateInfo| CertificateBody {
-        listener: one.section,
-        file: one.file.display().to_string(),
-        subject: one.subject,
-        not_before: one.not_before * 1000,
-        not_after: one.not_after * 1000,
+    let body = |certificate: CertificateInfo| CertificateBody {
+        listener: certificate.section,
+        file: certificate.file.display().to_string(),
+        subject: certificate.subject,
+        not_before: certificate.not_before * 1000,
+        not_after: certificate.not_after * 1000,
     };
     Json(CertificatesBody { data: api.certificates.list().into_iter().map(body).collect() })
 }

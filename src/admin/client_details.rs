@@ -51,7 +51,7 @@ struct DetailsBody {
 struct ConnectionBody {
     /// QoS 1 and 2 messages that were sent to the client, and that it has not acknowledged.
     in_flight_messages: u16,
-    /// The client accepts no more messages in flight than this.
+    /// The maximum number of messages in flight to the client.
     receive_maximum: u16,
     /// Bytes that wait in the broker because the client's socket has not accepted them yet.
     unsent_bytes: usize,

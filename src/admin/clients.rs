@@ -116,7 +116,7 @@ impl SessionFilters {
     fn matches(&self, view: &SessionView) -> bool {
         let address = view.address.as_deref().unwrap_or_default();
         contains(view.client_id.as_str(), self.client_id.as_deref())
-            && is_listed(self.connected_status_list.as_deref(), state(view.connected))
+            && is_listed(self.connected_status_list.as_deref(), connection_state(view.connected))
             && is_listed(self.client_type_list.as_deref(), view.client_type.name())
             && contains(address, self.client_ip_address.as_deref())
     }
@@ -125,7 +125,7 @@ impl SessionFilters {
 #[derive(Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
-struct Search {
+struct SearchParams {
     /// Only sessions whose client ID, user name, IP address or node contains this text.
     /// Case-insensitive.
     text_search: Option<String>,
@@ -161,7 +161,7 @@ impl From<SessionView> for SessionBody {
         Self {
             client_id: view.client_id.to_string(),
             session_id: view.session_id.to_string(),
-            connection_state: state(view.connected),
+            connection_state: connection_state(view.connected),
             client_type: view.client_type,
             node_id: view.node.to_string(),
             mqtt_version: view.version,
@@ -197,7 +197,7 @@ impl From<SubscriptionView> for SubscriptionBody {
     }
 }
 
-fn state(connected: bool) -> &'static str {
+fn connection_state(connected: bool) -> &'static str {
     if connected { "CONNECTED" } else { "DISCONNECTED" }
 }
 
@@ -210,9 +210,9 @@ async fn list_or_show(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(by): QueryParams<ClientIdParams>,
+    QueryParams(filter): QueryParams<ClientIdParams>,
 ) -> Result<Response, ApiError> {
-    Ok(match by.client_id {
+    Ok(match filter.client_id {
         Some(client_id) => {
             let view = api.sessions.view(&client_id).await;
             let mut body = SessionBody::from(view.ok_or_else(|| ApiError::not_found("session"))?);
@@ -241,14 +241,14 @@ async fn list_v2(
 /// Lists all sessions that match, in the order of the client IDs. Use it in scripts that need more
 /// than a few pages, because `/api/v2/client-session` sorts all sessions for each page.
 #[utoipa::path(get, path = "/api/client-session/scan", tag = "sessions",
-    params(ScanParams, SessionFilters, Search),
+    params(ScanParams, SessionFilters, SearchParams),
     responses((status = 200, body = ScanPage<SessionBody>), (status = 400, body = ErrorBody)))]
 async fn scan(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(paging): QueryParams<ScanParams>,
     QueryParams(filters): QueryParams<SessionFilters>,
-    QueryParams(search): QueryParams<Search>,
+    QueryParams(search): QueryParams<SearchParams>,
 ) -> Result<Json<ScanPage<SessionBody>>, ApiError> {
     let size = paging.size()?;
     let search = TextSearch::new(search.text_search.as_deref());
@@ -284,6 +284,7 @@ async fn session_page(
             ("subscriptionsCount", |view| SortKey::Number(view.subscriptions as u64)),
         ],
     )?;
+    // Counting subscriptions is slow. Unless they are the sort key, count them only for the page.
     let needs_count = paging.sort_property.as_deref() == Some("subscriptionsCount");
     blocking(api, move |api| {
         api.sessions.each_summary(&mut |mut view| {
@@ -322,6 +323,7 @@ async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<SessionTo
     Ok(Json(SessionTotals { connected_count, disconnected_count, total_count }))
 }
 
+/// An ID that is not a number matches no session, so the error is 404.
 fn parse_session_id(session_id: Option<&String>) -> Result<Option<u64>, ApiError> {
     let parse = |text: &String| text.parse::<u64>().map_err(|_| ApiError::not_found("session"));
     session_id.map(parse).transpose()
@@ -376,9 +378,9 @@ async fn groups_or_subscriptions(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(by): QueryParams<ClientIdParams>,
+    QueryParams(filter): QueryParams<ClientIdParams>,
 ) -> Result<Response, ApiError> {
-    Ok(match by.client_id {
+    Ok(match filter.client_id {
         Some(client_id) => {
             let all = api.sessions.subscriptions(&client_id).into_iter();
             Json(all.map(Into::into).collect::<Vec<SubscriptionBody>>()).into_response()
@@ -405,7 +407,7 @@ async fn subscriptions(
             ("qos", |(.., qos)| SortKey::Number(u64::from(*qos))),
         ],
     )?;
-    // Looking up the options of every subscription is slow.
+    // Looking up the QoS of every subscription is slow, so do it only if it is the sort key.
     let needs_qos = paging.sort_property.as_deref() == Some("qos");
     let by_client = TextSearch::new(filters.client_id.as_deref());
     let by_filter = TextSearch::new(filters.topic_filter.as_deref());
@@ -413,8 +415,8 @@ async fn subscriptions(
         sessions.each_subscription(&mut |client_id, filter| {
             let texts = [client_id.as_str(), filter.as_str()];
             if pager.matches_search(&texts)
-                && by_client.matches(&[texts[0]])
-                && by_filter.matches(&[texts[1]])
+                && by_client.matches(&[client_id.as_str()])
+                && by_filter.matches(&[filter.as_str()])
             {
                 let view =
                     if needs_qos { sessions.subscription(&client_id, &filter) } else { None };

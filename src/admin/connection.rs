@@ -82,22 +82,28 @@ impl Connections {
     /// many, a connection from [`busiest_source`] is closed. Idle connections are closed first,
     /// then those with an anonymous request, then those with an authenticated request, and the
     /// oldest of each kind first. A connection that has sent only part of a request counts as idle.
+    ///
+    /// The returned receiver resolves when the new connection is evicted in its turn.
     fn add(all: &Arc<Self>, address: IpAddr) -> (ConnectionGuard, oneshot::Receiver<()>) {
         let source = source_of(address);
         let (_evict_on_drop, evicted) = oneshot::channel();
         let activity = Arc::new(Activity::default());
         let mut open = all.open.lock();
-        let source_connections = open.iter().filter(|one| one.source == source).count();
+        let source_connections =
+            open.iter().filter(|connection| connection.source == source).count();
         let source_is_full = source_connections >= limits::ADMIN_CONNECTIONS_PER_ADDRESS;
         if source_is_full || open.len() >= limits::ADMIN_CONNECTIONS {
             let crowded = if source_is_full { Some(source) } else { busiest_source(&open) };
-            let candidates = open.iter().enumerate().filter(|(_, one)| Some(one.source) == crowded);
-            let oldest = candidates.min_by_key(|(_, one)| {
-                let state = one.activity.get();
+            let candidates = open
+                .iter()
+                .enumerate()
+                .filter(|(_, connection)| Some(connection.source) == crowded);
+            let to_evict = candidates.min_by_key(|(_, connection)| {
+                let state = connection.activity.get();
                 (state.is_authenticated, state.requests, state.since)
             });
-            if let Some((at, _)) = oldest {
-                open.swap_remove(at);
+            if let Some((index, _)) = to_evict {
+                open.swap_remove(index);
             }
         }
         open.push(OpenConnection { source, activity: Arc::clone(&activity), _evict_on_drop });
@@ -110,19 +116,22 @@ impl Connections {
 /// equal sources, this returns the one with the oldest connection.
 fn busiest_source(open: &[OpenConnection]) -> Option<IpAddr> {
     let mut counts = BTreeMap::<IpAddr, usize>::new();
-    for one in open.iter().filter(|one| !one.activity.get().is_authenticated) {
-        *counts.entry(one.source).or_default() += 1;
+    for connection in open.iter().filter(|connection| !connection.activity.get().is_authenticated) {
+        *counts.entry(connection.source).or_default() += 1;
     }
-    let candidate = open.iter().min_by_key(|one| {
-        let state = one.activity.get();
-        (state.is_authenticated, Reverse(counts.get(&one.source).copied()), state.since)
+    let candidate = open.iter().min_by_key(|connection| {
+        let state = connection.activity.get();
+        (state.is_authenticated, Reverse(counts.get(&connection.source).copied()), state.since)
     });
-    candidate.map(|one| one.source)
+    candidate.map(|connection| connection.source)
 }
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        self.connections.open.lock().retain(|one| !Arc::ptr_eq(&one.activity, &self.activity));
+        self.connections
+            .open
+            .lock()
+            .retain(|connection| !Arc::ptr_eq(&connection.activity, &self.activity));
     }
 }
 
@@ -152,9 +161,9 @@ impl Activity {
         *self.0.lock()
     }
 
-    fn change(&self, change: impl FnOnce(u32) -> u32) {
+    fn update_requests(&self, update: impl FnOnce(u32) -> u32) {
         let mut state = self.0.lock();
-        state.requests = change(state.requests);
+        state.requests = update(state.requests);
         state.since = Instant::now();
         state.is_authenticated &= state.requests > 0;
     }
@@ -172,7 +181,7 @@ pub(super) struct RequestGuard(Arc<Activity>);
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.0.change(|requests| requests - 1);
+        self.0.update_requests(|requests| requests - 1);
     }
 }
 
@@ -186,7 +195,7 @@ pub(super) struct ConnectionInfo {
 impl ConnectionInfo {
     /// Counts a complete request as being handled, until the guard is dropped.
     pub(super) fn start_request(&self) -> RequestGuard {
-        self.activity.change(|requests| requests + 1);
+        self.activity.update_requests(|requests| requests + 1);
         RequestGuard(Arc::clone(&self.activity))
     }
 
@@ -219,6 +228,7 @@ pub(super) struct HttpConnection {
 }
 
 impl HttpConnection {
+    /// Replaces a pending `result` with an error if the connection was evicted or has timed out.
     fn check_limits<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -316,7 +326,8 @@ mod tests {
         }
     }
 
-    /// Opens connections from this many addresses, each with an anonymous request that never ends.
+    /// Opens `connections` connections, spread over `addresses` addresses. Each has an anonymous
+    /// request that never ends.
     async fn flood(
         all: &Arc<Connections>,
         addresses: usize,

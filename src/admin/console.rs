@@ -13,6 +13,7 @@ macro_rules! files {
     };
 }
 
+/// The name and the content of each file.
 static FILES: &[(&str, &[u8])] = files! {
     "index.html"
     "advice.js"

@@ -55,8 +55,8 @@ struct Mapping {
 
 #[derive(Deserialize, ToSchema)]
 struct Column {
-    // A `String` that `kind` parses, so that an unknown column gets a readable error. Users can
-    // easily cause this error, because the name usually comes from the header of their file.
+    // Parsed by `Column::kind` instead of serde, to give a readable error for an unknown column.
+    // That error is common, because the name usually comes from the header of the user's file.
     #[serde(rename = "type")]
     #[schema(value_type = ColumnType)]
     name: String,
@@ -111,14 +111,14 @@ async fn import(
     // Some spreadsheet programs end lines with CR only, which `str::lines` does not recognize.
     let file = body.file.replace("\r\n", "\n").replace('\r', "\n");
     let lines = file.lines().enumerate().skip(usize::from(body.mapping.header));
-    let mut numbers = Vec::new();
+    let mut line_numbers = Vec::new();
     let mut credentials = Vec::new();
     let mut errors = Vec::new();
     for (index, line) in lines.filter(|(_, line)| !line.trim().is_empty()) {
         let number = body.first_line.saturating_add(index);
-        match body.mapping.credential(&columns, line) {
+        match body.mapping.parse_line(&columns, line) {
             Ok(credential) => {
-                numbers.push(number);
+                line_numbers.push(number);
                 credentials.push(credential);
             }
             Err(error) => errors.push((number, error)),
@@ -130,7 +130,7 @@ async fn import(
     }
     let check_only = body.check_only || !errors.is_empty();
     let report = api.security.import_credentials(address, credentials, check_only).await?;
-    errors.extend(report.errors.into_iter().map(|(index, error)| (numbers[index], error)));
+    errors.extend(report.errors.into_iter().map(|(index, error)| (line_numbers[index], error)));
     if !errors.is_empty() {
         errors.sort();
         let text = |(number, error): &(usize, String)| format!("Line {number}: {error}");
@@ -156,8 +156,8 @@ impl Column {
 }
 
 impl Mapping {
-    fn credential(&self, columns: &[ColumnType], line: &str) -> Result<ImportedCredential, String> {
-        let fields = fields(line, self.delimiter).ok_or("the quotation marks are invalid")?;
+    fn parse_line(&self, columns: &[ColumnType], line: &str) -> Result<ImportedCredential, String> {
+        let fields = split_fields(line, self.delimiter).ok_or("the quotation marks are invalid")?;
         if fields.len() != columns.len() {
             return Err(format!("expected {} fields, found {}", columns.len(), fields.len()));
         }
@@ -168,7 +168,7 @@ impl Mapping {
                 ColumnType::Name => credential.name = non_empty(field),
                 ColumnType::ClientId => credential.client_id = non_empty(field),
                 ColumnType::Username => credential.username = non_empty(field),
-                ColumnType::ClientType => credential.client_type = client_type(&field)?,
+                ColumnType::ClientType => credential.client_type = parse_client_type(&field)?,
                 ColumnType::Password | ColumnType::PasswordHash if field.is_empty() => {
                     // Keep the empty value: with `None`, the import would create a credential that
                     // requires no password.
@@ -204,7 +204,7 @@ fn has_password(credential: &ImportedCredential) -> bool {
     }
 }
 
-fn client_type(field: &str) -> Result<Option<ClientType>, String> {
+fn parse_client_type(field: &str) -> Result<Option<ClientType>, String> {
     match field.to_ascii_uppercase().as_str() {
         "" => Ok(None),
         "DEVICE" => Ok(Some(ClientType::Device)),
@@ -215,7 +215,7 @@ fn client_type(field: &str) -> Result<Option<ClientType>, String> {
 
 /// Splits a line of CSV (RFC 4180, but without line breaks in fields). Ignores spaces around
 /// fields, because people often write them after a comma. `None`: the quotation marks are invalid.
-fn fields(line: &str, delimiter: char) -> Option<Vec<String>> {
+fn split_fields(line: &str, delimiter: char) -> Option<Vec<String>> {
     let mut fields = Vec::new();
     let mut rest = line;
     loop {
@@ -241,6 +241,7 @@ fn quoted_field(mut rest: &str) -> Option<(String, &str)> {
     loop {
         let (text, after) = rest.split_once('"')?;
         field.push_str(text);
+        // Two quotation marks in a row stand for a literal one.
         let Some(after_two) = after.strip_prefix('"') else { return Some((field, after)) };
         field.push('"');
         rest = after_two;
@@ -253,12 +254,12 @@ mod tests {
 
     #[test]
     fn csv_fields_can_be_quoted() {
-        let split = |line| fields(line, ',');
+        let split = |line| split_fields(line, ',');
         let expect = |texts: &[&str]| Some(texts.iter().map(|text| (*text).to_owned()).collect());
         assert_eq!(split("a, b c ,,\"\""), expect(&["a", "b c", "", ""]));
         assert_eq!(split("\"a,\"\"b\"\"\",5\""), expect(&["a,\"b\"", "5\""]));
         assert_eq!(split("\" a\" , \" b\","), expect(&[" a", " b", ""]));
-        assert_eq!(fields("a\t\tb", '\t'), expect(&["a", "", "b"]));
+        assert_eq!(split_fields("a\t\tb", '\t'), expect(&["a", "", "b"]));
         assert_eq!((split("a,\"b"), split("\"a\"b")), (None, None));
     }
 }

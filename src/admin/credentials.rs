@@ -142,7 +142,8 @@ struct CredentialPasswordBody {
     new_password: String,
 }
 
-fn parse<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, ApiError> {
+/// Parses `credentialsValue`, which is a JSON object or a string that contains one.
+fn parse_value<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, ApiError> {
     let invalid =
         |error: serde_json::Error| ApiError::invalid(format!("credentialsValue: {error}"));
     match value {
@@ -154,17 +155,17 @@ fn parse<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, ApiError> {
 }
 
 impl CredentialBody {
-    fn draft(self) -> Result<CredentialDraft, ApiError> {
+    fn into_draft(self) -> Result<CredentialDraft, ApiError> {
         let value = self.credentials_value;
         let (value, password) = match self.credentials_type.as_str() {
             "MQTT_BASIC" => {
-                let value: BasicValue = parse(value)?;
+                let value: BasicValue = parse_value(value)?;
                 let rules = value.auth_rules.unwrap_or_default();
                 let basic = Basic::new(value.client_id, value.user_name, rules);
                 (CredentialValue::Basic(basic), value.password)
             }
             "SCRAM" => {
-                let value: ScramValue = parse(value)?;
+                let value: ScramValue = parse_value(value)?;
                 let hash = match value.algorithm.as_str() {
                     "SHA-256" | "SHA_256" => ScramHash::Sha256,
                     "SHA-512" | "SHA_512" => ScramHash::Sha512,
@@ -174,7 +175,7 @@ impl CredentialBody {
                 (CredentialValue::Scram(Scram::new(value.user_name, hash, rules)), value.password)
             }
             "X_509" => {
-                let value: CertificateValue = parse(value)?;
+                let value: CertificateValue = parse_value(value)?;
                 let certificate = Certificate {
                     cn: value.cert_cn_pattern,
                     is_expression: value.cert_cn_is_regex,
@@ -248,7 +249,7 @@ async fn save(
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<CredentialBody>,
 ) -> Result<Json<CredentialView>, ApiError> {
-    let saved = api.security.save_credential(address, body.draft()?).await?;
+    let saved = api.security.save_credential(address, body.into_draft()?).await?;
     by.log_change("credential saved", &saved.name);
     Ok(Json((&*saved).into()))
 }
@@ -330,7 +331,8 @@ fn page(
     responses((status = 200, body = Totals)))]
 async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Json<Totals> {
     let all = api.security.credentials();
-    let devices = all.iter().filter(|one| one.client_type == ClientType::Device).count();
+    let devices =
+        all.iter().filter(|credential| credential.client_type == ClientType::Device).count();
     Json(Totals {
         device_credentials_count: devices,
         application_credentials_count: all.len() - devices,

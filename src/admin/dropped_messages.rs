@@ -41,7 +41,7 @@ pub(super) struct DroppedQuery {
     client_id: Option<String>,
     /// A substring of the topic.
     topic: Option<String>,
-    /// `clientId` and `topic` must match exactly, not as substrings.
+    /// If true, `clientId` and `topic` must match exactly, not as substrings.
     #[param(required = false)]
     exact: bool,
     /// `INBOUND` or `OUTBOUND`.
@@ -72,7 +72,7 @@ impl DroppedQuery {
     fn validate(self) -> Result<DroppedSearch, ApiError> {
         let parse_reason = |text: &String| {
             let found =
-                DropReason::ALL.into_iter().find(|why| why.text().eq_ignore_ascii_case(text));
+                DropReason::ALL.into_iter().find(|reason| reason.text().eq_ignore_ascii_case(text));
             found.ok_or_else(|| ApiError::invalid(format!("unknown reason {text:?}")))
         };
         let reason = self.reason.as_ref().map(parse_reason).transpose()?;
@@ -97,7 +97,7 @@ impl DroppedQuery {
                 ("clientId", |row| SortKey::text(&row.client)),
                 ("topic", |row| SortKey::text(&row.topic)),
                 ("reason", |row| SortKey::Text(row.reason.text().to_owned())),
-                ("direction", |row| SortKey::Text(name_of(row.direction).to_owned())),
+                ("direction", |row| SortKey::Text(direction_name(row.direction).to_owned())),
                 ("count", |row| SortKey::Number(row.count)),
             ],
         )?;
@@ -115,14 +115,14 @@ impl DroppedSearch {
             && query.end_time.is_none_or(|end| row.first_ms <= end)
     }
 
-    /// `partial`: the rows of other nodes are missing.
+    /// Returns the requested page of the matching rows.
     fn reply(mut self, rows: Vec<DroppedRow>, partial: bool) -> DroppedPage {
         let mut counts = [0; DropReason::ALL.len()];
         for row in rows {
             if self.matches(&row) {
                 counts[row.reason as usize] += row.count;
                 let reason = row.reason.text();
-                let direction = name_of(row.direction);
+                let direction = direction_name(row.direction);
                 self.pager.push(entry_name(&[&row.client, &row.topic, reason, direction]), row);
             }
         }
@@ -132,8 +132,8 @@ impl DroppedSearch {
             count: counts[reason as usize],
         };
         let mut reasons = Vec::from(DropReason::ALL.map(count));
-        reasons.retain(|one| one.count > 0);
-        reasons.sort_by_key(|one| (Reverse(one.count), one.reason));
+        reasons.retain(|entry| entry.count > 0);
+        reasons.sort_by_key(|entry| (Reverse(entry.count), entry.reason));
         DroppedPage { page: self.pager.finish().map(describe), total_count, reasons, partial }
     }
 }
@@ -147,6 +147,7 @@ struct DroppedPage {
     total_count: u64,
     /// `total_count` split by reason, beginning with the most frequent one.
     reasons: Vec<ReasonCount>,
+    /// Whether the rows of other nodes are missing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     partial: bool,
 }
@@ -157,7 +158,7 @@ struct ReasonCount {
     count: u64,
 }
 
-fn name_of(direction: Direction) -> &'static str {
+fn direction_name(direction: Direction) -> &'static str {
     match direction {
         Direction::Inbound => "INBOUND",
         Direction::Outbound => "OUTBOUND",
@@ -169,7 +170,7 @@ fn describe(row: DroppedRow) -> Value {
         "clientId": &*row.client,
         "topic": &*row.topic,
         "reason": row.reason.text(),
-        "direction": name_of(row.direction),
+        "direction": direction_name(row.direction),
         "count": row.count,
         "firstTs": row.first_ms,
         "lastTs": row.last_ms,

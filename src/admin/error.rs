@@ -26,14 +26,14 @@ pub(super) struct ErrorBody {
     timestamp: u64,
 }
 
-/// TBMQ's error codes.
+/// Returns TBMQ's `errorCode` for a status. 2 is its code for a general error.
 fn error_code(status: StatusCode) -> u16 {
     match status {
         StatusCode::UNAUTHORIZED => 10,
         StatusCode::FORBIDDEN => 20,
+        StatusCode::BAD_REQUEST | StatusCode::CONFLICT => 31,
         StatusCode::NOT_FOUND => 32,
         StatusCode::TOO_MANY_REQUESTS => 33,
-        StatusCode::BAD_REQUEST | StatusCode::CONFLICT => 31,
         _ => 2,
     }
 }
@@ -96,6 +96,7 @@ impl IntoResponse for ApiError {
         };
         let mut response = (self.status, Json(body)).into_response();
         if self.status == StatusCode::TOO_MANY_REQUESTS {
+            // Failed logins are counted per minute.
             let minute = header::HeaderValue::from_static("60");
             response.headers_mut().insert(header::RETRY_AFTER, minute);
         }

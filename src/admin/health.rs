@@ -29,7 +29,7 @@ impl Status {
 pub struct Component {
     pub name: &'static str,
     pub status: Status,
-    /// Describes the problem. `None`: there is none.
+    /// Why the status is not `Up`.
     pub problem: Option<String>,
 }
 

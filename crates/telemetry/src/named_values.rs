@@ -12,7 +12,7 @@ macro_rules! named_values {
         impl $name {
             pub const ALL: [$name; [$($text),+].len()] = [$($name::$variant),+];
 
-            /// The name, which must not change.
+            /// Returns the external name. Dashboards and scripts rely on it, so it must not change.
             pub fn text(self) -> &'static str {
                 match self { $($name::$variant => $text,)+ }
             }

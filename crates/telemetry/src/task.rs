@@ -29,8 +29,8 @@ pub fn spawn_on<T: Send + 'static>(
     runtime.spawn(Named { name, future: Box::pin(future) })
 }
 
-/// The future is boxed, so that Tokio's code for tasks is compiled once for each type of result,
-/// and not for each future.
+/// Wraps a future to report its panic. The future is boxed, so that Tokio's task code is compiled
+/// once per output type instead of once per future.
 struct Named<T> {
     name: &'static str,
     future: Pin<Box<dyn Future<Output = T> + Send>>,

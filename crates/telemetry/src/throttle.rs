@@ -21,8 +21,7 @@ pub struct Throttle {
     /// How much earlier than `next_ms` a line may be written. To allow a burst of n lines, this is
     /// n - 1 periods.
     burst_ms: u64,
-    /// When the next line is due, in milliseconds. The clock starts at 1 when the process first
-    /// uses any throttle.
+    /// When the next line is due, on the clock of [`now_ms`].
     next_ms: AtomicU64,
     suppressed: AtomicU64,
 }
@@ -51,15 +50,15 @@ impl Throttle {
     /// Returns `Some` if the line may be written now, with the number of lines suppressed since the
     /// last one.
     pub fn ready(&self) -> Option<u64> {
-        self.ready_at(since_start_ms() + 1)
+        self.ready_at(now_ms())
     }
 
     fn ready_at(&self, now_ms: u64) -> Option<u64> {
-        let due = |next: u64| {
+        let advance = |next: u64| {
             let next = next.max(now_ms);
             (next - now_ms <= self.burst_ms).then(|| next.saturating_add(self.period_ms))
         };
-        if self.next_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, due).is_ok() {
+        if self.next_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok() {
             Some(self.suppressed.swap(0, Ordering::Relaxed))
         } else {
             self.suppressed.fetch_add(1, Ordering::Relaxed);
@@ -68,9 +67,10 @@ impl Throttle {
     }
 }
 
-fn since_start_ms() -> u64 {
+/// A clock in milliseconds that starts at 1 when the process first uses any throttle.
+fn now_ms() -> u64 {
     static START: OnceLock<Instant> = OnceLock::new();
-    START.get_or_init(Instant::now).elapsed().as_millis() as u64
+    START.get_or_init(Instant::now).elapsed().as_millis() as u64 + 1
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ impl Authentications {
         added
     }
 
-    /// Provider, result and value of each series.
+    /// Returns `(provider, result, count)` for each series.
     pub(super) fn series() -> Vec<(&'static str, &'static str, u64)> {
         let of_provider = |counters: &&'static Self| {
             [

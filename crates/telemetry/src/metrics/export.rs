@@ -14,29 +14,36 @@ use super::integrations::{self, IntegrationMetrics};
 use super::values::{BOUNDS_US, Timer};
 use super::{CATALOGUE, MetricSource, Series, process};
 
-pub(super) const DROPPED: (&str, &str) = (
-    "droppedMsgs_total",
-    "Messages that were not delivered. A message for several subscribers counts once for each \
-     that did not get it.",
-);
-pub(super) const DROPPED_BY_REASON: (&str, &str) = (
-    "droppedMsgs_by_reason_total",
-    "Messages that were not delivered (droppedMsgs_total), split by reason and direction.",
-);
-pub(super) const ACCEPTED: (&str, &str) =
-    ("listenerConnections_total", "Accepted connections, by listener.");
-pub(super) const OPEN: (&str, &str) = (
-    "listenerOpenConnections",
-    "Open connections, by listener, including those that have not sent a CONNECT.",
-);
-pub(super) const TLS_HANDSHAKES: (&str, &str) = (
-    "listenerTlsHandshakes_total",
-    "Successful TLS handshakes, by listener and kind: full, or resumed from an earlier session.",
-);
-pub(super) const REJECTED: (&str, &str) = (
-    "listenerHandshakeFailures_total",
-    "Connections that ended before they sent a complete CONNECT, by listener and cause.",
-);
+/// The name and the help text of a family that is not in the catalogue.
+pub(super) struct Description {
+    pub(super) name: &'static str,
+    pub(super) help: &'static str,
+}
+
+const DROPPED: Description = Description {
+    name: "droppedMsgs_total",
+    help: "Messages that were not delivered. A message for several subscribers counts once for \
+           each that did not get it.",
+};
+const DROPPED_BY_REASON: Description = Description {
+    name: "droppedMsgs_by_reason_total",
+    help: "Messages that were not delivered (droppedMsgs_total), split by reason and direction.",
+};
+const ACCEPTED: Description =
+    Description { name: "listenerConnections_total", help: "Accepted connections, by listener." };
+const OPEN: Description = Description {
+    name: "listenerOpenConnections",
+    help: "Open connections, by listener, including those that have not sent a CONNECT.",
+};
+const TLS_HANDSHAKES: Description = Description {
+    name: "listenerTlsHandshakes_total",
+    help: "Successful TLS handshakes, by listener and kind: full, or resumed from an earlier \
+           session.",
+};
+const REJECTED: Description = Description {
+    name: "listenerHandshakeFailures_total",
+    help: "Connections that ended before they sent a complete CONNECT, by listener and cause.",
+};
 
 /// The HTTP content type of [`render`].
 pub const CONTENT_TYPE: &str = prometheus::TEXT_FORMAT;
@@ -54,7 +61,7 @@ fn registry() -> Result<&'static Registry, prometheus::Error> {
 
 fn make_registry() -> Result<Registry, prometheus::Error> {
     let registry = Registry::new();
-    registry.register(Box::new(Catalogue::new()?))?;
+    registry.register(Box::new(FamilyCollector::new()?))?;
     Ok(registry)
 }
 
@@ -67,7 +74,8 @@ pub(super) struct Family {
     series: Vec<&'static Series>,
 }
 
-/// All families, in the order of the catalogue.
+/// Returns all families: first those of the catalogue and of the process, then those whose series
+/// [`metrics_of`] creates for each scrape.
 pub(super) fn families() -> Vec<Family> {
     let mut families: Vec<Family> = Vec::new();
     for series in CATALOGUE.iter().chain(&process::SERIES) {
@@ -84,7 +92,7 @@ pub(super) fn families() -> Vec<Family> {
     }
     let counter = MetricType::COUNTER;
     let gauge = MetricType::GAUGE;
-    for ((name, help), kind, labels) in [
+    for (Description { name, help }, kind, labels) in [
         (DROPPED, counter, vec![]),
         (DROPPED_BY_REASON, counter, vec!["reason", "direction"]),
         (ACCEPTED, counter, vec!["listener"]),
@@ -111,13 +119,14 @@ fn kind(source: &MetricSource) -> MetricType {
     }
 }
 
-struct Catalogue {
+/// Reads the current values of all families for the `prometheus` crate.
+struct FamilyCollector {
     descs: Vec<Desc>,
     families: Vec<Family>,
 }
 
-impl Catalogue {
-    fn new() -> Result<Catalogue, prometheus::Error> {
+impl FamilyCollector {
+    fn new() -> Result<FamilyCollector, prometheus::Error> {
         let families = families();
         let descs = families
             .iter()
@@ -126,11 +135,11 @@ impl Catalogue {
                 Desc::new(family.name.into(), family.help.into(), labels, HashMap::new())
             })
             .collect::<Result<Vec<Desc>, prometheus::Error>>()?;
-        Ok(Catalogue { descs, families })
+        Ok(FamilyCollector { descs, families })
     }
 }
 
-impl Collector for Catalogue {
+impl Collector for FamilyCollector {
     fn desc(&self) -> Vec<&Desc> {
         self.descs.iter().collect()
     }
@@ -151,32 +160,30 @@ impl Collector for Catalogue {
 }
 
 fn metrics_of(family: &Family) -> Vec<proto::Metric> {
-    if family.name == DROPPED.0 {
+    if family.name == DROPPED.name {
         let sum = drop_kinds().map(|(reason, direction)| dropped_so_far(reason, direction)).sum();
         return vec![counter(&[], sum)];
     }
-    if family.name == DROPPED_BY_REASON.0 {
+    if family.name == DROPPED_BY_REASON.name {
         let metric = |(reason, direction): (DropReason, Direction)| {
             let labels = [("reason", reason.text()), ("direction", direction.text())];
             counter(&labels, dropped_so_far(reason, direction))
         };
         return drop_kinds().map(metric).collect();
     }
-    if family.name == ACCEPTED.0 {
+    if family.name == ACCEPTED.name {
         let metric = |listener: ListenerKind| {
             counter(&[("listener", listener.text())], listener.accepted_so_far())
         };
         return ListenerKind::ALL.map(metric).into();
     }
-    if family.name == OPEN.0 {
+    if family.name == OPEN.name {
         let metric = |listener: ListenerKind| {
-            let mut out = labelled(&[("listener", listener.text())]);
-            out.set_gauge(gauge(listener.open_connections() as f64));
-            out
+            gauge(&[("listener", listener.text())], listener.open_connections() as f64)
         };
         return ListenerKind::ALL.map(metric).into();
     }
-    if family.name == TLS_HANDSHAKES.0 {
+    if family.name == TLS_HANDSHAKES.name {
         let metric = |listener: ListenerKind, kind, resumed| {
             let labels = [("listener", listener.text()), ("kind", kind)];
             counter(&labels, listener.tls_handshakes_so_far(resumed))
@@ -185,7 +192,7 @@ fn metrics_of(family: &Family) -> Vec<proto::Metric> {
             |listener| [metric(listener, "full", false), metric(listener, "resumed", true)];
         return [ListenerKind::Ssl, ListenerKind::Wss].into_iter().flat_map(metrics).collect();
     }
-    if family.name == REJECTED.0 {
+    if family.name == REJECTED.name {
         let metric = |listener: ListenerKind, reason: RejectReason| {
             let labels = [("listener", listener.text()), ("cause", reason.text())];
             counter(&labels, listener.rejected_so_far(reason))
@@ -196,7 +203,8 @@ fn metrics_of(family: &Family) -> Vec<proto::Metric> {
     if let Some(metrics) = integration_metrics(family.name) {
         return metrics;
     }
-    let mut metrics: Vec<_> = family.series.iter().filter_map(|series| metric(series)).collect();
+    let mut metrics: Vec<_> =
+        family.series.iter().filter_map(|series| read_series(series)).collect();
     if family.name == authentications::FAMILY {
         let metric =
             |(provider, result, n)| counter(&[("provider", provider), ("result", result)], n);
@@ -216,43 +224,38 @@ fn integration_metrics(family: &str) -> Option<Vec<proto::Metric>> {
         ]
         .map(|(result, n)| counter(&[("integration", &stats.name), ("result", result)], n))
     };
-    let value = |name: &str, value: f64| {
-        let mut out = labelled(&[("integration", name)]);
-        out.set_gauge(gauge(value));
-        out
-    };
     let all = integrations::all();
     let all = all.iter();
     Some(match family {
-        name if name == integrations::MESSAGES.0 => all.flat_map(results).collect(),
-        name if name == integrations::RETRIES.0 => {
+        name if name == integrations::MESSAGES.name => all.flat_map(results).collect(),
+        name if name == integrations::RETRIES.name => {
             all.map(|stats| counter(&[("integration", &stats.name)], stats.retries)).collect()
         }
-        name if name == integrations::LAG_MESSAGES.0 => {
-            all.map(|stats| value(&stats.name, stats.lag_messages as f64)).collect()
-        }
-        name if name == integrations::LAG_SECONDS.0 => {
-            all.map(|stats| value(&stats.name, stats.lag_seconds)).collect()
+        name if name == integrations::LAG_MESSAGES.name => all
+            .map(|stats| gauge(&[("integration", &stats.name)], stats.lag_messages as f64))
+            .collect(),
+        name if name == integrations::LAG_SECONDS.name => {
+            all.map(|stats| gauge(&[("integration", &stats.name)], stats.lag_seconds)).collect()
         }
         _ => return None,
     })
 }
 
-fn metric(series: &Series) -> Option<proto::Metric> {
-    let mut out = labelled(series.labels);
-    match series.source {
-        MetricSource::Counter(value) => return Some(counter(series.labels, value.get())),
-        MetricSource::ReadCounter(read) => {
-            let mut value = proto::Counter::default();
-            value.set_value(read()?);
-            out.set_counter(value);
+/// Returns `None` if the operating system does not provide the value.
+fn read_series(series: &Series) -> Option<proto::Metric> {
+    let labels = series.labels;
+    Some(match series.source {
+        MetricSource::Counter(value) => counter(labels, value.get()),
+        MetricSource::ReadCounter(read) => float_counter(labels, read()?),
+        MetricSource::Gauge(value) => gauge(labels, value.get() as f64),
+        MetricSource::UpDownCounter(value) => gauge(labels, value.get() as f64),
+        MetricSource::ReadGauge(read) => gauge(labels, read()?),
+        MetricSource::Timer(timer) => {
+            let mut out = labelled(labels);
+            out.set_histogram(histogram(timer));
+            out
         }
-        MetricSource::Gauge(value) => out.set_gauge(gauge(value.get() as f64)),
-        MetricSource::UpDownCounter(value) => out.set_gauge(gauge(value.get() as f64)),
-        MetricSource::ReadGauge(read) => out.set_gauge(gauge(read()?)),
-        MetricSource::Timer(timer) => out.set_histogram(histogram(timer)),
-    }
-    Some(out)
+    })
 }
 
 fn labelled(labels: &[(&str, &str)]) -> proto::Metric {
@@ -266,17 +269,23 @@ fn labelled(labels: &[(&str, &str)]) -> proto::Metric {
 }
 
 fn counter(labels: &[(&str, &str)], n: u64) -> proto::Metric {
+    float_counter(labels, n as f64)
+}
+
+fn float_counter(labels: &[(&str, &str)], value: f64) -> proto::Metric {
+    let mut counter = proto::Counter::default();
+    counter.set_value(value);
     let mut out = labelled(labels);
-    let mut value = proto::Counter::default();
-    value.set_value(n as f64);
-    out.set_counter(value);
+    out.set_counter(counter);
     out
 }
 
-fn gauge(value: f64) -> proto::Gauge {
+fn gauge(labels: &[(&str, &str)], value: f64) -> proto::Metric {
     let mut gauge = proto::Gauge::default();
     gauge.set_value(value);
-    gauge
+    let mut out = labelled(labels);
+    out.set_gauge(gauge);
+    out
 }
 
 fn histogram(timer: &Timer) -> proto::Histogram {

@@ -3,23 +3,29 @@
 
 use parking_lot::Mutex;
 
-pub(super) const MESSAGES: (&str, &str) = (
-    "integrationMsgs_total",
-    "Messages of each integration that runs on this node, by result: accepted by the target (sent), \
-     excluded by the settings (skipped), rejected by the target (rejected), or dropped before they \
-     were sent, because of the limits of the integration (lost).",
-);
-pub(super) const RETRIES: (&str, &str) =
-    ("integrationRetries_total", "Retried requests, by integration.");
-pub(super) const LAG_MESSAGES: (&str, &str) =
-    ("integrationLagMsgs", "Messages waiting to be sent, by integration.");
-pub(super) const LAG_SECONDS: (&str, &str) =
-    ("integrationLagSeconds", "Age of the oldest message waiting to be sent, by integration.");
+use super::export::Description;
+
+pub(super) const MESSAGES: Description = Description {
+    name: "integrationMsgs_total",
+    help: "Messages of each integration that runs on this node, by result: accepted by the target \
+           (sent), excluded by the settings (skipped), rejected by the target (rejected), or \
+           dropped before they were sent, because of the limits of the integration (lost).",
+};
+pub(super) const RETRIES: Description =
+    Description { name: "integrationRetries_total", help: "Retried requests, by integration." };
+pub(super) const LAG_MESSAGES: Description = Description {
+    name: "integrationLagMsgs",
+    help: "Messages waiting to be sent, by integration.",
+};
+pub(super) const LAG_SECONDS: Description = Description {
+    name: "integrationLagSeconds",
+    help: "Age of the oldest message waiting to be sent, by integration.",
+};
 
 /// An integration's totals since the node started, and its current backlog.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct IntegrationMetrics {
-    /// The name that the administrator has given it.
+    /// The name of the integration, as chosen by the administrator.
     pub name: String,
     pub sent: u64,
     pub skipped: u64,

@@ -3,7 +3,7 @@
 //! Call `metrics::NAME.inc()` to count an event; [`render`] returns the text for
 //! `/actuator/prometheus`. Metrics that TBMQ (ThingsBoard's MQTT broker) also has use TBMQ's names.
 //! No label has values that come from clients, so the number of series depends only on the number
-//! of integrations (MEM-5).
+//! of integrations (MEM-5 in `docs/requirements.md`).
 
 mod authentications;
 mod export;
@@ -17,6 +17,7 @@ pub use integrations::{IntegrationMetrics, observe_integrations};
 pub use process::{cpu_seconds, resident_bytes};
 pub use values::{Counter, Gauge, Timer, UpDownCounter};
 
+/// A time series: the name of a metric with one combination of label values.
 struct Series {
     name: &'static str,
     labels: &'static [(&'static str, &'static str)],
@@ -35,7 +36,8 @@ enum MetricSource {
     ReadGauge(fn() -> Option<f64>),
 }
 
-/// Each entry has the name of a metric, its help text, and one static variable for each series.
+/// Defines a static variable for each series, and `CATALOGUE`, which lists them for export. An
+/// entry has the form `"name", "help" => Type VARIABLE ["label" = "value"], …;`.
 macro_rules! catalogue {
     ($($name:literal, $help:literal => $(
         $kind:ident $ident:ident $([$($label:literal = $value:literal),+])?

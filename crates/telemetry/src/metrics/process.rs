@@ -46,6 +46,7 @@ pub fn resident_bytes() -> Option<f64> {
     status_number("VmRSS:").map(|kb| kb * 1024.0)
 }
 
+/// Returns the number that follows `field` in `/proc/self/status`.
 fn status_number(field: &str) -> Option<f64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find(|line| line.starts_with(field))?;
@@ -69,10 +70,10 @@ fn start_time_seconds() -> Option<f64> {
         // The second field is the name of the program in parentheses, which may contain spaces.
         let (_, fields) = stat.rsplit_once(')')?;
         let ticks: f64 = fields.split_whitespace().nth(START_FIELD)?.parse().ok()?;
-        let since_boot = ticks / clock_ticks_per_second() as f64;
+        let uptime_at_start = ticks / clock_ticks_per_second() as f64;
         let uptime = fs::read_to_string("/proc/uptime").ok()?;
         let uptime: f64 = uptime.split_whitespace().next()?.parse().ok()?;
-        Some(wall_ms() as f64 / 1000.0 - (uptime - since_boot))
+        Some(wall_ms() as f64 / 1000.0 - (uptime - uptime_at_start))
     })
 }
 

@@ -1,5 +1,5 @@
-//! The values behind the metrics. They use relaxed atomics. Those that many threads write at the
-//! same time are spread over several cache lines, and summed up when the metrics are read.
+//! Counters, gauges and timers, built on relaxed atomics. Many threads update a counter at the same
+//! time, so each counter has several shards on separate cache lines. Reading it sums the shards.
 
 use std::array;
 use std::cell::Cell;
@@ -8,21 +8,24 @@ use std::time::Duration;
 
 /// With more threads than shards, threads share cache lines, which is slower but still correct.
 const SHARDS: usize = 8;
+const UNASSIGNED: usize = usize::MAX;
 
 thread_local! {
-    static SHARD: Cell<usize> = const { Cell::new(usize::MAX) };
+    static SHARD: Cell<usize> = const { Cell::new(UNASSIGNED) };
 }
 
+/// Returns the shard of this thread. Shards are assigned round-robin on first use.
 fn shard() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     SHARD.with(|mine| {
-        if mine.get() == usize::MAX {
+        if mine.get() == UNASSIGNED {
             mine.set(NEXT.fetch_add(1, Ordering::Relaxed) % SHARDS);
         }
         mine.get()
     })
 }
 
+/// Aligned to 128 bytes, because many CPUs fetch 64-byte cache lines in pairs.
 #[derive(Debug)]
 #[repr(align(128))]
 struct CacheLine<T>(T);
