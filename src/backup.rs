@@ -16,7 +16,8 @@ use tokio::time::Instant;
 use crate::broker;
 use crate::config::{Config, EngineKind};
 
-const READ_BYTES: usize = 1 << 20;
+const READ_BUFFER_BYTES: usize = 1 << 20;
+const MEGABYTE: u64 = 1_000_000;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The file name that stands for standard output or standard input.
 const STDIO: &str = "-";
@@ -48,7 +49,7 @@ pub struct RestoreArgs {
 pub fn create_or_verify(args: &BackupArgs) -> ExitCode {
     let outcome =
         if args.verify { verify(&args.file) } else { create(&args.connection, &args.file) };
-    finish(outcome.map(|(info, contents)| {
+    report(outcome.map(|(info, contents)| {
         let created = local_time(info.created_at_ms);
         format!("the backup created at {created} is complete: {}", describe(&contents))
     }))
@@ -60,14 +61,14 @@ pub fn restore(args: &RestoreArgs, config: Config) -> ExitCode {
         EngineKind::Embedded => restore_into_folder(args, &config),
         EngineKind::Cluster => restore_into_cluster(args, config),
     };
-    finish(
+    report(
         restored
             .map(|(target, contents)| format!("restored into {target}: {}", describe(&contents))),
     )
 }
 
 /// Shows the result on standard error, because the backup may be written to standard output.
-fn finish(result: Result<String>) -> ExitCode {
+fn report(result: Result<String>) -> ExitCode {
     let (text, code) = match result {
         Ok(text) => (text, ExitCode::SUCCESS),
         Err(error) => (format!("sluice: {error}"), ExitCode::from(error.exit_code())),
@@ -86,11 +87,11 @@ fn describe(contents: &Contents) -> String {
     format!(
         "{sessions} sessions{queued}, {retained_messages} retained messages, \
          {credentials} credentials, {} MB",
-        bytes.div_ceil(1_000_000)
+        bytes.div_ceil(MEGABYTE)
     )
 }
 
-fn failed(error: impl Display) -> CtlError {
+fn other_error(error: impl Display) -> CtlError {
     CtlError::Other(error.to_string())
 }
 
@@ -133,7 +134,7 @@ fn copy_and_check(source: impl Read, mut copy: impl Write) -> Result<(BackupInfo
     let outcome = check(Tee { source, copy: &mut copy })?;
     // Standard output buffers the last bytes, and the implicit flush at exit would ignore a write
     // error.
-    copy.flush().map_err(failed)?;
+    copy.flush().map_err(other_error)?;
     Ok(outcome)
 }
 
@@ -146,16 +147,17 @@ fn open(file: &Path) -> Result<Box<dyn Read>> {
         return Ok(Box::new(io::stdin()));
     }
     let opened = File::open(file).map_err(file_error(file))?;
-    Ok(Box::new(BufReader::with_capacity(READ_BYTES, opened)))
+    Ok(Box::new(BufReader::with_capacity(READ_BUFFER_BYTES, opened)))
 }
 
+/// Reads a backup to its end. Fails if it is incomplete or damaged.
 fn check(source: impl Read) -> Result<(BackupInfo, Contents)> {
-    let backup = BackupReader::open(source).map_err(failed)?;
+    let backup = BackupReader::open(source).map_err(other_error)?;
     let info = backup.info().clone();
     let mut progress = ProgressIndicator::new(info.expected_bytes);
     let contents = backup.verify(&mut |bytes| progress.show(bytes));
     progress.end();
-    Ok((info, contents.map_err(failed)?))
+    Ok((info, contents.map_err(other_error)?))
 }
 
 /// A reader that also writes a copy of everything that it reads.
@@ -174,23 +176,24 @@ impl<R: Read, W: Write> Read for Tee<R, W> {
 
 // === restore ===
 
+/// Returns the name of the target for the success message, and the contents of the backup.
 fn restore_into_folder(args: &RestoreArgs, config: &Config) -> Result<(String, Contents)> {
-    let backup = BackupReader::open(open(&args.backup)?).map_err(failed)?;
+    let backup = BackupReader::open(open(&args.backup)?).map_err(other_error)?;
     let mut progress = ProgressIndicator::new(backup.info().expected_bytes);
     let folder = &config.storage.embedded.path;
     let restore = || backup.restore(folder, args.overwrite, &mut |bytes| progress.show(bytes));
-    let contents = broker::as_folder_owner(folder, restore).map_err(failed)?;
+    let contents = broker::as_folder_owner(folder, restore).map_err(other_error)?;
     progress.end();
-    Ok((folder.display().to_string(), contents.map_err(failed)?))
+    Ok((folder.display().to_string(), contents.map_err(other_error)?))
 }
 
 fn restore_into_cluster(args: &RestoreArgs, config: Config) -> Result<(String, Contents)> {
     let file = open_seekable(&args.backup)?;
-    let mut progress = ProgressIndicator::new(file.metadata().map_err(failed)?.len());
+    let mut progress = ProgressIndicator::new(file.metadata().map_err(other_error)?.len());
     let contents =
         broker::restore_cluster(config, file, args.overwrite, &mut |bytes| progress.show(bytes));
     progress.end();
-    Ok(("the cluster".into(), contents.map_err(failed)?))
+    Ok(("the cluster".into(), contents.map_err(other_error)?))
 }
 
 /// Opens a backup so that it can be read twice. A pipe is copied to a temporary file.
@@ -210,28 +213,28 @@ fn open_seekable(path: &Path) -> Result<File> {
 /// Shows the progress if standard error is a terminal.
 struct ProgressIndicator {
     expected_bytes: u64,
-    shown: Option<Instant>,
+    last_shown: Option<Instant>,
     is_terminal: bool,
 }
 
 impl ProgressIndicator {
     fn new(expected_bytes: u64) -> Self {
         let is_terminal = io::stderr().is_terminal();
-        Self { expected_bytes, shown: None, is_terminal }
+        Self { expected_bytes, last_shown: None, is_terminal }
     }
 
     fn show(&mut self, bytes: u64) {
-        let is_due = self.shown.is_none_or(|shown| shown.elapsed() >= PROGRESS_INTERVAL);
+        let is_due = self.last_shown.is_none_or(|shown| shown.elapsed() >= PROGRESS_INTERVAL);
         if self.is_terminal && is_due {
-            self.shown = Some(Instant::now());
-            let expected = self.expected_bytes.max(bytes) / 1_000_000;
-            let text = format!("\r{} MB of about {expected} MB ", bytes / 1_000_000);
+            self.last_shown = Some(Instant::now());
+            let expected = self.expected_bytes.max(bytes) / MEGABYTE;
+            let text = format!("\r{} MB of about {expected} MB ", bytes / MEGABYTE);
             let _written = io::stderr().write_all(text.as_bytes());
         }
     }
 
     fn end(&self) {
-        if self.shown.is_some() {
+        if self.last_shown.is_some() {
             let _written = io::stderr().write_all(b"\n");
         }
     }

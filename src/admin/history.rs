@@ -15,7 +15,9 @@ use super::Api;
 use super::access::{QueryParams, Viewer};
 use super::error::ApiError;
 
-const LIMIT_MAX: usize = 1000;
+/// The default and the maximum of the parameter `limit`.
+const DEFAULT_LIMIT: usize = 100;
+const MAX_LIMIT: usize = 1000;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(client_events)).routes(routes!(audit_log))
@@ -65,7 +67,7 @@ async fn client_events(
     page(paging, |before, limit| events.search(before, limit, client_id.as_deref(), r#type))
 }
 
-/// Returns what administrators have changed.
+/// Returns the changes that administrators have made.
 #[utoipa::path(get, path = "/api/audit-log", tag = "history", params(EventPageParams),
     responses((status = 200, body = EventPage)))]
 async fn audit_log(
@@ -76,15 +78,16 @@ async fn audit_log(
     page(paging, |before, limit| api.sessions.history().changes.find(before, limit, |_| true))
 }
 
+/// `find(before, limit)` returns events with their IDs, newest first.
 fn page<E: Event>(
     EventPageParams { before, limit }: EventPageParams,
     find: impl FnOnce(Option<u64>, usize) -> Vec<(u64, E)>,
 ) -> Result<Json<EventPage>, ApiError> {
     let invalid = |_| ApiError::invalid("before must be the value of `next` in a response");
     let before = before.map(|text| text.parse().map_err(invalid)).transpose()?;
-    let limit = limit.unwrap_or(100);
-    if !(1..=LIMIT_MAX).contains(&limit) {
-        return Err(ApiError::invalid(format!("limit must be between 1 and {LIMIT_MAX}")));
+    let limit = limit.unwrap_or(DEFAULT_LIMIT);
+    if !(1..=MAX_LIMIT).contains(&limit) {
+        return Err(ApiError::invalid(format!("limit must be between 1 and {MAX_LIMIT}")));
     }
     let found = find(before, limit);
     let next = found.last().filter(|_| found.len() == limit).map(|(id, _)| id.to_string());

@@ -194,7 +194,7 @@ struct DeadLetterView {
 #[derive(Default, Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
-struct ByNumber {
+struct DeadLetterSelection {
     /// The sequence number of a single message. Omit it to select all messages.
     number: Option<u64>,
 }
@@ -222,8 +222,8 @@ fn view(api: &Api, integration: Integration) -> IntegrationView {
     // If another node runs the integration, its status is in that node's latest report.
     let reported_by_other_node = || {
         let reports = api.monitoring.reports().into_iter();
-        let status = |mut report: NodeReport| report.integrations.remove(&integration.id);
-        let status = reports.filter_map(status).next()?;
+        let take_status = |mut report: NodeReport| report.integrations.remove(&integration.id);
+        let status = reports.filter_map(take_status).next()?;
         serde_json::from_value::<StatusView>(status).ok()
     };
     let status = integrations.status(&integration.id).or_else(reported_by_other_node);
@@ -240,7 +240,7 @@ fn view(api: &Api, integration: Integration) -> IntegrationView {
     }
 }
 
-/// Like [`view`], but hides the parts that can contain secrets from accounts with the role VIEWER.
+/// Like [`view`], but if the account has the role VIEWER, hides the parts that can contain secrets.
 fn view_for(by: &Viewer, api: &Api, mut integration: Integration) -> IntegrationView {
     if by.0.role != Role::Viewer {
         return view(api, integration);
@@ -260,6 +260,7 @@ pub(super) fn without_response_body(error: &str) -> &str {
     error[start..].find(':').map_or(error, |end| &error[..start + end])
 }
 
+/// Returns why the target rejected a message. Viewers do not get the response body.
 fn reason_for<'a>(by: &Viewer, letter: &'a DeadLetter) -> &'a str {
     if by.0.role == Role::Viewer { without_response_body(&letter.reason) } else { &letter.reason }
 }
@@ -291,9 +292,9 @@ async fn list(
     let mut pager = Pager::<Integration>::new(
         &paging,
         &[
-            ("name", |one| SortKey::Text(one.name.to_lowercase())),
-            ("createdTime", |one| SortKey::Number(one.created_time)),
-            ("type", |one| SortKey::Text(one.r#type.clone())),
+            ("name", |integration| SortKey::Text(integration.name.to_lowercase())),
+            ("createdTime", |integration| SortKey::Number(integration.created_time)),
+            ("type", |integration| SortKey::Text(integration.r#type.clone())),
         ],
     )?;
     for integration in api.integrations.all() {
@@ -301,7 +302,7 @@ async fn list(
             pager.push(integration.id.clone(), integration);
         }
     }
-    Ok(Json(pager.finish().map(|one| view_for(&by, &api, one))))
+    Ok(Json(pager.finish().map(|integration| view_for(&by, &api, integration))))
 }
 
 /// Returns the types of integrations that this broker supports.
@@ -448,6 +449,7 @@ async fn list_dead_letters(
         let client_id = letter.message.batch().publisher().client_id.as_str();
         if pager.matches_search(&[reason_for(&by, &letter), letter.message.view().topic, client_id])
         {
+            // With leading zeros, the names sort like the numbers.
             pager.push(format!("{:020}", letter.seq), letter);
         }
     }
@@ -473,16 +475,15 @@ fn dead_letter_view(by: &Viewer, letter: &DeadLetter) -> DeadLetterView {
 /// Sends rejected messages again, and removes those that the target accepts from the list. Returns
 /// how many the target accepted.
 #[utoipa::path(post, path = "/api/integration/{id}/dead-letters/send", tag = "integrations",
-    params(("id" = String, Path), ByNumber),
+    params(("id" = String, Path), DeadLetterSelection),
     responses((status = 200, body = CountBody), (status = 404, body = ErrorBody)))]
 async fn send_dead_letters(
     State(api): State<Arc<Api>>,
     by: Administrator,
     Path(id): Path<String>,
-    QueryParams(which): QueryParams<ByNumber>,
+    QueryParams(selection): QueryParams<DeadLetterSelection>,
 ) -> Result<Json<CountBody>, ApiError> {
-    let numbers = which.number.map(|number| [number]);
-    let numbers = numbers.as_ref().map(|numbers| &numbers[..]);
+    let numbers = selection.number.as_ref().map(std::slice::from_ref);
     let count = api.integrations.send_dead_letters(&id, numbers).await?;
     by.log_change("rejected messages sent again", &id);
     Ok(Json(CountBody { count }))
@@ -490,16 +491,15 @@ async fn send_dead_letters(
 
 /// Deletes rejected messages. Returns how many were deleted.
 #[utoipa::path(delete, path = "/api/integration/{id}/dead-letters", tag = "integrations",
-    params(("id" = String, Path), ByNumber),
+    params(("id" = String, Path), DeadLetterSelection),
     responses((status = 200, body = CountBody), (status = 404, body = ErrorBody)))]
 async fn delete_dead_letters(
     State(api): State<Arc<Api>>,
     by: Administrator,
     Path(id): Path<String>,
-    QueryParams(which): QueryParams<ByNumber>,
+    QueryParams(selection): QueryParams<DeadLetterSelection>,
 ) -> Result<Json<CountBody>, ApiError> {
-    let numbers = which.number.map(|number| [number]);
-    let numbers = numbers.as_ref().map(|numbers| &numbers[..]);
+    let numbers = selection.number.as_ref().map(std::slice::from_ref);
     let count = api.integrations.delete_dead_letters(&id, numbers).await?;
     by.log_change("rejected messages deleted", &id);
     Ok(Json(CountBody { count }))

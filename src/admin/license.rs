@@ -21,7 +21,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[utoipa::path(get, path = "/api/license/throughput", tag = "throughput",
     responses((status = 200, body = Value)))]
 async fn throughput(_: Viewer, State(api): State<Arc<Api>>) -> Json<Value> {
-    let since_ms = api.throughput.as_ref().and_then(|quota| quota.alert().since_ms());
+    let reached_since_ms = api.throughput.as_ref().and_then(|quota| quota.alert().since_ms());
     let plan = api.plan.as_ref().map(|plan| {
         json!({
             "name": plan.name,
@@ -32,14 +32,14 @@ async fn throughput(_: Viewer, State(api): State<Arc<Api>>) -> Json<Value> {
     });
     Json(json!({
         "limited": api.throughput.is_some(),
-        "reached": since_ms.is_some(),
-        "reachedSince": since_ms,
+        "reached": reached_since_ms.is_some(),
+        "reachedSince": reached_since_ms,
         "leasedTokens": api.throughput.as_ref().map(|quota| quota.leased()),
         "plan": plan,
     }))
 }
 
-/// Resets the indicator that the throughput quota was exceeded.
+/// Acknowledges the alert that the throughput quota was exceeded, which resets `reached`.
 #[utoipa::path(post, path = "/api/license/throughput/acknowledge", tag = "throughput",
     responses((status = 200)))]
 async fn acknowledge(by: Administrator, State(api): State<Arc<Api>>) -> StatusCode {

@@ -1,4 +1,4 @@
-//! Shows and changes what this node logs.
+//! Shows and changes the log filter of this node.
 
 use std::sync::Arc;
 

@@ -30,11 +30,12 @@ use super::connection::{ConnectionInfo, RequestGuard};
 use super::error::{ApiError, ErrorBody};
 
 /// Maximum number of live messages that are streamed per second. Further ones are only counted.
-const LIVE_PER_SECOND: u32 = 50;
+const LIVE_MESSAGES_PER_SECOND: u32 = 50;
 /// Payloads of live messages are truncated to this size.
 const LIVE_PAYLOAD_BYTES: usize = 16 << 10;
-/// The reason code `No matching subscribers`.
-const NO_SUBSCRIBERS: u8 = 0x10;
+/// The PUBACK reason codes that a response can contain.
+const SUCCESS: u8 = 0x00;
+const NO_MATCHING_SUBSCRIBERS: u8 = 0x10;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(publish)).routes(routes!(live))
@@ -108,7 +109,7 @@ async fn publish(
 ) -> Result<Response, ApiError> {
     let qos = QoS::from_bits(body.qos.unwrap_or(1));
     let message = ServerMessage {
-        payload: payload(body.payload, body.encoding)?,
+        payload: decode_payload(body.payload, body.encoding)?,
         qos: qos.ok_or_else(|| ApiError::invalid("qos must be 0, 1 or 2"))?,
         retain: body.retain,
         expiry_s: body.properties.message_expiry_interval,
@@ -130,12 +131,15 @@ async fn publish(
     if body.retain {
         by.log_change("retained message published", &body.topic);
     }
-    let (status, reason_code) =
-        if has_subscribers { (StatusCode::OK, 0) } else { (StatusCode::ACCEPTED, NO_SUBSCRIBERS) };
+    let (status, reason_code) = if has_subscribers {
+        (StatusCode::OK, SUCCESS)
+    } else {
+        (StatusCode::ACCEPTED, NO_MATCHING_SUBSCRIBERS)
+    };
     Ok((status, Json(PublishReply { reason_code })).into_response())
 }
 
-fn payload(value: Value, encoding: Encoding) -> Result<Vec<u8>, ApiError> {
+fn decode_payload(value: Value, encoding: Encoding) -> Result<Vec<u8>, ApiError> {
     match (encoding, value) {
         (Encoding::Json, value) => Ok(value.to_string().into_bytes()),
         (Encoding::Text | Encoding::Base64, Value::Null) => Ok(Vec::new()),
@@ -156,7 +160,7 @@ impl PropertiesBody {
         {
             return Err(ApiError::invalid(format!("responseTopic {error}")));
         }
-        let user_texts = self.user_properties.iter().flat_map(|one| [&one.name, &one.value]);
+        let user_texts = self.user_properties.iter().flat_map(|pair| [&pair.name, &pair.value]);
         if self.content_type.iter().chain(user_texts).any(|text| text.contains('\0')) {
             // Clients would close their connection (MQTT-1.5.4-2).
             return Err(ApiError::invalid("a property must not contain U+0000"));
@@ -176,7 +180,7 @@ impl PropertiesBody {
             correlation.as_deref().map(ForwardedProperty::CorrelationData),
         ];
         let user = self.user_properties.iter();
-        let user = user.map(|one| ForwardedProperty::User(&one.name, &one.value));
+        let user = user.map(|pair| ForwardedProperty::User(&pair.name, &pair.value));
         let mut encoded = Vec::new();
         for property in standard.into_iter().flatten().chain(user) {
             put_forwarded_property(&mut encoded, property)
@@ -222,16 +226,17 @@ struct LiveStream {
     messages: LiveSubscription,
     /// Without this guard, the connection would be closed as idle.
     _request: RequestGuard,
-    /// The end of the current second, and how many messages can still be sent before it.
-    end: Instant,
-    left: u32,
+    /// The end of the current one-second window of the rate limit.
+    window_end: Instant,
+    /// How many more messages can be sent in this window.
+    remaining: u32,
 }
 
 fn live_events(
     messages: LiveSubscription,
     request: RequestGuard,
 ) -> impl Stream<Item = Result<Event, Infallible>> {
-    let live = LiveStream { messages, _request: request, end: Instant::now(), left: 0 };
+    let live = LiveStream { messages, _request: request, window_end: Instant::now(), remaining: 0 };
     unfold(live, async |mut live| {
         let event = live.next().await?;
         Some((Ok(event), live))
@@ -240,11 +245,12 @@ fn live_events(
 
 impl LiveStream {
     async fn next(&mut self) -> Option<Event> {
-        if self.left == 0 {
-            tokio::time::sleep_until(self.end).await;
+        if self.remaining == 0 {
+            tokio::time::sleep_until(self.window_end).await;
         }
-        if Instant::now() >= self.end {
-            (self.end, self.left) = (Instant::now() + Duration::from_secs(1), LIVE_PER_SECOND);
+        if Instant::now() >= self.window_end {
+            self.window_end = Instant::now() + Duration::from_secs(1);
+            self.remaining = LIVE_MESSAGES_PER_SECOND;
             // Report only once a second: on a busy topic, messages are skipped continuously.
             let skipped = self.messages.take_skipped();
             if skipped > 0 {
@@ -252,8 +258,8 @@ impl LiveStream {
             }
         }
         let message = self.messages.next().await?;
-        self.left -= 1;
-        Some(event("message", &describe(&message)))
+        self.remaining -= 1;
+        Some(event("message", &message_json(&message)))
     }
 }
 
@@ -261,16 +267,16 @@ fn event(name: &str, data: &Value) -> Event {
     Event::default().event(name).data(data.to_string())
 }
 
-fn describe(message: &MessageRef) -> Value {
+fn message_json(message: &MessageRef) -> Value {
     let view = message.view();
     let shown = &view.payload[..view.payload.len().min(LIVE_PAYLOAD_BYTES)];
     let mut content_type = None;
-    let mut user = Vec::new();
+    let mut user_properties = Vec::new();
     for property in forwarded_properties(view.properties) {
         match property {
             ForwardedProperty::ContentType(text) => content_type = Some(text),
             ForwardedProperty::User(name, value) => {
-                user.push(json!({ "name": name, "value": value }));
+                user_properties.push(json!({ "name": name, "value": value }));
             }
             ForwardedProperty::PayloadIsText(_)
             | ForwardedProperty::ResponseTopic(_)
@@ -286,6 +292,6 @@ fn describe(message: &MessageRef) -> Value {
         "payload": STANDARD.encode(shown),
         "payloadSize": view.payload.len(),
         "contentType": content_type,
-        "userProperties": user,
+        "userProperties": user_properties,
     })
 }

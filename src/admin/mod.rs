@@ -94,14 +94,14 @@ pub struct Api {
     pub plan: Option<Plan>,
     /// Statistics of the messages that other nodes have dropped. `None`: there is only one node.
     pub drop_stats: Option<Arc<dyn DropStats>>,
-    /// Kafka topics of APPLICATION sessions. `None`: the storage engine has none.
+    /// Kafka topics of APPLICATION sessions and groups. `None`: the storage engine has none.
     pub topics: Option<Arc<dyn ApplicationTopics>>,
     pub backups: BackupSource,
     /// The storage engine's name.
     pub storage: &'static str,
     /// The data folder or Redis deployment whose size `/api/storage` reports.
     pub measured_storage: MeasuredStorage,
-    /// `None`: there is only one node.
+    /// The members of the cluster. `None`: there is only one node.
     pub peers: Option<Arc<Peers>>,
     pub monitoring: Arc<Monitoring>,
     pub settings: Arc<[EffectiveSetting]>,
@@ -178,8 +178,8 @@ impl Admin {
         Ok(Admin { listener, tls_server, router })
     }
 
-    /// Serves requests until `stop` is cancelled. Then it finishes the requests in progress, for a
-    /// limited time.
+    /// Serves requests until `stop` is cancelled. Then gives the requests in progress
+    /// [`limits::ADMIN_STOP_MS`] to finish.
     pub async fn run(self, stop: CancellationToken) {
         let listener = connection::LimitedListener::new(self.listener, self.tls_server);
         let service =

@@ -37,11 +37,12 @@ async fn drain(
     Path(id): Path<String>,
     QueryParams(options): QueryParams<DrainOptions>,
 ) -> Result<StatusCode, ApiError> {
-    let drained = api.monitoring.drain_requests().await.map_err(|_| ApiError::storage())?;
+    let drain_requests = api.monitoring.drain_requests().await.map_err(|_| ApiError::storage())?;
     let other_accepts_clients = api.monitoring.reports().into_iter().any(|node| {
         node.node_id != id
             && node.status != "DOWN"
-            && !drained.contains(&(node.node_id, node.started_at))
+            // A request applies to one run of a node, which its start time identifies.
+            && !drain_requests.contains(&(node.node_id, node.started_at))
     });
     if !other_accepts_clients && !options.force {
         let message = format!("no other node accepts clients: add force=true to drain {id}");

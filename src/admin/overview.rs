@@ -23,8 +23,9 @@ use super::access::{QueryParams, StreamViewer, Viewer};
 use super::connection::ConnectionInfo;
 use super::integrations::without_response_body;
 
-/// A week, in seconds.
-const LONGEST_PERIOD: u64 = 7 * 24 * 3600;
+/// The default and the maximum length of a time series.
+const DEFAULT_PERIOD_S: u64 = 15 * 60;
+const MAX_PERIOD_S: u64 = 7 * 24 * 3600;
 const STREAM_INTERVAL: Duration = Duration::from_secs(5);
 /// An integration is reported as a problem if it is retrying and its oldest message has waited this
 /// long, or if it has been unable to receive messages from the remote system for this long.
@@ -86,8 +87,8 @@ async fn overview(State(api): State<Arc<Api>>, _: Viewer) -> Json<OverviewBody> 
     Json(build_overview(&api))
 }
 
-/// Returns the same as `/api/overview` as server-sent events (`metrics`): at once, and then every
-/// five seconds. The stream ends when the token expires.
+/// Streams `/api/overview` as server-sent events named `metrics`: at once, and then every five
+/// seconds. The stream ends when the token expires.
 #[utoipa::path(get, path = "/api/live/metrics", tag = "monitoring",
     responses((status = 200, description = "a stream of events", body = String,
         content_type = "text/event-stream")))]
@@ -110,12 +111,12 @@ fn build_overview(api: &Api) -> OverviewBody {
     let members = api.peers.as_ref().map(|peers| peers.members());
     let mut nodes = api.monitoring.reports();
     nodes.iter_mut().for_each(hide_response_bodies);
-    let integration_issues: Vec<_> =
-        nodes.iter().flat_map(|node| integration_problems(api, node)).collect();
-    let worst = ["DOWN", "DEGRADED"]
+    let integration_problems: Vec<_> =
+        nodes.iter().flat_map(|node| problems_of_integrations(api, node)).collect();
+    let worst_node_status = ["DOWN", "DEGRADED"]
         .into_iter()
         .find(|status| nodes.iter().any(|node| node.status == *status));
-    let problems = nodes.iter().flat_map(|node| {
+    let node_problems = nodes.iter().flat_map(|node| {
         node.problems.iter().map(|problem| ProblemBody {
             node_id: node.node_id.clone(),
             component: problem.component.clone(),
@@ -126,8 +127,12 @@ fn build_overview(api: &Api) -> OverviewBody {
     let load = nodes.iter().fold(Load::default(), |sum, node| sum.plus(&node.load));
     let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
     OverviewBody {
-        status: worst.unwrap_or(if integration_issues.is_empty() { "UP" } else { "DEGRADED" }),
-        problems: problems.chain(integration_issues).collect(),
+        status: worst_node_status.unwrap_or(if integration_problems.is_empty() {
+            "UP"
+        } else {
+            "DEGRADED"
+        }),
+        problems: node_problems.chain(integration_problems).collect(),
         storage: api.storage,
         totals: TotalsBody {
             connections: load.connections,
@@ -143,7 +148,8 @@ fn build_overview(api: &Api) -> OverviewBody {
     }
 }
 
-/// All roles get the same overview, so it contains only what viewers may read.
+/// Removes HTTP response bodies from the errors of integrations. Viewers may not read them, and all
+/// roles get the same overview.
 fn hide_response_bodies(node: &mut NodeReport) {
     node.integrations.retain(|_, reported| {
         let Ok(mut status) = StatusView::deserialize(&*reported) else { return false };
@@ -157,7 +163,7 @@ fn hide_response_bodies(node: &mut NodeReport) {
     });
 }
 
-fn integration_problems(api: &Api, node: &NodeReport) -> Vec<ProblemBody> {
+fn problems_of_integrations(api: &Api, node: &NodeReport) -> Vec<ProblemBody> {
     let problems = node.integrations.iter().filter_map(|(id, status)| {
         let problem = describe_problem(&StatusView::deserialize(status).ok()?)?;
         Some(ProblemBody {
@@ -194,7 +200,7 @@ fn describe_problem(status: &StatusView) -> Option<String> {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-struct Period {
+struct PeriodParams {
     /// In seconds, up to a week. Default: 900.
     #[param(maximum = 604_800)]
     period: Option<u64>,
@@ -203,19 +209,19 @@ struct Period {
 /// Returns time series for the whole cluster. Periods of up to 15 minutes have steps of 5 seconds;
 /// longer periods have steps of at least a minute. Rates are per second. A missing measurement is
 /// null.
-#[utoipa::path(get, path = "/api/timeseries", tag = "monitoring", params(Period),
+#[utoipa::path(get, path = "/api/timeseries", tag = "monitoring", params(PeriodParams),
     responses((status = 200, body = Value)))]
 async fn time_series(
     State(api): State<Arc<Api>>,
     _: Viewer,
-    QueryParams(query): QueryParams<Period>,
+    QueryParams(query): QueryParams<PeriodParams>,
 ) -> Json<Value> {
-    let period = Duration::from_secs(query.period.unwrap_or(900).min(LONGEST_PERIOD));
+    let period = Duration::from_secs(query.period.unwrap_or(DEFAULT_PERIOD_S).min(MAX_PERIOD_S));
     let found = api.monitoring.series(period);
     let series: Map<String, Value> = found
         .series
         .into_iter()
-        .map(|(what, values)| (what.name().into(), json!(values)))
+        .map(|(metric, values)| (metric.name().into(), json!(values)))
         .collect();
     Json(json!({ "from": found.from, "stepMs": found.step_ms, "series": series }))
 }

@@ -10,6 +10,8 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::error::ApiError;
 
+const DEFAULT_PAGE_SIZE: usize = 100;
+
 /// The requested part of a list, and its order.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase", default)]
@@ -53,7 +55,7 @@ impl PageParams {
 }
 
 fn checked_size(size: Option<usize>) -> Result<usize, ApiError> {
-    let size = size.unwrap_or(100);
+    let size = size.unwrap_or(DEFAULT_PAGE_SIZE);
     if size == 0 || size > PAGE_ENTRIES {
         let message = format!("pageSize must be between 1 and {PAGE_ENTRIES}");
         return Err(ApiError::invalid(message));
@@ -80,7 +82,7 @@ impl ScanParams {
     }
 }
 
-/// A part of a list.
+/// The part of a list that one scan request returns.
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ScanPage<T> {
@@ -125,7 +127,7 @@ pub(super) struct Pager<T> {
     page: usize,
     ranking: Ranking,
     search: TextSearch,
-    key: fn(&T) -> SortKey,
+    sort_key: fn(&T) -> SortKey,
     /// The entries that currently belong on the requested page or an earlier one. They are not
     /// sorted: `ranking` assigns the indexes and keeps track of the order.
     kept: Vec<Option<T>>,
@@ -137,12 +139,12 @@ impl<T> Pager<T> {
         let (size, page) = paging.size_and_page()?;
         let ranking = Ranking::new((page + 1) * size, paging.is_descending()?);
         let property = paging.sort_property.as_deref().unwrap_or_default();
-        let (_, key) = sortable
+        let (_, sort_key) = sortable
             .iter()
             .find(|(name, _)| property.is_empty() || *name == property)
             .ok_or_else(|| ApiError::invalid(format!("cannot sort by {property:?}")))?;
         let search = TextSearch::new(paging.text_search.as_deref());
-        Ok(Self { size, page, ranking, search, key: *key, kept: Vec::new(), total: 0 })
+        Ok(Self { size, page, ranking, search, sort_key: *sort_key, kept: Vec::new(), total: 0 })
     }
 
     pub(super) fn matches_search(&self, texts: &[&str]) -> bool {
@@ -152,7 +154,7 @@ impl<T> Pager<T> {
     /// Adds an entry. `name` decides the order of entries with equal keys.
     pub(super) fn push(&mut self, name: String, entry: T) {
         self.total += 1;
-        match self.ranking.offer((self.key)(&entry), name) {
+        match self.ranking.offer((self.sort_key)(&entry), name) {
             Some(index) if index < self.kept.len() => self.kept[index] = Some(entry),
             Some(_) => self.kept.push(Some(entry)),
             None => {}
@@ -196,6 +198,7 @@ mod tests {
         ] {
             let mut pager =
                 Pager::new(&paging(3, page, order), SORTABLE).expect("the page is valid");
+            // Multiplying by a prime shuffles the numbers.
             for number in (0..10_000_u64).map(|n| n * 7919 % 10_000) {
                 pager.push(String::new(), number);
                 assert!(pager.kept.len() <= (page + 1) * 3);

@@ -1,5 +1,5 @@
-//! Implements `sluice health`, which returns the health of the node on this machine, for example
-//! for the health check of a container.
+//! Implements `sluice health`, which prints the health of the node on this machine. A container can
+//! use it as its health check.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
@@ -11,10 +11,10 @@ use super::Config;
 
 /// A healthy node responds much faster.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum size of a response.
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
 
-/// Requests the health of the node. `Ok`: the node is up. This function blocks.
+/// Requests the health of the node. Returns the response body if the status is 200, and an error
+/// message otherwise. This function blocks.
 pub fn probe(config: &Config) -> Result<String, String> {
     let address = local_address(config.bind);
     let response = request_health(address, config.tls.as_ref())

@@ -33,7 +33,9 @@ struct RetainedBody {
     payload_size: usize,
     /// When the message was received, in milliseconds since 1970-01-01 UTC.
     created_time: u64,
+    /// In milliseconds since 1970-01-01 UTC. Null: the message does not expire.
     expires_at: Option<u64>,
+    /// The client ID of the publisher.
     publisher: String,
     /// In base64. Only present if a single message is requested.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -142,9 +144,10 @@ async fn page(
 
 fn checked_filter(filter: Option<String>) -> Result<Option<String>, ApiError> {
     let Some(filter) = filter else { return Ok(None) };
-    match TopicFilter::new(&filter).is_ok_and(|filter| !filter.is_shared()) {
-        true => Ok(Some(filter)),
-        false => Err(ApiError::invalid("topicFilter is not a valid MQTT filter")),
+    if TopicFilter::new(&filter).is_ok_and(|filter| !filter.is_shared()) {
+        Ok(Some(filter))
+    } else {
+        Err(ApiError::invalid("topicFilter is not a valid MQTT filter"))
     }
 }
 

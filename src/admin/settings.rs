@@ -41,9 +41,8 @@ struct SettingBody {
 #[utoipa::path(get, path = "/api/settings", tag = "settings",
     responses((status = 200, body = SettingsBody)))]
 async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<SettingsBody> {
-    let values = &api.settings;
-    let setting = |comment: sluice_settings::SettingComment| {
-        let setting = values.iter().find(|setting| setting.key == comment.key)?;
+    let to_body = |comment: sluice_settings::SettingComment| {
+        let setting = api.settings.iter().find(|setting| setting.key == comment.key)?;
         Some(SettingBody {
             environment: comment.variable,
             value: setting.value.clone(),
@@ -59,5 +58,5 @@ async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<SettingsBody> {
         })
     };
     let comments = Schema::with(sluice_security::provider_settings()).comments();
-    Json(SettingsBody { data: comments.into_iter().filter_map(setting).collect() })
+    Json(SettingsBody { data: comments.into_iter().filter_map(to_body).collect() })
 }

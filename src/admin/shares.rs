@@ -36,7 +36,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[schema(rename_all = "camelCase")]
 #[expect(
     dead_code,
-    reason = "only used for the OpenAPI schema; `draft` parses the request, with better errors"
+    reason = "only used for the OpenAPI schema; `parse_draft` reports better errors than serde"
 )]
 struct ShareBody {
     /// The definition to change. Omit it to create a new one.
@@ -140,14 +140,14 @@ impl From<ShareError> for ApiError {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-struct ByTopic {
+struct ShareQuery {
     /// Only the definition with this topicFilter.
     topic: Option<String>,
 }
 
 type JsonObject = Map<String, Value>;
 
-fn text(fields: &JsonObject, name: &str) -> Result<Option<String>, ApiError> {
+fn optional_string(fields: &JsonObject, name: &str) -> Result<Option<String>, ApiError> {
     match fields.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
@@ -155,9 +155,10 @@ fn text(fields: &JsonObject, name: &str) -> Result<Option<String>, ApiError> {
     }
 }
 
-fn draft(fields: &JsonObject) -> Result<ShareDraft, ApiError> {
+fn parse_draft(fields: &JsonObject) -> Result<ShareDraft, ApiError> {
     let required = |name: &str| {
-        text(fields, name)?.ok_or_else(|| ApiError::invalid(format!("{name} is required")))
+        optional_string(fields, name)?
+            .ok_or_else(|| ApiError::invalid(format!("{name} is required")))
     };
     let partitions = match fields.get("partitions") {
         None | Some(Value::Null) => None,
@@ -167,11 +168,11 @@ fn draft(fields: &JsonObject) -> Result<ShareDraft, ApiError> {
         }
     };
     Ok(ShareDraft {
-        id: text(fields, "id")?,
+        id: optional_string(fields, "id")?,
         name: required("name")?,
         filter: required("topicFilter")?,
         partitions,
-        policy: text(fields, "processingType")?,
+        policy: optional_string(fields, "processingType")?,
     })
 }
 
@@ -186,7 +187,7 @@ async fn save(
     by: Administrator,
     JsonBody(fields): JsonBody<JsonObject>,
 ) -> Result<Json<ShareView>, ApiError> {
-    let saved = api.sessions.save_share(draft(&fields)?).await?;
+    let saved = api.sessions.save_share(parse_draft(&fields)?).await?;
     by.log_change("shared subscription saved", &saved.name);
     Ok(Json((&*saved).into()))
 }
@@ -194,16 +195,16 @@ async fn save(
 /// Lists the definitions of shared subscriptions. With `topic`, returns the one with this
 /// topicFilter.
 #[utoipa::path(get, path = "/api/app/shared/subs", tag = "shared subscriptions",
-    params(PageParams, ByTopic),
+    params(PageParams, ShareQuery),
     responses((status = 200, body = PageData<ShareView>), (status = 404, body = ErrorBody)))]
 async fn list(
     State(api): State<Arc<Api>>,
     _: Viewer,
     QueryParams(paging): QueryParams<PageParams>,
-    QueryParams(by): QueryParams<ByTopic>,
+    QueryParams(query): QueryParams<ShareQuery>,
 ) -> Result<Response, ApiError> {
     let all = api.sessions.shares();
-    Ok(match by.topic {
+    Ok(match query.topic {
         Some(topic) => {
             let found = all.iter().find(|share| share.filter.as_str() == topic);
             let found = found.ok_or_else(|| ApiError::not_found("shared subscription"))?;

@@ -17,6 +17,9 @@ use super::access::Viewer;
 use super::error::{ApiError, ErrorBody};
 use super::{Api, blocking};
 
+/// The unit of `st_blocks`, whatever the block size of the file system.
+const STAT_BLOCK_BYTES: u64 = 512;
+
 /// The storage whose usage the REST API reports.
 #[derive(Clone)]
 pub enum MeasuredStorage {
@@ -63,7 +66,7 @@ fn disk_use(folder: &Path) -> io::Result<StorageUse> {
 fn folder_bytes(folder: &Path) -> u64 {
     let bytes = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => folder_bytes(&entry.path()),
-        Ok(metadata) => metadata.blocks() * 512,
+        Ok(metadata) => metadata.blocks() * STAT_BLOCK_BYTES,
         Err(_) => 0,
     };
     fs::read_dir(folder).map_or(0, |entries| entries.flatten().map(bytes).sum())

@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 
-struct FixedHealth(Mutex<Vec<Component>>);
+struct FakeHealth(Mutex<Vec<Component>>);
 
-impl HealthSource for FixedHealth {
+impl HealthSource for FakeHealth {
     fn components(&self) -> Vec<Component> {
         self.0.lock().clone()
     }
@@ -35,13 +35,13 @@ fn config() -> Config {
 
 struct TestServer {
     address: SocketAddr,
-    health: Arc<FixedHealth>,
+    health: Arc<FakeHealth>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
 async fn start(config: Config) -> TestServer {
-    let health = Arc::new(FixedHealth(Mutex::new(vec![Component::up("storage")])));
+    let health = Arc::new(FakeHealth(Mutex::new(vec![Component::up("storage")])));
     let info = Info { node_id: "node-1".into(), storage: "embedded" };
     let socket = HttpSocket::bind(&config).unwrap();
     let admin = Admin::new(&socket, &config, info, health.clone(), None).unwrap();
@@ -51,7 +51,7 @@ async fn start(config: Config) -> TestServer {
     TestServer { address, health, stop, task }
 }
 
-/// Returns status code, head and body of the response.
+/// Returns the status code, the head and the body of the response.
 async fn get(address: SocketAddr, path: &str) -> (u16, String, String) {
     let request = format!("GET {path} HTTP/1.1\r\nHost: sluice\r\nConnection: close\r\n\r\n");
     send(address, &request).await

@@ -14,7 +14,9 @@ use super::access::{QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
 use super::{Api, blocking};
 
-const LIMIT_MAX: usize = 1000;
+/// The default and the maximum of the parameter `limit`.
+const DEFAULT_LIMIT: usize = 100;
+const MAX_LIMIT: usize = 1000;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(subscribers))
@@ -60,7 +62,7 @@ async fn subscribers(
     if let Err(error) = check_topic_name(&query.topic) {
         return Err(ApiError::invalid(format!("topic {error}")));
     }
-    let limit = query.limit.unwrap_or(100).clamp(1, LIMIT_MAX);
+    let limit = query.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, MAX_LIMIT);
     let found = blocking(api, move |api| api.sessions.subscribers(&query.topic, limit));
     let (total, views) = found.await?;
     let body = |view: sluice_server::session::SubscriptionView| SubscriberBody {

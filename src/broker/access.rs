@@ -26,16 +26,16 @@ pub(super) async fn prepare(
     {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    let show = match config.telemetry.log_format {
+    let show_password = match config.telemetry.log_format {
         LogFormat::Text => print_password,
         LogFormat::Json => print_password_as_json,
     };
-    node.security().prepare(show).await?;
+    node.security().prepare(show_password).await?;
     log_anonymous_access(config, node.security().is_authentication_enabled());
     Ok(())
 }
 
-fn log_anonymous_access(config: &Config, authenticates: bool) {
+fn log_anonymous_access(config: &Config, is_authentication_enabled: bool) {
     let listener = &config.listener;
     let security = &config.security;
     let enabled = [
@@ -45,11 +45,13 @@ fn log_anonymous_access(config: &Config, authenticates: bool) {
         (ListenerKind::Wss, listener.wss.is_some()),
         (ListenerKind::Unix, listener.unix.is_some()),
     ];
-    let mut uses_default = false;
+    let mut some_listener_uses_default = false;
     let mut some_listener_allows = false;
     for (kind, is_enabled) in enabled {
+        if !is_enabled {
+            continue;
+        }
         match security.anonymous_by_listener.get(&kind) {
-            _ if !is_enabled => {}
             Some(Anonymous::Allowed) => {
                 some_listener_allows = true;
                 tracing::warn!(
@@ -59,13 +61,13 @@ fn log_anonymous_access(config: &Config, authenticates: bool) {
             }
             Some(Anonymous::Loopback) => some_listener_allows = true,
             Some(Anonymous::Refused) => {}
-            None => uses_default = true,
+            None => some_listener_uses_default = true,
         }
     }
-    if !uses_default {
+    if !some_listener_uses_default {
         return;
     }
-    match (security.anonymous, authenticates) {
+    match (security.anonymous, is_authentication_enabled) {
         (Anonymous::Allowed, true) => tracing::warn!(
             "anonymous access is allowed: clients without credentials can publish and subscribe to \
              all topics (SECURITY_ALLOW_ANONYMOUS=true)"

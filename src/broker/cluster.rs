@@ -21,10 +21,11 @@ const RECORD_OVERHEAD: usize = 64 * 1024;
 pub(super) struct ClusterStorage {
     /// The publish log and the tables.
     kafka: Kafka,
+    /// The queues of APPLICATION clients, in Kafka topics.
     applications: ApplicationLogs,
     /// DEVICE queues and token buckets.
     redis: Redis,
-    node: String,
+    node_name: String,
 }
 
 impl ClusterStorage {
@@ -32,9 +33,9 @@ impl ClusterStorage {
         config: &Config,
         waiting_for: &WaitingFor,
     ) -> Result<(Self, Stores), BoxError> {
-        let node = config.service.id.to_string();
+        let node_name = config.service.id.to_string();
         let mut kafka_settings = KafkaSettings::new(config.storage.kafka.clone());
-        kafka_settings.node.clone_from(&node);
+        kafka_settings.node.clone_from(&node_name);
         kafka_settings.max_packet_bytes = max_packet_bytes(&config.listener);
         // One more packet can be added to a batch that is almost full.
         kafka_settings.max_record_bytes =
@@ -66,7 +67,7 @@ impl ClusterStorage {
             device_bucket: redis.device_bucket(),
             peers: Some(kafka.peers()),
         };
-        Ok((Self { kafka, applications, redis, node }, stores))
+        Ok((Self { kafka, applications, redis, node_name }, stores))
     }
 
     /// Waits until this node is fenced, for example because it was declared failed. Returns the
@@ -95,11 +96,11 @@ impl ClusterStorage {
     }
 
     pub(super) fn drop_stats(&self) -> Arc<dyn DropStats> {
-        self.redis.drop_stats(&self.node)
+        self.redis.drop_stats(&self.node_name)
     }
 
     pub(super) fn node_reports(&self) -> Arc<dyn NodeReports> {
-        self.redis.node_reports(&self.node)
+        self.redis.node_reports(&self.node_name)
     }
 
     pub(super) fn events(&self, max_events: usize) -> history::EventLogs {
@@ -120,6 +121,7 @@ impl ClusterStorage {
     }
 }
 
+/// Returns the size of the largest packet that any listener accepts.
 fn max_packet_bytes(listener: &listener::Config) -> usize {
     let tcp_listeners = [&listener.tcp, &listener.ssl, &listener.ws, &listener.wss];
     let limits = tcp_listeners.into_iter().flatten().map(|tcp| tcp.max_packet_bytes);

@@ -32,7 +32,7 @@ pub fn as_folder_owner<T>(folder: &Path, write: impl FnOnce() -> T) -> Result<T,
     owner.chown_folder(folder).map_err(failed)?;
     drop(lock);
     if owner.can_reach(folder) {
-        owner.switch().map_err(failed)?;
+        owner.switch_thread().map_err(failed)?;
         return Ok(write());
     }
     // The owner cannot reach the folder, for example because it is below `/root` and the broker
@@ -79,18 +79,21 @@ impl FolderOwner {
 
     /// Whether this user may enter the folder and all its parents.
     fn can_reach(self, folder: &Path) -> bool {
-        let try_access =
-            || self.switch().and_then(|()| std::path::absolute(folder)?.join(".").metadata());
+        // A thread cannot switch back to root, so use a temporary one.
+        let try_access = || {
+            self.switch_thread().and_then(|()| std::path::absolute(folder)?.join(".").metadata())
+        };
         std::thread::scope(|scope| scope.spawn(try_access).join()).is_ok_and(|found| found.is_ok())
     }
 
-    fn switch(self) -> io::Result<()> {
+    fn switch_thread(self) -> io::Result<()> {
         set_thread_groups(&[])?;
         set_thread_gid(Gid::from_raw(self.group))?;
         Ok(set_thread_uid(Uid::from_raw(self.user))?)
     }
 
-    /// Earlier commands may have left files that belong to root.
+    /// Gives everything in `folder` to this user, because earlier commands may have left files that
+    /// belong to root.
     fn chown_contents(self, folder: &Path) -> io::Result<()> {
         for entry in std::fs::read_dir(folder)? {
             let entry = entry?;

@@ -17,9 +17,11 @@ use crate::config::{Config, EngineKind};
 pub(super) struct Health {
     listening: Arc<AtomicBool>,
     log: Arc<dyn PublishLog>,
+    /// Checks Redis. `None` with embedded storage.
     queues: Option<HealthCheck>,
     sessions: Sessions,
     folder: PathBuf,
+    /// 0: the disk is not checked.
     min_free_bytes: u64,
 }
 
@@ -61,7 +63,7 @@ impl Health {
     }
 }
 
-fn component(name: &'static str, problem: Option<String>) -> Component {
+fn up_or_down(name: &'static str, problem: Option<String>) -> Component {
     match problem {
         None => Component::up(name),
         Some(problem) => Component::down(name, problem),
@@ -78,11 +80,11 @@ impl HealthSource for Health {
         };
         let storage = match (self.log.problem(), self.log.damage()) {
             (None, Some(damage)) => Component::degraded("storage", damage),
-            (problem, _) => component("storage", problem),
+            (problem, _) => up_or_down("storage", problem),
         };
-        let sessions = component("sessions", self.sessions.problem());
+        let sessions = up_or_down("sessions", self.sessions.problem());
         let mut components = vec![listeners, storage, sessions];
-        components.extend(self.queues.as_ref().map(|check| component("queues", check())));
+        components.extend(self.queues.as_ref().map(|check| up_or_down("queues", check())));
         if self.min_free_bytes > 0 {
             components.push(disk(&self.folder, self.min_free_bytes));
         }

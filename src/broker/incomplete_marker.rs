@@ -12,7 +12,7 @@ const KEY: &[u8] = b"incomplete-restore";
 /// The value of the row during an import. During a restore, it is empty.
 const IMPORT: &[u8] = b"import";
 
-/// The command that has left the marker.
+/// The command that stored the marker and did not finish.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(super) enum Incomplete {
     #[error("a restore is incomplete: repeat `sluice restore` with --overwrite")]
@@ -40,6 +40,7 @@ impl IncompleteMarker {
         Row { value: Some(value), ..Self::deletion() }
     }
 
+    /// Returns the row that removes the marker.
     pub(super) fn deletion() -> Row {
         Row { table: Table::Settings, key: Bytes::from_static(KEY), value: None }
     }

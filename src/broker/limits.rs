@@ -14,7 +14,7 @@ use crate::config::Config;
 
 /// How often the DEVICE queue quota returns unused leased tokens to its token bucket. This equals
 /// the default for the throughput quota.
-const DEVICE_LEASE_RETURN: Duration = Duration::from_secs(1);
+const DEVICE_LEASE_RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
     let total = &config.session.total_rate;
@@ -25,8 +25,9 @@ pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
         Quota::new(settings, Arc::clone(&stores.bucket))
     });
     let device_queues = config.routing.device_persisted_rate.as_ref().map(|windows| {
-        let lease_return = Some(DEVICE_LEASE_RETURN);
-        let settings = QuotaSettings::new(Purpose::DeviceQueues, windows, None, lease_return);
+        let block_size = None;
+        let lease_return = Some(DEVICE_LEASE_RETURN_INTERVAL);
+        let settings = QuotaSettings::new(Purpose::DeviceQueues, windows, block_size, lease_return);
         Quota::new(settings, Arc::clone(&stores.device_bucket))
     });
     RateLimits {

@@ -42,11 +42,11 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Runs the broker until the process receives SIGINT or SIGTERM.
 pub fn run(config: Config) -> Result<(), BoxError> {
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
     if let Some(threads) = config.service.worker_threads {
-        runtime.worker_threads(threads);
+        builder.worker_threads(threads);
     }
-    let runtime = runtime.enable_all().build()?;
+    let runtime = builder.enable_all().build()?;
     let result = runtime.block_on(run_until_signal(config));
     // After a signal during startup, a thread may still be waiting for Kafka.
     runtime.shutdown_background();
@@ -66,7 +66,8 @@ async fn run_until_signal(config: Config) -> Result<(), BoxError> {
     tokio::pin!(shutdown);
     let broker = tokio::select! {
         biased;
-        // If storage is already open, the next start recovers it as after a crash.
+        // This abandons the startup. If storage is already open, the next start recovers it as
+        // after a crash.
         () = &mut shutdown => return Ok(()),
         started = Broker::start(config) => started?,
     };
@@ -95,8 +96,9 @@ fn log_startup(config: &Config) {
 struct Broker {
     node: Node,
     engine: StorageEngine,
-    /// Stores the history: client events and the audit log.
-    events: history::EventLogs,
+    /// The storage for client events and the audit log.
+    event_logs: history::EventLogs,
+    /// Writes to `event_logs`, and loads the events of other nodes.
     history: JoinHandle<()>,
     stop_history: CancellationToken,
     listeners: Vec<JoinHandle<()>>,
@@ -169,10 +171,10 @@ impl Broker {
         let monitoring = Arc::new(monitoring);
         let drain = node.sessions().drain_when_requested(config.service.disconnects_per_second);
         background.push(task::spawn("drain", drain));
-        let events = engine.events(&config);
+        let event_logs = engine.events(&config);
         let stop_history = CancellationToken::new();
         let history =
-            node.sessions().start_history(events.clone(), config.history, stop_history.clone());
+            node.sessions().start_history(event_logs.clone(), config.history, stop_history.clone());
 
         let certificates = Certificates::default();
         let stop_admin = CancellationToken::new();
@@ -205,10 +207,10 @@ impl Broker {
         health.set_listening(true);
         // Start monitoring only after the listeners. Otherwise, the first report would say that the
         // node is down.
-        let check = health.clone();
+        let monitored_health = health.clone();
         let integrations = Arc::clone(node.integrations());
         let statuses = move || integrations.statuses();
-        let run = Arc::clone(&monitoring).run(move || check.problems(), statuses);
+        let run = Arc::clone(&monitoring).run(move || monitored_health.problems(), statuses);
         background.push(task::spawn("monitoring", run));
         if let Some(interval) = config.system_topics_interval {
             let sessions = node.sessions();
@@ -225,7 +227,7 @@ impl Broker {
             tracing::info!(listener, %address, "listening for MQTT connections");
         }
         let address = http.local_addr();
-        let console = config.admin.console_url(http.local_addr());
+        let console = config.admin.console_url(address);
         tracing::info!(%address, %console, "listening for HTTP requests");
         if let Some(interval) = systemd::watchdog_interval() {
             let run = systemd::run_watchdog(interval);
@@ -236,7 +238,7 @@ impl Broker {
         Ok(Self {
             node,
             engine,
-            events,
+            event_logs,
             history,
             stop_history,
             listeners,
@@ -281,12 +283,12 @@ impl Broker {
         // The error only says that the task has panicked, which was logged.
         drop(self.integrations.await);
         self.background.iter().for_each(JoinHandle::abort);
-        // Aborting this task would lose the events that it is storing.
+        // Aborting the history task would lose the events that it is storing.
         self.stop_history.cancel();
         let history = Arc::clone(self.node.sessions().history());
         self.node.stop(self.drain_timeout).await;
         drop(self.history.await);
-        history::flush(&history, &self.events).await;
+        history::flush(&history, &self.event_logs).await;
         self.engine.stop(self.drain_timeout).await?;
         drop(self.stop_admin);
         self.admin.await?;

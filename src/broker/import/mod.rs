@@ -96,9 +96,11 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
         engine.stop(STOP_TIMEOUT).await?;
         return Err(error);
     }
-    if stores.log.lag().0 == 0 {
+    let (unrouted_bytes, _) = stores.log.lag();
+    if unrouted_bytes == 0 {
         return Ok((engine, stores));
     }
+    // Starting a node routes the remaining messages.
     let node_config = config.clone();
     let loaded = tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
     loaded.start().await.stop(STOP_TIMEOUT).await;
@@ -112,12 +114,12 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
 async fn wait_until_alone(peers: &Peers) -> Result<(), BoxError> {
     let mut members = peers.watch();
     let is_other = |name: &&str| *name != &**peers.node();
-    let other =
+    let other_node =
         |members: &Members| members.alive().map(|(name, _)| name).find(is_other).map(str::to_owned);
-    let alone_or_other_is_alive =
-        members.wait_for(|members| other(members).is_none() || peers.has_seen_other_heartbeat());
+    let alone_or_other_is_alive = members
+        .wait_for(|members| other_node(members).is_none() || peers.has_seen_other_heartbeat());
     drop(timeout(OTHER_NODES_TIMEOUT, alone_or_other_is_alive).await);
-    match other(&peers.members()) {
+    match other_node(&peers.members()) {
         None => Ok(()),
         Some(node) => Err(format!("node {node} is running; stop all nodes first").into()),
     }
@@ -155,7 +157,10 @@ async fn store(
         refuse_existing("sessions", ids.filter(|id| known.contains(id.as_bytes())))?;
         let known = stored_keys(&stores, Table::Retained)?;
         let topics = retained.iter().map(|message| message.topic.as_str());
-        refuse_existing("retained messages", topics.filter(|id| known.contains(id.as_bytes())))?;
+        refuse_existing(
+            "retained messages",
+            topics.filter(|topic| known.contains(topic.as_bytes())),
+        )?;
     }
     refuse_conflicts(&security, &other_credentials)?;
     let mut writer = ImportWriter::new(config, stores);
@@ -163,10 +168,14 @@ async fn store(
     // stored, because the marker prevents the broker from starting and routing them.
     writer.process_log().await?;
     writer.put(vec![IncompleteMarker::row(Incomplete::Import)]).await?;
-    let names: Vec<String> = credentials.iter().map(|one| name_of(one).to_owned()).collect();
-    let report = security.import_credentials(None, credentials, false).await.map_err(add_advice)?;
+    let names: Vec<String> =
+        credentials.iter().map(|credential| name_of(credential).to_owned()).collect();
+    let check_only = false;
+    let report =
+        security.import_credentials(None, credentials, check_only).await.map_err(add_advice)?;
     if let Some((index, error)) = report.errors.first() {
-        // Nothing was stored, so the broker can start.
+        // This import has stored nothing. Unless an earlier one was interrupted, the broker can
+        // start.
         if !is_repeated {
             writer.put(vec![IncompleteMarker::deletion()]).await?;
         }
@@ -209,7 +218,7 @@ fn refuse_ambiguous_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<()
 }
 
 /// Fails if Sluice has a credential for the same client under another name. This is checked before
-/// anything is stored, so that the operator can still start Sluice and delete it.
+/// anything is stored, so that the operator can still start Sluice and delete that credential.
 fn refuse_conflicts(security: &Security, drafts: &[CredentialDraft]) -> Result<(), BoxError> {
     let existing: HashMap<_, _> =
         security.credentials().into_iter().map(|old| (old.key(), old)).collect();

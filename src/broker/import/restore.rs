@@ -21,7 +21,7 @@ use crate::broker::incomplete_marker::{Incomplete, IncompleteMarker};
 use crate::cluster_backup::{NON_SESSION_TABLES, decode_message, decode_queue};
 use crate::config::Config;
 
-/// A backup without its messages.
+/// The contents of a backup, except for its messages.
 #[derive(Default)]
 struct BackupTables {
     /// The rows of [`NON_SESSION_TABLES`].
@@ -36,11 +36,12 @@ impl BackupTables {
     fn add(&mut self, item: ClusterItem<'_>) -> Result<(), StorageError> {
         match item {
             ClusterItem::Message { queue, message } => {
+                // Find damaged messages now, before anything is changed.
                 decode_message(message)?;
                 *self.queue_lengths.entry(decode_queue(queue)?).or_default() += 1;
             }
             ClusterItem::Row { table: Table::Sessions, key, value } => {
-                self.sessions.push((client_id(key), OfflineSession::from_row(value)?));
+                self.sessions.push((client_id_of(key), OfflineSession::from_row(value)?));
             }
             ClusterItem::Row { table: Table::Subscriptions, key, value } => {
                 let (client_id, _) = SubscriptionRow::parse_key(key)?;
@@ -58,7 +59,7 @@ impl BackupTables {
     }
 }
 
-fn client_id(key: &[u8]) -> ClientId {
+fn client_id_of(key: &[u8]) -> ClientId {
     ClientId::new(&String::from_utf8_lossy(key))
 }
 
@@ -74,8 +75,8 @@ pub fn restore_cluster(
     let has_sessions = backup.has_cluster_sessions();
     let mut loaded = BackupTables::default();
     let contents = backup.read_cluster(&mut |item| loaded.add(item), progress)?;
-    let devices = loaded.queue_lengths.iter().filter(|(queue, _)| !queue.is_application());
-    if let Some((queue, length)) = devices.max_by_key(|(_, length)| **length) {
+    let device_queues = loaded.queue_lengths.iter().filter(|(queue, _)| !queue.is_application());
+    if let Some((queue, length)) = device_queues.max_by_key(|(_, length)| **length) {
         check_queue_length(&config, queue, *length)?;
     }
     file.rewind()?;
@@ -105,6 +106,7 @@ fn ensure_empty(stores: &Stores) -> Result<(), BoxError> {
     Ok(())
 }
 
+/// Stores `rows`, and deletes all other rows of `tables`.
 async fn replace_tables(
     writer: &mut ImportWriter,
     stores: &Stores,
@@ -123,6 +125,7 @@ async fn replace_tables(
     writer.put(changes).await
 }
 
+/// Replaces all tables, sessions and queues with those of the backup.
 async fn replace_all(
     writer: &mut ImportWriter,
     stores: &Stores,
@@ -133,9 +136,12 @@ async fn replace_all(
     // The marker must stay when the tables are replaced.
     loaded.rows.push(IncompleteMarker::row(Incomplete::Restore));
     writer.discard_log().await?;
+    // Delete the queues of the existing sessions.
     stores.tables.load(Table::Sessions, &mut |_, key, value| {
         if let Ok(old) = OfflineSession::from_row(value) {
-            stores.queues.remove(&QueueKey::of(&client_id(key), old.application), old.incarnation);
+            stores
+                .queues
+                .remove(&QueueKey::of(&client_id_of(key), old.application), old.incarnation);
         }
     })?;
     replace_tables(writer, stores, &Table::ALL, std::mem::take(&mut loaded.rows)).await?;
@@ -167,15 +173,15 @@ async fn store_sessions(
     let reuses_incarnation = |(incarnation, (id, old)): (u64, &(ClientId, OfflineSession))| {
         is_integration(id.as_str()) && incarnation == old.incarnation
     };
-    let mut first = writer.next_incarnation();
-    while (first..).zip(sessions).any(reuses_incarnation) {
+    let mut first_incarnation = writer.next_incarnation();
+    while (first_incarnation..).zip(sessions).any(reuses_incarnation) {
         writer.advance_log().await?;
-        first = writer.next_incarnation();
+        first_incarnation = writer.next_incarnation();
     }
     let node = NodeId(NODE_NAME.into());
     let mut rows = Vec::new();
     let mut queues = Vec::new();
-    for (incarnation, (id, session)) in (first..).zip(sessions) {
+    for (incarnation, (id, session)) in (first_incarnation..).zip(sessions) {
         queues.push((QueueKey::of(id, session.application), incarnation));
         rows.push(OfflineSession { incarnation, ..session.clone() }.row(id, &node));
         for (key, old) in loaded.subscriptions.get(id).into_iter().flatten() {

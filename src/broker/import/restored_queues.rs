@@ -20,7 +20,8 @@ use super::writer::{ImportAppends, restore_packet_ids};
 use crate::broker::BoxError;
 use crate::cluster_backup::{decode_message, decode_queue};
 
-/// Limits for one append, in messages and in bytes.
+/// Limits for one append, in messages and in bytes. Below 1000 messages, the Redis script
+/// `append.lua` can use its fast path.
 const PAGE_MESSAGES: usize = 900;
 const PAGE_BYTES: usize = 1 << 20;
 /// How many queues are opened or checked at the same time.
@@ -30,6 +31,7 @@ const PARALLEL_QUEUES: usize = 32;
 const KEEP_EVERYTHING: RetentionLimits =
     RetentionLimits { max_bytes: 1 << 60, max_age: Duration::from_secs(100 * 365 * 24 * 3600) };
 
+/// The messages of one append. Each has its queue and, if it was in flight, its packet id.
 type RestoredPage = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;
 
 struct RestoredQueue {
@@ -53,9 +55,11 @@ impl RestoredQueues {
     pub(super) async fn create(&mut self, queues: &[(QueueKey, u64)]) -> Result<(), BoxError> {
         for chunk in queues.chunks(PARALLEL_QUEUES) {
             let opened = chunk.iter().map(|(key, incarnation)| {
-                self.store.open_with_epoch(key, *incarnation, *incarnation)
+                let epoch = *incarnation;
+                self.store.open_with_epoch(key, *incarnation, epoch)
             });
             match try_join_all(opened).await {
+                // Sequence numbers start at 1, so these queues have never held a message.
                 Ok(states) if states.iter().all(|state| state.next_seq == 1) => {}
                 Ok(_) | Err(StorageError::Fenced) => {
                     let text = "Redis contains queues of another cluster: use an empty Redis or \
@@ -102,6 +106,7 @@ impl RestoredQueues {
         let mut appends: HashMap<QueueKey, QueueAppend> = HashMap::new();
         for (key, (queued, packet_id)) in page {
             let queue = self.queues.get_mut(&key).ok_or("the backup has an unknown queue")?;
+            // Keep a packet id only if all earlier messages of the queue have one, too.
             if let Some(packet_id) = packet_id
                 && queue.in_flight.len() as u64 == queue.length
             {
@@ -117,9 +122,9 @@ impl RestoredQueues {
             let entry =
                 QueueEntry { source, message, delivery, subscription_ids, expires_at_ms, group };
             let incarnation = queue.incarnation;
-            let new =
+            let new_append =
                 |key: &QueueKey| QueueAppend { queue: key.clone(), incarnation, entries: vec![] };
-            appends.entry(key).or_insert_with_key(new).entries.push(entry);
+            appends.entry(key).or_insert_with_key(new_append).entries.push(entry);
         }
         self.store.append(appends.into_values().collect()).await?;
         Ok(())
@@ -129,9 +134,10 @@ impl RestoredQueues {
     pub(super) async fn check(&self) -> Result<(), BoxError> {
         let filled: Vec<_> = self.queues.iter().filter(|(_, queue)| queue.length > 0).collect();
         for chunk in filled.chunks(PARALLEL_QUEUES) {
-            let found = chunk.iter().map(|(key, queue)| self.store.summary(key, queue.incarnation));
-            for ((key, queue), found) in chunk.iter().zip(try_join_all(found).await?) {
-                let stored = found.messages;
+            let summaries =
+                chunk.iter().map(|(key, queue)| self.store.summary(key, queue.incarnation));
+            for ((key, queue), summary) in chunk.iter().zip(try_join_all(summaries).await?) {
+                let stored = summary.messages;
                 let length = queue.length;
                 if stored < length {
                     return Err(format!("{key} has only {stored} of {length} messages").into());

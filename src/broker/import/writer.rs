@@ -22,11 +22,11 @@ use tokio::time::Instant;
 use crate::broker::BoxError;
 use crate::config::Config;
 
-/// Batches of messages or rows are not much larger than this.
+/// A batch of messages or rows is closed when it has reached this size.
 const BATCH_BYTES: usize = 256 << 10;
 const BATCH_MESSAGES: usize = 1000;
 /// When this many bytes are awaiting storage, further appends wait.
-const PENDING_BYTES: usize = 8 << 20;
+const MAX_PENDING_BYTES: usize = 8 << 20;
 /// How long Kafka and Redis may take to make everything durable.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -36,9 +36,10 @@ pub(super) struct ImportWriter {
     node: NodeId,
     consumer: Box<dyn LogConsumer>,
     /// The encoded dispatcher state that each commit stores. Only a restore changes it.
-    state: Vec<u8>,
+    dispatcher_state: Vec<u8>,
     /// All records before this position have been processed.
     position: Position,
+    /// When the import started. Imported messages count as received at this time.
     now_ms: u64,
     /// QoS 2 messages whose publishers had not sent PUBREL yet. The dispatcher routes them when the
     /// broker starts.
@@ -75,7 +76,7 @@ impl ImportWriter {
             stores,
             node: NodeId(Arc::clone(&config.service.id)),
             consumer,
-            state: committed.state,
+            dispatcher_state: committed.state,
             position: committed.position,
             now_ms: clock::wall_ms(),
             unreleased: Vec::new(),
@@ -99,7 +100,7 @@ impl ImportWriter {
 
     fn commit(&mut self, position: Position) {
         self.consumer.routed(position);
-        let state = &self.state;
+        let state = &self.dispatcher_state;
         self.consumer.commit(position, &mut || state.clone());
         self.position = position;
     }
@@ -125,11 +126,11 @@ impl ImportWriter {
     /// Waits until Kafka and Redis can no longer lose anything that was written.
     pub(super) async fn wait_until_durable(&mut self) -> Result<(), BoxError> {
         let queues = Arc::clone(&self.stores.queues);
-        let written = Instant::now();
+        let written_at = Instant::now();
         // Force a commit, so that the current dispatcher state is stored.
         self.advance_log().await?;
         self.discard_log().await?;
-        self.skip_until(|| queues.durable_before().is_some_and(|safe| safe >= written)).await
+        self.skip_until(|| queues.durable_before().is_some_and(|before| before >= written_at)).await
     }
 
     /// Reads and commits the log without processing it, until `is_done` returns true.
@@ -152,7 +153,8 @@ impl ImportWriter {
     /// Deletes the backlogs of all shared groups. From the next commit on, the state of the
     /// dispatcher contains only the backlogs in `new`.
     pub(super) fn replace_backlogs(&mut self, new: &[(QueueKey, u64)]) -> Result<(), BoxError> {
-        let state = std::mem::replace(&mut self.state, GroupBacklogs::restored_state(new));
+        let state =
+            std::mem::replace(&mut self.dispatcher_state, GroupBacklogs::restored_state(new));
         let (_, old) = GroupBacklogs::decode(&Committed { state, ..Committed::default() }, 0)?;
         for (queue, incarnation) in old.queues() {
             self.stores.queues.remove(&queue, incarnation);
@@ -171,9 +173,9 @@ impl ImportWriter {
         self.stores.log.end(0).offset.max(1)
     }
 
-    /// Stores rows of sessions and subscriptions. Afterwards, the end of the log must be above all
-    /// their incarnations. A Kafka offset increases by one per record, so each session gets its own
-    /// record.
+    /// Stores rows of sessions and subscriptions. Each session gets its own record, because the end
+    /// of the log must move past all their incarnations, and a Kafka offset increases only by one
+    /// per record.
     pub(super) async fn put_sessions(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let (sessions, others): (Vec<Row>, _) =
             rows.into_iter().partition(|row| row.table == Table::Sessions);
@@ -190,17 +192,17 @@ impl ImportWriter {
     /// Stores rows and processes the log. The rows are split over several records if a single
     /// record would be too large.
     pub(super) async fn put(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
-        let mut next = Vec::new();
+        let mut record = Vec::new();
         let mut bytes = 0;
         for row in rows {
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
-            next.push(row);
+            record.push(row);
             if bytes > BATCH_BYTES {
-                self.put_record(std::mem::take(&mut next)).await?;
+                self.put_record(std::mem::take(&mut record)).await?;
                 bytes = 0;
             }
         }
-        self.put_record(next).await
+        self.put_record(record).await
     }
 
     async fn put_record(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
@@ -221,7 +223,7 @@ impl ImportWriter {
     ) -> Result<(), BoxError> {
         let now_ms = self.now_ms;
         let row = |message: &Arc<ImportedMessage>| {
-            let mut batch = BatchBuilder::new(publisher(&message.publisher, 0), now_ms);
+            let mut batch = BatchBuilder::new(sessionless_publisher(&message.publisher), now_ms);
             batch.push(&MessageView { retain: true, ..view(message, None, now_ms) });
             retained_row(&MessageRef::new(batch.finish(), 0))
         };
@@ -233,8 +235,8 @@ impl ImportWriter {
         &mut self,
         sessions: &[ImportedSession],
     ) -> Result<(), BoxError> {
-        let first = self.next_incarnation();
-        let numbered: Vec<(u64, &ImportedSession)> = (first..).zip(sessions).collect();
+        let first_incarnation = self.next_incarnation();
+        let numbered: Vec<(u64, &ImportedSession)> = (first_incarnation..).zip(sessions).collect();
         let rows_of = |(incarnation, session): &(u64, &ImportedSession)| {
             self.session_rows(*incarnation, session)
         };
@@ -263,7 +265,7 @@ impl ImportWriter {
                     callback,
                     0,
                 );
-                if pending.bytes > PENDING_BYTES {
+                if pending.bytes > MAX_PENDING_BYTES {
                     pending.wait_until_stored().await?;
                     self.process_log().await?;
                 }
@@ -274,7 +276,7 @@ impl ImportWriter {
 
         for (incarnation, session) in &numbered {
             let in_flight: Vec<ImportedInFlight> =
-                session.queue.iter().map_while(|one| one.in_flight).collect();
+                session.queue.iter().map_while(|queued| queued.in_flight).collect();
             restore_packet_ids(
                 &*queues,
                 &queue_key(session),
@@ -352,8 +354,9 @@ pub(super) fn restore_packet_ids(
     in_flight: &[ImportedInFlight],
     pending: &mut ImportAppends,
 ) {
+    // Reserve each run of consecutive packet ids as one range. Sequence numbers start at 1.
     let mut first_seq = 1;
-    for run in in_flight.chunk_by(|one, next| one.packet_id.next() == next.packet_id) {
+    for run in in_flight.chunk_by(|previous, next| previous.packet_id.next() == next.packet_id) {
         let first_id = run[0].packet_id;
         let count = run.len() as u16;
         let range = PacketIdRange { first_seq, first_id, count };
@@ -362,7 +365,8 @@ pub(super) fn restore_packet_ids(
         pending.appends.push(append);
         first_seq += u64::from(count);
     }
-    let received = (1..).zip(in_flight).filter(|(_, one)| one.received);
+    // For these QoS 2 messages, the client has already sent PUBREC.
+    let received = (1..).zip(in_flight).filter(|(_, message)| message.received);
     let received: Vec<u64> = received.map(|(seq, _)| seq).collect();
     if !received.is_empty() {
         let (callback, append) = pending_append();
@@ -371,14 +375,14 @@ pub(super) fn restore_packet_ids(
     }
 }
 
-/// Returns the row of a retained message from another cluster. The publisher's epoch is reset,
-/// because epochs start again in the new cluster. Otherwise, later messages from the same client
-/// could not replace it.
+/// Resets the publisher's epoch in the row of a retained message from another cluster. Epochs start
+/// again in the new cluster, so with the old epoch, later messages from the same client could not
+/// replace this one.
 pub(super) fn retained_without_epoch(row: &Row) -> Result<Row, StorageError> {
     let Some(value) = &row.value else { return Ok(row.clone()) };
     let message = retained_message(value)?;
     let batch = message.batch();
-    let publisher = publisher(&batch.publisher().client_id, 0);
+    let publisher = sessionless_publisher(&batch.publisher().client_id);
     let mut builder = BatchBuilder::new(publisher, batch.received_at_ms());
     builder.push(&message.view());
     Ok(retained_row(&MessageRef::new(builder.finish(), 0)))
@@ -386,6 +390,11 @@ pub(super) fn retained_without_epoch(row: &Row) -> Result<Row, StorageError> {
 
 fn publisher(client_id: &ClientId, incarnation: u64) -> Arc<Publisher> {
     Arc::new(Publisher { client_id: client_id.clone(), incarnation, epoch: incarnation })
+}
+
+/// Returns a publisher whose incarnation and epoch are lower than those of any real session.
+fn sessionless_publisher(client_id: &ClientId) -> Arc<Publisher> {
+    publisher(client_id, 0)
 }
 
 fn view(message: &ImportedMessage, packet_id: Option<PacketId>, now_ms: u64) -> MessageView<'_> {
@@ -409,7 +418,7 @@ fn queue_batches(
 ) -> impl Iterator<Item = (Arc<Batch>, Arc<[AddressedCopy]>)> {
     std::iter::from_fn(move || {
         let from = &queue.first()?.message.publisher;
-        let mut batch = BatchBuilder::new(publisher(from, 0), now_ms);
+        let mut batch = BatchBuilder::new(sessionless_publisher(from), now_ms);
         let mut copies = Vec::new();
         while let Some((next, rest)) = queue.split_first()
             && next.message.publisher == *from
