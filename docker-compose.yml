@@ -1,7 +1,7 @@
-# A cluster behind a load balancer: `docker compose up --build`. docs/cluster.md explains how to use it.
+# A cluster behind a load balancer: `docker compose up --build`. See docs/cluster.md.
 #
 #   MQTT 1883, MQTT over WebSocket 8084, web console and REST API 8083, Prometheus 9090,
-#   Grafana 3000 (admin / admin), statistics of the load balancer 8404
+#   Grafana 3000 (admin / admin), load balancer statistics 8404
 #
 # The ports are open only on this machine, because clients need no credentials. Before you set
 # PUBLISH_ADDRESS=0.0.0.0, require credentials:
@@ -46,8 +46,8 @@ x-kafka-environment: &kafka-environment
   KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR: 3
   KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 2
   KAFKA_UNCLEAN_LEADER_ELECTION_ENABLE: "false"
-  # When a broker dies, no message is acknowledged until Kafka has replaced it. docs/cluster.md explains how
-  # these settings shorten this time.
+  # When a Kafka broker dies, no message is acknowledged until another one takes over. These
+  # settings shorten the failover (docs/cluster.md).
   KAFKA_BROKER_SESSION_TIMEOUT_MS: 1500
   KAFKA_BROKER_HEARTBEAT_INTERVAL_MS: 300
   KAFKA_CONTROLLER_QUORUM_FETCH_TIMEOUT_MS: 1000
@@ -61,7 +61,7 @@ x-kafka-environment: &kafka-environment
   KAFKA_LOG_DIRS: /var/lib/kafka/data
 
 services:
-  # `docker compose up --scale sluice=4` changes the number of nodes. Each one is named after its container.
+  # `docker compose up --scale sluice=4` runs four nodes. Each is named after its container.
   sluice:
     <<: *dns
     build: .
@@ -75,7 +75,7 @@ services:
     environment:
       STORAGE_TYPE: cluster
       TB_KAFKA_SERVERS: kafka-1:9092,kafka-2:9092,kafka-3:9092
-      # By default, a node asks only once a second which broker has replaced a dead one.
+      # By default, a node looks for a new partition leader only once a second.
       TB_KAFKA_MSG_ALL_ADDITIONAL_PRODUCER_CONFIG: &refresh topic.metadata.refresh.interval.ms:250;metadata.max.age.ms:180000
       TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG: *refresh
       REDIS_HOST: redis

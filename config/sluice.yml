@@ -4,15 +4,15 @@
 # * `"${NAME:value}"` is the value of the environment variable NAME, or `value` if NAME is not set.
 #   If your own file contains a value without `${…}`, the environment cannot change it.
 # * The brackets contain the unit, the allowed values and the default. KB means 1024 bytes.
-# * Keys and variables have the same names as in TBMQ where TBMQ has the same feature. TBMQ
-#   configuration files work unchanged: a warning lists the keys that have no effect.
+# * Settings that also exist in TBMQ, another MQTT broker, have the same keys and variables. A TBMQ
+#   file works unchanged: a warning lists the keys that have no effect.
 # * `sluice check-config --config FILE` shows all errors or, if there are none, the values that
 #   differ from these defaults.
 
 # The process.
 service:
-  # [text, default empty] Name of this node in the log output and in `/actuator/info`. In a cluster,
-  # each node needs its own. If empty, Sluice uses the host name.
+  # [text, default empty] Name of this node in the log output and in `/actuator/info`. It must be
+  # unique in a cluster. If empty, Sluice uses the host name.
   id: "${TB_SERVICE_ID:}"
   # [threads, 0 to 1024, default 0] Threads that serve connections and route messages. 0 means one
   # per processor.
@@ -34,7 +34,7 @@ server:
   # in the log.
   port: "${HTTP_BIND_PORT:8083}"
   ssl:
-    # [true or false, default false] Accept only HTTPS. Plain HTTP is then refused.
+    # [true or false, default false] Accept HTTPS, and refuse plain HTTP.
     enabled: "${SSL_ENABLED:false}"
     # [TLSv1.2 or TLSv1.3, default TLSv1.2] Lowest TLS version that clients can use.
     protocol: "${SSL_PROTOCOL:TLSv1.2}"
@@ -89,12 +89,12 @@ storage:
     # syncs them together, which saves CPU time and disk operations. Acknowledgements still wait for
     # the sync. 0 syncs as soon as possible.
     group-commit-ms: "${STORAGE_EMBEDDED_GROUP_COMMIT_MS:1}"
-    # [bytes, 1048576 to 4294967296, default 67108864] Size of each message log segment file. Disk
-    # space is allocated and freed one segment at a time. A message that does not fit into a segment
-    # gets a larger file.
+    # [bytes, 1048576 to 4294967296, default 67108864] Size of a segment file of the message log.
+    # Disk space is allocated and freed one segment at a time. A message larger than a segment gets
+    # a larger file.
     segment-bytes: "${STORAGE_EMBEDDED_SEGMENT_BYTES:67108864}"
-    # [ms, 10 to 600000, default 1000] How often Sluice saves its tables and queues. A longer
-    # interval causes fewer writes, but a slower start after a crash.
+    # [ms, 10 to 600000, default 1000] Time between checkpoints, which save tables and queues. A
+    # longer time means fewer writes, but slower crash recovery.
     checkpoint-interval-ms: "${STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS:1000}"
     # [bytes, 0 to 1125899906842624, default 268435456] The health status is `DOWN` while the data
     # folder has less free space than this. 0 disables the check.
@@ -133,7 +133,7 @@ queue:
         config: "${TB_KAFKA_DEFAULT_CONSUMER_CONFIG:}"
       producer:
         # [name:value;name:value;…, default empty] Additional settings for all producers. Settings
-        # that could lose messages, such as `acks` and `enable.idempotence`, cannot be changed.
+        # that prevent message loss, such as `acks` and `enable.idempotence`, are fixed.
         config: "${TB_KAFKA_DEFAULT_PRODUCER_CONFIG:}"
     admin:
       # [name:value;name:value;…, default empty] Additional settings for the client that creates
@@ -144,9 +144,9 @@ queue:
       command-timeout: "${TB_KAFKA_ADMIN_COMMAND_TIMEOUT_SEC:30}"
     app-persisted-msg:
       # [letters, digits, dot, _ and -, default tbmq.msg.app] Prefix for the topics of persistent
-      # APPLICATION clients. Each session has its own topic, named after this prefix, the client ID
-      # and a number that identifies the session. If the client ID contains characters other than
-      # letters and digits, the name contains its SHA-256 hash instead.
+      # APPLICATION clients. Each session has its own topic, whose name adds the client ID and a
+      # session number. A client ID with characters other than letters and digits is replaced by its
+      # SHA-256 hash.
       topic: "${TB_KAFKA_APP_PERSISTED_MSG_TOPIC:tbmq.msg.app}"
       # [name:value;name:value;…, default retention.ms:604800000;retention.bytes:1048576000]
       # Settings used to create these topics. They always have one partition. `retention.bytes` and
@@ -172,27 +172,27 @@ queue:
       topic-properties: "${TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC_PROPERTIES:retention.ms:604800000;retention.bytes:1048576000}"
     msg-all:
       # [letters, digits, dot, _ and -, default tbmq.msg.all] Topic for all published messages and
-      # all table changes, in a single sequence. It always has one partition. Sluice deletes records
-      # when no node needs them any more, not by age or size.
+      # all changes to tables, such as sessions, in order. It always has one partition. Sluice
+      # deletes records when no node needs them any more, not by age or size.
       topic: "${TB_KAFKA_MSG_ALL_TOPIC:tbmq.msg.all}"
-      # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `replication.factor`. By default, it has one replica per Kafka broker, but at most
-      # three. `partitions` has no effect.
+      # [name:value;name:value;…, default empty] Settings used to create the topic, including
+      # `replication.factor` (by default, the number of Kafka brokers, up to 3). `partitions` has no
+      # effect.
       topic-properties: "${TB_KAFKA_MSG_ALL_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
       additional-consumer-config: "${TB_KAFKA_MSG_ALL_ADDITIONAL_CONSUMER_CONFIG:}"
       # [name:value;name:value;…, default empty] Additional settings for the producers of this
-      # topic. `linger.ms` (3 by default) is how long Sluice collects messages after one produce
-      # request before it sends the next, unless the batch fills up sooner.
+      # topic. Between produce requests, Sluice collects messages for `linger.ms` (3 by default), or
+      # until the batch is full.
       additional-producer-config: "${TB_KAFKA_MSG_ALL_ADDITIONAL_PRODUCER_CONFIG:}"
     retained-msg:
       # [letters, digits, dot, _ and -, default tbmq.msg.retained] Topic for retained messages
       # (compacted).
       topic: "${TB_KAFKA_RETAINED_MSG_TOPIC:tbmq.msg.retained}"
-      # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `partitions` and `replication.factor`. By default, it has one partition, and one
-      # replica per Kafka broker, but at most three.
+      # [name:value;name:value;…, default empty] Settings used to create the topic, including
+      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
+      # brokers, up to 3).
       topic-properties: "${TB_KAFKA_RETAINED_MSG_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -203,9 +203,9 @@ queue:
     client-session:
       # [letters, digits, dot, _ and -, default tbmq.client.session] Topic for sessions (compacted).
       topic: "${TB_KAFKA_CLIENT_SESSION_TOPIC:tbmq.client.session}"
-      # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `partitions` and `replication.factor`. By default, it has one partition, and one
-      # replica per Kafka broker, but at most three.
+      # [name:value;name:value;…, default empty] Settings used to create the topic, including
+      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
+      # brokers, up to 3).
       topic-properties: "${TB_KAFKA_CLIENT_SESSION_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -217,9 +217,9 @@ queue:
       # [letters, digits, dot, _ and -, default tbmq.client.subscriptions] Topic for subscriptions
       # (compacted).
       topic: "${TB_KAFKA_CLIENT_SUBSCRIPTIONS_TOPIC:tbmq.client.subscriptions}"
-      # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `partitions` and `replication.factor`. By default, it has one partition, and one
-      # replica per Kafka broker, but at most three.
+      # [name:value;name:value;…, default empty] Settings used to create the topic, including
+      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
+      # brokers, up to 3).
       topic-properties: "${TB_KAFKA_CLIENT_SUBSCRIPTIONS_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -231,9 +231,9 @@ queue:
       # [letters, digits, dot, _ and -, default tbmq.client.credentials] Topic for credentials
       # (compacted).
       topic: "${TB_KAFKA_CLIENT_CREDENTIALS_TOPIC:tbmq.client.credentials}"
-      # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `partitions` and `replication.factor`. By default, it has one partition, and one
-      # replica per Kafka broker, but at most three.
+      # [name:value;name:value;…, default empty] Settings used to create the topic, including
+      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
+      # brokers, up to 3).
       topic-properties: "${TB_KAFKA_CLIENT_CREDENTIALS_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -245,9 +245,9 @@ queue:
       # [letters, digits, dot, _ and -, default tbmq.client.blocked] Topic for blocked clients
       # (compacted).
       topic: "${TB_KAFKA_BLOCKED_CLIENT_TOPIC:tbmq.client.blocked}"
-      # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `partitions` and `replication.factor`. By default, it has one partition, and one
-      # replica per Kafka broker, but at most three.
+      # [name:value;name:value;…, default empty] Settings used to create the topic, including
+      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
+      # brokers, up to 3).
       topic-properties: "${TB_KAFKA_BLOCKED_CLIENT_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -259,9 +259,9 @@ queue:
       # [letters, digits, dot, _ and -, default tbmq.sys.settings] Topic for settings that are
       # changed at run time (compacted).
       topic: "${TB_KAFKA_SETTINGS_TOPIC:tbmq.sys.settings}"
-      # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `partitions` and `replication.factor`. By default, it has one partition, and one
-      # replica per Kafka broker, but at most three.
+      # [name:value;name:value;…, default empty] Settings used to create the topic, including
+      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
+      # brokers, up to 3).
       topic-properties: "${TB_KAFKA_SETTINGS_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -273,9 +273,9 @@ queue:
       # [letters, digits, dot, _ and -, default tbmq.sys.integrations] Topic for integrations and
       # for messages that their targets have rejected (compacted).
       topic: "${TB_KAFKA_INTEGRATIONS_TOPIC:tbmq.sys.integrations}"
-      # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `partitions` and `replication.factor`. By default, it has one partition, and one
-      # replica per Kafka broker, but at most three.
+      # [name:value;name:value;…, default empty] Settings used to create the topic, including
+      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
+      # brokers, up to 3).
       topic-properties: "${TB_KAFKA_INTEGRATIONS_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -287,9 +287,9 @@ queue:
       # [letters, digits, dot, _ and -, default tbmq.sys.state] Topic for the log position of each
       # node, and for the number of partitions that each topic had at the first start (compacted).
       topic: "${TB_KAFKA_STATE_TOPIC:tbmq.sys.state}"
-      # [name:value;name:value;…, default empty] Settings used to create the topic,
-      # including `partitions` and `replication.factor`. By default, it has one partition, and one
-      # replica per Kafka broker, but at most three.
+      # [name:value;name:value;…, default empty] Settings used to create the topic, including
+      # `partitions` (by default, 1) and `replication.factor` (by default, the number of Kafka
+      # brokers, up to 3).
       topic-properties: "${TB_KAFKA_STATE_TOPIC_PROPERTIES:}"
       # [name:value;name:value;…, default empty] Additional settings for the consumers of this
       # topic.
@@ -300,13 +300,13 @@ queue:
 
 # MQTT connections.
 listener:
-  # [KB, 1 to 4194304, default 1280] A client is not writable while more data than this waits to be
-  # sent to it. Its QoS 0 messages are then dropped and counted. QoS 1 and 2 messages wait: those of
-  # persistent sessions in their queues, others in memory (`mqtt.flow-control`). For payloads above
-  # 1 KiB, Sluice counts the allocated memory, which can exceed the payload size.
+  # [KB, 1 to 4194304, default 1280] A client is "not writable" while more data than this waits to
+  # be sent to it. Its QoS 0 messages are then dropped and counted. QoS 1 and 2 messages wait in the
+  # queue of a persistent session, or else in memory (`mqtt.flow-control`). For payloads above 1
+  # KiB, Sluice counts the allocated memory, which can exceed the payload size.
   write_buffer_high_water_mark: "${NETTY_WRITE_BUFFER_HIGH_WATER_MARK:1280}"
   # [KB, 1 to 4194304, default 640] The client becomes writable again when less data than this is
-  # pending. Must not be above the high-water mark.
+  # pending. Must not exceed the high-water mark.
   write_buffer_low_water_mark: "${NETTY_WRITE_BUFFER_LOW_WATER_MARK:640}"
   # [KB, 0 to 1048576, default 0] Kernel receive buffer for each MQTT connection (`SO_RCVBUF`). 0
   # lets the system decide.
@@ -315,8 +315,8 @@ listener:
   # It holds data in addition to the high-water mark. 0 lets the system decide.
   so_send_buffer: "${NETTY_SO_SEND_BUFFER:0}"
   # [messages, 1 to 1000000, default 1000] Maximum number of messages per connection that have been
-  # received but not yet stored. At this limit, Sluice stops reading from the connection for a
-  # while. No message is dropped.
+  # received but not yet stored. At this limit, Sluice pauses reading from the connection. No
+  # message is dropped.
   read_ahead: "${LISTENER_READ_AHEAD:1000}"
   # [bytes, 1024 to 1073741824, default 262144] Like `read_ahead`, but in bytes. A single larger
   # packet is always allowed.
@@ -327,8 +327,7 @@ listener:
   inbound_budget_bytes: "${LISTENER_INBOUND_BUDGET_BYTES:268435456}"
   # [connections, 0 to 10000000, default 0] Maximum number of MQTT connections to this node. Further
   # clients wait until another connection ends. 0 means as many as the open file limit allows
-  # (`ulimit -Hn`, minus 512 for storage and HTTP). Higher values are reduced to that, with a
-  # warning.
+  # (`ulimit -Hn`, minus 512 for storage and HTTP). Higher values are capped, with a warning.
   max_connections: "${LISTENER_MAX_CONNECTIONS:0}"
   connection-rate:
     # [true or false, default false] Limit how many clients can connect per second. Connections
@@ -347,14 +346,14 @@ listener:
   max_connections_per_address: "${LISTENER_MAX_CONNECTIONS_PER_ADDRESS:0}"
   # [connections, 1 to 1000000, default 2048] Maximum number of connections that have not yet sent a
   # complete CONNECT, capped at half of `max_connections`. At this limit, a new connection replaces
-  # the oldest one if that is older than one second. Otherwise, the new connection waits.
+  # the oldest one if that is more than a second old, and waits otherwise.
   max_handshakes: "${LISTENER_MAX_HANDSHAKES:2048}"
   # [true or false, default false] Expect a PROXY protocol header (version 1 or 2) at the start of
-  # each connection. Connections without a header, or from outside the trusted networks, are closed.
-  # Each listener can override this.
+  # each connection. Connections without a header, or from outside `proxy_trusted_networks`, are
+  # closed. Each listener can override this.
   proxy_enabled: "${MQTT_PROXY_PROTOCOL_ENABLED:false}"
   # [networks, default 127.0.0.0/8,::1,10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,fc00::/7] Networks of
-  # the load balancers and HTTP proxies that can tell Sluice the address of a client.
+  # the load balancers and HTTP proxies that are trusted to report client addresses.
   proxy_trusted_networks: "${MQTT_PROXY_TRUSTED_NETWORKS:127.0.0.0/8,::1,10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,fc00::/7}"
   # [ms, 50 to 86400000, default 10000] How often Sluice checks whether certificates, keys or
   # revocation lists have changed. New connections use the new files. Open connections stay open.
@@ -383,8 +382,8 @@ listener:
       max_payload_size: "${TCP_NETTY_MAX_PAYLOAD_SIZE:10485760}"
       # [true or false, default true] Send TCP keep-alive probes on each connection.
       so_keep_alive: "${TCP_NETTY_SO_KEEPALIVE:true}"
-      # [s, 0 to 600, default 5] Has no effect, and exists for compatibility with TBMQ. At shutdown,
-      # each client has up to 2 s to receive the data that is already being sent to it.
+      # [s, 0 to 600, default 5] Ignored; exists for compatibility with TBMQ. At shutdown, each
+      # client always has up to 2 s to receive data already being sent.
       shutdown_timeout: "${TCP_NETTY_SHUTDOWN_TIMEOUT:5}"
   ssl:
     # [true or false, default false] Accept MQTT over TLS.
@@ -420,14 +419,13 @@ listener:
         type: "${LISTENER_SSL_CREDENTIALS_TYPE:PEM}"
         pem:
           # [file, default mqttserver.pem] Certificate, followed by its chain. Sluice reloads this
-          # file and those below when they change. If a new file is invalid, it logs a warning and
-          # continues with the previous one.
+          # file and those below when they change. If a new file is invalid, Sluice logs a warning
+          # and keeps the previous one.
           cert_file: "${LISTENER_SSL_PEM_CERT:mqttserver.pem}"
           # [file, default mqttserver_key.pem] Private key of the certificate: PKCS#8 (optionally
           # encrypted), PKCS#1 or SEC1.
           key_file: "${LISTENER_SSL_PEM_KEY:mqttserver_key.pem}"
-          # [text, default server_key_password] Password of the private keys. It is used only for
-          # encrypted keys.
+          # [text, default server_key_password] Password of the private keys, if they are encrypted.
           key_password: "${LISTENER_SSL_PEM_KEY_PASSWORD:server_key_password}"
           # [cert:key,cert:key,…, default empty] More certificates with their private keys, for
           # clients that request another host name (SNI).
@@ -435,8 +433,8 @@ listener:
           # [text, default empty] PEM file with the CA certificates used to verify client
           # certificates.
           ca_file: "${LISTENER_SSL_PEM_CA:}"
-          # [text, default empty] File with the revocation lists of these CAs: one per CA in PEM
-          # format, or a single one in DER. If empty, no certificate is revoked.
+          # [text, default empty] Revocation list file for the CAs in `ca_file`: PEM with one list
+          # per CA, or DER with one list. If empty, no certificate is revoked.
           crl_file: "${LISTENER_SSL_PEM_CRL:}"
     netty:
       # [bytes, 128 to 268435460, default 10485760] Largest MQTT packet that a client can send. MQTT
@@ -445,8 +443,8 @@ listener:
       max_payload_size: "${SSL_NETTY_MAX_PAYLOAD_SIZE:10485760}"
       # [true or false, default true] Send TCP keep-alive probes on each connection.
       so_keep_alive: "${SSL_NETTY_SO_KEEPALIVE:true}"
-      # [s, 0 to 600, default 5] Has no effect, and exists for compatibility with TBMQ. At shutdown,
-      # each client has up to 2 s to receive the data that is already being sent to it.
+      # [s, 0 to 600, default 5] Ignored; exists for compatibility with TBMQ. At shutdown, each
+      # client always has up to 2 s to receive data already being sent.
       shutdown_timeout: "${SSL_NETTY_SHUTDOWN_TIMEOUT:5}"
   ws:
     # [true or false, default true] Accept MQTT over WebSocket, at the path `/mqtt`.
@@ -465,13 +463,13 @@ listener:
     # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
     # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_WS_MAX_CONNECTIONS:0}"
-    # [true or false, default false] Read the address of the client from `X-Forwarded-For`, or else
-    # `X-Real-IP`, if the request comes from a trusted network.
+    # [true or false, default false] Read the client address from `X-Forwarded-For`, or else
+    # `X-Real-IP`, in requests from `listener.proxy_trusted_networks`.
     forwarded_enabled: "${LISTENER_WS_FORWARDED_ENABLED:false}"
     # [https://name, https://name:port, …, default empty] Allowed values of the `Origin` header,
     # which browsers send to identify the web page. Other origins are refused with 403. If empty,
-    # all origins are allowed. Pages that were not loaded from localhost need credentials, unless
-    # anonymous access is allowed for everyone.
+    # all origins are allowed. Pages from hosts other than localhost need credentials, unless
+    # everyone has anonymous access.
     allowed_origins: "${LISTENER_WS_ALLOWED_ORIGINS:}"
     # [true or false, default false] Accept clients at every path, not only at `/mqtt`.
     any_path: "${LISTENER_WS_ANY_PATH:false}"
@@ -485,8 +483,8 @@ listener:
       max_payload_size: "${WS_NETTY_MAX_PAYLOAD_SIZE:10485760}"
       # [true or false, default true] Send TCP keep-alive probes on each connection.
       so_keep_alive: "${WS_NETTY_SO_KEEPALIVE:true}"
-      # [s, 0 to 600, default 5] Has no effect, and exists for compatibility with TBMQ. At shutdown,
-      # each client has up to 2 s to receive the data that is already being sent to it.
+      # [s, 0 to 600, default 5] Ignored; exists for compatibility with TBMQ. At shutdown, each
+      # client always has up to 2 s to receive data already being sent.
       shutdown_timeout: "${WS_NETTY_SHUTDOWN_TIMEOUT:5}"
   wss:
     # [true or false, default false] Accept MQTT over WebSocket and TLS, at the path `/mqtt`.
@@ -505,13 +503,13 @@ listener:
     # [connections, 0 to 10000000, default 0] Maximum number of connections to this listener.
     # Further clients wait until another connection ends. 0 means no limit for this listener.
     max_connections: "${LISTENER_WSS_MAX_CONNECTIONS:0}"
-    # [true or false, default false] Read the address of the client from `X-Forwarded-For`, or else
-    # `X-Real-IP`, if the request comes from a trusted network.
+    # [true or false, default false] Read the client address from `X-Forwarded-For`, or else
+    # `X-Real-IP`, in requests from `listener.proxy_trusted_networks`.
     forwarded_enabled: "${LISTENER_WSS_FORWARDED_ENABLED:false}"
     # [https://name, https://name:port, …, default empty] Allowed values of the `Origin` header,
     # which browsers send to identify the web page. Other origins are refused with 403. If empty,
-    # all origins are allowed. Pages that were not loaded from localhost need credentials, unless
-    # anonymous access is allowed for everyone.
+    # all origins are allowed. Pages from hosts other than localhost need credentials, unless
+    # everyone has anonymous access.
     allowed_origins: "${LISTENER_WSS_ALLOWED_ORIGINS:}"
     # [true or false, default false] Accept clients at every path, not only at `/mqtt`.
     any_path: "${LISTENER_WSS_ANY_PATH:false}"
@@ -532,14 +530,13 @@ listener:
         type: "${LISTENER_WSS_CREDENTIALS_TYPE:PEM}"
         pem:
           # [file, default ws_mqtt_server.pem] Certificate, followed by its chain. Sluice reloads
-          # this file and those below when they change. If a new file is invalid, it logs a warning
-          # and continues with the previous one.
+          # this file and those below when they change. If a new file is invalid, Sluice logs a
+          # warning and keeps the previous one.
           cert_file: "${LISTENER_WSS_PEM_CERT:ws_mqtt_server.pem}"
           # [file, default ws_mqtt_server_key.pem] Private key of the certificate: PKCS#8
           # (optionally encrypted), PKCS#1 or SEC1.
           key_file: "${LISTENER_WSS_PEM_KEY:ws_mqtt_server_key.pem}"
-          # [text, default server_key_password] Password of the private keys. It is used only for
-          # encrypted keys.
+          # [text, default server_key_password] Password of the private keys, if they are encrypted.
           key_password: "${LISTENER_WSS_PEM_KEY_PASSWORD:server_key_password}"
           # [cert:key,cert:key,…, default empty] More certificates with their private keys, for
           # clients that request another host name (SNI).
@@ -547,8 +544,8 @@ listener:
           # [text, default empty] PEM file with the CA certificates used to verify client
           # certificates.
           ca_file: "${LISTENER_WSS_PEM_CA:}"
-          # [text, default empty] File with the revocation lists of these CAs: one per CA in PEM
-          # format, or a single one in DER. If empty, no certificate is revoked.
+          # [text, default empty] Revocation list file for the CAs in `ca_file`: PEM with one list
+          # per CA, or DER with one list. If empty, no certificate is revoked.
           crl_file: "${LISTENER_WSS_PEM_CRL:}"
     netty:
       # [any of mqtt, mqttv3.1, or *, default mqttv3.1,mqtt] Accepted WebSocket subprotocols.
@@ -560,8 +557,8 @@ listener:
       max_payload_size: "${WSS_NETTY_MAX_PAYLOAD_SIZE:10485760}"
       # [true or false, default true] Send TCP keep-alive probes on each connection.
       so_keep_alive: "${WSS_NETTY_SO_KEEPALIVE:true}"
-      # [s, 0 to 600, default 5] Has no effect, and exists for compatibility with TBMQ. At shutdown,
-      # each client has up to 2 s to receive the data that is already being sent to it.
+      # [s, 0 to 600, default 5] Ignored; exists for compatibility with TBMQ. At shutdown, each
+      # client always has up to 2 s to receive data already being sent.
       shutdown_timeout: "${WSS_NETTY_SHUTDOWN_TIMEOUT:5}"
   unix:
     # [true or false, default false] Accept MQTT over a UNIX socket, for clients on the same
@@ -590,13 +587,12 @@ listener:
 # Shutdown.
 actors:
   system:
-    # [ms, 0 to 600000, default 15000] At shutdown, how much time sessions have to finish their
-    # work. 0 ends them at once. Acknowledged messages are safe in both cases.
+    # [ms, 0 to 600000, default 15000] Time allowed for sessions to finish their work at shutdown. 0
+    # ends them at once. Acknowledged messages are safe either way.
     disconnect-wait-timeout-ms: "${ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS:15000}"
     # [clients per second, 0 to 1000000, default 500] At shutdown, a cluster node disconnects its
-    # clients at this rate, or faster if it would take longer than 10 seconds. This keeps them from
-    # all reconnecting to the other nodes at once. Draining a node always uses this rate. 0
-    # disconnects all clients at once.
+    # clients at this rate, so that they do not all reconnect to other nodes at once. It goes faster
+    # if needed to finish in 10 seconds; a drain never does. 0 disconnects all clients at once.
     disconnects-per-second: "${ACTORS_SYSTEM_DISCONNECTS_PER_SECOND:500}"
 
 # The MQTT protocol. MQTT 3.x means 3.1 and 3.1.1.
@@ -608,9 +604,9 @@ mqtt:
     # [ms, 1 to 600000, default 5000] Time allowed from CONNECT until the session is ready. If it
     # takes longer, the client is refused with 0x88 (MQTT 3.x: return code 3).
     claim-timeout-ms: "${MQTT_CONNECT_CLAIM_TIMEOUT_MS:5000}"
-    # [ms, 0 to 60000, default 500] In a cluster: how long a CONNECT waits if the client is still
-    # connected to another node, which may be about to store its DISCONNECT. After this time, or
-    # half of `claim-timeout-ms`, the session is taken over as if there had been no DISCONNECT.
+    # [ms, 0 to 60000, default 500] In a cluster, how long a CONNECT waits for a possible DISCONNECT
+    # if the client is still connected to another node. Capped at half of `claim-timeout-ms`. After
+    # that, the session is taken over as if there had been no DISCONNECT.
     disconnect-wait-ms: "${MQTT_CONNECT_DISCONNECT_WAIT_MS:500}"
   pre-connect-queue:
     # [packets, 0 to 65535, default 1000] Maximum number of packets that a client can send before it
@@ -638,9 +634,9 @@ mqtt:
     # (docs/sys-topics.md). 0 means never.
     interval-seconds: "${MQTT_SYS_TOPICS_INTERVAL_SECONDS:10}"
   dropped-msg:
-    # [true or false, default true] Record dropped messages by client, topic and reason for
-    # `/api/dropped-messages`: up to 100,000 rows for 7 days, in memory. Metrics count dropped
-    # messages in any case.
+    # [true or false, default true] Count dropped messages by client, topic and reason for
+    # `/api/dropped-messages`: up to 100,000 rows for 7 days, in memory. Metrics count them even if
+    # this is `false`.
     enabled: "${MQTT_DROPPED_MSG_ENABLED:true}"
   # [text, default empty] Response Information for MQTT 5 clients that request it. If empty, Sluice
   # sends none.
@@ -662,15 +658,15 @@ mqtt:
     # limit can be exceeded by one message.
     delayed-queue-max-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_MAX_BYTES:16777216}"
     # [bytes, 0 to 1099511627776, default 268435456] Like `delayed-queue-max-bytes`, but for all
-    # sessions together. Only the bytes by which a session exceeds
-    # `listener.write_buffer_high_water_mark` count towards this limit.
+    # sessions together. For each session, only the bytes above
+    # `listener.write_buffer_high_water_mark` count.
     delayed-queue-total-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_TOTAL_BYTES:268435456}"
     # [messages, 1 to 65535, default 65535] Maximum number of unacknowledged messages that Sluice
     # sends to an MQTT 3.x client. MQTT 5 clients choose this limit themselves (Receive Maximum).
     mqtt3x-receive-max: "${MQTT_FLOW_CONTROL_MQTT_3X_RECEIVE_MAX:65535}"
   keep-alive:
-    # [s, 0 to 65535, default 600] Longest keep-alive interval of MQTT 5 clients. Clients that
-    # request a longer one, or none, are told to use this value. 0 means no limit.
+    # [s, 0 to 65535, default 600] Longest keep-alive interval of MQTT 5 clients. CONNACK assigns
+    # this value to clients that request a longer one, or none. 0 means no limit.
     max-keep-alive: "${MQTT_KEEP_ALIVE_MAX_KEEP_ALIVE_SEC:600}"
   topic:
     # [levels, 0 to 65535, default 0] Maximum number of levels in a topic name or topic filter.
@@ -689,10 +685,9 @@ mqtt:
     # [subscriptions, 0 to 4294967295, default 0] Maximum number of subscriptions per client.
     # Further ones are refused with 0x97 (MQTT 3.x: 0x80). 0 means no limit.
     max-per-client: "${MQTT_SUBSCRIPTION_MAX_PER_CLIENT:0}"
-    # [subscriptions, 0 to 4294967295, default 2000] Maximum number of subscriptions per client
-    # whose filter contains `+`. Further ones are refused with 0x97 (MQTT 3.x: 0x80). Many such
-    # filters can match the same message, which slows down routing for all clients. 0 means no
-    # limit.
+    # [subscriptions, 0 to 4294967295, default 2000] Maximum number of subscriptions with a `+`
+    # wildcard per client. Further ones are refused with 0x97 (MQTT 3.x: 0x80). Many such filters
+    # can match the same message, which slows down routing for all clients. 0 means no limit.
     max-plus-filters: "${MQTT_SUBSCRIPTION_MAX_PLUS_FILTERS:2000}"
   shared-subscriptions:
     # [true or false, default true] Allow shared subscriptions. If `false`, MQTT 5 clients that try
@@ -709,21 +704,21 @@ mqtt:
     # for it. Members that are connected to other nodes are never skipped.
     app-leave-when-non-writable: "${MQTT_SHARED_SUBSCRIPTIONS_APP_LEAVE:false}"
     # [ROUND_ROBIN, STICKY, HASH_CLIENT, HASH_TOPIC, LEAST_INFLIGHT, default ROUND_ROBIN] Which
-    # member of a shared subscription receives a message. `ROUND_ROBIN`: the next one. `STICKY`:
+    # member of a shared subscription receives a message. `ROUND_ROBIN`: each in turn. `STICKY`:
     # always the same one, while it is connected and writable. `HASH_CLIENT` and `HASH_TOPIC`:
     # always the same one for each publisher or topic. `LEAST_INFLIGHT`: the one with the fewest
     # unacknowledged messages, as far as this node knows. Use `/api/app/shared/subs` to override
     # this for a group. Spellings such as `round-robin` are also accepted.
     processing-type: "${MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE:ROUND_ROBIN}"
-    # [true or false, default false] If `true`, members that are not writable are skipped. If
-    # `false`, messages wait for them, except QoS 0 messages, which are dropped and counted.
+    # [true or false, default false] Skip members that are not writable, unless none is writable. If
+    # `false`, QoS 1 and 2 messages wait for them, and QoS 0 is dropped and counted.
     skip-non-writable: "${MQTT_SHARED_SUBSCRIPTIONS_SKIP_NON_WRITABLE:false}"
   retain-msg:
-    # [ms, 100 to 86400000, default 60000] How often Sluice deletes expired retained messages. It
-    # never sends expired messages, even if they are not deleted yet.
+    # [ms, 100 to 86400000, default 60000] How often Sluice deletes expired retained messages. They
+    # are never sent, even before they are deleted.
     expiry-processing-period-ms: "${MQTT_RETAIN_MSG_EXPIRY_PROCESSING_PERIOD_MS:60000}"
     # [messages, 0 to 1125899906842624, or auto, default auto] Maximum number of retained messages.
-    # At this limit, messages for further topics are refused with 0x97 (MQTT 3.x: the connection is
+    # At this limit, messages for new topics are refused with 0x97 (MQTT 3.x: the connection is
     # closed). `auto` means one per 4 KiB of memory (docs/limits.md). 0 means no limit.
     max-count: "${MQTT_RETAIN_MSG_MAX_COUNT:auto}"
     # [bytes, 0 to 1125899906842624, or auto, default auto] Maximum total size of retained messages,
@@ -733,7 +728,7 @@ mqtt:
     max-bytes: "${MQTT_RETAIN_MSG_MAX_BYTES:auto}"
   client-session-expiry:
     # [s, 0 to 4294967294, default 604800] Longest Session Expiry Interval of MQTT 5 clients.
-    # Clients that request a longer one learn this value from CONNACK. 0 means no limit.
+    # CONNACK assigns this value to clients that request more. 0 means no limit.
     max-expiry-interval: "${MQTT_CLIENT_SESSION_EXPIRY_MAX_EXPIRY_INTERVAL:604800}"
     # [s, 0 to 4294967294, default 604800] How long Sluice keeps the persistent session of an
     # offline MQTT 3.x client. 0 means forever.
@@ -750,14 +745,14 @@ mqtt:
   persistent-session:
     device:
       persisted-messages:
-        # [messages, 1 to 100000000, default 10000] Maximum number of messages in the queue of one
-        # persistent DEVICE client, besides those in flight. When the queue is full, the oldest
+        # [messages, 1 to 100000000, default 10000] Maximum number of messages in the queue of a
+        # persistent DEVICE client, excluding those in flight. When the queue is full, the oldest
         # messages are dropped and counted as `Queue limit exceeded`.
         limit: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT:10000}"
-        # [s, 1 to 4294967295, default 604800] How long a message stays in the queue. If the
-        # publisher sets a Message Expiry Interval, it overrides this value.
+        # [s, 1 to 4294967295, default 604800] How long a message stays in the queue. The
+        # publisher's Message Expiry Interval, if any, overrides this value.
         ttl: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_TTL:604800}"
-  # Rate limits. The shorter keys `rate-limits.…`, without `mqtt.`, also work.
+  # Rate limits. These keys also work without the prefix `mqtt.`.
   rate-limits:
     incoming-publish:
       # [true or false, default false] Limit the rate of messages from each client. Above the limit,
@@ -765,18 +760,17 @@ mqtt:
       # clients are disconnected.
       enabled: "${MQTT_INCOMING_RATE_LIMITS_ENABLED:false}"
       # [messages:seconds,bytes:N:seconds,…, default 10:1,300:60] Limits for the messages from one
-      # client. `10:1` means 10 messages per second. You can list up to four limits, and all of them
-      # apply. A limit with the prefix `bytes:`, as in `bytes:5000:1`, counts the bytes of topics,
-      # properties and payloads instead of messages.
+      # client. `10:1` means 10 messages per second, and `bytes:5000:1` means 5000 bytes of topics,
+      # properties and payloads per second. You can list up to four limits, and all of them apply.
       client-config: "${MQTT_INCOMING_RATE_LIMITS_CLIENT_CONFIG:10:1,300:60}"
     outgoing-publish:
       # [true or false, default false] Limit the rate of QoS 0 messages to each subscriber. Above
       # the limit, they are dropped and counted.
       enabled: "${MQTT_OUTGOING_RATE_LIMITS_ENABLED:false}"
       # [messages:seconds,bytes:N:seconds,…, default 10:1,300:60] Limits for the messages to one
-      # subscriber. `10:1` means 10 messages per second. You can list up to four limits, and all of
-      # them apply. A limit with the prefix `bytes:`, as in `bytes:5000:1`, counts the bytes of
-      # topics, properties and payloads instead of messages.
+      # subscriber. `10:1` means 10 messages per second, and `bytes:5000:1` means 5000 bytes of
+      # topics, properties and payloads per second. You can list up to four limits, and all of them
+      # apply.
       client-config: "${MQTT_OUTGOING_RATE_LIMITS_CLIENT_CONFIG:10:1,300:60}"
     device-persisted-messages:
       # [true or false, default false] Limit the total rate at which messages are added to the
@@ -804,21 +798,22 @@ mqtt:
 # Authentication and authorization (docs/security-credentials.md).
 security:
   # [loopback, true or false, default loopback] Whether clients can connect without credentials.
-  # `loopback`: only clients on the same machine, and only if no provider below is enabled. `true`:
-  # all clients; wrong credentials are still refused. `false`: none.
+  # `loopback`: only clients on the same machine, and only if no authentication provider is enabled.
+  # `true`: all clients; wrong credentials are still refused. `false`: none.
   allow-anonymous: "${SECURITY_ALLOW_ANONYMOUS:loopback}"
-  # [text, default empty] YAML file with credentials, which Sluice imports at each start. Optional.
+  # [text, default empty] Optional YAML file with credentials, which Sluice imports at each start.
   credentials-file: "${SECURITY_CREDENTIALS_FILE:}"
   mqtt:
-    # [a list of names, default basic,x509,jwt,http] The order in which Sluice asks the enabled
-    # providers. The first one that accepts or refuses the client decides. If none does, the client
-    # is refused. Administrators can select other providers and another order while Sluice runs.
+    # [a list of names, default basic,x509,jwt,http] Order in which Sluice asks the enabled
+    # providers (`x509` is `security.mqtt.ssl`). The first to accept or refuse the client decides.
+    # If none does, it is refused. Administrators can change the providers and their order at run
+    # time.
     auth-order: "${SECURITY_MQTT_AUTH_ORDER:basic,x509,jwt,http}"
     basic:
       # [true or false, default false] Check user names, client IDs and passwords.
       enabled: "${SECURITY_MQTT_BASIC_ENABLED:false}"
     ssl:
-      # [true or false, default false] Accept clients by the common name of their certificate, which
+      # [true or false, default false] Authenticate clients by the common name in a certificate that
       # a TLS listener has verified.
       enabled: "${SECURITY_MQTT_SSL_ENABLED:false}"
     scram:
@@ -832,12 +827,11 @@ security:
       # [secret, default empty] Shared secret for HS256, HS384 and HS512, at least 32 bytes. If
       # empty, such tokens are refused.
       secret: "${SECURITY_MQTT_JWT_SECRET:}"
-      # [text, default empty] PEM file with a public key to verify tokens (RSA, EC P-256 or P-384,
-      # Ed25519). Optional.
+      # [text, default empty] Optional PEM file with a public key to verify tokens (RSA, EC P-256 or
+      # P-384, Ed25519).
       public-key-file: "${SECURITY_MQTT_JWT_PUBLIC_KEY_FILE:}"
-      # [text, default empty] URL of a JSON Web Key Set, `http://` or `https://`. Sluice loads it
+      # [text, default empty] Optional HTTP or HTTPS URL of a JSON Web Key Set. Sluice loads it
       # periodically, and also when a token names an unknown key, but at most every 5 seconds.
-      # Optional.
       jwks-url: "${SECURITY_MQTT_JWT_JWKS_URL:}"
       # [text, default empty] PEM file with the CA certificates used to verify the server. If empty,
       # Sluice uses the system trust store.
@@ -854,7 +848,7 @@ security:
       # [name:value;name:value;…, default empty] Additional headers for each request.
       jwks-headers: "${SECURITY_MQTT_JWT_JWKS_HEADERS:}"
       # [ms, 1000 to 86400000, default 300000] How often Sluice loads the key set. If the server is
-      # unavailable, it continues with the keys that it has.
+      # unavailable, Sluice keeps the previous keys.
       jwks-refresh-ms: "${SECURITY_MQTT_JWT_JWKS_REFRESH_MS:300000}"
       # [text, default empty] Required value of the `iss` claim. If empty, any value is accepted.
       issuer: "${SECURITY_MQTT_JWT_ISSUER:}"
@@ -880,15 +874,14 @@ security:
     http:
       # [true or false, default false] Ask an HTTP service whether a client can connect.
       enabled: "${SECURITY_MQTT_HTTP_ENABLED:false}"
-      # [text, default empty] URL of the service, `http://` or `https://`. The part after the host
-      # can contain `$${clientId}`, `$${username}`, `$${password}`, `$${commonName}` and
-      # `$${ipAddress}`. With a single `$`, they would be environment variables. If a placeholder in
-      # the path would be empty or only slashes, or contain the segment `.` or `..`, Sluice does not
-      # ask the service about that client.
+      # [text, default empty] HTTP or HTTPS URL of the service. The part after the host can contain
+      # `$${clientId}`, `$${username}`, `$${password}`, `$${commonName}` and `$${ipAddress}`. With a
+      # single `$`, they would be environment variables. Sluice skips the service for a client if a
+      # value inserted into the path is empty, is only slashes, or contains the segment `.` or `..`.
       url: "${SECURITY_MQTT_HTTP_URL:}"
       # [POST or GET, default POST] HTTP method. `GET` requests have no body.
       method: "${SECURITY_MQTT_HTTP_METHOD:POST}"
-      # [text, default empty] Body of the request, with the same placeholders. If empty, Sluice
+      # [text, default empty] Request body, with the same placeholders as `url`. If empty, Sluice
       # sends a JSON object with all five values.
       body: "${SECURITY_MQTT_HTTP_BODY:}"
       # [text, default application/json] Content type of the body. Sluice escapes the values for
@@ -913,36 +906,36 @@ security:
       # row, Sluice does not call the service for one second, and refuses clients that depend on it
       # with 0x88 (MQTT 3.x: return code 3).
       read-timeout-ms: "${SECURITY_MQTT_HTTP_READ_TIMEOUT_MS:5000}"
-      # [requests, 1 to 10000, default 100] Maximum number of concurrent requests. Up to 4096
-      # further clients wait, at most half of them from one address, for up to 10 seconds. Others
-      # are refused with 0x89 (MQTT 3.x: return code 3).
+      # [requests, 1 to 10000, default 100] Maximum number of concurrent requests. Up to 4096 more
+      # clients (2048 per address) wait for up to 10 seconds. Others are refused with 0x89 (MQTT
+      # 3.x: return code 3).
       max-parallel-requests: "${SECURITY_MQTT_HTTP_MAX_PARALLEL_REQUESTS:100}"
       # [KB, 1 to 1024, default 64] Maximum response size. Sluice ignores larger responses, as if
       # the service had not answered.
       max-response-size-kb: "${SECURITY_MQTT_HTTP_MAX_RESPONSE_SIZE_KB:64}"
-      # [ms, 0 to 86400000, default 30000] How long Sluice caches the decision for a client with
-      # the same credentials, for up to 10,000 clients. 0 disables the cache.
+      # [ms, 0 to 86400000, default 30000] How long a decision is reused for the same client and
+      # credentials. The cache holds 10,000 clients. 0 disables the cache.
       cache-ttl-ms: "${SECURITY_MQTT_HTTP_CACHE_TTL_MS:30000}"
   # Password checks use Argon2id and separate threads, so that they do not delay connected clients.
   # Up to 4096 checks can wait, for up to 10 seconds, and client addresses are served round-robin.
   # When the queue is full, the newest check from the address with the most pending checks is
   # refused with 0x89 (MQTT 3.x: return code 3).
   password-hashing:
-    # [threads, 0 to 64, default 0] Threads that check passwords and signatures. 0 means one fewer
-    # than there are processors, but at least one.
+    # [threads, 0 to 64, default 0] Threads that check passwords and signatures. 0 means the number
+    # of processors minus 1, but at least 1.
     threads: "${SECURITY_PASSWORD_HASHING_THREADS:0}"
-    # [KiB, 8 to 1048576, default 19456] Memory used to hash one password. Applies to passwords that
-    # are set from now on.
+    # [KiB, 8 to 1048576, default 19456] Memory used to hash one password. Does not affect existing
+    # passwords.
     memory-kib: "${SECURITY_PASSWORD_HASHING_MEMORY_KIB:19456}"
-    # [passes, 1 to 100, default 2] Number of passes that Argon2id makes over its memory. Applies to
-    # passwords that are set from now on.
+    # [passes, 1 to 100, default 2] Number of passes that Argon2id makes over its memory. Does not
+    # affect existing passwords.
     iterations: "${SECURITY_PASSWORD_HASHING_ITERATIONS:2}"
   admin:
     # [text, default admin] User name of the first administrator.
     username: "${SECURITY_ADMIN_USERNAME:admin}"
-    # [secret, default empty] Password of this administrator. Sluice applies it at each start, so
-    # you can also use it if you have lost the password. If empty, Sluice generates a password at
-    # the first start, and prints it once on standard output.
+    # [secret, default empty] Password of this administrator. Sluice applies it at each start, so it
+    # can also reset a lost password. If empty, Sluice generates a password at the first start, and
+    # prints it once on standard output.
     password: "${SECURITY_ADMIN_PASSWORD:}"
   unauth-clients:
     # [true or false, default true] Record refused clients for administrators: up to 10,000 clients,
@@ -955,14 +948,14 @@ security:
     # password.
     refreshTokenExpTime: "${JWT_REFRESH_TOKEN_EXPIRATION_TIME:604800}"
     # [secret, default empty] Key that signs the tokens of administrators: base64 of at least 64
-    # bytes. If empty, Sluice generates a key at the first start, and stores it. (It ignores
-    # TBMQ's `tokenSigningKey`, which has a public default.)
+    # bytes. If empty, Sluice generates a key at the first start, and stores it. TBMQ's
+    # `tokenSigningKey` is ignored because its default is public.
     signing-key: "${SECURITY_JWT_SIGNING_KEY:}"
 
 # Integrations, which send messages to other systems (docs/integrations.md).
 integrations:
-  # [true or false, default true] Whether integrations may connect to this machine and to private
-  # networks. With `false`, integrations can reach only public addresses.
+  # [true or false, default true] Allow integrations to connect to this machine and to private
+  # networks. If `false`, they can reach only public addresses.
   allow-local-network-hosts: "${INTEGRATIONS_ALLOW_LOCAL_NETWORK_HOSTS:true}"
   files:
     # [text, default empty] Folder under which integrations may write files. If empty, they cannot
@@ -984,9 +977,8 @@ logging:
   # `NO_COLOR` is set. `json`: one object per line, with `timestamp`, `level`, `target`, `message`
   # and the fields of the event.
   format: "${LOGGING_FORMAT:text}"
-  # [lines, 0 to 60000, default 600] How many disconnected clients are logged per minute, each with
-  # the reason. If there are more, the next line reports how many were omitted. 0 disables these
-  # lines.
+  # [lines, 0 to 60000, default 600] Maximum number of disconnects logged per minute, each with its
+  # reason. The next line logged reports how many were omitted. 0 disables these lines.
   disconnects-per-minute: "${LOGGING_DISCONNECTS_PER_MINUTE:600}"
 
 # Totals in the log output.
@@ -1038,7 +1030,7 @@ redis:
   # [text, default empty] ACL user. It needs `+@read +@write +@scripting +@connection +info +wait
   # +cluster`, for keys that start with `cache.cache-prefix`.
   username: "${REDIS_USERNAME:}"
-  # [text, default empty] Password of this user.
+  # [text, default empty] Password of the ACL user.
   password: "${REDIS_PASSWORD:}"
   ssl:
     # [true or false, default false] Use TLS for connections to Redis and its Sentinels.
@@ -1051,9 +1043,9 @@ redis:
       user_cert_file: "${REDIS_SSL_USER_CERT_FILE:}"
       # [text, default empty] PEM file with the private key of this certificate.
       user_key_file: "${REDIS_SSL_USER_KEY_FILE:}"
-  # [ms, 0 to 86400000, default 5000] The period after a write during which a Redis failure can
-  # still lose it. Set it higher than the replication delay and the interval at which the
-  # append-only file is synced. After a failover, each node replays its writes from this period.
+  # [ms, 0 to 86400000, default 5000] How long a write remains at risk from a Redis failure. It must
+  # exceed both the replication delay and the sync interval of the append-only file. After a
+  # failover, each node replays its writes from this period.
   replica-lag-ms: "${REDIS_REPLICA_LAG_MS:5000}"
 
 cache:

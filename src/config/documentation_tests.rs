@@ -23,15 +23,15 @@ both places, write `$${` for a literal `${`, for example in a password.
 
 Unknown keys, misspelled environment variables and invalid values abort startup with exit code 2.
 All errors are reported at once. `sluice check-config --config FILE` only checks the configuration.
-Other programs also use names that start with `MQTT_`, `REDIS_` or `SSL_`, for example. Sluice
-ignores such a variable unless its name is very close to that of a setting.
+Other programs also use prefixes such as `MQTT_`, `REDIS_` and `SSL_`, so Sluice ignores an unknown
+variable with such a prefix unless it closely resembles a setting.
 
-A setting takes a value or a list of values. YAML tags, such as `!override`, are errors. Quote a
-value that starts with `!` or ends with `:`, and the texts `null` and `~`. Text that looks like a
-number, such as `1.10`, is kept as written. Numeric settings take decimal numbers.
+A setting takes a value or a list of values. YAML tags, such as `!override`, are errors. Quote
+`null`, `~`, and any value that starts with `!` or ends with `:`. Text that looks like a number,
+such as `1.10`, is kept as written. Numeric settings take decimal numbers.
 
-Keys and variables have the same names as in TBMQ, where TBMQ has the same setting. A TBMQ file
-works as it is: one warning lists the keys that have no effect in Sluice.
+Settings that also exist in TBMQ, another MQTT broker, have the same keys and variables. A TBMQ file
+works unchanged: a warning lists the keys that have no effect.
 
 This page is generated from the comments in `config/sluice.yml`. KB means 1024 bytes.
 "#;
