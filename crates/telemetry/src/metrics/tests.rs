@@ -92,12 +92,11 @@ default 8083). Each node reports its own values.
 [Flow control](flow-control.md#monitor-and-troubleshoot) explains the most important metrics.
 
 Many metric names, labels and drop reasons come from TBMQ, another MQTT broker, for compatibility
-with its dashboards. The label `consumerId` is always `0`. Where the label `statsName` gives
-a result, it is `successfulMsgs`, `failedMsgs`, or `totalMsgs` for all messages.
+with its dashboards. The label `consumerId` is always `0`. In metrics that count by result,
+`statsName` is `successfulMsgs`, `failedMsgs` or `totalMsgs` (all messages).
 
-No label depends on clients or topics, so the number of time series changes only with the number of
-integrations. Each histogram `x_seconds` consists of `x_seconds_bucket`, `x_seconds_sum` and
-`x_seconds_count`.
+No label depends on clients or topics, so only integrations add time series. Each histogram
+`x_seconds` consists of `x_seconds_bucket`, `x_seconds_sum` and `x_seconds_count`.
 
 This page is generated from `crates/telemetry/src/metrics`.
 "#;
@@ -280,8 +279,10 @@ fn meaning(reason: DropReason) -> &'static str {
             "The topic is reserved or has too many levels, Kafka rejected the message, or an \
              integration deleted its oldest dead letter to make room for a new one."
         }
-        DropReason::InvalidBridgeTopic => "An MQTT bridge's incoming message has no valid topic.",
-        DropReason::InternalError => "A QoS 0 message could not be stored.",
+        DropReason::InvalidBridgeTopic => "A message from an MQTT bridge has no valid topic.",
+        DropReason::InternalError => {
+            "A QoS 0 message could not be stored, or no packet ID was free."
+        }
         DropReason::NotAuthorized => "The publisher or the subscriber may not use the topic.",
         DropReason::StorageDamaged => "The stored message cannot be read.",
     }
