@@ -37,8 +37,9 @@ const UNSUBACK: u8 = 0xB0;
 const PINGREQ: u8 = 0xC0;
 const PINGRESP: u8 = 0xD0;
 pub(super) const DISCONNECT: u8 = 0xE0;
-/// A flag in the first byte of PUBLISH.
+// Flags in the first byte of PUBLISH.
 const RETAIN: u8 = 0x01;
+const DUP: u8 = 0x08;
 
 const MAX_RETAINED: u64 = 100;
 
@@ -370,13 +371,12 @@ async fn a_stored_message_is_not_rejected_when_it_is_repeated_in_a_failed_batch(
     subscriber.expect_silence().await;
 }
 
-/// QOS-1, INV-2: a repeated retained message is already in the log, so it is not rejected when the
-/// table of retained messages has become full. After a rejection, the client would reuse the packet
-/// id without a PUBREL, and its next message would be dropped as a duplicate.
-#[tokio::test(start_paused = true)]
-async fn a_stored_retained_message_is_not_rejected_when_it_is_repeated_at_the_limit() {
-    const RETAIN: u8 = 0x01;
-    const DUP: u8 = 0x08;
+/// An MQTT 5 PUBLISH with the topic `r` and the packet id 7.
+const RETAINED_BODY: [u8; 7] = [0, 1, b'r', 0, 7, 0, b'1'];
+
+/// Returns a node on which client `p` has not released its retained QoS 2 message. The table of
+/// retained messages has no room for a second copy.
+async fn node_with_open_exchange_at_the_retained_limit() -> Node {
     let node = Node::new(1 << 20);
     let retain = |topic: String, payload: &[u8]| {
         node.sessions.publish(ServerMessage {
@@ -388,23 +388,56 @@ async fn a_stored_retained_message_is_not_rejected_when_it_is_repeated_at_the_li
             properties: Vec::new(),
         })
     };
-    let body = [0, 1, b'r', 0, 7, 0, b'1'];
     let mut client = node.connect(5, b'p').await;
-    client.send(PUBLISH_QOS2 | RETAIN, &body).await;
+    client.send(PUBLISH_QOS2 | RETAIN, &RETAINED_BODY).await;
     assert_eq!(client.expect(PUBREC).await, [0, 7]);
     retain("r".into(), b"").await.expect("the retained message is deleted");
     tokio::time::sleep(Duration::from_millis(100)).await;
     for number in 0..MAX_RETAINED {
         retain(number.to_string(), b"m").await.expect("the table has room");
     }
+    node
+}
 
+/// QOS-1, INV-2: a repeated retained message is already in the log, so it is not rejected when the
+/// table of retained messages has become full. After a rejection, the client would reuse the packet
+/// id without a PUBREL, and its next message would be dropped as a duplicate.
+#[tokio::test(start_paused = true)]
+async fn a_stored_retained_message_is_not_rejected_when_it_is_repeated_at_the_limit() {
+    let node = node_with_open_exchange_at_the_retained_limit().await;
     let mut subscriber = node.connect(5, b's').await;
     subscriber.subscribe().await;
     let mut client = node.connect(5, b'p').await;
-    client.send(PUBLISH_QOS2 | RETAIN | DUP, &body).await;
+    client.send(PUBLISH_QOS2 | RETAIN | DUP, &RETAINED_BODY).await;
     assert_eq!(client.expect(PUBREC).await, [0, 7], "PUBREC has no error code");
     client.send(PUBREL, &[0, 7]).await;
     client.expect(PUBCOMP).await;
+    client.publish(false, 7, b"2").await;
+    client.complete_exchange(7).await;
+    assert_eq!(subscriber.receive().await, b'2');
+}
+
+/// QOS-1, INV-2: if the first copy is in doubt, a repeated message that exceeds the limit cannot be
+/// acknowledged. It is rejected, but only after its packet id is free for the next message.
+#[tokio::test(start_paused = true)]
+async fn rejecting_a_message_that_is_in_doubt_frees_its_packet_id() {
+    let node = node_with_open_exchange_at_the_retained_limit().await;
+    // As after a restart, this marks the exchange as in doubt.
+    node.sessions.restore_qos2_exchanges().await;
+    let mut subscriber = node.connect(5, b's').await;
+    subscriber.subscribe().await;
+
+    let mut client = node.connect(5, b'p').await;
+    node.reject_appends();
+    client.send(PUBLISH_QOS2 | RETAIN | DUP, &RETAINED_BODY).await;
+    assert_eq!(client.recv().await.filter(|(first, _)| *first == PUBREC), None);
+    node.clear_faults();
+
+    let mut client = node.connect(5, b'p').await;
+    client.send(PUBLISH_QOS2 | RETAIN | DUP, &RETAINED_BODY).await;
+    assert_eq!(client.expect(PUBREC).await, [0, 7, 0x97]);
+    client.send(PUBREL, &[0, 7]).await;
+    assert_eq!(client.expect(PUBCOMP).await, [0, 7, 0x92], "the exchange has ended");
     client.publish(false, 7, b"2").await;
     client.complete_exchange(7).await;
     assert_eq!(subscriber.receive().await, b'2');
