@@ -16,8 +16,8 @@ pub(super) enum ExchangeState {
     /// PUBREL is being stored. A repeated PUBREL gets its PUBCOMP once the first one is stored.
     Releasing,
     /// It is unknown whether the PUBLISH, or the table row for its retained message, is in the log.
-    /// A repeated PUBLISH is stored again, and can no longer be rejected. The dispatcher drops the
-    /// second copy.
+    /// A repeated PUBLISH is stored again, and the dispatcher drops the second copy. It can be
+    /// rejected only after a PUBREL record has freed its packet id.
     InDoubt,
     /// A repeated PUBLISH is being stored, because the outcome of the first was in doubt, or
     /// because it has the RETAIN flag.
@@ -100,6 +100,13 @@ impl OpenExchanges {
     pub(super) fn stored(&mut self, id: PacketId) {
         if self.get(id) == Some(ExchangeState::Repeated) {
             self.set(id, ExchangeState::Received);
+        }
+    }
+
+    /// Records that a PUBREC with an error is sent, which ends an exchange that was in doubt.
+    pub(super) fn rejected(&mut self, id: PacketId) {
+        if self.get(id) == Some(ExchangeState::InDoubt) {
+            self.remove(id);
         }
     }
 

@@ -220,6 +220,7 @@ impl AckWindow {
             AckKind::Puback => inner.exchanges = inner.exchanges.saturating_sub(1),
             AckKind::Pubrec if ack.reason.is_error() => {
                 inner.exchanges = inner.exchanges.saturating_sub(1);
+                self.conn.inbound_state.exchanges().rejected(ack.id);
             }
             AckKind::Pubrec => self.conn.inbound_state.exchanges().stored(ack.id),
             // A repeated PUBREL is answered, too, but only the first one ends the exchange.

@@ -296,9 +296,10 @@ impl Inbound {
         publish: &Publish<'_>,
         reason: ReasonCode,
     ) -> Result<PublishResult, DecodeError> {
-        if let Some(id) = publish.packet_id
-            && publish.qos == QoS::ExactlyOnce
-            && self.exchange_state(id).is_some_and(|state| state != ExchangeState::InDoubt)
+        let qos2_id = publish.packet_id.filter(|_| publish.qos == QoS::ExactlyOnce);
+        let exchange = qos2_id.and_then(|id| self.exchange_state(id));
+        if let Some(id) = qos2_id
+            && exchange.is_some_and(|state| state != ExchangeState::InDoubt)
         {
             // The first copy was accepted. After an error, the client would reuse the packet id
             // without a PUBREL, and its next message would be dropped as a duplicate.
@@ -314,6 +315,11 @@ impl Inbound {
         let Some(id) = publish.packet_id else { return Ok(PublishResult::Done) };
         if !self.conn.version.is_v5() {
             return Err(v3_error);
+        }
+        if exchange == Some(ExchangeState::InDoubt) {
+            // The first copy may be in the log, and the client sends no PUBREL after an error. The
+            // exchange stays in doubt until the release is stored, so a failure disconnects.
+            self.add_release_to_batch(id);
         }
         let kind = ack_of(publish.qos);
         self.current().acks.push(OutgoingAck { kind, id, reason });
@@ -372,19 +378,24 @@ impl Inbound {
             None if self.conn.version.is_v5() => ReasonCode::PacketIdentifierNotFound,
             None | Some(_) => ReasonCode::Success,
         };
-        let current = self.current.get_or_insert_default();
         if matches!(
             state,
             Some(ExchangeState::Received | ExchangeState::InDoubt | ExchangeState::Repeated)
         ) {
-            current.staged.push((id, ExchangeState::Releasing));
-            let batch = current.batch.get_or_insert_with(|| {
-                BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms())
-            });
-            batch.push_release(id);
-            current.needs_sync = true;
+            self.current().staged.push((id, ExchangeState::Releasing));
+            self.add_release_to_batch(id);
         }
-        current.acks.push(OutgoingAck { kind: AckKind::Pubcomp, id, reason });
+        self.current().acks.push(OutgoingAck { kind: AckKind::Pubcomp, id, reason });
+    }
+
+    /// Adds a PUBREL record, after which the dispatcher accepts a new message with this packet id.
+    fn add_release_to_batch(&mut self, id: PacketId) {
+        let current = self.current.get_or_insert_default();
+        let batch = current.batch.get_or_insert_with(|| {
+            BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms())
+        });
+        batch.push_release(id);
+        current.needs_sync = true;
     }
 
     /// Appends the batch of this read to the log. Returns `false` and keeps the batch if it does
