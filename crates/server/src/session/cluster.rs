@@ -137,3 +137,53 @@ async fn execute_command(
         SessionCommand::Remove => lifecycle::remove(context, client_id, &mut locked),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use sluice_mqtt::ProtocolVersion;
+    use sluice_storage::Peers;
+    use sluice_storage::cluster::{Members, MembershipRecord};
+
+    use super::*;
+    use crate::session::rows::NEVER;
+    use crate::session::tests::{Node, config};
+
+    /// The client was connected to the node `restarted`, which did not execute the command.
+    fn row_with_pending_removal() -> SessionRow {
+        let mut row = SessionRow::new(1, 1, "restarted", ProtocolVersion::V5, NEVER, None, None);
+        row.command = Some(SessionCommand::Remove);
+        row
+    }
+
+    fn assert_ends_before_the_grace_period(locked: &mut Locked<'_>) {
+        let Some(session) = locked.session() else { return };
+        let end_ms = session.expires_at_ms().expect("the session expires");
+        assert!(end_ms < clock::steady_ms() + WILL_GRACE_MS / 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pending_removal_ends_an_adopted_session_at_once() {
+        let mut members = Members::default();
+        members.apply(2, 7, &MembershipRecord::Joined { node: "restarted".into(), commit: 0 });
+        let peers = Arc::new(Peers::new("n", 8, members, 0, 1000));
+        let directory = Directory::new(peers, &config(1 << 20));
+        let (node, client_id) = (Node::new(1 << 20), ClientId::new("c"));
+        let context = &node.sessions.context;
+        let mut locked = context.registry.lock(&client_id).await;
+        take_over(context, &directory, &client_id, row_with_pending_removal(), &mut locked);
+        assert_ends_before_the_grace_period(&mut locked);
+    }
+
+    /// The restarted node can be the new owner of its own sessions.
+    #[tokio::test(start_paused = true)]
+    async fn a_pending_removal_ends_a_loaded_session_at_once() {
+        let (node, client_id) = (Node::new(1 << 20), ClientId::new("c"));
+        let row = row_with_pending_removal().row(&client_id);
+        node.sessions.context.put_durably(row).await.expect("the row is stored");
+        let node = node.crash(Duration::from_millis(WILL_GRACE_MS));
+        let mut locked = node.sessions.context.registry.lock(&client_id).await;
+        assert_ends_before_the_grace_period(&mut locked);
+    }
+}
