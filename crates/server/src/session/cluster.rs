@@ -110,10 +110,7 @@ fn take_over(
     // The clock of the other node may have been ahead.
     let latest_ms = clock::wall_ms() + WILL_GRACE_MS;
     row.offline_since_ms = row.offline_since_ms.map(|since_ms| since_ms.min(latest_ms));
-    if row.command == Some(SessionCommand::Remove) {
-        // The node left the cluster before it executed the command.
-        row.expiry_s = 0;
-    }
+    row.apply_pending_removal();
     *locked.session() = Some(ownership::session_of_other_node(context, client_id, row));
     lifecycle::handle_offline_session(context, client_id, locked, was_connected);
     groups::client_disconnected(context, client_id);

@@ -138,6 +138,7 @@ fn load_session(
     // clock was set back.
     let latest_ms = clock::wall_ms() + will_grace.as_millis() as u64;
     row.offline_since_ms = Some(row.offline_since_ms.unwrap_or(latest_ms).min(latest_ms));
+    row.apply_pending_removal();
     if row.will.is_some() {
         metrics::LAST_WILL_CLIENTS.inc();
     }

@@ -168,6 +168,15 @@ impl SessionRow {
         Some(since_ms.saturating_add(u64::from(self.expiry_s) * 1000))
     }
 
+    /// Lets an offline session expire now, without a grace period, if its node stopped before it
+    /// executed [`SessionCommand::Remove`].
+    pub(super) fn apply_pending_removal(&mut self) {
+        if self.command == Some(SessionCommand::Remove) {
+            self.expiry_s = 0;
+            self.offline_since_ms = self.offline_since_ms.map(|ms| ms.min(clock::wall_ms()));
+        }
+    }
+
     /// Whether the session belongs to an identity other than `identity`.
     pub(super) fn belongs_to_another_user(&self, identity: Option<&Arc<str>>) -> bool {
         self.owner.is_some() && self.owner.as_ref() != identity
