@@ -287,10 +287,7 @@ impl Dispatcher {
                 sluice_telemetry::record_dropped(reason, Direction::Outbound, client, topic, 1);
                 continue;
             };
-            let SourceId { position, index, .. } = entry.source;
-            // The copy has no sequence number, because it was never queued. Its place in the log
-            // identifies it instead, so that a repeated return is recognized.
-            let seq = reason | position.offset << 16 | u64::from(index);
+            let seq = return_seq(reason, entry.source);
             let moved_from = MovedFrom { from: Arc::clone(&from), seq, group };
             let copy = self.backlog_copy(&entry.message, CopyOrigin::Moved(moved_from));
             let copies = std::iter::once((entry.message.clone(), copy));
@@ -406,6 +403,12 @@ impl Dispatcher {
     }
 }
 
+/// The [`MovedFrom::seq`] of a returned copy that was never queued, and so has no sequence number.
+/// Its place in the log identifies it instead, so that a repeated return is recognized.
+fn return_seq(reason: u64, SourceId { position, index, .. }: SourceId) -> u64 {
+    reason | position.offset << 16 | u64::from(index)
+}
+
 /// Adds the queue entry that a copy was moved from to `removals`, unless the copy was never queued.
 fn add_removal(removals: &mut Removals, moved_from: &MovedFrom) {
     let MovedFrom { from, seq, .. } = moved_from;
@@ -415,5 +418,22 @@ fn add_removal(removals: &mut Removals, moved_from: &MovedFrom) {
     match removals.iter_mut().find(|(source, _)| source == from) {
         Some((_, seqs)) => seqs.push(*seq),
         None => removals.push((Arc::clone(from), vec![*seq])),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Offsets of the embedded log count bytes, so they reach 2^46 after 64 TiB.
+    #[test]
+    fn a_high_log_offset_does_not_change_the_reason_of_a_return() {
+        for reason in [NOT_DELIVERED, NOT_AUTHORIZED] {
+            for offset in [5, (1 << 46) + 5, (1 << 47) + 5] {
+                let position = Position { partition: 0, offset };
+                let seq = return_seq(reason, SourceId { incarnation: 1, position, index: 3 });
+                assert_eq!(seq, reason | 0x5_0003, "offset {offset}");
+            }
+        }
     }
 }
