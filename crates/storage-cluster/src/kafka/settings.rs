@@ -344,6 +344,20 @@ mod tests {
         assert_eq!(with_alias.get("linger.ms"), Some("8"));
     }
 
+    /// An append must not recreate a deleted topic with Kafka's default settings.
+    #[test]
+    fn producers_do_not_create_topics() {
+        let settings = settings(&[("allow.auto.create.topics", "true")]);
+        for producer in [
+            settings.log_producer(),
+            settings.application_producer(),
+            settings.state_producer(),
+            settings.row_producer(),
+        ] {
+            assert_eq!(producer.get("allow.auto.create.topics"), Some("false"));
+        }
+    }
+
     #[test]
     fn an_invalid_linger_time_is_rejected() {
         for invalid in ["soon", "-1", "1e300", "inf"] {
