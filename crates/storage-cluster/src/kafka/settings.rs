@@ -163,6 +163,8 @@ impl KafkaSettings {
         apply(&mut producer, &topic.producer);
         producer
             .set("acks", "all")
+            // An append must not recreate a deleted topic with Kafka's default settings.
+            .set("allow.auto.create.topics", "false")
             .set("enable.idempotence", "true")
             .set("enable.gapless.guarantee", "true")
             // No timeout: records wait until Kafka is available again.
