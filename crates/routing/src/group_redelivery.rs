@@ -717,3 +717,52 @@ fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool
     let may_return_sent = has_left && message.delivery.qos == QoS::AtLeastOnce;
     !message.received && (!was_sent || may_return_sent)
 }
+
+#[cfg(test)]
+mod tests {
+    use sluice_storage::{QueueAppend, QueueEntry, SourceId};
+    use sluice_storage_testing::{Memory, MemoryConfig};
+
+    use super::*;
+    use crate::dispatcher_tests::batch;
+
+    /// In a cluster, a new coordinator can load an outdated delivery state, in which a moved
+    /// message is still in the backlog. It must neither deliver it again, nor retry forever.
+    #[tokio::test(start_paused = true)]
+    async fn a_message_that_was_already_moved_leaves_an_application_backlog() {
+        let memory = Memory::new(MemoryConfig::default());
+        let stores = memory.stores();
+        let (dispatcher, queues) = (Dispatcher::for_test(&stores), &stores.queues);
+        let task = dispatcher.clone().start(stores.log.consumer(0).1, Vec::new());
+        let backlog = QueueKey::ApplicationGroup("$share/g/t".into());
+        let member = QueueKey::Device(ClientId::new("member"));
+        let seq = queues.open(&backlog, 1).await.expect("the backlog opens").next_seq;
+        queues.open(&member, 1).await.expect("the queue opens");
+        let from = Arc::new(SourceQueue { queue: backlog.clone(), incarnation: 1, epoch: None });
+        let message = MessageRef::new(batch("moved"), 0);
+        let plan = || {
+            let origin = CopyOrigin::Moved(MovedFrom { from: Arc::clone(&from), seq, group: 7 });
+            let copy = dispatcher.backlog_copy(&message, origin);
+            let mut plan = MovePlan::default();
+            plan.add(Destination { queue: member.clone(), incarnation: 1 }, &message, copy);
+            plan
+        };
+        dispatcher.execute(&from, plan()).await.expect("moves the message");
+
+        // Store the entry only now, as if its removal had been lost.
+        let entry = QueueEntry {
+            source: SourceId { incarnation: 1, position: Position::default(), index: 0 },
+            message: message.clone(),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: Some(7),
+        };
+        let append = QueueAppend { queue: backlog.clone(), incarnation: 1, entries: vec![entry] };
+        queues.append(vec![append]).await.expect("the message is stored");
+        assert_eq!(queues.depth(&backlog), 1);
+        dispatcher.execute(&from, plan()).await.expect("repeats the move");
+        assert_eq!((queues.depth(&backlog), queues.depth(&member)), (0, 1));
+        task.abort();
+    }
+}
