@@ -641,8 +641,15 @@ impl Dispatcher {
             self.queues.remove_entries(&from.queue, from.incarnation, &plan.dropped).await?;
         }
         if !plan.moves.is_empty() {
+            let seqs = plan.moved_seqs();
             let last = self.backlogs.move_appends.append(&*self.log, &plan.into_appends()).await;
             self.progress.wait_stored(last.offset + 1).await;
+            // All nodes save the delivery state of such a backlog, so this node may have loaded one
+            // that lacks earlier removals. The dispatcher ignores a repeated move, so the entries
+            // would otherwise stay and block the backlog.
+            if matches!(from.queue, QueueKey::ApplicationGroup(_)) {
+                self.queues.remove_entries(&from.queue, from.incarnation, &seqs).await?;
+            }
         }
         Ok(has_effect)
     }
@@ -690,6 +697,17 @@ impl MovePlan {
             Some((_, copies)) => copies.push(copy),
             None => self.moves.push((to, vec![copy])),
         }
+    }
+
+    /// The sequence numbers of the moved messages in their old queue.
+    fn moved_seqs(&self) -> Vec<u64> {
+        let copies = self.moves.iter().flat_map(|(_, copies)| copies);
+        copies
+            .filter_map(|(_, copy)| match &copy.origin {
+                CopyOrigin::Moved(moved_from) => Some(moved_from.seq),
+                CopyOrigin::Retained | CopyOrigin::Decided(_) => None,
+            })
+            .collect()
     }
 
     fn into_appends(self) -> Vec<AddressedAppend> {
