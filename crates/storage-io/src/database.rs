@@ -68,7 +68,12 @@ pub trait Database: Send + Sync + fmt::Debug {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
 
     /// Visits the keys in `from..to` in order. An empty `to` means no upper limit. Keys longer than
-    /// 65,535 bytes may come last, in any order.
+    /// 65,535 bytes may come last, in any order. A space that can contain such keys must therefore
+    /// be read in one scan, not in pages.
+    ///
+    /// # Panics
+    ///
+    /// May panic if `from` or `to` is longer than 65,535 bytes.
     fn scan(
         &self,
         space: Space,
