@@ -53,8 +53,8 @@ enum Command {
     Bench(Box<BenchArgs>),
     /// Import users, topic rules, sessions and messages from another broker.
     Import(ImportArgs),
-    /// Show or sign a plan: a license file that limits the throughput and the sessions of a
-    /// cluster.
+    /// Show or sign a plan: an optional license file that limits throughput and sessions, for
+    /// operators who run Sluice for customers.
     Plan(PlanArgs),
     /// Make a backup of a running broker, or check an existing one.
     Backup(BackupArgs),

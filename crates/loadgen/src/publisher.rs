@@ -1,5 +1,4 @@
-//! A publisher: its window of unacknowledged messages, its schedule, and its packets. It does no
-//! I/O.
+//! A publisher: its unacknowledged messages, its schedule, and its packets. It does no I/O.
 
 use std::collections::VecDeque;
 
@@ -65,9 +64,9 @@ impl LoadPublisher {
     }
 
     /// Sets the maximum number of unacknowledged messages. Not called at QoS 0.
-    pub(super) fn set_window(&mut self, window: u16) {
-        self.id_states = vec![IdState::Free; usize::from(window) + 1];
-        self.free_ids = (1..=window).collect();
+    pub(super) fn set_max_in_flight(&mut self, max_in_flight: u16) {
+        self.id_states = vec![IdState::Free; usize::from(max_in_flight) + 1];
+        self.free_ids = (1..=max_in_flight).collect();
     }
 
     /// Appends messages that can be sent now, up to [`CHUNK_BYTES`].
@@ -176,14 +175,14 @@ mod tests {
 
     impl Fixture {
         /// Creates a publisher whose packets are 100 bytes long.
-        fn new(window: Option<u16>, schedule: Option<Schedule>) -> Fixture {
-            let topic_bytes = 96 - STAMP_BYTES - 2 * usize::from(window.is_some());
+        fn new(max_in_flight: Option<u16>, schedule: Option<Schedule>) -> Fixture {
+            let topic_bytes = 96 - STAMP_BYTES - 2 * usize::from(max_in_flight.is_some());
             let mut bytes = vec![0x30, 98, 0, topic_bytes as u8];
             bytes.resize(100, b't');
             let mut publisher =
                 LoadPublisher::new(1, 5, PublishTemplate::new(bytes, topic_bytes, STAMP_BYTES));
-            if let Some(window) = window {
-                publisher.set_window(window);
+            if let Some(max_in_flight) = max_in_flight {
+                publisher.set_max_in_flight(max_in_flight);
             }
             Fixture {
                 publisher,

@@ -401,7 +401,7 @@ impl<'a> LoadWorker<'a> {
                 if let LoadClient::Publisher(publisher) = &mut conn.client
                     && plan.args.qos > 0
                 {
-                    publisher.set_window(plan.args.window.min(limits.receive_maximum));
+                    publisher.set_max_in_flight(plan.args.window.min(limits.receive_maximum));
                 }
                 if matches!(conn.role, ClientRole::Churn(_)) {
                     self.state.out.extend_from_slice(&packet::DISCONNECT);

@@ -1,5 +1,6 @@
-//! Calculates how many copies of a message are charged to the throughput quota when it is published
-//! (QUO-2).
+//! Looks up the subscribers of a topic without routing a message. The throughput quota uses this to
+//! charge a publisher for the copies of its message (QUO-2). The REST API and the `$SYS` publisher
+//! use it to find out whether a topic has subscribers, and which ones.
 
 use sluice_delivery::HandleId;
 use sluice_mqtt::{ClientId, QoS};

@@ -5,6 +5,8 @@
 //! last batch contains the [`Checkpoint`] record. The dispatcher's commit is read before the
 //! queues, so a stored queue is never older than the commit. It may be newer: after a crash, the
 //! queue skips the messages that it already contains.
+//!
+//! The module `queue` explains the terms *chunk* and *cold entry*.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -243,14 +245,14 @@ impl Checkpointer {
         let is_final = kind == CheckpointKind::Final;
         let applied = self.applied.load(Ordering::Acquire);
         let (committed, state) = self.consumer_buffer.checkpoint();
-        self.tables.committed(committed);
+        self.tables.on_commit(committed);
         // A write would also reopen the database, but the steps below may read first, or write
         // nothing at all.
         self.database.reopen_if_failed()?;
         self.write_rows()?;
-        self.expire_full_queues()?;
+        self.remove_expired_from_full_queues()?;
         if progress.scanned.elapsed() >= APPLICATION_SCAN_INTERVAL
-            && self.expire_application_queues()?
+            && self.remove_expired_from_application_queues()?
         {
             progress.scanned = Instant::now();
         }
@@ -312,7 +314,7 @@ impl Checkpointer {
 
     /// Removes expired entries from full queues, so that the limit does not drop entries that are
     /// still valid.
-    fn expire_full_queues(&self) -> Result<(), StorageError> {
+    fn remove_expired_from_full_queues(&self) -> Result<(), StorageError> {
         for (key, queue_number) in self.queues.take_pending_expiry_scans() {
             let mut cold = Vec::new();
             let mut after = 0;
@@ -330,7 +332,7 @@ impl Checkpointer {
     /// APP-3: removes expired entries from the queues of APPLICATION clients and groups, which may
     /// have no other limit. Entries expire roughly in order, so the scan of a queue ends at the
     /// first page without an expired one. Returns `false` if the next checkpoint must continue.
-    fn expire_application_queues(&self) -> Result<bool, StorageError> {
+    fn remove_expired_from_application_queues(&self) -> Result<bool, StorageError> {
         let now_ms = expiry_ms();
         let mut removed_count = 0;
         for (key, queue_number) in self.queues.application_backlogs() {

@@ -290,7 +290,7 @@ fn recover(
         let checkpointed = offset < applied;
         replay(&tables, &queues, offset, kind, &metadata, &body, checkpointed)
     })?;
-    tables.committed(checkpoint.committed.max(wal.first()));
+    tables.on_commit(checkpoint.committed.max(wal.first()));
     if stored_checkpoint.as_ref().is_some_and(|stored| stored.log != wal.incarnation()) {
         let text = "the log and the state folder do not belong together: one of them was deleted \
                     or replaced";

@@ -97,7 +97,7 @@ impl Tables {
 
     /// Called when the dispatcher has committed `offset`. The next checkpoint may now store the
     /// rows of the routing tables below it.
-    pub(super) fn committed(&self, offset: u64) {
+    pub(super) fn on_commit(&self, offset: u64) {
         let mut after_commit = self.after_commit.lock();
         while after_commit.front().is_some_and(|(at, _)| *at < offset) {
             let Some((at, row)) = after_commit.pop_front() else { break };

@@ -19,8 +19,8 @@ named_values! {
         MessageExpired = "Message expired",
         SessionEnded = "Session ended",
         DeliveryFailed = "Delivery failed",
-        /// An MQTT bridge's incoming message has no valid topic. The label does not say so,
-        /// but dashboards depend on it.
+        /// A message from an MQTT bridge has no valid topic. The label is misleading, but cannot
+        /// change because dashboards depend on it.
         InvalidBridgeTopic = "Processing give up",
         InternalError = "Internal error",
         /// The publisher or the subscriber is not authorized.
@@ -31,6 +31,8 @@ named_values! {
 }
 
 named_values! {
+    /// Whether a message was dropped on its way from the publisher (inbound), or to a recipient
+    /// (outbound).
     pub enum Direction {
         Inbound = "inbound",
         Outbound = "outbound",

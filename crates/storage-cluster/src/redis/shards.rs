@@ -32,7 +32,7 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The slots of Redis Cluster are refreshed with every tenth check.
 const CHECKS_PER_REFRESH: u32 = 10;
-/// How many times a script is sent. This allows one retry after MOVED and one after NOSCRIPT.
+/// The maximum number of attempts to run a script: allows one retry each after MOVED and NOSCRIPT.
 const SCRIPT_ATTEMPTS: usize = 3;
 /// Writes per pipeline during a replay.
 const REPLAY_BATCH: usize = 256;

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 /// After a wait that collects too few frames (an *unproductive* wait), the log backs off: it skips
 /// waiting for up to this many syncs.
 const BACK_OFF_MAX: u32 = 1024;
-/// A wait counts as unproductive if it collects fewer durable frames than this, or if none arrives
-/// in the last quarter of the interval.
+/// A wait counts as unproductive if it collects fewer frames than this, or if none arrives in the
+/// last quarter of the interval. Only frames that need a sync count.
 const FRAMES_MIN: usize = 3;
 
 #[derive(Debug)]
@@ -39,8 +39,8 @@ impl GroupCommit {
         Some(started + self.interval).filter(|deadline| *deadline > now)
     }
 
-    /// Records a wait that lasted until its deadline. `frames` is the number of durable frames that
-    /// it collected, and `silence` is the time between the last one and the deadline.
+    /// Records a wait that lasted until its deadline. `frames` is the number of collected frames
+    /// that need a sync, and `silence` is the time between the last one and the deadline.
     pub(super) fn record_wait(&mut self, frames: usize, silence: Duration) {
         if frames >= FRAMES_MIN && silence < self.interval / 4 {
             self.back_off /= 2;

@@ -100,7 +100,7 @@ impl RequestTemplate {
         let body =
             (self.method == Method::POST).then(|| (self.content_type.clone(), body().into_bytes()));
         let path = self.path.fill(|name| match value(name).unwrap_or_default() {
-            // The client could select a resource that always returns 200, and would be accepted.
+            // Otherwise, a client could be accepted by selecting a path that always returns 200.
             text if changes_path(text) => {
                 Err(format!("{name} is not a valid segment of a URL path"))
             }

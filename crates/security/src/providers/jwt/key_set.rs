@@ -107,7 +107,7 @@ impl KeySet {
             return keys;
         }
         // Subscribe before calling `may_refresh`. If a load finishes right after that call,
-        // `refresh` ignores our request, so the wait below must notice that load.
+        // `refresh_periodically` ignores our request, so the wait below must notice that load.
         let mut attempts = self.attempts.subscribe();
         if !self.may_refresh() {
             return Arc::clone(&self.keys.read());
@@ -124,7 +124,7 @@ impl KeySet {
     }
 
     /// Loads the key set periodically, until the task is aborted.
-    pub(super) async fn refresh(&self) {
+    pub(super) async fn refresh_periodically(&self) {
         loop {
             let result = self.load().await;
             *self.last_attempt.write() = Some(Instant::now());
@@ -193,7 +193,7 @@ mod tests {
         let set = KeySet::new(&config, Duration::from_secs(3600)).unwrap();
         set.refresh_requested.notify_one();
         let within_pause = Duration::from_millis(limits::JWKS_REFRESH_MIN_MS / 2);
-        assert!(timeout(within_pause, set.refresh()).await.is_err());
+        assert!(timeout(within_pause, set.refresh_periodically()).await.is_err());
         assert_eq!(*set.attempts.borrow(), 1);
     }
 }

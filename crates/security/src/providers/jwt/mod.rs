@@ -143,7 +143,7 @@ impl Authenticator for JwtAuthenticator {
 
     fn run(&self) -> BoxFuture<'_, ()> {
         match &self.key_set {
-            Some(set) => Box::pin(set.refresh()),
+            Some(set) => Box::pin(set.refresh_periodically()),
             None => Box::pin(async {}),
         }
     }
