@@ -54,7 +54,7 @@ pub struct EmbeddedConfig {
     /// The data folder. It is created if it does not exist. Only one process can use it.
     pub path: PathBuf,
     pub sync: SyncMode,
-    /// The interval between syncs while messages arrive steadily.
+    /// While messages arrive steadily, the log collects them for this long and syncs them together.
     pub group_commit: Duration,
     /// Size of a log segment, which is allocated in advance.
     pub segment_bytes: u64,

@@ -74,9 +74,9 @@ pub struct OutboxSettings {
     pub topic_alias_maximum: u16,
     /// Whether acknowledgements may carry Reason Strings and User Properties (MQTT-3.1.2-29).
     pub problem_information: bool,
-    /// The topics that the client may receive. With `None`, the outbox sends every message that it
-    /// is offered. Callers must therefore ask [`Outbox::may_receive`] before they offer a connect
-    /// or disconnect event under `$SYS`.
+    /// The topics that the client may receive. With `None`, the client may receive everything
+    /// except the connect and disconnect events under `$SYS`. The outbox does not enforce this
+    /// exception, so callers must ask [`Outbox::may_receive`] before they offer such an event.
     pub permissions: Option<ReceivePermissions>,
 }
 

@@ -56,6 +56,7 @@ impl TlsLayer {
         self.conn.wants_write()
     }
 
+    /// Encrypts and buffers bytes. [`Self::flush`] sends them.
     pub(super) fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.conn.writer().write_all(bytes)
     }

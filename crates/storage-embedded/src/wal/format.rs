@@ -37,7 +37,7 @@ pub(super) const KIND_CLOSE: u8 = 255;
 const MAGIC: [u8; 8] = *b"SluicLog";
 const SUFFIX: &str = ".wal";
 /// Suffix of unfinished segment files, and of old ones that await reuse. Recovery removes them.
-pub(super) const TEMPORARY: &str = ".new";
+pub(super) const TEMPORARY_SUFFIX: &str = ".new";
 
 pub(super) fn file_name(base: u64) -> String {
     format!("{base:016x}{SUFFIX}")

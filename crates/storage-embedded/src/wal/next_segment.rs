@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 
 use sluice_storage_io::{Disk, DiskFile};
 
-use super::format::{HEADER_BLOCK, SECOND_HEADER, SegmentHeader, TEMPORARY, file_name};
+use super::format::{HEADER_BLOCK, SECOND_HEADER, SegmentHeader, TEMPORARY_SUFFIX, file_name};
 use super::segments::Segments;
 
 /// An empty segment whose header and name are durable.
@@ -20,7 +20,7 @@ pub(super) struct PreparedSegment {
 /// Creates a segment file. It gets its final name only after its header is durable.
 pub(super) fn create(disk: &dyn Disk, header: SegmentHeader) -> io::Result<PreparedSegment> {
     let name = file_name(header.base);
-    let temporary = format!("{name}{TEMPORARY}");
+    let temporary = format!("{name}{TEMPORARY_SUFFIX}");
     let file = disk.create(&temporary, HEADER_BLOCK + header.capacity);
     let prepared = file.and_then(|file| initialize(disk, &temporary, file, header));
     if prepared.is_err() {

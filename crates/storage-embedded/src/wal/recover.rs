@@ -87,7 +87,7 @@ fn find_segments(
     let names = disk.list().map_err(|error| unavailable(&**disk, "cannot list the log", &error))?;
     let mut found = Vec::new();
     for name in names {
-        if name.strip_suffix(format::TEMPORARY).and_then(format::base_of).is_some() {
+        if name.strip_suffix(format::TEMPORARY_SUFFIX).and_then(format::base_of).is_some() {
             disk.remove(&name).map_err(|error| {
                 unavailable(&**disk, "cannot remove an unfinished segment", &error)
             })?;

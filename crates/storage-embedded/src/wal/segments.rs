@@ -162,7 +162,7 @@ impl Segments {
         if !keep_file {
             return self.disk.remove(&name).map(|()| None);
         }
-        let spare = format!("{name}{}", format::TEMPORARY);
+        let spare = format!("{name}{}", format::TEMPORARY_SUFFIX);
         self.disk.rename(&name, &spare)?;
         Ok(Some(spare))
     }

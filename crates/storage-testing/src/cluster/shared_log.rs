@@ -158,8 +158,9 @@ impl SharedLog {
         self.state.lock().commits.insert(node.to_owned(), commit);
     }
 
-    /// Stores a new node's starting commit, so that no other node starts from a later position
-    /// before the new node commits for the first time.
+    /// Stores the commit that a node starts from, unless the node already has one. Otherwise,
+    /// [`Self::start_commit`] would ignore a new node until its first commit, and another node
+    /// could skip records that the new node has not routed yet.
     pub(super) fn store_first_commit(&self, node: &str, commit: &SimulatedCommit) {
         let mut state = self.state.lock();
         state.commits.entry(node.to_owned()).or_insert_with(|| commit.clone());

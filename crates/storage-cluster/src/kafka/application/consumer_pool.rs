@@ -74,7 +74,8 @@ impl ConsumerPool {
     }
 
     /// Polls one consumer for errors and other events, and blocks until `stopped` returns `true`.
-    /// The highest `index` selects `control`. Records bypass this loop and go to their log's queue.
+    /// `index` is below [`Self::consumer_count`], and the last index selects the `control`
+    /// consumer. Records bypass this loop and go to their log's queue.
     pub(super) fn serve(&self, index: usize, health: &KafkaHealth, stopped: &dyn Fn() -> bool) {
         let consumer = self.consumers.get(index).unwrap_or(&self.control);
         while !stopped() {
