@@ -105,6 +105,31 @@ async fn an_event_file_that_is_deleted_during_a_backup_is_copied() {
     assert_eq!(fs::read_to_string(target.path().join(NAME)).expect("reads"), "event\n");
 }
 
+/// Editors, file managers and file systems create files and folders of their own.
+#[tokio::test]
+async fn a_backup_copies_only_event_files() {
+    let engine = Harness::new(settings());
+    let source = TempDir::new().expect("a folder");
+    let events = source.path().join("events");
+    for name in ["lost+found", "old.jsonl"] {
+        fs::create_dir_all(events.join(name)).expect("creates");
+    }
+    for name in ["clients-1.jsonl", "._clients-1.jsonl", ".DS_Store", "notes.txt"] {
+        fs::write(events.join(name), "event\n").expect("writes");
+    }
+    let backups = engine.embedded.backups(source.path());
+    let backup = backups.start().expect("starts").expect("no other one is running");
+    let mut bytes: Vec<u8> = Vec::new();
+    backup.write(&mut bytes).expect("writes");
+
+    let target = TempDir::new().expect("a folder");
+    let backup = BackupReader::open(bytes.as_slice()).expect("is a backup");
+    backup.restore(target.path(), false, &mut |_| {}).expect("restores");
+    let restored = fs::read_dir(target.path().join("events")).expect("lists");
+    let names: Vec<_> = restored.map(|entry| entry.expect("lists").file_name()).collect();
+    assert_eq!(names, ["clients-1.jsonl"]);
+}
+
 /// Truncation and corruption are detected wherever they occur.
 #[tokio::test]
 async fn an_incomplete_or_damaged_backup_is_refused() {
