@@ -174,16 +174,14 @@ impl Backup {
             entries => entries?,
         };
         for entry in entries {
-            let entry = entry?;
-            let file = match File::open(entry.path()) {
+            let path = entry?.path();
+            let Some(name) = event_file_name(&path) else { continue };
+            let file = match File::open(&path) {
                 // The event log has deleted its oldest file in the meantime.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 file => file?,
             };
-            out.block(
-                BlockKind::File,
-                format!("events/{}", entry.file_name().display()).as_bytes(),
-            )?;
+            out.block(BlockKind::File, format!("events/{name}").as_bytes())?;
             // Get the size from the open file, because its path may have been deleted by now.
             let bytes = file.metadata()?.len();
             let mut rest = file.take(bytes);
@@ -198,4 +196,12 @@ impl Backup {
         }
         Ok(())
     }
+}
+
+/// Returns the name of an event file, or `None` for anything that another program has put in the
+/// folder. Such an entry may be unreadable, and a restore refuses names that start with a dot.
+fn event_file_name(path: &Path) -> Option<&str> {
+    let name = path.file_name()?.to_str()?;
+    let is_jsonl = path.extension()? == "jsonl";
+    (is_jsonl && !name.starts_with('.') && !path.is_dir()).then_some(name)
 }
