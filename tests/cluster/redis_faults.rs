@@ -88,6 +88,31 @@ async fn a_hanging_redis_executes_delayed_calls_once() {
     wait_until("a passing health check", async || redis.problem().is_none()).await;
 }
 
+/// STO-7: Redis refuses writes because it lacks memory or replicas. An append must fail, so that
+/// the caller repeats it. Other writes are executed when Redis accepts them again.
+#[tokio::test]
+async fn refused_writes_are_not_lost() {
+    for (setting, code) in [("maxmemory", "OOM"), ("min-replicas-to-write", "NOREPLICAS")] {
+        let server = RedisServer::start();
+        let redis = Redis::connect(server.settings()).await.unwrap();
+        let (queue, queues) = (client("c"), redis.queues());
+        fill(&redis, &queue, 2).await;
+        assert_eq!(server.command(&["CONFIG", "SET", setting, "1"]), "OK");
+        let appended = queues.append(vec![copy(&queue, 2, "2")]).await;
+        assert!(matches!(appended, Err(StorageError::Unavailable(_))), "{code}: {appended:?}");
+
+        server.command(&["CONFIG", "RESETSTAT"]);
+        queues.ack(&queue, 1, &[2], 3);
+        let is_refused = async || server.command(&["INFO", "errorstats"]).contains(code);
+        wait_until("a refused acknowledgement", is_refused).await;
+
+        assert_eq!(server.command(&["CONFIG", "SET", setting, "0"]), "OK");
+        queues.append(vec![copy(&queue, 2, "2")]).await.unwrap();
+        wait_until("the acknowledgement", async || texts(&*queues, &queue).await == ["0", "2"])
+            .await;
+    }
+}
+
 #[tokio::test]
 async fn missing_scripts_are_loaded_again() {
     let server = RedisServer::start();
