@@ -369,7 +369,8 @@ pub(super) enum Reply {
 impl Reply {
     pub(super) fn new(value: Value) -> Self {
         let Value::ServerError(error) = value else { return Self::Value(value) };
-        let reason = error.to_string();
+        // The text as Redis sent it. `Display` quotes the code, so it would not match below.
+        let reason = format!("{} {}", error.code(), error.details().unwrap_or_default());
         match error.kind() {
             Some(ServerErrorKind::NoScript) => Self::NoScript,
             Some(ServerErrorKind::Moved | ServerErrorKind::Ask) => Self::Moved,
