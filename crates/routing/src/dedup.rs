@@ -222,4 +222,31 @@ mod tests {
         assert!(!dedup.admit_will(&publisher(1, 4)));
         assert!(dedup.admit_will(&publisher(1, 5)));
     }
+
+    /// WIL-1, INV-5: every commit stores the published Wills, long after their sessions have ended.
+    #[test]
+    fn wills_of_long_client_ids_keep_the_state_small() {
+        let long = |number: usize| Publisher {
+            client_id: ClientId::new(&format!("{}{number:05}", "c".repeat(65_530))),
+            incarnation: 1,
+            epoch: 1,
+        };
+        let dedup = Deduplicator::default();
+        assert!((0..20).all(|number| dedup.admit_will(&long(number))));
+        let state = dedup.encode();
+        assert!(state.len() < 20 * 100, "{} bytes", state.len());
+        let dedup = Deduplicator::decode(&state).expect("decodes");
+        assert!((0..20).all(|number| !dedup.admit_will(&long(number))));
+        assert!(dedup.admit_will(&long(20)));
+    }
+
+    /// STO-14: a stored state can contain long client ids in full.
+    #[test]
+    fn a_will_stored_with_a_long_client_id_is_recognized() {
+        let id = "c".repeat(1000);
+        let state = StoredDeduplicator { exchanges: Vec::new(), wills: vec![(id.as_str(), 4)] };
+        let dedup = Deduplicator::decode(&encode_row(&state)).expect("decodes");
+        let client_id = ClientId::new(&id);
+        assert!(!dedup.admit_will(&Publisher { client_id, incarnation: 1, epoch: 4 }));
+    }
 }
