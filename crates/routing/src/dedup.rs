@@ -7,12 +7,15 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, PacketId};
 use sluice_storage::{Publisher, StorageError};
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::rows::{decode_row, encode_row};
 
 /// How many published Wills to remember in order to detect duplicates, which occur only after a
 /// crash. Above this limit, the oldest are forgotten.
 const MAX_WILLS: usize = 10_000;
+/// The longest client id that is remembered in full for a Will. See [`will_key`].
+const MAX_WILL_ID_BYTES: usize = 64;
 
 /// The open QoS 2 exchanges and the recently published Wills. Receive Maximum bounds the exchanges
 /// of each session, and a session without open exchanges needs no memory.
@@ -24,7 +27,7 @@ pub struct Deduplicator {
 #[derive(Debug, Default)]
 struct Inner {
     exchanges: HashMap<ClientId, PublisherExchanges, ahash::RandomState>,
-    /// The client id and epoch of each connection whose Will was published, oldest first.
+    /// The [`will_key`] of each connection whose Will was published, oldest first.
     wills: VecDeque<(ClientId, u64)>,
     /// The entries of `wills` as a set, for lookups.
     known_wills: HashSet<(ClientId, u64), ahash::RandomState>,
@@ -45,9 +48,21 @@ struct StoredDeduplicator<'a> {
     /// Client id, incarnation, epoch and packet ids.
     #[serde(borrow)]
     exchanges: Vec<(&'a str, u64, u64, Vec<u16>)>,
-    /// Client id and epoch.
+    /// Client id (or its hash, see [`will_key`]) and epoch.
     #[serde(borrow)]
     wills: Vec<(&'a str, u64)>,
+}
+
+/// Identifies the Will of a connection. A long client id is replaced by its hash, because every
+/// commit stores all keys, and [`MAX_WILLS`] ids of the maximum length would take 655 MB.
+fn will_key(client_id: &ClientId, epoch: u64) -> (ClientId, u64) {
+    let id = client_id.as_str();
+    if id.len() <= MAX_WILL_ID_BYTES {
+        return (client_id.clone(), epoch);
+    }
+    // A real client id cannot contain U+0000, so it never equals a hash.
+    let hash = xxh3_128(id.as_bytes());
+    (ClientId::new(&format!("\0{hash:032x}")), epoch)
 }
 
 impl Deduplicator {
@@ -98,7 +113,7 @@ impl Deduplicator {
     /// Records this connection's Will as published. Returns `false` if it is a duplicate.
     pub fn admit_will(&self, publisher: &Publisher) -> bool {
         let mut inner = self.inner.lock();
-        let will = (publisher.client_id.clone(), publisher.epoch);
+        let will = will_key(&publisher.client_id, publisher.epoch);
         if !inner.known_wills.insert(will.clone()) {
             return false;
         }
@@ -153,7 +168,7 @@ impl Deduplicator {
             inner.exchanges.insert(ClientId::new(client_id), open);
         }
         for (client_id, epoch) in state.wills {
-            let will = (ClientId::new(client_id), epoch);
+            let will = will_key(&ClientId::new(client_id), epoch);
             inner.known_wills.insert(will.clone());
             inner.wills.push_back(will);
         }
