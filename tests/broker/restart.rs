@@ -65,6 +65,36 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
     assert_eq!(late.take().payload(), "retained");
 }
 
+/// INV-2: a node whose dispatcher has panicked must not keep acknowledging messages that it cannot
+/// route. It exits, and the next start recovers as after a crash.
+#[cfg(debug_assertions)]
+#[test]
+fn a_panic_of_the_dispatcher_stops_the_node() {
+    let folder = tempfile::tempdir().unwrap();
+    let trigger = folder.path().join("trigger");
+    let point = format!("batch.dispatched:1:{}", trigger.display());
+    let mut broker = Start::new().env("SLUICE_FAIL_POINT", point).allow_log("panic").start();
+    let connect = Connect::v5("subscriber").persistent();
+    let mut client = Client::connect(&broker, &connect);
+    client.subscribe("t", 1);
+    client.disconnect();
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    publisher.publish("t", "acknowledged", 1);
+
+    // An empty file would abort the process, so the file must appear with its content.
+    let prepared = folder.path().join("prepared");
+    std::fs::write(&prepared, "panic").unwrap();
+    std::fs::rename(&prepared, &trigger).unwrap();
+    let id = publisher.fresh_id();
+    publisher.send(&wire::publish(Level::V5, 2, "other", id, &[], "reaches the fail point"));
+    assert_eq!(broker.await_exit().code(), Some(1));
+
+    std::fs::remove_file(&trigger).unwrap();
+    broker.start_again();
+    let mut client = Client::connect(&broker, &connect);
+    assert_eq!(client.take().payload(), "acknowledged");
+}
+
 /// INV-2: repeated crashes while a client publishes lose no acknowledged message.
 #[test]
 fn kills_while_publishing_lose_nothing() {

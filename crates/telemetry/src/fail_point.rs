@@ -3,7 +3,8 @@
 //!
 //! With `SLUICE_FAIL_POINT=queue.appended:200:FILE`, the process aborts when it reaches the fail
 //! point `queue.appended` for the 200th time or later, provided that `FILE` exists. If `FILE`
-//! contains exactly `stop`, the process stops (SIGSTOP) instead, and continues after SIGCONT.
+//! contains exactly `stop`, the process stops (SIGSTOP) instead, and continues after SIGCONT. If it
+//! contains exactly `panic`, the task or thread panics.
 
 #[cfg(debug_assertions)]
 mod enabled {
@@ -50,6 +51,7 @@ mod enabled {
         }
         match std::fs::read_to_string(&fail_point.trigger) {
             Ok(text) if text == "stop" => stop_process(&fail_point.trigger),
+            Ok(text) if text == "panic" => panic!("fail point {name}"),
             Ok(_) => std::process::abort(),
             Err(_) => {}
         }
