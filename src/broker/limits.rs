@@ -43,7 +43,7 @@ pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
 pub(super) fn start_quotas(limits: &RateLimits) -> Vec<JoinHandle<()>> {
     let start = |quota: &Arc<Quota>| {
         let quota = Arc::clone(quota);
-        task::spawn("quota", async move { quota.run().await })
+        task::spawn_essential("quota", async move { quota.run().await })
     };
     limits.quotas().map(start).collect()
 }

@@ -47,7 +47,10 @@ pub fn run(config: Config) -> Result<(), BoxError> {
         builder.worker_threads(threads);
     }
     let runtime = builder.enable_all().build()?;
+    task::set_exit_on_essential_panic(true);
     let result = runtime.block_on(run_until_signal(config));
+    // A task can panic when the runtime cancels another task that it waits for.
+    task::set_exit_on_essential_panic(false);
     // After a signal during startup, a thread may still be waiting for Kafka.
     runtime.shutdown_background();
     result

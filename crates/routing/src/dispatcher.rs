@@ -78,7 +78,7 @@ impl Dispatcher {
         consumer: Box<dyn LogConsumer>,
         decided: Vec<(Position, GroupDecision)>,
     ) -> JoinHandle<()> {
-        task::spawn("dispatcher", self.run(consumer, decided))
+        task::spawn_essential("dispatcher", self.run(consumer, decided))
     }
 
     async fn run(

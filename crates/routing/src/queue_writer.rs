@@ -142,7 +142,7 @@ impl QueueWriter {
                 if state.schedule(shard, queue) {
                     let writer = Arc::clone(self);
                     let dispatcher = dispatcher.clone();
-                    task::spawn("queue writer", async move {
+                    task::spawn_essential("queue writer", async move {
                         writer.write_shard(&dispatcher, shard).await;
                     });
                 }

@@ -174,7 +174,7 @@ impl Security {
 
     /// Starts the background tasks: one that applies changes to connections, and one per provider.
     pub fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
-        let mut tasks = vec![task::spawn("security", Arc::clone(self).apply_changes())];
+        let mut tasks = vec![task::spawn_essential("security", Arc::clone(self).apply_changes())];
         for provider in &self.config.providers {
             let run = Arc::clone(self).run_provider(provider.clone());
             tasks.push(task::spawn(provider.name, run));

@@ -1,8 +1,10 @@
-//! Named tasks. A panic is logged with the task's name and counted.
+//! Named tasks. A panic is logged with the task's name and counted. A panic of an essential
+//! task or thread ends the process.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use tokio::runtime::Handle;
@@ -27,6 +29,40 @@ pub fn spawn_on<T: Send + 'static>(
 ) -> JoinHandle<T> {
     #[allow(clippy::disallowed_methods, reason = "all other code must call this function")]
     runtime.spawn(Named { name, future: Box::pin(future) })
+}
+
+/// Like [`spawn`], for a task that the node cannot work without. See [`Essential`].
+pub fn spawn_essential<T: Send + 'static>(
+    name: &'static str,
+    future: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
+    spawn(name, async move {
+        let _essential = Essential(name);
+        future.await
+    })
+}
+
+static EXIT_ON_ESSENTIAL_PANIC: AtomicBool = AtomicBool::new(false);
+
+/// Sets whether [`Essential`] ends the process. By default it does not, because many tests share
+/// one process.
+pub fn set_exit_on_essential_panic(exit: bool) {
+    EXIT_ON_ESSENTIAL_PANIC.store(exit, Ordering::Relaxed);
+}
+
+/// A guard that ends the process with exit code 1 if the named task or thread panics.
+///
+/// This skips the normal shutdown, which would store state that the panic may have left
+/// inconsistent. The next start recovers as after a crash.
+pub struct Essential<'a>(pub &'a str);
+
+impl Drop for Essential<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() && EXIT_ON_ESSENTIAL_PANIC.load(Ordering::Relaxed) {
+            tracing::error!(task = self.0, "exiting because an essential task has panicked");
+            std::process::exit(1);
+        }
+    }
 }
 
 /// Wraps a future to report its panic. The future is boxed, so that Tokio's task code is compiled

@@ -55,7 +55,7 @@ impl Hibernation {
             sockets: poller.get_ref().registry().try_clone()?,
             runtime: Handle::current(),
         });
-        task::spawn("hibernation", Arc::clone(&hibernation).watch_sockets(poller));
+        task::spawn_essential("hibernation", Arc::clone(&hibernation).watch_sockets(poller));
         Ok(hibernation)
     }
 

@@ -150,7 +150,7 @@ impl Listeners {
             tasks.push(task::spawn("certificate reload", reload));
         }
         for listener in self.listeners {
-            tasks.push(task::spawn("listener", listener.accept_loop(sessions.clone())));
+            tasks.push(task::spawn_essential("listener", listener.accept_loop(sessions.clone())));
         }
         tasks
     }

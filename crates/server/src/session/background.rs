@@ -31,17 +31,17 @@ const CLOCK_JUMP_PAGE_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) fn start(context: &Arc<Context>) -> Vec<JoinHandle<()>> {
     let mut tasks = vec![
-        task::spawn("session timers", session_timers(Arc::clone(context))),
-        task::spawn("keep-alive check", check_connections(Arc::clone(context))),
-        task::spawn("log monitor", monitor_log(Arc::clone(context))),
-        task::spawn("shared groups", groups::run(Arc::clone(context))),
-        task::spawn("permission changes", apply_permission_changes(Arc::clone(context))),
-        task::spawn("clock check", check_clock(Arc::clone(context))),
-        task::spawn("retained expiry", expire_retained(Arc::clone(context))),
+        task::spawn_essential("session timers", session_timers(Arc::clone(context))),
+        task::spawn_essential("keep-alive check", check_connections(Arc::clone(context))),
+        task::spawn_essential("log monitor", monitor_log(Arc::clone(context))),
+        task::spawn_essential("shared groups", groups::run(Arc::clone(context))),
+        task::spawn_essential("permission changes", apply_permission_changes(Arc::clone(context))),
+        task::spawn_essential("clock check", check_clock(Arc::clone(context))),
+        task::spawn_essential("retained expiry", expire_retained(Arc::clone(context))),
     ];
     if context.directory.is_some() {
-        tasks.push(task::spawn("session ownership", cluster::run(Arc::clone(context))));
-        tasks.push(task::spawn("unstored sessions", store_again(Arc::clone(context))));
+        tasks.push(task::spawn_essential("session ownership", cluster::run(Arc::clone(context))));
+        tasks.push(task::spawn_essential("unstored sessions", store_again(Arc::clone(context))));
     }
     tasks
 }

@@ -273,7 +273,8 @@ pub(super) async fn return_messages(
         finish_return(session).await;
         let context = Arc::clone(context);
         let returned = async move { return_all(&context, member).await };
-        session.group_return = Some(task::spawn("group return", returned));
+        // Essential: after a panic, the session would end with messages still in its queue.
+        session.group_return = Some(task::spawn_essential("group return", returned));
         finish_return(session).await;
     }
     forget(context, client_id);

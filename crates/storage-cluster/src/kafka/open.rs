@@ -16,6 +16,7 @@ use sluice_storage::{
     AddressedCopy, DataFormat, GroupDecision, LogItem, Peers, Position, StorageError, Table,
 };
 use sluice_telemetry::clock::wall_ms;
+use sluice_telemetry::task::Essential;
 use tokio::time::Instant;
 
 use super::admin::{RequiredTopic, TopicAdmin, TopicKind, await_broker};
@@ -505,13 +506,18 @@ fn is_stopped(phase: &AtomicU8) -> bool {
     phase.load(Ordering::Acquire) != RUNNING
 }
 
+/// Starts a thread that the node cannot work without.
 pub(super) fn spawn_thread(
     name: &str,
     run: impl FnOnce() + Send + 'static,
 ) -> Result<JoinHandle<()>, StorageError> {
+    let thread_name = name.to_owned();
     std::thread::Builder::new()
         .name(name.to_owned())
-        .spawn(run)
+        .spawn(move || {
+            let _essential = Essential(&thread_name);
+            run();
+        })
         .map_err(|error| StorageError::Unavailable(format!("cannot start thread {name}: {error}")))
 }
 

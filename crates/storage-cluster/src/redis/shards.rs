@@ -184,7 +184,7 @@ impl Shards {
 
     /// Starts a task that runs until [`Self::stop`] is called.
     pub(super) fn spawn(&self, name: &'static str, run: impl Future<Output = ()> + Send + 'static) {
-        task::spawn(name, self.stopped.clone().run_until_cancelled_owned(run));
+        task::spawn_essential(name, self.stopped.clone().run_until_cancelled_owned(run));
     }
 
     pub(super) fn stop(&self) {
