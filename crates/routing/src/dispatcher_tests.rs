@@ -82,7 +82,7 @@ pub(super) fn subscribe(
     subscriptions.apply(Position::default(), &row);
 }
 
-fn outbox_settings(client_id: &ClientId) -> delivery::OutboxSettings {
+pub(super) fn outbox_settings(client_id: &ClientId) -> delivery::OutboxSettings {
     delivery::OutboxSettings {
         client_id: client_id.clone(),
         version: ProtocolVersion::V311,
@@ -94,7 +94,7 @@ fn outbox_settings(client_id: &ClientId) -> delivery::OutboxSettings {
     }
 }
 
-fn delivery_config() -> delivery::Config {
+pub(super) fn delivery_config() -> delivery::Config {
     delivery::Config {
         write_buffer_high_bytes: 64 << 10,
         write_buffer_low_bytes: 32 << 10,

@@ -1,9 +1,10 @@
-//! Tests how a member returns messages to its shared group.
+//! Tests how messages move between a shared group and its members.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use sluice_delivery::SessionSnapshot;
+use sluice_delivery::{Outbox, OutboxSettings, SessionSnapshot};
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
     Durability, MessageRef, PacketIdRange, Position, QueueAppend, QueueEntry, QueueKey, SourceId,
@@ -12,7 +13,7 @@ use sluice_storage::{
 use sluice_storage_testing::cluster::Cluster;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
-use super::dispatcher_tests::{batch, subscribe};
+use super::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
 use super::{Dispatcher, GroupRedelivery, MemberQueue};
 
 const FILTER: &str = "$share/g/t";
@@ -72,4 +73,49 @@ async fn an_unsent_message_is_returned_after_a_cancelled_return() {
     let backlogs = cluster.backlogs();
     assert!(matches!(&backlogs[..], [(queue, 1)] if queue.contains(FILTER)), "{backlogs:?}");
     task.abort();
+}
+
+/// SHR-1: a message waits for the only member that is allowed to receive it. It must not be dropped
+/// if that member connects while the permissions of another member are being checked.
+#[tokio::test(start_paused = true)]
+async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
+    for connects_at_check in 0..2 {
+        // The test messages are old, and must not expire.
+        let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
+        let memory = Memory::new(config);
+        let dispatcher = Dispatcher::for_test(&memory.stores());
+        let [allowed, denied] = ["allowed", "denied"].map(|name| {
+            let client_id = ClientId::new(name);
+            let handle = dispatcher.session_handles.ensure(&client_id);
+            let session =
+                SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+            handle.set(session);
+            subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+            handle
+        });
+        dispatcher.subscriptions.advance(1);
+        let new_outbox = |settings: OutboxSettings| {
+            Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&dispatcher.queues))
+        };
+        let outbox = new_outbox(outbox_settings(allowed.client_id()));
+        let (connecting, checks) = (Arc::clone(&allowed), AtomicUsize::new(0));
+        let deny = move |_: &str| {
+            if checks.fetch_add(1, Ordering::Relaxed) == connects_at_check {
+                connecting.attach(1, Arc::clone(&outbox));
+            }
+            false
+        };
+        let mut settings = outbox_settings(denied.client_id());
+        settings.permissions = Some(Arc::new(deny));
+        denied.attach(1, new_outbox(settings));
+
+        let filter: Arc<str> = Arc::from(FILTER);
+        let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
+        dispatcher.backlogs.add_record(&filter, &backlog, Position::default());
+        queue_unsent_message(&dispatcher, &backlog).await;
+        let groups = GroupRedelivery::new(dispatcher.clone());
+        groups.deliver_backlogs().await.expect("the queues are available");
+        assert!(allowed.is_connected(), "check {connects_at_check}");
+        assert_eq!(dispatcher.queues.depth(&backlog), 1, "check {connects_at_check}");
+    }
 }
