@@ -502,8 +502,7 @@ impl Dispatcher {
                 let copy = self.backlog_copy(&message.message, CopyOrigin::Moved(moved_from));
                 plan.add(to, &message.message, copy);
             } else if is_denied {
-                // Keep the message if an offline member might be allowed to receive it.
-                if !self.has_offline_session(group) {
+                if !self.may_be_received_later(group, message) {
                     plan.dropped.push(message.seq);
                     count_dropped(DropReason::NotAuthorized, group, message);
                 }
@@ -576,13 +575,25 @@ impl Dispatcher {
         connected.peek().is_some() && !connected.any(|member| self.may_receive(member.key, topic))
     }
 
-    /// Whether a member is offline and has a persistent session. Its permissions are unknown until
-    /// it connects.
-    fn has_offline_session(&self, group: &Group<HandleId, SubscriptionEntry>) -> bool {
+    /// Whether any member might be allowed to receive a denied message. The permissions of an
+    /// offline member are unknown until it connects. This checks the connected members again,
+    /// because a member may have connected since [`Self::is_denied`].
+    fn may_be_received_later(
+        &self,
+        group: &Group<HandleId, SubscriptionEntry>,
+        message: &QueuedMessage,
+    ) -> bool {
+        let topic = message.message.view().topic;
         group.members().any(|member| {
-            let persistent =
-                self.session_handles.by_id(member.key).is_some_and(|handle| handle.is_persistent());
-            persistent && !self.is_connected(member.key)
+            let Some(handle) = self.session_handles.by_id(member.key) else { return false };
+            let session = handle.snapshot();
+            match session.outbox {
+                Some(outbox) => outbox.may_receive(topic),
+                None if self.is_connected_remotely(member.key) => {
+                    self.may_receive(member.key, topic)
+                }
+                None => session.persistent,
+            }
         })
     }
 
