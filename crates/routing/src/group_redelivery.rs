@@ -749,11 +749,12 @@ fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool
 
 #[cfg(test)]
 mod tests {
+    use sluice_delivery::{Outbox, OutboxSettings};
     use sluice_storage::{QueueAppend, QueueEntry, SourceId};
     use sluice_storage_testing::{Memory, MemoryConfig};
 
     use super::*;
-    use crate::dispatcher_tests::batch;
+    use crate::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
 
     /// In a cluster, a new coordinator can load an outdated delivery state, in which a moved
     /// message is still in the backlog. It must neither deliver it again, nor retry forever.
@@ -793,5 +794,57 @@ mod tests {
         dispatcher.execute(&from, plan()).await.expect("repeats the move");
         assert_eq!((queues.depth(&backlog), queues.depth(&member)), (0, 1));
         task.abort();
+    }
+
+    /// SHR-1: the permissions of an offline member are unknown. If it got a message that it is not
+    /// allowed to receive, it would drop the message when it reconnects.
+    #[tokio::test(start_paused = true)]
+    async fn a_member_that_disconnects_gets_no_more_messages_of_the_page() {
+        const FILTER: &str = "$share/g/t";
+        // The test messages are old, and must not expire.
+        let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
+        let memory = Memory::new(config);
+        let dispatcher = Dispatcher::for_test(&memory.stores());
+        let queues = &dispatcher.queues;
+        let connect = |settings: OutboxSettings| {
+            let client_id = settings.client_id.clone();
+            let outbox = Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(queues));
+            let handle = dispatcher.session_handles.ensure(&client_id);
+            let session =
+                SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+            handle.set(session);
+            handle.attach(1, Arc::clone(&outbox));
+            subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+            (handle, outbox)
+        };
+        let (leaving, outbox) = connect(outbox_settings(&ClientId::new("leaving")));
+        // The first member disconnects while the second one is checked for the second message.
+        let deny = move |_: &str| {
+            leaving.detach(&outbox);
+            false
+        };
+        let mut settings = outbox_settings(&ClientId::new("denied"));
+        settings.permissions = Some(Arc::new(deny));
+        connect(settings);
+
+        let backlog = QueueKey::DeviceGroup(FILTER.into());
+        queues.open(&backlog, 1).await.expect("the backlog opens");
+        let entry = |index| QueueEntry {
+            source: SourceId { incarnation: 1, position: Position::default(), index },
+            message: MessageRef::new(batch("waiting"), 0),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: Some(xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes())),
+        };
+        let entries = vec![entry(0), entry(1)];
+        let append = QueueAppend { queue: backlog.clone(), incarnation: 1, entries };
+        queues.append(vec![append]).await.expect("the messages are stored");
+        let page = queues.read(&backlog, 1, 0, PAGE_MESSAGES, PAGE_BYTES).await.expect("reads");
+        assert_eq!(page.messages.len(), 2);
+        let from = Arc::new(SourceQueue { queue: backlog, incarnation: 1, epoch: None });
+        let plan = dispatcher.plan(&from, &page.messages, None);
+        assert_eq!(plan.moved_seqs(), [page.messages[0].seq]);
+        assert!(plan.dropped.is_empty());
     }
 }
