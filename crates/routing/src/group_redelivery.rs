@@ -532,12 +532,8 @@ impl Dispatcher {
             Some(u64::MAX - self.remaining_capacity(member.key, capacities) as u64)
         };
         let state = |member: &GroupMember| {
-            let is_available = self.may_receive(member.key, topic)
-                && if waits_for_member {
-                    self.is_connected(member.key)
-                } else {
-                    self.remaining_capacity(member.key, capacities) > 0
-                };
+            let is_available = self.permission(member.key, topic) == Some(true)
+                && (waits_for_member || self.remaining_capacity(member.key, capacities) > 0);
             if is_available { MemberState::Available } else { MemberState::EXCLUDED }
         };
         let pick = self.pick_member(group, publisher, topic, Eligible::Available, &load, state);
@@ -585,16 +581,19 @@ impl Dispatcher {
     ) -> bool {
         let topic = message.message.view().topic;
         group.members().any(|member| {
-            let Some(handle) = self.session_handles.by_id(member.key) else { return false };
-            let session = handle.snapshot();
-            match session.outbox {
-                Some(outbox) => outbox.may_receive(topic),
-                None if self.is_connected_remotely(member.key) => {
-                    self.may_receive(member.key, topic)
-                }
-                None => session.persistent,
-            }
+            self.permission(member.key, topic).unwrap_or_else(|| {
+                self.session_handles.by_id(member.key).is_some_and(|handle| handle.is_persistent())
+            })
         })
+    }
+
+    /// Whether a member is allowed to receive the topic, or `None` if it is offline. Both come from
+    /// one snapshot, because the member can connect or disconnect at any time.
+    fn permission(&self, member: HandleId, topic: &str) -> Option<bool> {
+        match self.session_handles.by_id(member)?.snapshot().outbox {
+            Some(outbox) => Some(outbox.may_receive(topic)),
+            None => self.is_connected_remotely(member).then(|| self.may_receive(member, topic)),
+        }
     }
 
     fn has_connected_member(&self, group: &Group<HandleId, SubscriptionEntry>) -> bool {
