@@ -57,6 +57,7 @@ struct SessionBody {
     session_end_ts: Option<u64>,
     connected_at: Option<u64>,
     disconnected_at: Option<u64>,
+    /// The client's IP address. The field is spelled as in TBMQ.
     client_ip_adr: Option<String>,
     keep_alive_seconds: Option<u64>,
     subscriptions_count: usize,

@@ -9,7 +9,7 @@ use sluice_storage::{AppendCallback, AppendOutcome, QueueKey};
 use sluice_telemetry::{fail_point, metrics};
 
 use super::Outbox;
-use super::packet_ids::{InFlight, Stage};
+use super::packet_ids::Stage;
 use super::write_state::WriteState;
 
 /// The append ID for a reservation of packet ids. The appends that store PUBRECs have higher IDs,
@@ -90,7 +90,7 @@ impl Outbox {
         if !finished.is_empty()
             && let Some(cursor) = state.queue.as_deref_mut()
         {
-            // The call to `ack` below includes the send position.
+            // `queues.ack` below also tells storage how far the queue has been sent (`sent_below`).
             cursor.position_reported();
         }
         let queue = state
@@ -143,10 +143,10 @@ impl Outbox {
                 Self::finish_exchange(state, ack.id, acked);
             }
             (AckKind::Pubrec, Some(Stage::Pubrec)) => match entry {
-                // The message is in a durable queue, so PUBREL waits until the PUBREC is stored.
-                Some(InFlight { seq, .. }) if seq > 0 => {
+                // PUBREL waits until the PUBREC is stored.
+                Some(entry) if entry.is_queued() => {
                     state.ids.set_stage(ack.id, Stage::StoringPubrec);
-                    acked.received.push((ack.id, seq));
+                    acked.received.push((ack.id, entry.seq));
                 }
                 _ => {
                     state.ids.set_stage(ack.id, Stage::Pubcomp);
@@ -175,7 +175,7 @@ impl Outbox {
         if entry.credited {
             state.credit.release();
         }
-        if entry.seq > 0 {
+        if entry.is_queued() {
             acked.finished.push(entry.seq);
         }
     }

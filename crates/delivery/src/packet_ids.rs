@@ -39,6 +39,13 @@ pub(super) struct InFlight {
     pub credited: bool,
 }
 
+impl InFlight {
+    /// Whether the message is in the client's durable queue.
+    pub(super) fn is_queued(&self) -> bool {
+        self.seq > 0
+    }
+}
+
 /// The ids in flight, in a table that is indexed by an id's low bits. It grows until no two ids
 /// share a position (at most 65 536 entries), so each operation is one array access. The table is
 /// allocated on first use, and a large table is freed when it becomes empty.

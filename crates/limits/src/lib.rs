@@ -79,7 +79,7 @@ pub const DEFAULT_DELAYED_MESSAGES: usize = 10_000;
 pub const DEFAULT_DELAYED_BYTES: usize = 16 * KB * KB;
 /// Memory for delayed messages in excess of the high-water marks, summed over all sessions.
 pub const DEFAULT_DELAYED_TOTAL_BYTES: usize = 256 * KB * KB;
-/// Packets that a client may send before its CONNACK. With more, the connection is closed (MET-3).
+/// Packets that a client may send before its CONNACK. With more, it is refused (MET-3).
 pub const DEFAULT_PRE_CONNECT_PACKETS: usize = 1000;
 /// The broker's Receive Maximum (RM-1). If a client exceeds it, it gets DISCONNECT 0x93.
 pub const DEFAULT_RECEIVE_MAXIMUM: usize = 1000;
@@ -254,15 +254,20 @@ pub const IMPORTED_HASH_COST: u32 = 14;
 pub const IMPORTED_CREDENTIALS: usize = 1000;
 /// Size of a stored credential, blocked client or account. Larger ones are refused.
 pub const ENTITY_BYTES: usize = 64 * KB;
+/// Credentials with a regular expression for the common name: each is checked when a TLS client
+/// connects. Further ones are refused.
+pub const CN_EXPRESSIONS: usize = 1024;
 /// Blocked clients of type REGEX: each is checked at every CONNECT. Further ones are refused.
 pub const BLOCKED_EXPRESSIONS: usize = 1024;
 /// Blocked clients. Further ones are refused.
 pub const BLOCKED_CLIENTS: usize = 1_000_000;
-/// Entries in the list of unauthorized clients that administrators can view. Above this, the oldest
-/// entry is removed.
+/// Entries in the list of refused clients, which the REST API calls *unauthorized clients*. Above
+/// this, the oldest entry is removed.
 pub const UNAUTHORIZED_CLIENTS: usize = 10_000;
-/// How long an unauthorized client stays in the list, as in TBMQ.
+/// How long a refused client stays in the list, as in TBMQ.
 pub const UNAUTHORIZED_MS: u64 = 3 * 24 * 3600 * 1000;
+
+// === administration ===
 
 /// Accounts of administrators and viewers. Further ones are refused.
 pub const ACCOUNTS: usize = 1000;
@@ -276,9 +281,6 @@ pub const LOGIN_WINDOW_MS: u64 = 60_000;
 /// Addresses whose failed logins are counted. Above this, expired entries are removed, or all of
 /// them if none has expired.
 pub const LOGIN_SOURCES: usize = 10_000;
-/// Credentials with a regular expression for the common name: each is checked when a TLS client
-/// connects. Further ones are refused.
-pub const CN_EXPRESSIONS: usize = 1024;
 /// Entries in one page of a REST list. A request for more gets status 400.
 pub const PAGE_ENTRIES: usize = 1000;
 /// Paging through a sorted REST list reaches only this many entries. A request for later ones gets
@@ -324,7 +326,7 @@ const _: () = assert!(DEFAULT_QUEUE_MESSAGES <= QUEUE_MESSAGES_MAX);
 // The kernel's buffer must be small compared with the water marks, or they would have little
 // effect.
 const _: () = assert!(NOTSENT_LOWAT_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
-// The claim timeout expires first, so a CONNECT is answered within the other two timeouts.
+// If storage is slow, the claim timeout refuses a CONNECT before the other two timeouts expire.
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_CONNECT_TIMEOUT_MS);
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_APPEND_TIMEOUT_MS);
 // One address cannot occupy more than a quarter of the HTTP connections.

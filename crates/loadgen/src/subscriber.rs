@@ -15,9 +15,9 @@ pub(super) struct LoadSubscriber {
     run_tag: u32,
     version: Version,
     /// The number of the first publisher whose messages it receives.
-    first_source: u32,
-    /// One for each publisher whose messages it receives, starting with `first_source`.
-    sources: Vec<SequenceChecker>,
+    first_publisher: u32,
+    /// One for each publisher whose messages it receives, starting with `first_publisher`.
+    checkers: Vec<SequenceChecker>,
     /// One bit for each QoS 2 packet id between PUBREC and PUBREL. Empty before the first QoS 2
     /// message.
     unreleased: Vec<u64>,
@@ -26,9 +26,9 @@ pub(super) struct LoadSubscriber {
 impl LoadSubscriber {
     /// Creates a subscriber that expects the messages of `publishers`.
     pub(super) fn new(run_tag: u32, version: Version, publishers: Range<u32>) -> LoadSubscriber {
-        let first_source = publishers.start;
-        let sources = publishers.map(|_| SequenceChecker::default()).collect();
-        LoadSubscriber { run_tag, version, first_source, sources, unreleased: Vec::new() }
+        let first_publisher = publishers.start;
+        let checkers = publishers.map(|_| SequenceChecker::default()).collect();
+        LoadSubscriber { run_tag, version, first_publisher, checkers, unreleased: Vec::new() }
     }
 
     /// Processes a PUBLISH. Appends the acknowledgement to `out`.
@@ -52,16 +52,16 @@ impl LoadSubscriber {
             }
         }
         let stamp = publish.stamp().filter(|stamp| stamp.run_tag == self.run_tag);
-        let source = stamp.and_then(|stamp| {
-            let index = stamp.publisher.checked_sub(self.first_source)?;
-            Some((stamp, self.sources.get_mut(index as usize)?))
+        let expected = stamp.and_then(|stamp| {
+            let index = stamp.publisher.checked_sub(self.first_publisher)?;
+            Some((stamp, self.checkers.get_mut(index as usize)?))
         });
-        let Some((stamp, source)) = source else {
+        let Some((stamp, checker)) = expected else {
             tally.unrelated += 1;
             return Ok(());
         };
         let is_duplicate_allowed = publish.dup && (publish.qos == 1 || was_unreleased);
-        match source.observe(stamp.sequence) {
+        match checker.observe(stamp.sequence) {
             Observation::Duplicate if is_duplicate_allowed => {
                 tally.redelivered += 1;
                 return Ok(());

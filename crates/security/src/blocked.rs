@@ -221,7 +221,7 @@ impl BlockList {
     }
 
     /// Returns tombstones for blocks that expired at least `retention_ms` ago.
-    pub(super) fn expired_tombstones(&self, now_ms: u64, retention_ms: u64) -> Vec<Row> {
+    pub(super) fn tombstones_for_expired(&self, now_ms: u64, retention_ms: u64) -> Vec<Row> {
         let inner = self.inner.read();
         let is_outdated = |block: &&Arc<Block>| {
             block.expires_at_ms.is_some_and(|end_ms| end_ms.saturating_add(retention_ms) <= now_ms)
@@ -287,8 +287,8 @@ mod tests {
         let short = Block { expires_at_ms: Some(5), ..all[0].clone() };
         blocked.load(&short.encode()).expect("the row is valid");
         assert_eq!(find("c", None, None), None, "the block has expired");
-        assert_eq!(blocked.expired_tombstones(5 + 10, 11).len(), 0);
-        assert_eq!(blocked.expired_tombstones(5 + 10, 10), [tombstone(&short.id())]);
+        assert_eq!(blocked.tombstones_for_expired(5 + 10, 11).len(), 0);
+        assert_eq!(blocked.tombstones_for_expired(5 + 10, 10), [tombstone(&short.id())]);
         for one in &all {
             blocked.remove(&one.id());
         }

@@ -24,7 +24,7 @@ pub struct Config {
     pub credentials_file: Option<PathBuf>,
     pub hashing: HashingConfig,
     pub accounts: AccountsConfig,
-    /// Whether rejected clients are recorded for the administrator.
+    /// Whether refused clients are recorded for the administrator.
     pub record_unauthorized: bool,
     /// How long expired blocks remain in the list.
     pub expired_blocks_ttl: Duration,

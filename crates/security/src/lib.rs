@@ -76,7 +76,7 @@ pub use rules::{Action, AuthRules, Operation, Permissions, Rule, as_filter};
 pub use scram::ScramExchange;
 pub use unauthorized::UnauthorizedClient;
 
-/// How often expired blocks and old entries in the list of rejected clients are removed.
+/// How often expired blocks and old entries in the list of refused clients are removed.
 const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Authentication and access control. Shared by sessions and administration.
@@ -214,7 +214,7 @@ impl Security {
         self.unauthorized.purge(now_ms);
         let rows = self
             .blocked
-            .expired_tombstones(now_ms, self.config.expired_blocks_ttl.as_millis() as u64);
+            .tombstones_for_expired(now_ms, self.config.expired_blocks_ttl.as_millis() as u64);
         if !rows.is_empty() {
             let callback = Arc::new(WarnOnFailure("the deletion of expired blocks"));
             self.tables.put(rows, Durability::Durable, callback, 0);

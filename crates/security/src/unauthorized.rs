@@ -1,4 +1,4 @@
-//! Records rejected clients for the administrator: the latest attempt of each client, for three
+//! Records refused clients for the administrator: the latest attempt of each client, for three
 //! days, on this node. The list is lost when the node stops.
 
 use std::collections::{BTreeMap, HashMap};

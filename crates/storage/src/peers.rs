@@ -111,6 +111,7 @@ impl Peers {
         }
     }
 
+    /// Whether this run has been excluded from the cluster.
     pub fn is_fenced(&self) -> bool {
         self.fenced.borrow().is_some()
     }

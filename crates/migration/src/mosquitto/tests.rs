@@ -19,7 +19,8 @@ fn try_read(config: &str, files: &[(&str, &str)]) -> Result<Import, ImportError>
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text.replace('@', folder.path().to_str().unwrap())).unwrap();
     }
-    super::read(&folder.path().join("main"), 0)
+    let now_s = 0;
+    super::read(&folder.path().join("main"), now_s)
 }
 
 fn read(config: &str, files: &[(&str, &str)]) -> Import {

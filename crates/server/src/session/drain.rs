@@ -44,7 +44,7 @@ impl Sessions {
     pub async fn drain_when_requested(self, per_second: usize) {
         let mut draining = self.context.draining.subscribe();
         while draining.wait_for(|draining| *draining).await.is_ok() {
-            tracing::info!("draining: clients have to connect to other nodes");
+            tracing::info!("draining this node: refusing new clients and disconnecting the others");
             tokio::select! {
                 _ = draining.wait_for(|draining| !draining) => {}
                 () = self.drain(per_second) => {}
@@ -53,8 +53,8 @@ impl Sessions {
         }
     }
 
-    /// Never returns, because a client whose handshake was in progress can still be registered
-    /// after the others were disconnected.
+    /// Disconnects all clients, and repeats this until it is cancelled: a client whose handshake
+    /// was in progress can still be registered after the others were disconnected.
     async fn drain(&self, per_second: usize) {
         tokio::time::sleep(LOAD_BALANCER_DELAY).await;
         loop {

@@ -22,6 +22,8 @@ const UNSUBSCRIBE: u8 = 0xa2;
 const UNSUBACK: u8 = 0xb0;
 const DISCONNECT: u8 = 0xe0;
 
+const INBOUND_BUDGET_BYTES: usize = 1 << 20;
+
 /// The body of an MQTT 5 CONNECT with Clean Start for the client `a`.
 const CLEAN_START: [u8; 14] = [0, 4, b'M', b'Q', b'T', b'T', 5, 0x02, 0, 0, 0, 0, 1, b'a'];
 /// The body of a DISCONNECT with a Session Expiry Interval of 0.
@@ -34,10 +36,10 @@ struct SlowCopies {
     is_slow: fn(&AddressedCopy) -> bool,
 }
 
-/// Starts a node whose log delays the records that contain a slow copy.
+/// Starts a node whose log delays a record if `is_slow` is true for one of its message copies.
 fn slow_node(delay: Duration, is_slow: fn(&AddressedCopy) -> bool) -> Node {
     let memory = Memory::new(MemoryConfig::default());
-    Node::with_log(memory, config(1 << 20), Duration::ZERO, |log| {
+    Node::with_log(memory, config(INBOUND_BUDGET_BYTES), Duration::ZERO, |log| {
         Arc::new(SlowCopies { log, delay, is_slow })
     })
 }
@@ -104,7 +106,7 @@ async fn join_group(node: &Node, id: u8) -> Client {
 /// the client then resumes it, only the other member receives the message.
 #[tokio::test(start_paused = true)]
 async fn a_message_returned_by_a_refused_clean_start_is_delivered_once() {
-    let delay = config(1 << 20).claim_timeout * 3 / 2;
+    let delay = config(INBOUND_BUDGET_BYTES).claim_timeout * 3 / 2;
     let node = slow_node(delay, is_move);
     let mut first = join_group(&node, b'a').await;
     let mut publisher = node.connect(5, b'p').await;
@@ -124,7 +126,7 @@ async fn a_message_returned_by_a_refused_clean_start_is_delivered_once() {
 /// just before it is deleted.
 #[tokio::test(start_paused = true)]
 async fn a_clean_start_waits_for_a_message_that_moves_to_its_session() {
-    let delay = config(1 << 20).claim_timeout / 4;
+    let delay = config(INBOUND_BUDGET_BYTES).claim_timeout / 4;
     let node = slow_node(delay, is_move);
     let _tasks = node.sessions.start();
     for id in [b'a', b'b'] {
@@ -150,7 +152,7 @@ async fn a_clean_start_waits_for_a_message_that_moves_to_its_session() {
 #[tokio::test(start_paused = true)]
 async fn a_former_member_that_has_reconnected_returns_its_messages() {
     let pause = Duration::from_millis(100);
-    let node = Node::new(1 << 20);
+    let node = Node::new(INBOUND_BUDGET_BYTES);
     let mut first = join_group(&node, b'a').await;
     let mut publisher = node.connect(5, b'p').await;
     publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, b'm']).await;
@@ -240,7 +242,7 @@ async fn a_crash_loses_no_message_of_a_former_member_that_is_being_removed() {
 /// ends. The remaining member receives the message.
 #[tokio::test(start_paused = true)]
 async fn a_former_member_returns_a_message_that_was_moving_to_it() {
-    let delay = config(1 << 20).claim_timeout / 4;
+    let delay = config(INBOUND_BUDGET_BYTES).claim_timeout / 4;
     let node = slow_node(delay, is_move);
     let mut ending = join_group(&node, b'a').await;
     let mut publisher = node.connect(5, b'p').await;
@@ -257,7 +259,8 @@ async fn a_former_member_returns_a_message_that_was_moving_to_it() {
     leaving.expect(UNSUBACK).await;
     leaving.send(DISCONNECT, &[]).await;
     leaving.expect_end().await;
-    // If the task started earlier, it would wait for the lock of the session that ends.
+    // If the task that returns messages started earlier, it would wait for the lock of the session
+    // that ends.
     let _tasks = node.sessions.start();
     tokio::time::sleep(delay * 3).await;
     assert_eq!(node.connect(5, b'b').await.receive().await, b'm');
