@@ -296,6 +296,19 @@ mod tests {
     }
 
     #[test]
+    fn a_line_break_does_not_evade_a_regular_expression() {
+        let blocked = BlockList::default();
+        for target in [MatchTarget::ByClientId, MatchTarget::ByUsername] {
+            blocked.set(Arc::new(block(BlockType::Regex, ".*bad-.*", Some(target))));
+        }
+        for name in ["bad-1\n", "\nbad-1"] {
+            assert!(blocked.find(name, None, None, 5).is_some(), "client ID {name:?}");
+            assert!(blocked.find("c", Some(name), None, 5).is_some(), "user name {name:?}");
+        }
+        assert!(blocked.find("good\n", Some("good\n"), None, 5).is_none());
+    }
+
+    #[test]
     fn two_spellings_of_an_address_are_independent_blocks() {
         let blocks =
             ["10.1.2.3", "::ffff:10.1.2.3"].map(|ip| block(BlockType::IpAddress, ip, None));
