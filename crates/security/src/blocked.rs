@@ -13,7 +13,7 @@ use sluice_limits as limits;
 use sluice_storage::{Position, Row, StorageError, Table, TableObserver};
 use tokio::sync::Notify;
 
-use super::credential::{anchored_regex, decode, encode};
+use super::credential::{blocking_regex, decode, encode};
 
 /// Limits the size of one write. The next purge deletes the remaining blocks.
 const MAX_TOMBSTONES_PER_PURGE: usize = 1000;
@@ -59,7 +59,7 @@ impl Block {
                 Some(format!("{:?} is not an IP address", self.value))
             }
             (BlockType::Regex, None) => Some("regexMatchTarget is required for type REGEX".into()),
-            (BlockType::Regex, Some(_)) => anchored_regex(&self.value).err(),
+            (BlockType::Regex, Some(_)) => blocking_regex(&self.value).err(),
             (BlockType::ClientId | BlockType::Username | BlockType::IpAddress, _) => None,
         }
     }
@@ -118,7 +118,7 @@ impl BlockList {
         let id = block.id();
         self.remove(&id);
         let expression = match block.kind {
-            BlockType::Regex => anchored_regex(&block.value).ok(),
+            BlockType::Regex => blocking_regex(&block.value).ok(),
             BlockType::ClientId | BlockType::Username | BlockType::IpAddress => None,
         };
         let mut inner = self.inner.write();

@@ -284,11 +284,22 @@ pub(super) fn unsupported_expression(text: &str, error: &regex::Error) -> String
 
 /// Compiles a regular expression that has to match the whole text. Its size is limited.
 pub(super) fn anchored_regex(text: &str) -> Result<regex::Regex, String> {
+    compile_anchored(text, false)
+}
+
+/// Like [`anchored_regex`], but a dot also matches a line break. Otherwise, a client could evade a
+/// block by adding a line break to its name.
+pub(super) fn blocking_regex(text: &str) -> Result<regex::Regex, String> {
+    compile_anchored(text, true)
+}
+
+fn compile_anchored(text: &str, dot_matches_new_line: bool) -> Result<regex::Regex, String> {
     if text.len() > limits::RULE_BYTES {
         return Err(format!("a regular expression is longer than {} bytes", limits::RULE_BYTES));
     }
     let build = |text: &str| {
         regex::RegexBuilder::new(text)
+            .dot_matches_new_line(dot_matches_new_line)
             .size_limit(limits::EXPRESSIONS_BYTES)
             .dfa_size_limit(limits::EXPRESSIONS_BYTES)
             // The anchors and the group that are added below take two more levels.
