@@ -487,6 +487,27 @@ mod tests {
         }
     }
 
+    /// Otherwise, anybody could lock out all clients with three CONNECT packets per second.
+    #[tokio::test]
+    async fn a_url_that_is_too_long_is_not_a_failure_of_the_service() {
+        let url = "http://localhost/?user=${username}".into();
+        let config = HttpConfig {
+            service: HttpClientConfig { url, ..Default::default() },
+            content_type: "application/json".into(),
+            max_parallel: 1,
+            ..HttpConfig::default()
+        };
+        let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
+        let peer = PeerIdentity::default();
+        let long = "%".repeat(30_000);
+        let username = Some(long.as_str());
+        let attempt = ConnectAttempt { client_id: "c", username, password: None, peer: &peer };
+        for _ in 0..limits::SERVICE_FAILURES {
+            assert!(matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_))));
+        }
+        assert_eq!(*provider.circuit_breaker.lock(), CircuitBreaker::Closed(0));
+    }
+
     /// Whether a request waits for the service. The circuit breaker refuses a request at once.
     async fn is_sent(request: impl Future) -> bool {
         timeout(Duration::ZERO, request).await.is_err()
