@@ -17,7 +17,9 @@ use request::RequestTemplate;
 use serde::Deserialize;
 use sha2::Sha256;
 use sluice_limits::{self as limits, KB};
-use sluice_outbound::{HttpClient, HttpClientConfig, HttpResponse, OutboundTlsConfig, Pem};
+use sluice_outbound::{
+    HttpClient, HttpClientConfig, HttpResponse, OutboundTlsConfig, Pem, RequestError,
+};
 use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
 use sluice_telemetry::{Throttle, clock, metrics};
@@ -255,6 +257,11 @@ impl HttpAuthenticator {
         let headers = content_type.map(|value| (CONTENT_TYPE, value)).into_iter().collect();
         let body = Bytes::from(body.unwrap_or_default());
         let result = self.client.request(method, path, headers, body).await;
+        if matches!(result, Err(RequestError::InvalidPath)) {
+            // The client's values made the URL too long, so nothing was sent. If this counted as a
+            // failure, any client could open the circuit breaker.
+            return Err("the URL is too long or invalid".into());
+        }
         let result = result.map_err(|error| error.to_string());
         let mut circuit_breaker = self.circuit_breaker.lock();
         match &result {
