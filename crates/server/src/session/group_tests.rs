@@ -265,3 +265,34 @@ async fn a_former_member_returns_a_message_that_was_moving_to_it() {
     tokio::time::sleep(delay * 3).await;
     assert_eq!(node.connect(5, b'b').await.receive().await, b'm');
 }
+
+/// The periodic work of the task also runs while every pass delivers messages of another group.
+#[tokio::test(start_paused = true)]
+async fn a_busy_backlog_does_not_postpone_the_removal_of_an_unused_one() {
+    let delay = Duration::from_secs(1);
+    let node = slow_node(delay, is_move);
+    let mut ending = node.connect(5, b'a').await;
+    ending.send(SUBSCRIBE, &[&[0, 1, 0, 0, 10][..], b"$share/h/t", &[1]].concat()).await;
+    ending.expect(SUBACK).await;
+    for mut member in [ending, join_group(&node, b'b').await] {
+        member.send(DISCONNECT, &[]).await;
+        member.expect_end().await;
+    }
+    let mut publisher = node.connect(5, b'p').await;
+    publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, b'm']).await;
+    publisher.expect(PUBACK).await;
+    tokio::time::sleep(delay * 2).await;
+    let unused = QueueKey::DeviceGroup("$share/h/t".into());
+    assert_eq!(node.sessions.context.queues.depth(&unused), 1);
+    let _new = node.connect_with(5, &CLEAN_START).await;
+    let _busy = node.connect(5, b'b').await;
+
+    let _tasks = node.sessions.start();
+    // New messages reach the backlog during each move, so the next pass delivers again.
+    for packet_id in 2..10 {
+        publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, packet_id, 0, b'm']).await;
+        publisher.expect(PUBACK).await;
+        tokio::time::sleep(delay * 2 / 5).await;
+    }
+    assert_eq!(node.sessions.context.queues.depth(&unused), 0);
+}
