@@ -52,6 +52,14 @@ pub(super) async fn run(context: Arc<Context>) {
     let mut last_cleanup = started;
     let mut last_retry = started;
     loop {
+        if last_cleanup.elapsed() >= CLEANUP_INTERVAL {
+            context.groups.remove_unused_backlogs().await;
+            last_cleanup = Instant::now();
+        }
+        if last_retry.elapsed() >= DENIED_RETRY_INTERVAL {
+            context.groups.retry_denied();
+            last_retry = Instant::now();
+        }
         let wait = match deliver_waiting(&context).await {
             Ok(Pass::Delivered) => {
                 pause = MIN_RETRY_PAUSE;
@@ -65,14 +73,6 @@ pub(super) async fn run(context: Arc<Context>) {
                 STORAGE_RETRY_PAUSE
             }
         };
-        if last_cleanup.elapsed() >= CLEANUP_INTERVAL {
-            context.groups.remove_unused_backlogs().await;
-            last_cleanup = Instant::now();
-        }
-        if last_retry.elapsed() >= DENIED_RETRY_INTERVAL {
-            context.groups.retry_denied();
-            last_retry = Instant::now();
-        }
         tokio::select! {
             biased;
             () = context.groups.changed() => {
