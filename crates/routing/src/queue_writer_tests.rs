@@ -26,6 +26,7 @@ struct SlowQueues {
     /// The number of messages in each write.
     writes: Mutex<Vec<usize>>,
     next_removal_fails: AtomicBool,
+    next_read_fails: AtomicBool,
 }
 
 impl DurableQueues for SlowQueues {
@@ -62,6 +63,9 @@ impl DurableQueues for SlowQueues {
         max_messages: usize,
         max_bytes: usize,
     ) -> BoxFuture<'_, Result<Page, StorageError>> {
+        if self.next_read_fails.swap(false, Ordering::Relaxed) {
+            return Box::pin(async { Err(StorageError::Unavailable("no answer".into())) });
+        }
         self.queues.read(queue, incarnation, after, max_messages, max_bytes)
     }
 
@@ -147,6 +151,7 @@ async fn writer(memory: &Memory) -> (Arc<QueueWriter>, Dispatcher, Arc<SlowQueue
         permits: [Semaphore::new(0), Semaphore::new(0)],
         writes: Mutex::default(),
         next_removal_fails: AtomicBool::new(false),
+        next_read_fails: AtomicBool::new(false),
     });
     let dispatcher = Dispatcher { queues: Arc::clone(&slow) as _, ..Dispatcher::for_test(&stores) };
     (Arc::clone(&dispatcher.queue_writer), dispatcher, slow)
@@ -246,4 +251,25 @@ async fn a_group_backlog_is_not_empty_before_its_messages_are_stored() {
     writer.wait_stored(&queue).await;
     let page = slow.read(&queue, incarnation, 0, 99, 1 << 20).await.unwrap();
     assert_eq!(page.messages.len(), 1);
+}
+
+/// A backlog that cannot be read does not stall the backlogs after it.
+#[tokio::test(start_paused = true)]
+async fn a_storage_error_in_one_backlog_does_not_end_the_pass() {
+    let memory = Memory::new(MemoryConfig::default());
+    let (writer, dispatcher, slow) = writer(&memory).await;
+    let member = ClientId::new("member");
+    connect_and_discard_output(&dispatcher, &member);
+    for filter in ["$share/g/t", "$share/h/t"] {
+        subscribe(&dispatcher.subscriptions, &member, filter, QoS::AtLeastOnce);
+        let filter: Arc<str> = Arc::from(filter);
+        let to = QueueKey::DeviceGroup(Arc::clone(&filter));
+        dispatcher.backlogs.add_record(&filter, &to, Position::default());
+    }
+    writer.mark_routed(&dispatcher.progress, 1);
+
+    slow.next_read_fails.store(true, Ordering::Relaxed);
+    let groups = GroupRedelivery::new(dispatcher.clone());
+    groups.deliver_backlogs().await.expect_err("the first backlog cannot be read");
+    assert_eq!(dispatcher.backlogs.nonempty().len(), 1, "the second one was found to be empty");
 }
