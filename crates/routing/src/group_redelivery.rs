@@ -229,14 +229,28 @@ impl GroupRedelivery {
     /// * `Some(true)` if any message has left a backlog,
     /// * `Some(false)` if messages are waiting, but none could be delivered yet,
     /// * `None` if no message waits for a connected member.
+    ///
+    /// An error in one backlog must not delay the others, so this fails only instead of returning
+    /// `None`. The next call tries that backlog again.
     pub async fn deliver_backlogs(&self) -> Result<Option<bool>, StorageError> {
         let mut moved = None;
+        let mut last_error = None;
         for backlog in self.dispatcher.backlogs.nonempty() {
             if self.dispatcher.coordinates(&backlog.filter) {
-                moved = moved.max(self.dispatcher.deliver_backlog(&backlog).await?);
+                match self.dispatcher.deliver_backlog(&backlog).await {
+                    Ok(result) => moved = moved.max(result),
+                    Err(error) => {
+                        let group = &*backlog.filter;
+                        tracing::debug!(group, %error, "cannot deliver a backlog; will retry");
+                        last_error = Some(error);
+                    }
+                }
             }
         }
-        Ok(moved)
+        match (moved, last_error) {
+            (None, Some(error)) => Err(error),
+            _ => Ok(moved),
+        }
     }
 
     /// Whether any backlog holds messages that no connected member is allowed to receive.

@@ -114,7 +114,17 @@ async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
             has_waited_for_assigned = true;
             wait_for_assigned_messages(context).await;
         }
-        if !return_messages_of_offline_member(context, &client_id, has_left).await? {
+        let returned = return_messages_of_offline_member(context, &client_id, has_left).await;
+        // An error in one queue must not stall the other members and the backlogs.
+        let is_done = returned.unwrap_or_else(|error| {
+            tracing::debug!(
+                client_id = client_id.as_str(),
+                %error,
+                "cannot return the messages of an offline member; will retry"
+            );
+            false
+        });
+        if !is_done {
             members_busy = true;
             let later = Instant::now() + STORAGE_RETRY_PAUSE;
             context.group_members.offline.lock().entry(client_id).and_modify(|at| *at = later);
