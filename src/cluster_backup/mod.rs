@@ -233,6 +233,7 @@ fn write_returned(
     groups: &GroupQueues,
 ) -> Result<(), BackupError> {
     for (group, message) in returned.take()? {
+        // The backup has no member of this group, so a restored node would delete its backlog.
         let Some(backlog) = groups.get(&group) else { continue };
         let view = message.view();
         let queued = QueuedMessage {
