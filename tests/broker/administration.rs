@@ -460,5 +460,9 @@ fn the_rest_api_supports_https_and_certificate_reload() {
         assert!(body.contains(key), "{body}");
     }
     assert!(next.connect(https, None).is_some() && next.connect(port, None).is_some());
+    broker.eventually("the failed reload is in the audit log", |_| {
+        let (_, log) = send_https(&next, "GET", "/api/audit-log", token, "").unwrap();
+        log.contains("certificates reloaded with errors")
+    });
     before.ping();
 }
