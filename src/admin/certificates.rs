@@ -59,7 +59,11 @@ async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<CertificatesBody> 
 async fn reload(State(api): State<Arc<Api>>, by: Administrator) -> Result<StatusCode, ApiError> {
     let certificates = api.certificates.clone();
     let result = tokio::task::spawn_blocking(move || certificates.reload()).await?;
-    result.map_err(|errors| ApiError::invalid(errors.join("; ")))?;
+    if let Err(errors) = result {
+        // The listeners whose files are valid now use them.
+        by.log_change("certificates reloaded with errors", "");
+        return Err(ApiError::invalid(errors.join("; ")));
+    }
     by.log_change("certificates reloaded", "");
     Ok(StatusCode::OK)
 }
