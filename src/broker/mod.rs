@@ -224,7 +224,7 @@ impl Broker {
         let admin = task::spawn("admin", admin.run(stop_admin.clone()));
         let stop_integrations = CancellationToken::new();
         let run = Arc::clone(node.integrations()).run(stop_integrations.clone());
-        let integrations = task::spawn("integrations", run);
+        let integrations = task::spawn_essential("integrations", run);
         for (listener, address) in addresses {
             let listener = listener.text();
             tracing::info!(listener, %address, "listening for MQTT connections");

@@ -401,6 +401,8 @@ impl ApplicationLog {
 
     /// Saves the state until there are no more changes.
     async fn save_changes(self: Arc<Self>, context: LogContext) {
+        // After a panic, `is_running` would stay set, so the state would never be saved again.
+        let _essential = task::Essential("application log");
         loop {
             let (waiters, value) = {
                 let mut pending = self.pending_save.lock();
