@@ -254,17 +254,8 @@ impl Integrations {
         status: Arc<SharedStatus>,
         stop: CancellationToken,
     ) {
-        while !stop.is_cancelled() {
-            let Err(error) = self.try_run(&stored, &status, &stop).await else { return };
-            let name = &stored.integration.name;
-            let error = error.to_string();
-            tracing::warn!(integration = name, error, "integration failed; will retry");
-            status.set_state(IntegrationState::Failed { error });
-            tokio::select! {
-                () = tokio::time::sleep(RESTART_DELAY) => {}
-                () = stop.cancelled() => {}
-            }
-        }
+        let attempt = || self.try_run(&stored, &status, &stop);
+        restart_on_failure(&stored.integration.name, &status, &stop, attempt).await;
     }
 
     async fn try_run(
@@ -676,6 +667,25 @@ impl Integrations {
     }
 }
 
+/// Repeats `attempt` until it succeeds or `stop` is cancelled, and shows its failures in `status`.
+async fn restart_on_failure<F: Future<Output = Result<(), IntegrationError>>>(
+    name: &str,
+    status: &SharedStatus,
+    stop: &CancellationToken,
+    mut attempt: impl FnMut() -> F,
+) {
+    while !stop.is_cancelled() {
+        let Err(error) = attempt().await else { return };
+        let error = error.to_string();
+        tracing::warn!(integration = name, error, "integration failed; will retry");
+        status.set_state(IntegrationState::Failed { error });
+        tokio::select! {
+            () = tokio::time::sleep(RESTART_DELAY) => {}
+            () = stop.cancelled() => {}
+        }
+    }
+}
+
 /// A valid draft.
 struct Prepared {
     integration: Integration,
@@ -737,6 +747,7 @@ fn without_secrets(integration: &Integration) -> Integration {
 
 #[cfg(test)]
 mod tests {
+    use sluice_storage::RetentionLimits;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;
 
@@ -756,5 +767,29 @@ mod tests {
             assert_eq!(first_worker.try_recv(), Err(TryRecvError::Closed));
         });
         third.task.await.expect("the first worker had ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_panicking_integration_fails_and_restarts_with_backoff() {
+        let (status, stop) = (SharedStatus::default(), CancellationToken::new());
+        let started = tokio::time::Instant::now();
+        let mut starts_s = Vec::new();
+        let attempt = || {
+            starts_s.push(started.elapsed().as_secs());
+            let number = starts_s.len();
+            async move {
+                if number == 8 {
+                    // A long run resets the delay.
+                    tokio::time::sleep(Duration::from_secs(100)).await;
+                }
+                assert_eq!(number, 9, "on purpose");
+                Ok(())
+            }
+        };
+        restart_on_failure("name", &status, &stop, attempt).await;
+        assert_eq!(starts_s, [0, 1, 3, 7, 15, 31, 61, 91, 192]);
+        let limits = RetentionLimits { max_bytes: 1, max_age: Duration::ZERO };
+        let state = status.view(limits).expect("it has a state").state;
+        assert!(matches!(state, IntegrationState::Failed { .. }), "{state:?}");
     }
 }
