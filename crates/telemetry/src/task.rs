@@ -1,9 +1,10 @@
 //! Named tasks. A panic is logged with the task's name and counted. A panic of an essential
 //! task or thread ends the process.
 
-use std::future::Future;
+use std::any::Any;
+use std::future::{Future, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
@@ -65,6 +66,24 @@ impl Drop for Essential<'_> {
     }
 }
 
+/// Runs `future` in the current task. If it panics, reports the panic and returns `None`.
+pub async fn catch_panic<T>(name: &'static str, future: impl Future<Output = T>) -> Option<T> {
+    let mut future = pin!(future);
+    poll_fn(|cx| match catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))) {
+        Ok(poll) => poll.map(Some),
+        Err(payload) => {
+            report_panic(name, &*payload);
+            Poll::Ready(None)
+        }
+    })
+    .await
+}
+
+fn report_panic(name: &str, payload: &(dyn Any + Send)) {
+    metrics::TASK_PANICS.inc();
+    tracing::error!(task = name, "task panicked: {}", panic_text(payload));
+}
+
 /// Wraps a future to report its panic. The future is boxed, so that Tokio's task code is compiled
 /// once per output type instead of once per future.
 struct Named<T> {
@@ -80,8 +99,7 @@ impl<T> Future for Named<T> {
         match catch_unwind(AssertUnwindSafe(|| self.future.as_mut().poll(cx))) {
             Ok(poll) => poll,
             Err(payload) => {
-                metrics::TASK_PANICS.inc();
-                tracing::error!(task = self.name, "task panicked: {}", panic_text(&*payload));
+                report_panic(self.name, &*payload);
                 resume_unwind(payload)
             }
         }

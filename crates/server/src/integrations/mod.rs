@@ -27,6 +27,7 @@ use sluice_storage::{IntegrationProgress, Position, StorageError, TableStore};
 use sluice_telemetry::metrics::{IntegrationMetrics, observe_integrations};
 use sluice_telemetry::{clock, task};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::inbox::SessionInbox;
@@ -45,6 +46,8 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before restarting an integration that has failed, for example because storage was
 /// unavailable.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// After each panic, the delay doubles up to this maximum. A run that lasts longer resets it.
+const PANIC_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for requests in progress when an integration stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connection test may take. It is longer than the default timeouts of the targets, so
@@ -674,13 +677,25 @@ async fn restart_on_failure<F: Future<Output = Result<(), IntegrationError>>>(
     stop: &CancellationToken,
     mut attempt: impl FnMut() -> F,
 ) {
+    let mut panic_delay = Duration::ZERO;
     while !stop.is_cancelled() {
-        let Err(error) = attempt().await else { return };
-        let error = error.to_string();
+        let started = Instant::now();
+        // Targets run third-party code, such as CEL, so a panic must not end the process.
+        let (error, delay) = match task::catch_panic("integration", attempt()).await {
+            Some(Ok(())) => return,
+            Some(Err(error)) => (error.to_string(), RESTART_DELAY),
+            None => {
+                if started.elapsed() > PANIC_DELAY_MAX {
+                    panic_delay = Duration::ZERO;
+                }
+                panic_delay = (2 * panic_delay).clamp(RESTART_DELAY, PANIC_DELAY_MAX);
+                ("the integration has panicked; see the node's log".to_owned(), panic_delay)
+            }
+        };
         tracing::warn!(integration = name, error, "integration failed; will retry");
         status.set_state(IntegrationState::Failed { error });
         tokio::select! {
-            () = tokio::time::sleep(RESTART_DELAY) => {}
+            () = tokio::time::sleep(delay) => {}
             () = stop.cancelled() => {}
         }
     }
@@ -772,7 +787,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_panicking_integration_fails_and_restarts_with_backoff() {
         let (status, stop) = (SharedStatus::default(), CancellationToken::new());
-        let started = tokio::time::Instant::now();
+        let started = Instant::now();
         let mut starts_s = Vec::new();
         let attempt = || {
             starts_s.push(started.elapsed().as_secs());

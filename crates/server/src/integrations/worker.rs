@@ -283,8 +283,12 @@ impl Worker {
         sent: Result<(usize, SendResult), JoinError>,
     ) -> Result<(), StorageError> {
         let (index, SendResult { completed, completed_bytes, unsent, error }) =
-            sent.map_err(|error| {
-                StorageError::Unavailable(format!("the integration's task failed: {error}"))
+            sent.map_err(|error| match error.try_into_panic() {
+                // `restart_on_failure` reports the panic, and delays the restart.
+                Ok(payload) => std::panic::resume_unwind(payload),
+                Err(error) => {
+                    StorageError::Unavailable(format!("the integration's task failed: {error}"))
+                }
             })?;
         let send_queue = &mut self.send_queues[index];
         send_queue.is_sending = false;
