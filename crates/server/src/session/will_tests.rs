@@ -1,10 +1,15 @@
 //! Tests Wills when storage accepts table rows but rejects messages, and after a crash.
 
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use sluice_mqtt::ClientId;
+use sluice_telemetry::{ListenerKind, task};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 
 use super::tests::{Client, DISCONNECT, Node, SUBSCRIBE};
+use super::{IncomingConnection, PeerInfo};
 
 /// Longer than the pause between retries, shorter than the non-zero session expiry in these tests.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
@@ -175,4 +180,44 @@ async fn a_removal_during_the_grace_period_ends_the_session_at_once() {
     assert_eq!(node.sessions.remove("w", None).await, Ok(()));
     assert_eq!(node.sessions.view("w").await, None);
     assert_eq!(subscriber.receive().await, b'1');
+}
+
+struct PanickingReader;
+
+impl AsyncRead for PanickingReader {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        _: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        panic!("on purpose")
+    }
+}
+
+/// QTA-6.
+#[tokio::test(start_paused = true)]
+async fn a_panic_of_the_session_task_publishes_the_will_and_ends_the_session() {
+    let node = Node::new(1 << 20);
+    let mut subscriber = node.connect(5, b's').await;
+    subscriber.subscribe().await;
+    let (mut client, read) = tokio::io::duplex(1 << 16);
+    let read = read.chain(PanickingReader);
+    let peer =
+        PeerInfo { listener: ListenerKind::Tcp, address: None, may_be_remote: false, tls: None };
+    let incoming = IncomingConnection::new(peer, 1 << 20, tokio::time::Instant::now() + GRACE);
+    let sessions = node.sessions.clone();
+    let serve = async move { sessions.serve(read, tokio::io::sink(), incoming).await };
+    let session_task = task::spawn("session", serve);
+    // An MQTT 3.1.1 CONNECT with a clean session, and a Will with QoS 1 on the topic `t`.
+    let mut connect = vec![0x10, 19, 0, 4, b'M', b'Q', b'T', b'T', 4, 0x0E, 0, 0];
+    connect.extend([0, 1, b'w', 0, 1, b't', 0, 1, b'1']);
+    client.write_all(&connect).await.expect("the connection is open");
+    tokio::time::sleep(QUIET_PERIOD).await;
+    assert_eq!((node.sessions.connected(), node.sessions.total()), (2, 2));
+
+    drop(client);
+    assert!(session_task.await.expect_err("the next read panics").is_panic());
+    assert_eq!(subscriber.receive().await, b'1');
+    tokio::time::sleep(QUIET_PERIOD).await;
+    assert_eq!((node.sessions.connected(), node.sessions.total()), (1, 1));
 }
