@@ -20,6 +20,7 @@ use sluice_mqtt::codec::{
 use sluice_security::ScramExchange;
 use sluice_telemetry::{CountGuard, Throttle, metrics};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -130,7 +131,7 @@ where
         packet_memory: None,
         acks: Vec::new(),
         reauthentication: None,
-        tracker_token,
+        tracker_token: Some(tracker_token),
         _connected: CountGuard::new(&metrics::CONNECTED_SESSIONS),
         _encrypted: is_encrypted.then(|| CountGuard::new(&metrics::CONNECTED_SSL_SESSIONS)),
     };
@@ -167,8 +168,8 @@ struct SessionTask {
     acks: Vec<ClientAck>,
     /// An exchange of AUTH packets in progress.
     reauthentication: Option<Box<ScramExchange>>,
-    /// The shutdown of the node waits until this is dropped.
-    tracker_token: TaskTrackerToken,
+    /// The shutdown of the node waits until this is dropped. `None` once the connection has ended.
+    tracker_token: Option<TaskTrackerToken>,
     /// These guards count the connection in the gauges of connected sessions.
     _connected: CountGuard,
     _encrypted: Option<CountGuard>,
@@ -485,7 +486,7 @@ impl SessionTask {
         lifecycle::disconnected(&self.context, &self.conn, end).await;
         // The writer gives up if the peer does not read.
         drop(timeout(LAST_PACKET_TIMEOUT, self.conn.outbox.closed()).await);
-        drop(self.tracker_token);
+        self.tracker_token = None;
         if end.reason().is_some() {
             linger(&mut read).await;
         }
@@ -502,6 +503,35 @@ impl SessionTask {
             }
             _ => end,
         }
+    }
+}
+
+impl Drop for SessionTask {
+    /// Ends the connection after a panic. Otherwise, the session would stay connected, keep its
+    /// permits, and never publish its Will. A new task does the work, because it has to wait, and
+    /// because a second panic during unwinding would abort the process.
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        let Some(tracker_token) = self.tracker_token.take() else { return };
+        let Ok(runtime) = Handle::try_current() else { return };
+        let context = Arc::clone(&self.context);
+        let conn = Arc::clone(&self.conn);
+        let inbound = self.inbound.take();
+        sluice_telemetry::task::spawn_on(&runtime, "session cleanup", async move {
+            let end = conn.end_reason().unwrap_or(EndReason::Server(ReasonCode::UnspecifiedError));
+            log_disconnect(&context, &conn, end);
+            conn.end(end);
+            conn.outbox.close(None);
+            lifecycle::disconnected(&context, &conn, end).await;
+            metrics::CLIENT_DISCONNECTS.inc();
+            // This comes last, because the panic may have left the batch inconsistent.
+            if let Some(mut inbound) = inbound {
+                inbound.abandon();
+            }
+            drop(tracker_token);
+        });
     }
 }
 
