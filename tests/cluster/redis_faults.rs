@@ -113,6 +113,38 @@ async fn refused_writes_are_not_lost() {
     }
 }
 
+/// STO-7: the user may call scripts, but not the commands in them.
+#[tokio::test]
+async fn writes_that_an_acl_denies_in_a_script_are_not_lost() {
+    for denied in ["-get", "-rpush"] {
+        let server = RedisServer::start();
+        let redis = Redis::connect(server.settings()).await.unwrap();
+        let (queue, queues) = (client("c"), redis.queues());
+        fill(&redis, &queue, 2).await;
+        assert_eq!(server.command(&["ACL", "SETUSER", "default", denied]), "OK");
+        let appended = queues.append(vec![copy(&queue, 2, "2")]).await;
+        assert!(matches!(appended, Err(StorageError::Unavailable(_))), "{denied}: {appended:?}");
+
+        assert_eq!(server.command(&["ACL", "SETUSER", "default", "+@all"]), "OK");
+        queues.append(vec![copy(&queue, 2, "2")]).await.unwrap();
+        assert_eq!(texts(&*queues, &queue).await, ["0", "1", "2"]);
+    }
+}
+
+/// Redis does not undo the writes of a failed script. Each repetition of this one would remove
+/// another message.
+#[tokio::test]
+async fn a_script_that_fails_after_a_write_is_not_repeated() {
+    let server = RedisServer::start();
+    let redis = Redis::connect(server.settings()).await.unwrap();
+    let (queue, queues) = (client("c"), redis.queues());
+    fill(&redis, &queue, 3).await;
+    assert_eq!(server.command(&["ACL", "SETUSER", "default", "-set"]), "OK");
+    queues.remove_entries(&queue, 1, &[1]).await.unwrap();
+    let length = "return redis.call('LLEN', redis.call('KEYS', '*}l')[1])";
+    assert_eq!(server.command(&["EVAL", length, "0"]), "2");
+}
+
 #[tokio::test]
 async fn missing_scripts_are_loaded_again() {
     let server = RedisServer::start();

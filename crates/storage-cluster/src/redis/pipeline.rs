@@ -611,3 +611,41 @@ async fn wait_for_replica(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn classify(error: &str) -> Reply {
+        Reply::new(redis::parse_redis_value(format!("-{error}\r\n").as_bytes()).unwrap())
+    }
+
+    /// Redis 6 reports every error in a script with the code ERR.
+    fn from_redis_6(error: &str) -> Reply {
+        classify(&format!("ERR Error running script (call to f_89b2): @user_script:104: {error}"))
+    }
+
+    #[test]
+    fn refusals_inside_a_script_are_retried() {
+        let demoted = from_redis_6("-READONLY You can't write against a read only replica.");
+        assert!(matches!(demoted, Reply::TryAgain { must_reconnect: true, .. }), "{demoted:?}");
+        for reply in [
+            from_redis_6("-OOM command not allowed when used memory > 'maxmemory'."),
+            from_redis_6("The user executing the script can't run this command or subcommand"),
+            from_redis_6("Lua script attempted to access a non local key in a cluster node"),
+            classify("ERR ACL failure in script: No permissions script: on @user_script:33."),
+        ] {
+            assert!(matches!(reply, Reply::TryAgain { .. }), "{reply:?}");
+        }
+    }
+
+    #[test]
+    fn damage_is_not_retried() {
+        for reply in [
+            from_redis_6("WRONGTYPE Operation against a key holding the wrong kind of value"),
+            from_redis_6("SLUICE a script failed after a write: ACL failure in script"),
+        ] {
+            assert!(matches!(reply, Reply::Failed(_)), "{reply:?}");
+        }
+    }
+}
