@@ -349,6 +349,21 @@ fn pack_seqs(seqs: &[u64]) -> Vec<u8> {
     packed
 }
 
+/// Parts of the errors with which Redis refuses a command, also inside a script, until the cluster
+/// recovers or an operator intervenes.
+const REFUSALS: [&str; 7] = [
+    // Redis lacks memory, disk space or replicas.
+    "OOM ",
+    "MISCONF ",
+    "NOREPLICAS ",
+    // An ACL denies the command: up to Redis 7.0, and in later versions and Valkey.
+    "The user executing the script can't",
+    "ACL failure in script",
+    // Redis Cluster is moving the slot, or is down.
+    "non local key",
+    "cluster is down",
+];
+
 /// A Redis reply, classified by what the caller must do next.
 #[derive(Debug)]
 pub(super) enum Reply {
@@ -382,9 +397,11 @@ impl Reply {
             Some(ServerErrorKind::ClusterDown | ServerErrorKind::TryAgain) => {
                 Self::TryAgain { reason, must_reconnect: false }
             }
-            // An operator must free memory or disk space, or add replicas. The error can also come
-            // from a command inside a script.
-            _ if ["OOM ", "MISCONF ", "NOREPLICAS "].iter().any(|code| reason.contains(code)) => {
+            // A script has found damage, or has failed after a write (`lua/core.lua`).
+            _ if reason.contains("SLUICE ") => Self::Failed(StorageError::Damaged(reason)),
+            // Redis 6 reports every error in a script with the code ERR.
+            _ if reason.contains("-READONLY ") => Self::TryAgain { reason, must_reconnect: true },
+            _ if REFUSALS.iter().any(|text| reason.contains(text)) => {
                 Self::TryAgain { reason, must_reconnect: false }
             }
             // The script itself raised this error.

@@ -24,9 +24,25 @@
 -- ARGV[1] is the identity, ARGV[2] the incarnation.
 -- Functions that are rarely needed are defined after the common case: defining one costs time in
 -- every call.
-local pack, unpack_at, sub, call = struct.pack, struct.unpack, string.sub, redis.call
+local pack, unpack_at, sub = struct.pack, struct.unpack, string.sub
 local FORM = '<Bc8c8c8I6I6I6I4I4HHHHH'
 local ZERO = '\0\0\0\0\0\0\0\0'
+
+-- Redis does not undo the writes of a failed script, so repeating it could duplicate or remove
+-- entries. The node never retries a call whose error contains "SLUICE".
+local has_written = false
+local function call(command, ...)
+  if not has_written then
+    has_written = command ~= 'GET' and command ~= 'LRANGE' and command ~= 'LINDEX' and
+      command ~= 'HGET' and command ~= 'HKEYS'
+    return redis.call(command, ...)
+  end
+  local reply = redis.pcall(command, ...)
+  if type(reply) == 'table' and reply.err then
+    error('SLUICE a script failed after a write: ' .. reply.err)
+  end
+  return reply
+end
 
 -- Returns nil if there is no queue, or, unless `any` is set, if it has a different incarnation.
 local function load(any)
