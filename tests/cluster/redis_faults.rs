@@ -145,6 +145,24 @@ async fn a_script_that_fails_after_a_write_is_not_repeated() {
     assert_eq!(server.command(&["EVAL", length, "0"]), "2");
 }
 
+/// Redis evicts the list of a full queue, but not its meta string. The queue must keep new
+/// messages. With a lower limit, the script must not search forever for entries to drop.
+#[tokio::test]
+async fn a_full_queue_recovers_from_the_eviction_of_its_list() {
+    for queue_limit in [3, 1] {
+        let server = RedisServer::start();
+        let queue = client("c");
+        fill(&Redis::connect(server.settings()).await.unwrap(), &queue, 3).await;
+        let evict = "return redis.call('DEL', redis.call('KEYS', '*}l')[1])";
+        server.command(&["EVAL", evict, "0"]);
+        let settings = RedisSettings { queue_limit, ..server.settings() };
+        let redis = Redis::connect(settings).await.unwrap();
+        let queues = redis.queues();
+        queues.append(vec![copy(&queue, 3, "3")]).await.unwrap();
+        assert_eq!(all(&*queues, &queue).await, [(4, "3".to_owned(), false)]);
+    }
+}
+
 #[tokio::test]
 async fn missing_scripts_are_loaded_again() {
     let server = RedisServer::start();
