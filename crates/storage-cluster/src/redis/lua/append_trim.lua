@@ -9,8 +9,17 @@ if #m.early_pubrecs > 0 then
     end
   end
 end
+local stored
 for at = 7 + skipped, #ARGV, 1000 do
-  call('RPUSH', KEYS[2], unpack(ARGV, at, math.min(at + 999, #ARGV)))
+  stored = call('RPUSH', KEYS[2], unpack(ARGV, at, math.min(at + 999, #ARGV)))
+end
+-- If Redis has evicted the list, it contains only the entries appended since then. Forget the
+-- others. Otherwise, the code below would drop the new entries instead, or never finish.
+if stored < m.next - m.base then
+  m.base, m.depth = m.next - stored, m.parked
+  for _, entry in ipairs(call('LRANGE', KEYS[2], 0, -1)) do
+    if entry ~= '' then m.depth = m.depth + 1 end
+  end
 end
 local dropped, expired = 0, 0
 -- An entry that may be in flight counts as dropped only if it is never acknowledged.
