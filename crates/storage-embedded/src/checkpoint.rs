@@ -290,7 +290,7 @@ impl Checkpointer {
             progress.synced = Instant::now();
             progress.synced_to = applied;
             progress.unsynced = false;
-            progress.retention.floor = applied.min(committed);
+            progress.retention.checkpointed_below = applied.min(committed);
         }
         self.remove_segments(&mut progress.retention, must_sync)
     }

@@ -39,7 +39,7 @@ const SWEEP_STEP_BYTES: usize = 4 << 20;
 #[derive(Debug, Default)]
 pub(super) struct RetentionProgress {
     /// A synced checkpoint covers the log below this offset.
-    pub(super) floor: u64,
+    pub(super) checkpointed_below: u64,
     copying: Option<SegmentCopy>,
     sweep: RelocatedSweep,
     /// While a backup is running, this protects the segments that it needs.
@@ -69,9 +69,9 @@ struct RelocatedSweep {
 }
 
 impl RetentionProgress {
-    pub(super) fn new(floor: u64, relocated_bytes: u64) -> Self {
+    pub(super) fn new(checkpointed_below: u64, relocated_bytes: u64) -> Self {
         let sweep = RelocatedSweep { added_bytes: relocated_bytes, ..RelocatedSweep::default() };
-        Self { floor, copying: None, sweep, hold: Weak::new() }
+        Self { checkpointed_below, copying: None, sweep, hold: Weak::new() }
     }
 
     /// Makes the next checkpoint copy the current segment from the beginning. After an error,
@@ -84,7 +84,7 @@ impl RetentionProgress {
     /// No segment that ends above this offset can be removed.
     fn removable_below(&self) -> u64 {
         let needed_from = self.hold.upgrade().map_or(u64::MAX, |hold| hold.needed_from());
-        self.floor.min(needed_from)
+        self.checkpointed_below.min(needed_from)
     }
 }
 
@@ -93,8 +93,8 @@ fn total_bytes(segments: &[SegmentInfo]) -> u64 {
 }
 
 impl Checkpointer {
-    /// Removes segments below `retention.floor` that are no longer needed. `checkpoint_synced` is
-    /// true if this checkpoint has just written all queues to the database and synced it.
+    /// Removes the oldest segments that are no longer needed. `checkpoint_synced` is true if this
+    /// checkpoint has just written all queues to the database and synced it.
     pub(super) fn remove_segments(
         &self,
         retention: &mut RetentionProgress,
@@ -115,7 +115,7 @@ impl Checkpointer {
             let next = segments.get(1).filter(|next| next.base <= retention.removable_below());
             let Some(end) = next.map(|next| next.base) else { break };
             // Use the segment's own end. A power failure can leave a gap before the next segment,
-            // and chunks may still point to the frames that were lost there.
+            // and queues may still point to the frames that were lost there.
             let range = segments[0].base..segments[0].end;
             if !self.prepare_removal(range, excess, retention, &mut database_synced)? {
                 break;
@@ -171,8 +171,8 @@ impl Checkpointer {
 
     /// Reports segments that were found damaged at startup, if queues need them.
     pub(super) fn report_damaged_segments(&self) {
-        let needed = self.wal.damage().iter().filter(|one| self.may_point_into(&one.offsets));
-        needed.for_each(|one| self.damage.report(&one.what));
+        let needed = self.wal.damage().iter().filter(|part| self.may_point_into(&part.offsets));
+        needed.for_each(|part| self.damage.report(&part.what));
     }
 
     fn may_point_into(&self, range: &Range<u64>) -> bool {
@@ -186,21 +186,21 @@ impl Checkpointer {
     /// batch, in ascending order. This includes entries acknowledged since the last checkpoint,
     /// because a crash would restore them.
     fn needed_messages(&self, range: &Range<u64>) -> Result<Vec<(u64, u32)>, StorageError> {
-        let mut records = Vec::new();
+        let mut queues = Vec::new();
         for shard in self.queues.shards() {
             for queue in shard.lock().queues.values() {
                 if let Some(keys) = queue.chunks().pointing_into(range.start, range.end) {
-                    records.push((queue.meta.number, keys, queue.stored_floor()));
+                    queues.push((queue.meta.number, keys, queue.stored_floor()));
                 }
             }
         }
         let mut pointers = AHashSet::new();
         let mut damage = Vec::new();
-        for (number, keys, floor) in records {
+        for (number, keys, first_unacked) in queues {
             visit_stored_chunks(&*self.database, number, keys, &mut damage, &mut |seq, entry| {
                 if let MessageLocation::Pointer { offset, index } = entry.location
                     && range.contains(&offset)
-                    && seq >= floor
+                    && seq >= first_unacked
                 {
                     pointers.insert((offset, index));
                 }

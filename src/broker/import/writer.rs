@@ -1,5 +1,6 @@
-//! Writes the rows, messages and queues of an import. It takes the place of the dispatcher: it
-//! reads the log, and adds the messages to their queues.
+//! Writes the rows, messages and queues of an import, or of a restored cluster backup. The broker
+//! is not running, so this module does the work of the dispatcher: it reads the log, and adds the
+//! messages to their queues.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +36,8 @@ pub(super) struct ImportWriter {
     stores: Stores,
     node: NodeId,
     consumer: Box<dyn LogConsumer>,
-    /// The encoded dispatcher state that each commit stores. Only a restore changes it.
+    /// The encoded dispatcher state that each commit stores. It changes only when the backup of a
+    /// cluster is restored (see [`Self::replace_backlogs`]).
     dispatcher_state: Vec<u8>,
     /// All records before this position have been processed.
     position: Position,
@@ -162,7 +164,8 @@ impl ImportWriter {
         Ok(())
     }
 
-    /// Appends an empty record, which increases the next incarnation and causes a commit.
+    /// Appends an empty record, and processes it. This causes a commit, and raises
+    /// [`Self::next_incarnation`], which is the end of the log.
     pub(super) async fn advance_log(&mut self) -> Result<(), BoxError> {
         self.put_record(Vec::new()).await
     }
@@ -319,7 +322,8 @@ impl ImportWriter {
         batch.finish()
     }
 
-    /// Appends the messages that the dispatcher has to route, and then the row `last`.
+    /// Appends the messages that the dispatcher has to route, and then the row `last`, which marks
+    /// the import as complete.
     pub(super) async fn finish(mut self, last: Row) -> Result<(), BoxError> {
         if self.unreleased.is_empty() {
             return self.put(vec![last]).await;

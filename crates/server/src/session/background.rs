@@ -39,7 +39,7 @@ pub(super) fn start(context: &Arc<Context>) -> Vec<JoinHandle<()>> {
         task::spawn_essential("clock check", check_clock(Arc::clone(context))),
         task::spawn_essential("retained expiry", expire_retained(Arc::clone(context))),
     ];
-    if context.directory.is_some() {
+    if context.is_cluster() {
         tasks.push(task::spawn_essential("session ownership", cluster::run(Arc::clone(context))));
         tasks.push(task::spawn_essential("unstored sessions", store_again(Arc::clone(context))));
     }

@@ -63,7 +63,7 @@ async fn claim_exclusively(
 
     // Step 9: store the claim. From here on, the older connection appends nothing to the log.
     let mut row = request.claim_row(&context.node.0);
-    if context.directory.is_some() {
+    if context.is_cluster() {
         row.client = Some(Box::new(request.client_details()));
     }
     let claim = claim_session(context, &request.client_id, &mut locked, row, deadlines)

@@ -204,6 +204,11 @@ impl Context {
         });
     }
 
+    /// Whether this node is part of a cluster, even if it is currently the only node.
+    pub(super) fn is_cluster(&self) -> bool {
+        self.directory.is_some()
+    }
+
     /// Stores rows without waiting for the result. If that fails, logs that `what` could not be
     /// stored.
     pub(super) fn put(&self, rows: Vec<Row>, what: &'static str) {
@@ -214,7 +219,7 @@ impl Context {
     /// write is retried. A single node only logs the failure, because it does not read the row
     /// until it restarts.
     pub(super) fn put_session(&self, client_id: &ClientId, row: Row, retry_info: UnstoredRow) {
-        if self.directory.is_none() {
+        if !self.is_cluster() {
             return self.put(vec![row], "a session's row");
         }
         let unstored = Arc::clone(&self.unstored_sessions);

@@ -97,6 +97,7 @@ async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
     let offline: Vec<ClientId> =
         context.group_members.offline.lock().iter().filter_map(due).collect();
     for client_id in offline {
+        // A member that has unsubscribed returns its messages even if nobody can take them yet.
         let has_left = context.group_members.left.lock().contains(&client_id);
         if has_left {
             // Until the dispatcher has read the UNSUBSCRIBE, it may assign further messages.
@@ -238,7 +239,7 @@ pub(super) fn must_return_messages(
     }
     // An empty queue proves nothing: assigned messages can still be on their way through the log.
     let handle = context.session_handles.by_client(client_id.as_str());
-    let may_have_messages = context.directory.is_some()
+    let may_have_messages = context.is_cluster()
         || handle.is_some_and(|handle| handle.is_persistent())
         || context.queues.depth(&session.queue(client_id)) > 0;
     may_have_messages
@@ -274,7 +275,7 @@ pub(super) async fn return_messages(
     session: &mut Session,
 ) {
     let member = MemberQueue { session_ended: true, ..member_queue(client_id, session) };
-    if context.directory.is_some() {
+    if context.is_cluster() {
         return_all(context, member).await;
     } else {
         // Messages are moved by appending records to the log. These appends cannot be cancelled,

@@ -91,7 +91,7 @@ impl Sessions {
         let client_id = integration_client(id);
         let mut locked = self.context.registry.lock(&client_id).await;
         // A single node cannot lose a session to another node, so it claims the session only once.
-        let is_cluster = self.context.directory.is_some();
+        let is_cluster = self.context.is_cluster();
         if is_cluster || locked.session().is_none() {
             let node = &self.context.node.0;
             let offline_since_ms = Some(clock::wall_ms());

@@ -221,7 +221,7 @@ pub(super) fn remove(context: &Arc<Context>, client_id: &ClientId, locked: &mut 
 
 /// Deletes everything that belongs to a session: subscriptions, queue, QoS 2 exchanges, row.
 fn end_session(context: &Context, client_id: &ClientId, session: &Session) {
-    if context.directory.is_some() {
+    if context.is_cluster() {
         // In a cluster, every node deletes its local state for the session when it reads this row,
         // unless a newer claim precedes the row in the log.
         store_end(context, client_id, session.epoch);

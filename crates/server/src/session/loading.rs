@@ -28,7 +28,7 @@ const MAX_WAITING_PAGES: usize = 8;
 /// then on. Clients that were connected when the process ended have `will_grace` to reconnect
 /// before their Wills are published.
 pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), StorageError> {
-    let is_cluster = context.directory.is_some();
+    let is_cluster = context.is_cluster();
     let mut first_error = Ok(());
     // Rows to write after loading: disconnect times, and deletions of stale subscriptions.
     let mut corrections = Vec::new();

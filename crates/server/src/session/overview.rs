@@ -163,7 +163,7 @@ impl Sessions {
         let conn = session.conn.as_deref();
         // In a cluster, the queues of offline DEVICE clients are not open.
         let knows_depth =
-            conn.is_some() || session.application.is_some() || self.context.directory.is_none();
+            conn.is_some() || session.application.is_some() || !self.context.is_cluster();
         let depth = || self.context.queues.depth(&session.queue(client_id));
         SessionView {
             subscriptions: self.subscriptions_count(client_id),

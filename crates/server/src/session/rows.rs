@@ -49,7 +49,7 @@ pub(super) struct SessionRow {
     pub(super) epoch: u64,
     /// The node that the client is or was connected to.
     pub(super) node: String,
-    /// The protocol level, combined with flags such as [`APPLICATION`].
+    /// The protocol level in the low four bits, and flags such as [`APPLICATION`] in the high four.
     version: u8,
     /// Session Expiry Interval in seconds. With 0, the session ends with its connection.
     pub(super) expiry_s: u32,
@@ -366,9 +366,11 @@ fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
     Some(SessionRow { command: Some(command), ..known })
 }
 
-/// Validates a row from the log against the previous one, and returns the row to store, or `None`
-/// if it is invalid. A claim is evaluated with its log offset as the epoch. A tombstone is always
-/// valid. Any other row is valid only if it has the epoch of the newest claim.
+/// Decides what a row from a cluster's log does to its session, whose current row is `before`.
+/// Returns the row to store, or `None` if the row has no effect.
+///
+/// A claim is evaluated with its log offset as the epoch. A tombstone always takes effect. Any
+/// other row takes effect only if it has the epoch of the newest claim.
 pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Option<ResolvedRow> {
     let known = before.and_then(|value| SessionRow::decode(value).ok());
     let Some(value) = &row.value else { return Some(ResolvedRow { row, claimed: None }) };

@@ -47,7 +47,7 @@ impl Sessions {
             let Some(session) = locked.session() else {
                 // In a cluster, every node keeps these ids, and the node that resumes the session
                 // uses them.
-                if self.context.directory.is_none() {
+                if !self.context.is_cluster() {
                     self.context.dedup.remove_session(&client_id, incarnation);
                 }
                 continue;

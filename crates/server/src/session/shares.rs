@@ -1,5 +1,8 @@
-//! Lists shared groups for administrators, and manages their [`SharedSubscription`] records. Such a
-//! record contains the settings for one or more groups. It is also called a *share* or an *entity*.
+//! Lists shared groups for administrators, and manages their [`SharedSubscription`] records.
+//!
+//! A *group* exists while clients subscribe to its `$share/…` filter. A *share* is an optional
+//! record that an administrator creates to configure one or more groups. The REST API and the user
+//! documentation call a share an "entity", or simply a "shared subscription".
 
 use std::sync::Arc;
 
@@ -17,10 +20,10 @@ const MAX_NAME_BYTES: usize = 255;
 /// effect.
 const MAX_PARTITIONS: u64 = 1000;
 
-/// A request to create or change a shared subscription.
+/// A request to create or change a share.
 #[derive(Clone, Debug, Default)]
 pub struct ShareDraft {
-    /// The shared subscription to change, or `None` to create a new one.
+    /// The ID of the share to change, or `None` to create a new one.
     pub id: Option<String>,
     pub name: String,
     pub filter: String,
@@ -29,7 +32,7 @@ pub struct ShareDraft {
     pub policy: Option<String>,
 }
 
-/// Why a shared subscription was not created, changed or deleted.
+/// Why a share was not created, changed or deleted.
 #[derive(Debug, thiserror::Error)]
 pub enum ShareError {
     #[error("shared subscription not found")]
@@ -112,8 +115,7 @@ impl ShareDraft {
 }
 
 impl Sessions {
-    /// Returns the shared subscriptions that were created with the REST API, in no particular
-    /// order.
+    /// Returns all shares, in no particular order.
     pub fn shares(&self) -> Vec<Arc<SharedSubscription>> {
         self.context.subscriptions.shared().all()
     }
@@ -122,8 +124,8 @@ impl Sessions {
         self.context.subscriptions.shared().get(id)
     }
 
-    /// Creates a shared subscription, or changes the name and policy of an existing one. The change
-    /// applies from the next message.
+    /// Creates a share, or changes the name and policy of an existing one. The change applies from
+    /// the next message.
     pub async fn save_share(
         &self,
         draft: ShareDraft,
@@ -154,7 +156,7 @@ impl Sessions {
         shares.get(&share.id).ok_or(ShareError::Storage)
     }
 
-    /// Deletes a shared subscription that has no members.
+    /// Deletes a share. Fails if any group that it applies to has members.
     pub async fn delete_share(&self, id: &str) -> Result<(), ShareError> {
         let shares = self.context.subscriptions.shared();
         let _guard = shares.writes.lock().await;

@@ -70,7 +70,7 @@ impl SubscribeHandler<'_> {
     fn durability(&self) -> Durability {
         // In a cluster, all subscriptions are durable, because nodes that start later must find
         // them, too.
-        let durable = self.conn.persistent || self.context.directory.is_some();
+        let durable = self.conn.persistent || self.context.is_cluster();
         if durable { Durability::Durable } else { Durability::Unsynced }
     }
 

@@ -51,6 +51,7 @@ impl TableStore for MemoryTables {
 
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
         let mut state = self.engine.state.lock();
+        // `load` has returned the subscriptions as of the last commit, so apply the later ones now.
         if table == Table::Subscriptions {
             let (commit_offset, _) = state.commit;
             let uncommitted = state.routing_rows_from(commit_offset).into_iter();

@@ -120,7 +120,7 @@ impl Inbound {
         let window = AckWindow::new(context, conn);
         Self {
             limiter: PublishLimiter::new(&context.limits, &conn.client_id, resends),
-            prepends_pubrel: resumed && context.directory.is_some(),
+            prepends_pubrel: resumed && context.is_cluster(),
             context: Arc::clone(context),
             conn: Arc::clone(conn),
             publisher: Arc::new(Publisher {
@@ -317,8 +317,9 @@ impl Inbound {
             return Err(v3_error);
         }
         if exchange == Some(ExchangeState::InDoubt) {
-            // The first copy may be in the log, and the client sends no PUBREL after an error. The
-            // exchange stays in doubt until the release is stored, so a failure disconnects.
+            // The first copy may be in the log. The client sends no PUBREL after an error, so store
+            // one on its behalf. If that append fails, the exchange stays in doubt, and the client
+            // is disconnected.
             self.add_release_to_batch(id);
         }
         let kind = ack_of(publish.qos);
@@ -476,6 +477,7 @@ impl Inbound {
         retained: &[usize],
         bytes: usize,
     ) -> u64 {
+        // Some engines store the table rows of retained messages separately from the batch.
         let has_separate_rows =
             !retained.is_empty() && !self.context.log.supports_append_retaining();
         let append_id = self.window.push(Append {
@@ -485,6 +487,7 @@ impl Inbound {
             qos0_messages: current.qos0_messages,
             bytes,
             exchanges: current.exchanges,
+            // Separate rows are a second append, which reports its outcome under the same ID.
             pending_outcomes: if has_separate_rows { 2 } else { 1 },
             retained: messages_at(batch, retained).collect(),
             charge: current.charge,

@@ -117,6 +117,7 @@ impl KafkaApplicationTopics {
             // If the topic name contains a hash instead of the client id, the delivery state cannot
             // be found. It then stays in Redis, where it takes about a hundred bytes.
             let queue = QueueKey::Application(ClientId::new(owner));
+            // Redis refuses a change with an outdated epoch, so use the highest one.
             let session = SessionRef { queue, incarnation, epoch: u64::MAX };
             self.0.context.states.remove(&session).await?;
         }
