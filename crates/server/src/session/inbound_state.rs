@@ -16,8 +16,9 @@ pub(super) enum ExchangeState {
     /// PUBREL is being stored. A repeated PUBREL gets its PUBCOMP once the first one is stored.
     Releasing,
     /// It is unknown whether the PUBLISH, or the table row for its retained message, is in the log.
-    /// A repeated PUBLISH is stored again, and the dispatcher drops the second copy. It can be
-    /// rejected only after a PUBREL record has freed its packet id.
+    /// A repeated PUBLISH is stored again, and the dispatcher drops the second copy. To reject
+    /// the repeated PUBLISH, Sluice first stores a PUBREL on the client's behalf. Otherwise, the
+    /// dispatcher could drop the next message with this packet id as a duplicate.
     InDoubt,
     /// A repeated PUBLISH is being stored, because the outcome of the first was in doubt, or
     /// because it has the RETAIN flag.

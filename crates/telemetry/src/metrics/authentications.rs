@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 
 use super::Counter;
 
-/// The name of the metric family. SCRAM, which is not a provider, has its series in the catalogue.
+/// The name of the metric family. The series for SCRAM are an exception: they are in the catalogue.
 pub(super) const FAMILY: &str = "authentications_total";
 
 static PROVIDERS: Mutex<Vec<&'static Authentications>> = Mutex::new(Vec::new());
