@@ -57,7 +57,7 @@ impl ApiError {
     }
 
     pub(super) fn forbidden() -> Self {
-        Self::new(StatusCode::FORBIDDEN, "accounts with the role VIEWER cannot make changes")
+        Self::new(StatusCode::FORBIDDEN, "this request requires the role ADMINISTRATOR, not VIEWER")
     }
 
     pub(super) fn storage() -> Self {
