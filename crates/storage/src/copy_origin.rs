@@ -60,7 +60,8 @@ impl AddressedCopy {
         }
     }
 
-    /// The hash of the filter of the message's shared group, if it has one.
+    /// The hash of the filter of the message's shared group, if it has one. For a refused copy that
+    /// belongs to no group, this is the hash of the client ID (see [`GroupDecision::group`]).
     pub fn group(&self) -> Option<u64> {
         match &self.origin {
             CopyOrigin::Retained => None,

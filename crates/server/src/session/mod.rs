@@ -2,8 +2,8 @@
 //!
 //! The listener passes in a byte stream. The session task appends the client's messages to the log,
 //! passes acknowledgements to the client's outbox, and stores its session and subscriptions. It
-//! does not write to the socket itself, and does not match messages with subscriptions. The broker
-//! starts and stops this module.
+//! does not match messages with subscriptions. Only the handshake writes to the socket directly, to
+//! send an AUTH challenge or to refuse the client. The broker starts and stops this module.
 //!
 //! To follow a client through the code, read ARCHITECTURE.md, starting at "Life of a CONNECT". The
 //! table below lists only the main modules. Each imports only modules on the same or a lower line,
