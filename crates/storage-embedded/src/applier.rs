@@ -84,7 +84,8 @@ impl FrameApplier {
         Ok(())
     }
 
-    /// `unsynced` rows (see `Durability::Unsynced`) reach the observer, but not the database.
+    /// `unsynced` rows (see `Durability::Unsynced`) are passed to the `TableObserver`, but are not
+    /// stored in the database.
     fn apply_rows(&mut self, offset: u64, rows: &Arc<[Row]>, unsynced: bool) {
         let mut has_retained = false;
         for row in rows.iter() {

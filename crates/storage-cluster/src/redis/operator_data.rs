@@ -17,7 +17,8 @@ const REPORT_EXPIRY_S: i64 = 3600;
 
 /// A hash with the report of each node.
 const REPORTS_KEY: &str = "nodes";
-/// A hash with the run of each node that has been asked to drain.
+/// A hash that maps each node that has been asked to drain to the ID of its run (the lifetime of
+/// its process). The request does not apply to later runs.
 const DRAIN_REQUESTS_KEY: &str = "drained";
 
 /// An entry of a stream: its id, and the name and the value of its only field.
