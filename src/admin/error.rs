@@ -9,10 +9,15 @@ use sluice_telemetry::clock;
 use tokio::task::JoinError;
 use utoipa::ToSchema;
 
+/// Failed logins are counted per minute.
+const LOGIN_RETRY_AFTER_S: u32 = 60;
+
 #[derive(Debug)]
 pub(super) struct ApiError {
     status: StatusCode,
     message: String,
+    /// The value of the `Retry-After` header, if it is known when a retry can succeed.
+    retry_after_s: Option<u32>,
 }
 
 /// The body of every error response.
@@ -40,7 +45,7 @@ fn error_code(status: StatusCode) -> u16 {
 
 impl ApiError {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: message.into() }
+        Self { status, message: message.into(), retry_after_s: None }
     }
 
     pub(super) fn invalid(message: impl Into<String>) -> Self {
@@ -75,7 +80,9 @@ impl From<ManageError> for ApiError {
             ManageError::TooManyLogins => StatusCode::TOO_MANY_REQUESTS,
             ManageError::Storage | ManageError::Busy => StatusCode::SERVICE_UNAVAILABLE,
         };
-        Self::new(status, error.to_string())
+        let retry_after_s =
+            matches!(error, ManageError::TooManyLogins).then_some(LOGIN_RETRY_AFTER_S);
+        Self { status, message: error.to_string(), retry_after_s }
     }
 }
 
@@ -95,10 +102,8 @@ impl IntoResponse for ApiError {
             timestamp: clock::wall_ms(),
         };
         let mut response = (self.status, Json(body)).into_response();
-        if self.status == StatusCode::TOO_MANY_REQUESTS {
-            // Failed logins are counted per minute.
-            let minute = header::HeaderValue::from_static("60");
-            response.headers_mut().insert(header::RETRY_AFTER, minute);
+        if let Some(seconds) = self.retry_after_s {
+            response.headers_mut().insert(header::RETRY_AFTER, header::HeaderValue::from(seconds));
         }
         response
     }
@@ -113,5 +118,17 @@ mod tests {
         let panicked = tokio::task::spawn_blocking(|| panic!("a bug")).await;
         let error = ApiError::from(panicked.expect_err("the task panics"));
         assert_eq!(error.status, StatusCode::INTERNAL_SERVER_ERROR);
+    }
+
+    #[test]
+    fn only_the_login_limit_sets_retry_after() {
+        let login = ApiError::from(ManageError::TooManyLogins).into_response();
+        assert_eq!(login.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(login.headers()[header::RETRY_AFTER], "60");
+
+        // The publish handler creates its errors like this.
+        let publish = ApiError::new(StatusCode::TOO_MANY_REQUESTS, "over quota").into_response();
+        assert_eq!(publish.status(), StatusCode::TOO_MANY_REQUESTS);
+        assert!(!publish.headers().contains_key(header::RETRY_AFTER));
     }
 }
