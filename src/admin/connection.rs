@@ -1,5 +1,5 @@
 //! Limits the number of HTTP connections, and how long a client may take to send a request. At the
-//! limit, an older connection is closed to make room for the new one, so that health and metrics
+//! limit, an older connection is closed to make space for the new one, so that health and metrics
 //! are always available.
 
 use std::cmp::Reverse;
@@ -222,7 +222,7 @@ impl Connected<IncomingStream<'_, LimitedListener>> for ConnectionInfo {
 pub(super) struct HttpConnection {
     stream: Box<dyn Transport>,
     timer: Pin<Box<Sleep>>,
-    /// Resolves when the connection has to close to make room for a new one. `None` after that.
+    /// Resolves when the connection has to close to make space for a new one. `None` after that.
     evicted: Option<oneshot::Receiver<()>>,
     guard: ConnectionGuard,
 }

@@ -183,7 +183,7 @@ fn dispatcher(
         )),
         dedup: Arc::new(dedup),
         backlogs: Arc::new(backlogs),
-        // Refills may use half of a queue, which leaves room for new messages.
+        // Refills may use half of a queue, which leaves space for new messages.
         refill_limit: (config.storage.device_queue_messages as u64 / 2)
             .clamp(1, QUEUE_REFILL_LIMIT as u64),
         replay_end: log_end,

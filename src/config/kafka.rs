@@ -3,7 +3,7 @@
 use sluice_settings::{Reader, host_and_port, items};
 use sluice_storage_cluster::{KafkaConfig, TopicConfig, Topics};
 
-/// Kafka allows 249 characters in a topic name. This limit leaves room for a prefix or suffix.
+/// Kafka allows 249 characters in a topic name. This limit leaves space for a prefix or suffix.
 const MAX_NAME_BYTES: usize = 200;
 
 pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {

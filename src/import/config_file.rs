@@ -48,10 +48,10 @@ impl ConfigFile {
     pub(super) fn read(path: &Path) -> Result<Self, ConfigErrors> {
         let failed = |error: io::Error| ConfigErrors(vec![format!("{}: {error}", path.display())]);
         let path = std::path::absolute(path).map_err(failed)?;
-        let (file, write_error) = match open(&path, Access::ReadAndAppend) {
+        let (file, write_error) = match open(&path, OpenMode::ReadAndAppend) {
             Ok(file) => (Some(file), None),
             Err(error) if error.kind() == io::ErrorKind::NotFound => (None, None),
-            Err(error) => (Some(open(&path, Access::ReadOnly).map_err(failed)?), Some(error)),
+            Err(error) => (Some(open(&path, OpenMode::ReadOnly).map_err(failed)?), Some(error)),
         };
         let text = file.as_ref().map(io::read_to_string).transpose().map_err(failed)?;
         let mut env = process_env();
@@ -208,15 +208,15 @@ impl ConfigFile {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Access {
+enum OpenMode {
     ReadOnly,
     ReadAndAppend,
 }
 
 /// Opens an existing file. When running as root, rejects a path with a symbolic link that another
 /// user owns. That user could otherwise make the import append to any file.
-fn open(path: &Path, access: Access) -> io::Result<File> {
-    let append = access == Access::ReadAndAppend;
+fn open(path: &Path, access: OpenMode) -> io::Result<File> {
+    let append = access == OpenMode::ReadAndAppend;
     let link_owner =
         |path: &Path| path.symlink_metadata().ok().filter(|it| it.is_symlink()).map(|it| it.uid());
     // `NOFOLLOW` makes the open fail if someone replaces the file with a link after this check.

@@ -199,8 +199,8 @@ fn certificates_of_tbmq_keep_their_permissions() {
         assert_eq!(client.publish("pumps", "m", 1), code);
         assert_eq!(client.subscribe("all", 1), 0x87);
     }
-    let stranger = tls.authority.device("no-dev-pump", 7);
-    assert_eq!(tls.connack(Some(&stranger), &Connect::v5("x")), Some(0x87));
+    let unknown = tls.authority.device("no-dev-pump", 7);
+    assert_eq!(tls.connack(Some(&unknown), &Connect::v5("x")), Some(0x87));
 }
 
 /// Clients without a common name cannot be told apart, so they could take over each other's

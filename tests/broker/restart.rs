@@ -259,7 +259,7 @@ fn check_session_expiry(stop: fn(&mut Broker), start: fn(&mut Broker)) {
     broker.await_metric("connectedSessions", 0.0);
     let disconnected_at = Instant::now();
     // When this message is acknowledged, the disconnects are stored, too.
-    Client::connect(&broker, &Connect::v5("witness")).publish("x", "", 1);
+    Client::connect(&broker, &Connect::v5("publisher")).publish("x", "", 1);
     stop(&mut broker);
     sleep(3 * SECOND);
     start(&mut broker);

@@ -229,8 +229,8 @@ fn topics_of_ended_sessions_are_deleted() {
     publish(&mut publisher, 0..20, 1);
     let app = |rest: &str| format!("orphans.tbmq.msg.app.{rest}");
     let digest = "0123456789abcdef".repeat(2);
-    let orphans = [app("plain.1"), app("ghost.5"), app(&format!("shared.g-t-{digest}.7"))];
-    let others = [app("ghost"), app("shared.5"), app("shared.a.b")];
+    let orphans = [app("plain.1"), app("absent.5"), app(&format!("shared.g-t-{digest}.7"))];
+    let others = [app("absent"), app("shared.5"), app("shared.a.b")];
     let session_topics = application_topics(kafka, "orphans.");
     assert_eq!(session_topics.len(), 2);
     let admin: AdminClient<DefaultClientContext> =

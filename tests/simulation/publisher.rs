@@ -42,7 +42,7 @@ pub(crate) struct Publisher {
 }
 
 /// How the client ends a connection.
-enum Leave {
+enum DisconnectMode {
     Done,
     Drop,
     /// Leaves the connection open and unused for a while, so that the next one may take over.
@@ -92,15 +92,15 @@ impl Publisher {
             self.begin(&mut connection, present);
             let leave = self.serve(&mut connection, maximum).await;
             match leave {
-                Leave::Done => {
+                DisconnectMode::Done => {
                     connection.disconnect(&sim, &self.name).await;
                     sim.publisher_done();
                     return;
                 }
-                Leave::Disconnect => drop(connection.disconnect(&sim, &self.name).await),
-                Leave::Drop => drop(connection),
-                Leave::KeepOpen => sim.keep_open(connection, self.rng.ms(10, 3000)),
-                Leave::Lost(end) => {
+                DisconnectMode::Disconnect => drop(connection.disconnect(&sim, &self.name).await),
+                DisconnectMode::Drop => drop(connection),
+                DisconnectMode::KeepOpen => sim.keep_open(connection, self.rng.ms(10, 3000)),
+                DisconnectMode::Lost(end) => {
                     if !sim.may_fail() {
                         self.report_violation(format_args!(
                             "unexpected end {end:?}: {:?}",
@@ -165,7 +165,7 @@ impl Publisher {
         }
     }
 
-    async fn serve(&mut self, connection: &mut Connection, maximum: usize) -> Leave {
+    async fn serve(&mut self, connection: &mut Connection, maximum: usize) -> DisconnectMode {
         let window = self.window.min(maximum);
         let mut next_at = Instant::now() + self.rng.ms(0, 50);
         let sim = Arc::clone(&self.sim);
@@ -173,21 +173,21 @@ impl Publisher {
             let running = sim.phase() == Phase::Run;
             let more = running && self.sent < sim.plan.messages;
             if !more && self.pending.is_empty() {
-                return Leave::Done;
+                return DisconnectMode::Done;
             }
             let may_send = more && self.pending.len() < window && !connection.is_full();
             tokio::select! {
                 biased;
                 packet = connection.recv(&sim, &self.name) => match packet {
                     Ok(packet) => self.handle(connection, &packet),
-                    Err(end) => return Leave::Lost(end),
+                    Err(end) => return DisconnectMode::Lost(end),
                 },
                 () = sleep_until(next_at), if may_send => {
                     if sim.plan.faults.unreliable_clients && self.rng.chance(60) {
                         return match self.rng.below(3) {
-                            0 => Leave::Drop,
-                            1 => Leave::KeepOpen,
-                            _ => Leave::Disconnect,
+                            0 => DisconnectMode::Drop,
+                            1 => DisconnectMode::KeepOpen,
+                            _ => DisconnectMode::Disconnect,
                         };
                     }
                     for _ in 0..self.rng.between(1, 4) {

@@ -57,7 +57,7 @@ struct Request {
 }
 
 /// How the client ends a connection.
-enum Leave {
+enum DisconnectMode {
     Drop,
     /// Leaves the connection open and unused for a while, so that the next one may take over.
     KeepOpen,
@@ -166,14 +166,14 @@ impl Subscriber {
                 open(&sim, &self.name, &connect, &mut self.rng).await;
             self.begin(present);
             match self.serve(&mut connection).await {
-                Leave::Disconnect => drop(connection.disconnect(&sim, &self.name).await),
-                Leave::Drop => drop(connection),
-                Leave::KeepOpen => sim.keep_open(connection, self.rng.ms(10, 5000)),
-                Leave::TakeOver => {
+                DisconnectMode::Disconnect => drop(connection.disconnect(&sim, &self.name).await),
+                DisconnectMode::Drop => drop(connection),
+                DisconnectMode::KeepOpen => sim.keep_open(connection, self.rng.ms(10, 5000)),
+                DisconnectMode::TakeOver => {
                     sim.keep_open(connection, self.rng.ms(10, 5000));
                     continue;
                 }
-                Leave::Lost(end) => {
+                DisconnectMode::Lost(end) => {
                     if !sim.may_fail() {
                         self.report_violation(format_args!(
                             "unexpected end {end:?}: {:?}",
@@ -181,7 +181,7 @@ impl Subscriber {
                         ));
                     }
                 }
-                Leave::End => {
+                DisconnectMode::End => {
                     if self.persistent && !self.exchanges.is_idle() {
                         self.report_violation(format_args!("never finished: {:?}", self.exchanges));
                     }
@@ -226,7 +226,7 @@ impl Subscriber {
         self.request = None;
     }
 
-    async fn serve(&mut self, connection: &mut Connection) -> Leave {
+    async fn serve(&mut self, connection: &mut Connection) -> DisconnectMode {
         let sim = Arc::clone(&self.sim);
         let mut next_action_at = Instant::now() + self.rng.ms(50, 2000);
         if !self.subscribed {
@@ -234,7 +234,7 @@ impl Subscriber {
         }
         loop {
             if sim.phase() == Phase::End && self.acks.is_empty() {
-                return Leave::End;
+                return DisconnectMode::End;
             }
             let is_finishing = sim.phase() != Phase::Run;
             let due =
@@ -244,7 +244,7 @@ impl Subscriber {
                 biased;
                 packet = connection.recv(&sim, &self.name) => match packet {
                     Ok(packet) => self.handle(packet),
-                    Err(end) => return Leave::Lost(end),
+                    Err(end) => return DisconnectMode::Lost(end),
                 },
                 () = sleep_until(ack_at), if has_ack => self.acknowledge(connection),
                 () = sleep_until(next_action_at), if !is_finishing => {
@@ -262,14 +262,14 @@ impl Subscriber {
     }
 
     /// Takes a random action, such as stalling, disconnecting or changing a subscription.
-    async fn random_action(&mut self, connection: &mut Connection) -> Option<Leave> {
+    async fn random_action(&mut self, connection: &mut Connection) -> Option<DisconnectMode> {
         let stall = self.rng.ms(200, 4000);
         match self.rng.below(10) {
             // Stops reading for a while.
             0 | 1 => sleep(stall).await,
-            2 if self.is_unreliable => return Some(Leave::Drop),
-            3 if self.is_unreliable => return Some(Leave::KeepOpen),
-            4 if self.is_unreliable => return Some(Leave::Disconnect),
+            2 if self.is_unreliable => return Some(DisconnectMode::Drop),
+            3 if self.is_unreliable => return Some(DisconnectMode::KeepOpen),
+            4 if self.is_unreliable => return Some(DisconnectMode::Disconnect),
             5 | 6 if self.is_unreliable && self.request.is_none() && self.subscribed => {
                 self.change_subscription(connection)
             }
@@ -279,13 +279,13 @@ impl Subscriber {
                 if self.rng.chance(300) {
                     self.sim.trace.note(&self.name, "ends its session");
                     connection.send(&DISCONNECT_AND_EXPIRE);
-                    return Some(Leave::Disconnect);
+                    return Some(DisconnectMode::Disconnect);
                 }
                 // The session then ends while messages are still being assigned to it.
                 if self.sim.plan.nodes == 1 && self.rng.chance(500) {
-                    return Some(Leave::TakeOver);
+                    return Some(DisconnectMode::TakeOver);
                 }
-                return Some(Leave::Drop);
+                return Some(DisconnectMode::Drop);
             }
             9 if self.is_unreliable && self.may_leave_group() && self.rng.chance(500) => {
                 self.sim.history.lock().sessions[self.session].group_exits += 1;

@@ -556,8 +556,8 @@ fn access(client: &mut Client, args: &AccessArgs, output: &Output) -> Result<()>
     });
     let response = client.post("/api/access-check", &body)?;
     output.value(&response, |output| {
-        let verdict = if response["allowed"] == true { "allowed" } else { "denied" };
-        output.line(&format!("{verdict}: {}", text(&response["explanation"])))
+        let decision = if response["allowed"] == true { "allowed" } else { "denied" };
+        output.line(&format!("{decision}: {}", text(&response["explanation"])))
     })
 }
 

@@ -68,7 +68,7 @@ impl Outbox {
         let client_is_ready = state.can_send_queued();
         let Some(cursor) = state.queue.as_deref_mut() else { return };
         cursor.extended_to(seq + 1);
-        // The client must have room for the message, and all earlier ones must be sent.
+        // The client must have space for the message, and all earlier ones must be sent.
         if !client_is_ready || !cursor.is_next(seq) {
             return;
         }

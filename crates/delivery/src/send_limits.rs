@@ -1,5 +1,5 @@
 //! Rate limits on sending: QoS 0 messages per subscriber (OUT-5), and the throughput quota (QUO-4).
-//! They are checked last, so that a copy consumes no tokens if the client has no room for it.
+//! They are checked last, so that a copy consumes no tokens if the client has no space for it.
 
 use sluice_limits::quota::TokenReservation;
 use sluice_limits::{RateKey, RateTable};

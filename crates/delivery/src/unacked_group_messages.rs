@@ -14,7 +14,7 @@ use super::Outgoing;
 pub struct GroupCopy {
     /// The hash of the group's filter, which identifies the group.
     pub group: u64,
-    /// The message comes from the group's backlog. If the client has no room for it, it goes back
+    /// The message comes from the group's backlog. If the client has no space for it, it goes back
     /// to the backlog instead of being dropped.
     pub from_backlog: bool,
 }

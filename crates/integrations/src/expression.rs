@@ -96,7 +96,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Runs `work`. If the payload is large, first hands this worker's other tasks to another
+    /// Runs `work`. If the payload is large, first moves this worker's other tasks to another
     /// thread.
     #[allow(clippy::disallowed_methods, reason = "nothing else runs in the task of an integration")]
     fn compute<T>(&self, work: impl FnOnce() -> T) -> T {

@@ -18,7 +18,7 @@ use super::tally::{Latencies, Tally, Timeline};
 
 /// Minimum size of the read buffer.
 const READ_BYTES: usize = 256 * 1024;
-/// Room in the read buffer for the topic of a PUBLISH, and for properties that the broker adds.
+/// Space in the read buffer for the topic of a PUBLISH, and for properties that the broker adds.
 const PACKET_OVERHEAD: usize = 128 * 1024;
 const KEEP_ALIVE_CHECK_INTERVAL_NS: u64 = 1_000_000_000;
 /// A silent client sends PINGREQ after 70% of its Keep Alive.

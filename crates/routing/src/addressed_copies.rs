@@ -404,7 +404,7 @@ impl Dispatcher {
 }
 
 /// The [`MovedFrom::seq`] of a returned copy that was never queued, and so has no sequence number.
-/// Its place in the log identifies it instead, so that a repeated return is recognized.
+/// Its position in the log identifies it instead, so that a repeated return is recognized.
 fn return_seq(reason: u64, SourceId { position, index, .. }: SourceId) -> u64 {
     // Only recent returns are compared, so the flags can replace the offset's highest bits.
     let place = position.offset << 16 | u64::from(index);

@@ -335,7 +335,7 @@ impl Dispatcher {
     }
 
     /// Stores copies in their queues, and offers them to connections. Returns the shared-group
-    /// copies whose recipients' sessions have ended. In a cluster, this only hands the copies to
+    /// copies whose recipients' sessions have ended. In a cluster, this only sends the copies to
     /// the queue writer, which does the rest.
     async fn enqueue(&self, writes: Vec<QueueWrite>) -> Vec<AddressedAppend> {
         if self.cluster.is_some() {

@@ -1,7 +1,7 @@
 //! Writes messages to durable queues that are stored by another process: Redis, or Kafka for
 //! APPLICATION clients.
 //!
-//! The dispatcher hands its messages to the writer and continues. Each shard of the store (a Redis
+//! The dispatcher sends its messages to the writer and continues. Each shard of the store (a Redis
 //! master, or Kafka as a whole) has one task. While a request is in progress, new messages collect
 //! for the next one, so requests grow with the round-trip time. No shard waits for another, except
 //! when a message moves between queues: its write also waits until the message has been removed

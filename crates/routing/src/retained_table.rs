@@ -25,8 +25,8 @@ const EXPIRE_PAGE: usize = 1024;
 /// code 0x97 (Quota exceeded).
 #[derive(Debug)]
 pub struct RetainedTable {
-    messages: RwLock<Retained<Encoded>>,
-    pending: Mutex<PendingMessages>,
+    messages: RwLock<Retained<EncodedMessage>>,
+    pending: Mutex<PendingRetained>,
     publishers: Mutex<Publishers>,
     /// Orders appends to the log. See [`Self::with_shared_order_lock`] and
     /// [`Self::with_exclusive_order_lock`].
@@ -36,9 +36,9 @@ pub struct RetainedTable {
 }
 
 /// An encoded message. It is decoded when it is read, because a decoded one needs twice the memory.
-type Encoded = Arc<[u8]>;
+type EncodedMessage = Arc<[u8]>;
 
-fn decode(value: &Encoded) -> Result<MessageRef, StorageError> {
+fn decode(value: &EncodedMessage) -> Result<MessageRef, StorageError> {
     retained_message(&Bytes::from_owner(Arc::clone(value)))
 }
 
@@ -82,7 +82,7 @@ impl Publishers {
         self.replace(publisher, RetainedUsage::default(), RetainedUsage::of(message));
     }
 
-    fn remove(&mut self, value: &Encoded) {
+    fn remove(&mut self, value: &EncodedMessage) {
         let Ok(message) = decode(value) else { return };
         let publisher = self.hash(&message.batch().publisher().client_id);
         self.replace(publisher, RetainedUsage::of(&message), RetainedUsage::default());
@@ -101,7 +101,7 @@ impl Publishers {
 /// The messages that were admitted, but are not in the table yet. They already count towards the
 /// limits. Bounded by the messages that publishers may have in flight.
 #[derive(Debug, Default)]
-struct PendingMessages {
+struct PendingRetained {
     topics: HashMap<Box<str>, PendingTopic, ahash::RandomState>,
     /// How much the table will grow when these messages are stored, in total and by publisher.
     growth: RetainedUsage,
@@ -120,7 +120,7 @@ struct PendingTopic {
     publisher: u64,
 }
 
-impl PendingMessages {
+impl PendingRetained {
     /// `stored_bytes` is the size of the topic's message in the table.
     fn add(&mut self, publisher: &ClientId, topic: &str, bytes: u64, stored_bytes: Option<u64>) {
         if !self.topics.contains_key(topic) {
@@ -175,7 +175,7 @@ impl RetainedTable {
     }
 
     /// Whether the limits allow a message whose payload and properties have this size. If so, this
-    /// reserves room for it, and the caller must either store it or call [`Self::abandon`].
+    /// reserves space for it, and the caller must either store it or call [`Self::abandon`].
     pub fn admit(&self, publisher: &ClientId, topic: &str, bytes: usize) -> bool {
         let messages = self.messages.read();
         let mut pending = self.pending.lock();
@@ -222,7 +222,7 @@ impl RetainedTable {
 
     /// Loads a message from the value of its row.
     pub fn load(&self, value: &[u8]) -> Result<(), StorageError> {
-        let value = Encoded::from(value);
+        let value = EncodedMessage::from(value);
         let message = decode(&value)?;
         let view = message.view();
         let bytes = (view.payload.len() + view.properties.len()) as u64;
@@ -254,7 +254,7 @@ impl RetainedTable {
         let started = Instant::now();
         let mut values = Vec::new();
         let messages = self.messages.read();
-        let visit = |_: &str, value: &Encoded| values.push(Arc::clone(value));
+        let visit = |_: &str, value: &EncodedMessage| values.push(Arc::clone(value));
         let next = match filter {
             Some(filter) => messages.page(filter, from, PAGE, clock::wall_ms(), visit),
             None => messages.page_of_all(from, PAGE, clock::wall_ms(), visit),
@@ -281,7 +281,7 @@ impl RetainedTable {
         drop(publishers);
         update_metrics(&messages);
         drop(messages);
-        let row = |(topic, _): (String, Encoded)| Row {
+        let row = |(topic, _): (String, EncodedMessage)| Row {
             table: Table::Retained,
             key: Bytes::from(topic.into_bytes()),
             value: None,
@@ -290,7 +290,7 @@ impl RetainedTable {
     }
 }
 
-fn update_metrics(messages: &Retained<Encoded>) {
+fn update_metrics(messages: &Retained<EncodedMessage>) {
     metrics::RETAINED_MESSAGES.set(messages.len() as i64);
     metrics::RETAINED_BYTES.set(messages.bytes() as i64);
     metrics::RETAIN_TRIE_SIZE.set(messages.len() as i64);
@@ -322,7 +322,7 @@ impl TableObserver for RetainedTable {
         };
         let topic = message.view().topic;
         let publisher = message.batch().publisher();
-        let is_later = |known: &Encoded| {
+        let is_later = |known: &EncodedMessage| {
             decode(known).is_ok_and(|known| publisher.is_before(known.batch().publisher()))
         };
         // Time 0 makes the lookup include expired messages, which a late message must not replace

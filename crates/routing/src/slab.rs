@@ -1,5 +1,5 @@
 //! A slab that releases unused memory: it stores values and assigns each a small id. New values go
-//! to the first chunk that has room, so that the last chunks become empty and can be freed.
+//! to the first chunk that has space, so that the last chunks become empty and can be freed.
 
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};

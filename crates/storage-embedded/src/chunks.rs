@@ -330,7 +330,7 @@ struct OpenChunk {
     body: Vec<u8>,
     count: usize,
     next_seq: u64,
-    previous: Previous,
+    previous: DeltaBase,
     maybe_stored: bool,
     /// How many bytes of the body are in the database, and how many a checkpoint is writing.
     stored_bytes: usize,
@@ -339,13 +339,13 @@ struct OpenChunk {
 
 /// The values of the previous entry, against which the next one is encoded.
 #[derive(Debug)]
-struct Previous {
+struct DeltaBase {
     offset: u64,
     expires_at_ms: u64,
     ids: Arc<[u32]>,
 }
 
-impl Previous {
+impl DeltaBase {
     fn new() -> Self {
         Self { offset: 0, expires_at_ms: 0, ids: Arc::from([]) }
     }
@@ -358,7 +358,7 @@ impl OpenChunk {
             body: vec![CHUNK_VERSION],
             count: 0,
             next_seq: first,
-            previous: Previous::new(),
+            previous: DeltaBase::new(),
             maybe_stored: false,
             stored_bytes: 0,
             being_written_bytes: 0,
@@ -418,7 +418,7 @@ pub(super) fn visit_chunk(
 ) -> Result<bool, StorageError> {
     let mut reader = FieldReader::open("queue chunk", record, CHUNK_VERSION)?;
     let mut seq = first;
-    let mut previous = Previous::new();
+    let mut previous = DeltaBase::new();
     while !reader.is_empty() {
         let flags = reader.u8()?;
         let Some(qos) = QoS::from_bits(flags & QOS_MASK) else {

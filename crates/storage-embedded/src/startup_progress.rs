@@ -11,7 +11,7 @@ const FIRST_LOG_AFTER: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct ProgressState {
     /// `None` once startup has finished.
     step: Mutex<Option<&'static str>>,
     finished: Condvar,
@@ -21,13 +21,14 @@ struct Shared {
 /// Periodically logs the current step until it is dropped. `StartupProgress::default()` never logs.
 #[derive(Debug, Default)]
 pub(super) struct StartupProgress {
-    shared: Arc<Shared>,
+    shared: Arc<ProgressState>,
 }
 
 impl StartupProgress {
     /// Starts the thread that logs, with `step` as the current step.
     pub(super) fn watch(step: &'static str) -> Self {
-        let shared = Arc::new(Shared { step: Mutex::new(Some(step)), ..Shared::default() });
+        let shared =
+            Arc::new(ProgressState { step: Mutex::new(Some(step)), ..ProgressState::default() });
         let watched = Arc::clone(&shared);
         let builder = std::thread::Builder::new().name("sluice-start".into());
         // If the thread cannot start, only these log lines are missing.
@@ -51,7 +52,7 @@ impl Drop for StartupProgress {
     }
 }
 
-impl Shared {
+impl ProgressState {
     fn report(&self) {
         let started = Instant::now();
         let mut step = self.step.lock();

@@ -37,7 +37,7 @@ static ENABLED: AtomicBool = AtomicBool::new(false);
 static STATS: LazyLock<DropCollector> = LazyLock::new(DropCollector::default);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Key {
+struct DropKey {
     client: Box<str>,
     topic: Box<str>,
     reason: DropReason,
@@ -138,12 +138,12 @@ impl RowTotals {
 
 type DropKind = (DropReason, Direction);
 
-type RowMap = HashMap<Key, RowTotals, RandomState>;
+type RowMap = HashMap<DropKey, RowTotals, RandomState>;
 
 #[derive(Debug)]
 struct ShardRow {
     hash: u64,
-    key: Key,
+    key: DropKey,
     count: u64,
 }
 
@@ -196,7 +196,7 @@ impl DropCollector {
         if let Some(row) = shard.find_mut(hash, same) {
             row.count += n;
         } else if shard.len() < SHARD_ROWS_MAX {
-            let key = Key { client: client.into(), topic: topic.into(), reason, direction };
+            let key = DropKey { client: client.into(), topic: topic.into(), reason, direction };
             shard.insert_unique(hash, ShardRow { hash, key, count: n }, |row| row.hash);
         }
     }
@@ -215,7 +215,7 @@ impl DropCollector {
             let topic = counter.topic.clone();
             let reason = counter.reason;
             let direction = Direction::Outbound;
-            table.add(Key { client, topic, reason, direction }, count, now_ms);
+            table.add(DropKey { client, topic, reason, direction }, count, now_ms);
         });
         let before = table.rows.len();
         table.rows.retain(|_, totals| totals.last_ms + RETENTION_MS > now_ms);
@@ -226,7 +226,7 @@ impl DropCollector {
 }
 
 impl DropTable {
-    fn add(&mut self, key: Key, count: u64, now_ms: u64) {
+    fn add(&mut self, key: DropKey, count: u64, now_ms: u64) {
         match self.rows.entry(key) {
             Entry::Occupied(mut row) => row.get_mut().add(count, now_ms, now_ms),
             Entry::Vacant(row) => row.insert(RowTotals::default()).add(count, now_ms, now_ms),
@@ -384,7 +384,7 @@ pub fn merged(rows: impl IntoIterator<Item = DroppedRow>) -> Vec<DroppedRow> {
     let mut table = RowMap::default();
     for row in rows {
         let DroppedRow { client, topic, reason, direction, count, first_ms, last_ms } = row;
-        let key = Key { client, topic, reason, direction };
+        let key = DropKey { client, topic, reason, direction };
         table.entry(key).or_default().add(count, first_ms, last_ms);
     }
     let rows = table.into_iter().filter(|(_, totals)| totals.count > 0);
@@ -410,9 +410,9 @@ mod tests {
 
     const REASON: DropReason = DropReason::InvalidBridgeTopic;
 
-    fn key(client: usize) -> Key {
+    fn key(client: usize) -> DropKey {
         let client = client.to_string().into();
-        Key { client, topic: "t".into(), reason: REASON, direction: Direction::Inbound }
+        DropKey { client, topic: "t".into(), reason: REASON, direction: Direction::Inbound }
     }
 
     /// MET-2: the table has a maximum size, and the newest rows stay, even if many rows have the
@@ -486,7 +486,7 @@ mod tests {
     /// MET-2.
     #[test]
     fn only_rows_changed_since_the_given_time_are_returned() {
-        let key = |client: &str| Key {
+        let key = |client: &str| DropKey {
             client: client.into(),
             topic: "t".into(),
             reason: REASON,

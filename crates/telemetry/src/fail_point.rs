@@ -1,4 +1,4 @@
-//! Named places in the code at which a test can kill or stop the process. Release builds contain
+//! Named points in the code at which a test can kill or stop the process. Release builds contain
 //! none of this.
 //!
 //! With `SLUICE_FAIL_POINT=queue.appended:200:FILE`, the process aborts when it reaches the fail

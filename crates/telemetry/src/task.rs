@@ -29,23 +29,23 @@ pub fn spawn_on<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
     #[allow(clippy::disallowed_methods, reason = "all other code must call this function")]
-    runtime.spawn(Named { name, future: Box::pin(future) })
+    runtime.spawn(NamedFuture { name, future: Box::pin(future) })
 }
 
-/// Like [`spawn`], for a task that the node cannot work without. See [`Essential`].
+/// Like [`spawn`], for a task that the node cannot work without. See [`ExitOnPanic`].
 pub fn spawn_essential<T: Send + 'static>(
     name: &'static str,
     future: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
     spawn(name, async move {
-        let _essential = Essential(name);
+        let _essential = ExitOnPanic(name);
         future.await
     })
 }
 
 static EXIT_ON_ESSENTIAL_PANIC: AtomicBool = AtomicBool::new(false);
 
-/// Sets whether [`Essential`] ends the process. By default it does not, because many tests share
+/// Sets whether [`ExitOnPanic`] ends the process. By default it does not, because many tests share
 /// one process.
 pub fn set_exit_on_essential_panic(exit: bool) {
     EXIT_ON_ESSENTIAL_PANIC.store(exit, Ordering::Relaxed);
@@ -55,9 +55,9 @@ pub fn set_exit_on_essential_panic(exit: bool) {
 ///
 /// This skips the normal shutdown, which would store state that the panic may have left
 /// inconsistent. The next start recovers as after a crash.
-pub struct Essential<'a>(pub &'a str);
+pub struct ExitOnPanic<'a>(pub &'a str);
 
-impl Drop for Essential<'_> {
+impl Drop for ExitOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() && EXIT_ON_ESSENTIAL_PANIC.load(Ordering::Relaxed) {
             tracing::error!(task = self.0, "exiting because an essential task has panicked");
@@ -86,12 +86,12 @@ fn report_panic(name: &str, payload: &(dyn Any + Send)) {
 
 /// Wraps a future to report its panic. The future is boxed, so that Tokio's task code is compiled
 /// once per output type instead of once per future.
-struct Named<T> {
+struct NamedFuture<T> {
     name: &'static str,
     future: Pin<Box<dyn Future<Output = T> + Send>>,
 }
 
-impl<T> Future for Named<T> {
+impl<T> Future for NamedFuture<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {

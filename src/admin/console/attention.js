@@ -92,7 +92,7 @@ export async function findings(overview) {
 }
 
 /** The state of the cluster in one sentence. */
-export function verdict({ status, nodes, totals }, found) {
+export function overallStatus({ status, nodes, totals }, found) {
   const working = nodes.filter((node) => node.status !== 'DOWN').length;
   const points = found.filter(({ tone }) => tone !== 'info').length;
   const clients = totals.connections ? count(totals.connections, 'client is', 'clients are') : 'No client is';

@@ -139,7 +139,7 @@ struct Established<S> {
     address_permit: Option<Box<AddressPermit>>,
 }
 
-/// Performs the handshakes for a plain TCP connection, then hands it over to `hibernation`. This
+/// Performs the handshakes for a plain TCP connection, then passes it to `hibernation`. This
 /// task ends there, which frees the memory needed for the handshakes.
 pub(super) async fn serve_tcp(
     stream: TcpStream,

@@ -33,7 +33,7 @@ const STORAGE_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// The result of one pass over all waiting messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Pass {
+enum PassResult {
     /// Messages were delivered, and more may be waiting.
     Delivered,
     /// Messages are waiting, but no connected member can take them now.
@@ -61,13 +61,13 @@ pub(super) async fn run(context: Arc<Context>) {
             last_retry = Instant::now();
         }
         let wait = match deliver_waiting(&context).await {
-            Ok(Pass::Delivered) => {
+            Ok(PassResult::Delivered) => {
                 pause = MIN_RETRY_PAUSE;
                 tokio::task::yield_now().await;
                 continue;
             }
-            Ok(Pass::MembersBusy) => pause,
-            Ok(Pass::NothingWaiting) => CLEANUP_INTERVAL,
+            Ok(PassResult::MembersBusy) => pause,
+            Ok(PassResult::NothingWaiting) => CLEANUP_INTERVAL,
             Err(error) => {
                 tracing::debug!(%error, "cannot deliver messages of shared groups; will retry");
                 STORAGE_RETRY_PAUSE
@@ -86,7 +86,7 @@ pub(super) async fn run(context: Arc<Context>) {
 
 /// Makes one pass over all waiting messages. The older messages come first: those in the queues of
 /// offline members, then those in the backlogs of groups.
-async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
+async fn deliver_waiting(context: &Context) -> Result<PassResult, StorageError> {
     let mut group_states = HashMap::new();
     let mut members_busy = false;
     let mut has_waited_for_assigned = false;
@@ -132,10 +132,10 @@ async fn deliver_waiting(context: &Context) -> Result<Pass, StorageError> {
         }
     }
     Ok(match context.groups.deliver_backlogs().await? {
-        Some(true) => Pass::Delivered,
-        Some(false) => Pass::MembersBusy,
-        None if members_busy => Pass::MembersBusy,
-        None => Pass::NothingWaiting,
+        Some(true) => PassResult::Delivered,
+        Some(false) => PassResult::MembersBusy,
+        None if members_busy => PassResult::MembersBusy,
+        None => PassResult::NothingWaiting,
     })
 }
 
@@ -284,7 +284,7 @@ pub(super) async fn return_messages(
         finish_return(session).await;
         let context = Arc::clone(context);
         let returned = async move { return_all(&context, member).await };
-        // Essential: after a panic, the session would end with messages still in its queue.
+        // This task is essential: after a panic, the session would end with queued messages.
         session.group_return = Some(task::spawn_essential("group return", returned));
         finish_return(session).await;
     }

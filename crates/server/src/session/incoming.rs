@@ -52,7 +52,7 @@ pub struct IncomingConnection {
     /// The underlying socket, if it can be written to directly. Then a writer task is only needed
     /// while the socket is full.
     pub socket: Option<Arc<dyn Socket>>,
-    /// Resolves when the listener evicts this connection to make room for a new one, because
+    /// Resolves when the listener evicts this connection to make space for a new one, because
     /// `listener.max_handshakes` is reached. Only awaited until CONNECT has arrived.
     pub displaced: Pin<Box<dyn Future<Output = ()> + Send>>,
 }

@@ -86,7 +86,7 @@ impl ReadBuffer {
         }
     }
 
-    /// Makes room for the next read, and moves the unread bytes to the start of the buffer.
+    /// Makes space for the next read, and moves the unread bytes to the start of the buffer.
     fn reserve_for_packet(&mut self, packet_len: usize) {
         let unread_len = self.end - self.start;
         // Grow towards the size of the packet by doubling, so that a client cannot reserve memory

@@ -273,7 +273,7 @@ impl SessionTask {
     }
 
     /// Appends the batch to the log, then does the work for which decoding has stopped. This may
-    /// wait until the quota has tokens, until a table row is stored, or until there is room for
+    /// wait until the quota has tokens, until a table row is stored, or until there is space for
     /// further packets.
     async fn handle_decode_stop(&mut self, stop: DecodeStop) -> Result<(), EndReason> {
         self.buffer.shrink();

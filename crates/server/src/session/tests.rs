@@ -375,7 +375,7 @@ async fn a_stored_message_is_not_rejected_when_it_is_repeated_in_a_failed_batch(
 const RETAINED_BODY: [u8; 7] = [0, 1, b'r', 0, 7, 0, b'1'];
 
 /// Returns a node on which client `p` has not released its retained QoS 2 message. The table of
-/// retained messages has no room for a second copy.
+/// retained messages has no space for a second copy.
 async fn node_with_open_exchange_at_the_retained_limit() -> Node {
     let node = Node::new(1 << 20);
     let retain = |topic: String, payload: &[u8]| {
@@ -394,7 +394,7 @@ async fn node_with_open_exchange_at_the_retained_limit() -> Node {
     retain("r".into(), b"").await.expect("the retained message is deleted");
     tokio::time::sleep(Duration::from_millis(100)).await;
     for number in 0..MAX_RETAINED {
-        retain(number.to_string(), b"m").await.expect("the table has room");
+        retain(number.to_string(), b"m").await.expect("the table has space");
     }
     node
 }
@@ -598,7 +598,7 @@ async fn a_subscription_that_cannot_be_stored_is_rejected() {
     assert_eq!(client.receive().await, b'2', "the client is still subscribed");
 }
 
-/// MEM-8: a client that has used its share of `mqtt.sessions-max-bytes` leaves room for others.
+/// MEM-8: a client that has used its share of `mqtt.sessions-max-bytes` leaves space for others.
 #[tokio::test(start_paused = true)]
 async fn one_client_cannot_use_all_memory_for_subscriptions() {
     let per_client = 2 * (sluice_limits::SUBSCRIPTION_BYTES + 2);

@@ -35,7 +35,7 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The work that other threads have requested from the checkpointer thread.
 #[derive(Default)]
-pub(super) struct PendingWork {
+pub(super) struct CheckpointRequests {
     /// The next commit to write.
     commit: Option<Commit>,
     /// The size of the dispatcher's state when it was last encoded.
@@ -56,7 +56,7 @@ pub(super) struct KafkaCheckpointer {
     pub(super) tables: Arc<KafkaTableStore>,
     pub(super) health: Arc<KafkaHealth>,
     pub(super) peers: Arc<Peers>,
-    pub(super) pending: Mutex<PendingWork>,
+    pub(super) pending: Mutex<CheckpointRequests>,
     pub(super) wakeup: Condvar,
 }
 

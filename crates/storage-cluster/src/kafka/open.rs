@@ -16,7 +16,7 @@ use sluice_storage::{
     AddressedCopy, DataFormat, GroupDecision, LogItem, Peers, Position, StorageError, Table,
 };
 use sluice_telemetry::clock::wall_ms;
-use sluice_telemetry::task::Essential;
+use sluice_telemetry::task::ExitOnPanic;
 use tokio::time::Instant;
 
 use super::admin::{RequiredTopic, TopicAdmin, TopicKind, await_broker};
@@ -515,7 +515,7 @@ pub(super) fn spawn_thread(
     std::thread::Builder::new()
         .name(name.to_owned())
         .spawn(move || {
-            let _essential = Essential(&thread_name);
+            let _essential = ExitOnPanic(&thread_name);
             run();
         })
         .map_err(|error| StorageError::Unavailable(format!("cannot start thread {name}: {error}")))

@@ -12,7 +12,7 @@ use sluice_storage::{AppendCallback, AppendOutcome};
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
-struct PendingAppend {
+struct UnconfirmedAppend {
     callback: Arc<dyn AppendCallback>,
     append_id: u64,
     bytes: u64,
@@ -26,7 +26,7 @@ struct PendingAppend {
 struct Inner {
     /// The number of the first append in `appends`.
     first_number: u64,
-    appends: VecDeque<PendingAppend>,
+    appends: VecDeque<UnconfirmedAppend>,
     /// Bytes of stored records that the reader has not reached.
     unread_bytes: u64,
 }
@@ -58,7 +58,7 @@ impl PendingAppends {
         let number = inner.first_number + inner.appends.len() as u64;
         let outcome = send(number).err();
         let started = Instant::now();
-        inner.appends.push_back(PendingAppend {
+        inner.appends.push_back(UnconfirmedAppend {
             callback,
             append_id,
             bytes,
@@ -133,7 +133,7 @@ impl PendingAppends {
 }
 
 impl Inner {
-    fn get_mut(&mut self, number: u64) -> Option<&mut PendingAppend> {
+    fn get_mut(&mut self, number: u64) -> Option<&mut UnconfirmedAppend> {
         let index = number.checked_sub(self.first_number)?;
         self.appends.get_mut(usize::try_from(index).ok()?)
     }

@@ -23,7 +23,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 static POLL_LOG: Throttle = Throttle::per_minute();
 
 /// One Sentinel's view of the master.
-struct Answer {
+struct SentinelReply {
     address: RedisAddress,
     /// Sentinel's `config-epoch`, which increases with every failover.
     config_epoch: Option<u64>,
@@ -97,7 +97,7 @@ async fn query(
     sentinel: RedisAddress,
     password: Option<RedisPassword>,
     master_name: String,
-) -> Result<Answer, StorageError> {
+) -> Result<SentinelReply, StorageError> {
     let mut connection = connect(&settings, &sentinel, password.as_ref(), None).await?;
     // During a failover, only the second command returns the new address. It comes last, so that
     // the address is never older than `config-epoch`.
@@ -109,5 +109,5 @@ async fn query(
             unavailable(format!("Sentinel {sentinel}, master {master_name:?}: {error}"))
         })?;
     let config_epoch = state.get("config-epoch").and_then(|epoch| epoch.parse().ok());
-    Ok(Answer { address: RedisAddress { host, port }, config_epoch })
+    Ok(SentinelReply { address: RedisAddress { host, port }, config_epoch })
 }

@@ -277,7 +277,7 @@ fn meaning(reason: DropReason) -> &'static str {
         DropReason::SessionEnded => "The session ended while the message waited for its client.",
         DropReason::DeliveryFailed => {
             "The topic is reserved or has too many levels, Kafka rejected the message, or an \
-             integration deleted its oldest dead letter to make room for a new one."
+             integration deleted its oldest dead letter to make space for a new one."
         }
         DropReason::InvalidBridgeTopic => "A message from an MQTT bridge has no valid topic.",
         DropReason::InternalError => {

@@ -1,4 +1,4 @@
-import { findings, verdict } from '../attention.js';
+import { findings, overallStatus } from '../attention.js';
 import { get } from '../api.js';
 import { chart } from '../chart.js';
 import { h } from '../dom.js';
@@ -22,7 +22,7 @@ export function overview({ query: { period = 900 } }) {
     lookup('Where did my message go?', { placeholder: 'Topic' }, 'Follow the topic',
       (topic) => { location.hash = address(['topics'], { topic }); }));
   return live(5, load, ({ state, history, found }) => [
-    status(verdict(state, found)),
+    status(overallStatus(state, found)),
     h('ul.findings', found.map(finding)),
     questions,
     !state.totals.sessions && firstSteps(),

@@ -103,7 +103,7 @@ pub(super) struct LogContext {
 }
 
 /// The result of [`ApplicationLog::fill`].
-enum FillResult {
+enum PageFillResult {
     /// The page is full, or no more records have been fetched.
     Done,
     /// Retention has removed the next records.
@@ -200,13 +200,13 @@ impl ApplicationLog {
         read_ahead.discard_finished(after, &self.state.lock());
         loop {
             match self.fill(&stream, &mut read_ahead, max_messages, max_bytes)? {
-                FillResult::Done => {}
-                FillResult::Closed => return Err(StorageError::Fenced),
-                FillResult::Removed => {
+                PageFillResult::Done => {}
+                PageFillResult::Closed => return Err(StorageError::Fenced),
+                PageFillResult::Removed => {
                     stream = self.skip_removed(consumers, &stream, &mut read_ahead).await?;
                     continue;
                 }
-                FillResult::Seek => {
+                PageFillResult::Seek => {
                     stream = self.reopen_stream(consumers, &stream, read_ahead.next).await?;
                     continue;
                 }
@@ -232,14 +232,14 @@ impl ApplicationLog {
         read_ahead: &mut ReadAhead,
         max_messages: usize,
         max_bytes: usize,
-    ) -> Result<FillResult, StorageError> {
+    ) -> Result<PageFillResult, StorageError> {
         let size = |message: &QueuedMessage| message.message.view().bytes();
         let mut bytes: usize = read_ahead.messages.iter().map(size).sum();
         while read_ahead.messages.len() < max_messages && bytes < max_bytes {
             match stream.next()? {
                 NextRecord::None => break,
-                NextRecord::Closed => return Ok(FillResult::Closed),
-                NextRecord::Removed => return Ok(FillResult::Removed),
+                NextRecord::Closed => return Ok(PageFillResult::Closed),
+                NextRecord::Removed => return Ok(PageFillResult::Removed),
                 NextRecord::Empty(seq) => read_ahead.next = read_ahead.next.max(seq + 1),
                 // This record was fetched before the stream was reopened at another offset.
                 NextRecord::Message(seq, _) if seq < read_ahead.next => {}
@@ -257,12 +257,12 @@ impl ApplicationLog {
                     let next = state.next_to_read(read_ahead.next);
                     if next - read_ahead.next >= MIN_SEEK_RECORDS {
                         read_ahead.next = next;
-                        return Ok(FillResult::Seek);
+                        return Ok(PageFillResult::Seek);
                     }
                 }
             }
         }
-        Ok(FillResult::Done)
+        Ok(PageFillResult::Done)
     }
 
     /// Opens a stream at another position, for the same connection.
@@ -402,7 +402,7 @@ impl ApplicationLog {
     /// Saves the state until there are no more changes.
     async fn save_changes(self: Arc<Self>, context: LogContext) {
         // After a panic, `is_running` would stay set, so the state would never be saved again.
-        let _essential = task::Essential("application log");
+        let _essential = task::ExitOnPanic("application log");
         loop {
             let (waiters, value) = {
                 let mut pending = self.pending_save.lock();
