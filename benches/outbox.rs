@@ -14,7 +14,7 @@ use std::time::Duration;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use sluice_allocator as _;
 use sluice_delivery::{
-    Config, DelayedMemory, Outbox, OutboxSettings, Outgoing, Owner, SendLimits, Socket,
+    DelayedMemory, DeliveryConfig, Outbox, OutboxSettings, Outgoing, Owner, SendLimits, Socket,
 };
 use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::{ClientId, Delivery, ProtocolVersion, QoS};
@@ -63,7 +63,7 @@ fn batch() -> Arc<Batch> {
 
 fn outboxes(socket: &Arc<NullSocket>) -> Vec<Arc<Outbox>> {
     let queues = Memory::new(MemoryConfig::default()).stores().queues;
-    let config = Arc::new(Config {
+    let config = Arc::new(DeliveryConfig {
         write_buffer_high_bytes: 64 << 10,
         write_buffer_low_bytes: 32 << 10,
         v3_receive_maximum: 10,

@@ -122,7 +122,7 @@ impl ClusterStorage {
 }
 
 /// Returns the size of the largest packet that any listener accepts.
-fn max_packet_bytes(listener: &listener::Config) -> usize {
+fn max_packet_bytes(listener: &listener::ListenerConfig) -> usize {
     let tcp_listeners = [&listener.tcp, &listener.ssl, &listener.ws, &listener.wss];
     let limits = tcp_listeners.into_iter().flatten().map(|tcp| tcp.max_packet_bytes);
     limits.chain(listener.unix.iter().map(|unix| unix.max_packet_bytes)).max().unwrap_or(0)

@@ -6,7 +6,7 @@ use sluice_server::listener;
 
 /// Raises the soft limit to the hard limit, and caps `max_connections` so that enough files remain
 /// for storage, HTTP and connections to other services.
-pub(super) fn limit_connections(config: &mut listener::Config) {
+pub(super) fn limit_connections(config: &mut listener::ListenerConfig) {
     let Some(open_files) = raise_soft_limit() else { return };
     let limit = max_connections(open_files);
     if open_files < 2 * RESERVED_FILES {

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 
 use sluice_limits::{KB, RateWindows};
 use sluice_server::listener::{
-    ClientAuth, Config, ConnectionRateConfig, Networks, Secret, TcpListenerConfig, TlsConfig,
-    TlsConfigError, TlsIdentity, TlsVersion, UnixListenerConfig, WsConfig, tls_config_errors,
+    ClientAuth, ConnectionRateConfig, ListenerConfig, Networks, Secret, TcpListenerConfig,
+    TlsConfig, TlsConfigError, TlsIdentity, TlsVersion, UnixListenerConfig, WsConfig,
+    tls_config_errors,
 };
 use sluice_settings::{Reader, items};
 
@@ -15,12 +16,12 @@ use sluice_settings::{Reader, items};
 const MAX_PACKET_BYTES: usize = 268_435_460;
 const CONNECTIONS_MAX: usize = 10_000_000;
 
-pub(super) fn read(r: &mut Reader<'_>) -> Config {
+pub(super) fn read(r: &mut Reader<'_>) -> ListenerConfig {
     let default_proxy = r.flag("listener.proxy_enabled");
     let [tcp, ssl, ws, wss] =
         ["tcp", "ssl", "ws", "wss"].map(|name| listener(r, name, default_proxy));
     let mut buffer_bytes = |key| r.limit(key, "KB", 1_048_576).map(|kb: usize| kb * KB);
-    Config {
+    ListenerConfig {
         tcp,
         ssl,
         ws,
@@ -197,7 +198,7 @@ fn unix(r: &mut Reader<'_>, default_proxy: bool) -> Option<UnixListenerConfig> {
 }
 
 /// Reports ports that are used twice, and a broker without any listener.
-pub(super) fn check(r: &mut Reader<'_>, config: &Config, http: SocketAddr) {
+pub(super) fn check(r: &mut Reader<'_>, config: &ListenerConfig, http: SocketAddr) {
     let listeners =
         [("tcp", &config.tcp), ("ssl", &config.ssl), ("ws", &config.ws), ("wss", &config.wss)];
     if config.unix.is_none() && listeners.iter().all(|(_, listener)| listener.is_none()) {

@@ -1,8 +1,8 @@
-//! Builds one [`Config`], which contains the `Config` of each module, from the settings.
+//! Builds one [`Config`], which contains the configuration of each module, from the settings.
 //!
 //! `config/sluice.yml` documents each setting and contains its default. To find out where a setting
 //! is used, search for its key in `src/config`. Each setting is read into a field of one module's
-//! `Config`. The crate `sluice_settings` looks up the value in the file and the environment.
+//! configuration. The crate `sluice_settings` looks up the value in the file and the environment.
 
 mod kafka;
 mod listeners;
@@ -30,11 +30,11 @@ pub use storage::{EmbeddedConfig, EngineKind, Retention, StorageConfig};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub service: ServiceConfig,
-    pub listener: sluice_server::listener::Config,
+    pub listener: sluice_server::listener::ListenerConfig,
     pub security: sluice_security::Config,
     pub session: sluice_server::session::Config,
     pub routing: sluice_routing::Config,
-    pub delivery: sluice_delivery::Config,
+    pub delivery: sluice_delivery::DeliveryConfig,
     pub storage: StorageConfig,
     pub admin: crate::admin::Config,
     pub telemetry: sluice_telemetry::Config,

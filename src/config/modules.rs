@@ -1,4 +1,4 @@
-//! Builds the `Config` of each module from its settings. The larger sections have their own files.
+//! Builds the configuration of each module from its settings. Larger sections have their own files.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -177,7 +177,7 @@ fn limit_or_auto(
     limit.filter(|limit| limit.total > 0)
 }
 
-fn delivery(r: &mut Reader<'_>) -> sluice_delivery::Config {
+fn delivery(r: &mut Reader<'_>) -> sluice_delivery::DeliveryConfig {
     if !r.flag("mqtt.flow-control.enabled") {
         r.warnings.push(
             "mqtt.flow-control.enabled is false, but Sluice always respects the Receive Maximum of \
@@ -186,7 +186,7 @@ fn delivery(r: &mut Reader<'_>) -> sluice_delivery::Config {
         );
     }
     let outgoing_rate = r.rate("mqtt.rate-limits.outgoing-publish.client-config");
-    sluice_delivery::Config {
+    sluice_delivery::DeliveryConfig {
         write_buffer_high_bytes: watermark_bytes(r, "listener.write_buffer_high_water_mark"),
         write_buffer_low_bytes: watermark_bytes(r, "listener.write_buffer_low_water_mark"),
         v3_receive_maximum: r.number(

@@ -7,7 +7,7 @@ use sluice_limits::RateWindows;
 use super::DelayedMemory;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
+pub struct DeliveryConfig {
     /// Above this number of buffered bytes, a connection is non-writable (OUT-1).
     pub write_buffer_high_bytes: usize,
     /// Below this number of buffered bytes, it is writable again. Must not exceed the high-water

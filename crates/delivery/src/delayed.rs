@@ -11,7 +11,7 @@ use sluice_telemetry::{DropReason, metrics};
 use tokio::time::Instant;
 
 use super::Outgoing;
-use super::config::Config;
+use super::config::DeliveryConfig;
 use super::unacked_group_messages::{GroupCopy, ReturnedMessage, message_ref};
 use super::write_state::WriteState;
 
@@ -38,7 +38,7 @@ impl DelayedMemory {
     }
 }
 
-/// Lets [`Config`] derive `PartialEq`. Compares only the configured maximum.
+/// Lets [`DeliveryConfig`] derive `PartialEq`. Compares only the configured maximum.
 impl PartialEq for DelayedMemory {
     fn eq(&self, other: &Self) -> bool {
         self.max == other.max
@@ -71,8 +71,8 @@ struct DelayedMessage {
     _memory: ReservedMemory,
 }
 
-/// The delayed messages of one connection, oldest first. [`Config`] limits their number and total
-/// size.
+/// The delayed messages of one connection, oldest first. [`DeliveryConfig`] limits their number
+/// and total size.
 #[derive(Debug, Default)]
 pub(super) struct DelayedMessages {
     messages: VecDeque<DelayedMessage>,
@@ -140,7 +140,11 @@ impl WriteState {
     }
 
     /// Returns `None` if a limit on delayed messages is reached.
-    pub(super) fn delay_permit(&self, copy: &Outgoing<'_>, config: &Config) -> Option<DelayPermit> {
+    pub(super) fn delay_permit(
+        &self,
+        copy: &Outgoing<'_>,
+        config: &DeliveryConfig,
+    ) -> Option<DelayPermit> {
         let delayed_bytes = self.delayed.as_ref().map_or(0, |delayed| delayed.bytes);
         if self.delayed_count() >= config.delayed_messages || delayed_bytes >= config.delayed_bytes
         {
@@ -157,7 +161,7 @@ impl WriteState {
     }
 
     /// Sends delayed messages as far as the client's credit and the high-water mark allow.
-    pub(super) fn send_delayed(&mut self, config: &Config) {
+    pub(super) fn send_delayed(&mut self, config: &DeliveryConfig) {
         while self.can_send_delayed() {
             let Some(next) = self.delayed.as_mut().and_then(|delayed| delayed.pop()) else { break };
             let copy = Outgoing {

@@ -14,7 +14,7 @@ use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::task;
 use tokio::io::{AsyncReadExt, AsyncWrite, DuplexStream};
 
-use super::{Config, DelayedMemory, Outbox, OutboxSettings, Owner, Socket};
+use super::{DelayedMemory, DeliveryConfig, Outbox, OutboxSettings, Owner, Socket};
 
 /// The socket's capacity in bytes.
 const SOCKET_BYTES: usize = 16;
@@ -87,7 +87,7 @@ struct Fixture {
 
 impl Fixture {
     fn without_socket() -> Self {
-        let config = Config {
+        let config = DeliveryConfig {
             write_buffer_high_bytes: 8192,
             write_buffer_low_bytes: 4096,
             v3_receive_maximum: 10,

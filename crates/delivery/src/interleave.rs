@@ -21,7 +21,7 @@ use sluice_storage_testing::{Memory, MemoryConfig};
 use tokio::io::AsyncWrite;
 
 use super::tests::{batch, settings};
-use super::{ClientAck, Config, Outbox, Outgoing, Owner, SendLimits, Socket, write};
+use super::{ClientAck, DeliveryConfig, Outbox, Outgoing, Owner, SendLimits, Socket, write};
 
 /// Interleavings per scheduler. `SLUICE_TESTS_INTERLEAVINGS` overrides it.
 const INTERLEAVINGS: usize = 300;
@@ -209,7 +209,7 @@ fn run_connection(writer_task: WriterTask) {
     let socket = Arc::new(TestSocket::default());
     let queues = Memory::new(MemoryConfig::default()).stores().queues;
     // Two messages exceed the high-water mark, so QoS 1 messages also wait for the socket.
-    let config = Config {
+    let config = DeliveryConfig {
         write_buffer_high_bytes: 1500,
         write_buffer_low_bytes: 700,
         ..(*super::tests::config()).clone()

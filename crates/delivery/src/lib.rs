@@ -45,7 +45,7 @@ use sluice_mqtt::{ClientId, Delivery, ProtocolVersion};
 use sluice_storage::Batch;
 
 pub use client_acks::{ClientAck, WrongAck};
-pub use config::Config;
+pub use config::DeliveryConfig;
 pub use delayed::DelayedMemory;
 pub use outbox::{Outbox, OutboxStatus, OutgoingAck, RetainedSender};
 pub use send_limits::SendLimits;

@@ -14,7 +14,7 @@ use super::lock::Lock;
 use super::queue_cursor::QueueCursor;
 use super::socket::DirectSocket;
 use super::write_state::WriteState;
-use super::{Config, OutboxSettings, Outgoing, Owner, ReturnedMessage, SendLimits, Socket};
+use super::{DeliveryConfig, OutboxSettings, Outgoing, Owner, ReturnedMessage, SendLimits, Socket};
 
 /// An acknowledgement of a message that the client has published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl Drop for RetainedSender {
 /// hold the lock only for a short time.
 pub struct Outbox {
     pub(super) state: Lock<WriteState>,
-    pub(super) config: Arc<Config>,
+    pub(super) config: Arc<DeliveryConfig>,
     pub(super) queues: Arc<dyn DurableQueues>,
     /// Wakes the writer task: there is something to write to the socket or to read from the queue,
     /// or the outbox was closed.
@@ -97,7 +97,7 @@ pub struct Outbox {
 impl Outbox {
     pub fn new(
         settings: OutboxSettings,
-        config: Arc<Config>,
+        config: Arc<DeliveryConfig>,
         queues: Arc<dyn DurableQueues>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {

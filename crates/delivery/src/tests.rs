@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::time::Instant;
 
 use super::{
-    ClientAck, Config, DelayedMemory, Outbox, OutboxSettings, Outgoing, Owner, SendLimits,
+    ClientAck, DelayedMemory, DeliveryConfig, Outbox, OutboxSettings, Outgoing, Owner, SendLimits,
 };
 
 const HIGH_WATER_MARK: usize = 8 * 1024;
@@ -24,8 +24,8 @@ const LOW_WATER_MARK: usize = 4 * 1024;
 const PAYLOAD_BYTES: usize = 1024;
 const STORAGE_DELAY: Duration = Duration::from_secs(3600);
 
-pub(super) fn config() -> Arc<Config> {
-    Arc::new(Config {
+pub(super) fn config() -> Arc<DeliveryConfig> {
+    Arc::new(DeliveryConfig {
         write_buffer_high_bytes: HIGH_WATER_MARK,
         write_buffer_low_bytes: LOW_WATER_MARK,
         v3_receive_maximum: 65_535,

@@ -18,7 +18,7 @@ use super::queue_cursor::{IDS_PER_RESERVATION, QueueCursor};
 use super::socket::DirectSocket;
 use super::unacked_group_messages::{ReturnedMessage, UnackedGroupMessages};
 use super::watermark::{Crossing, Watermark};
-use super::{Config, OutboxSettings, Outgoing, SendLimits};
+use super::{DeliveryConfig, OutboxSettings, Outgoing, SendLimits};
 
 /// The buffered bytes, in-flight messages and delayed messages of one connection.
 ///
@@ -81,7 +81,7 @@ pub(super) enum Sent {
 }
 
 impl WriteState {
-    pub(super) fn new(settings: OutboxSettings, config: &Config) -> Self {
+    pub(super) fn new(settings: OutboxSettings, config: &DeliveryConfig) -> Self {
         let alias_max = settings.topic_alias_maximum.min(config.topic_alias_max);
         let high = config.write_buffer_high_bytes;
         Self {
@@ -224,7 +224,7 @@ impl WriteState {
     pub(super) fn offer(
         &mut self,
         copy: &Outgoing<'_>,
-        config: &Config,
+        config: &DeliveryConfig,
         limits: &mut SendLimits<'_>,
     ) -> bool {
         let needs_ack = copy.delivery.qos.is_acknowledged();

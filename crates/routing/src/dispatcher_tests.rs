@@ -94,8 +94,8 @@ pub(super) fn outbox_settings(client_id: &ClientId) -> delivery::OutboxSettings 
     }
 }
 
-pub(super) fn delivery_config() -> delivery::Config {
-    delivery::Config {
+pub(super) fn delivery_config() -> delivery::DeliveryConfig {
+    delivery::DeliveryConfig {
         write_buffer_high_bytes: 64 << 10,
         write_buffer_low_bytes: 32 << 10,
         v3_receive_maximum: 10,

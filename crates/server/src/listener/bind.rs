@@ -9,7 +9,7 @@ use sluice_limits::LISTEN_BACKLOG;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
-use super::Config;
+use super::ListenerConfig;
 
 #[derive(Debug)]
 pub(super) enum ListeningSocket {
@@ -37,7 +37,7 @@ pub(super) enum Accepted {
 }
 
 impl ListeningSocket {
-    pub(super) fn tcp(config: &Config, address: SocketAddr) -> io::Result<Self> {
+    pub(super) fn tcp(config: &ListenerConfig, address: SocketAddr) -> io::Result<Self> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_address(true)?;
         if address.is_ipv6() {
@@ -109,7 +109,8 @@ mod tests {
     #[tokio::test]
     async fn the_receive_buffer_is_set_before_listen() {
         const BYTES: usize = 24 * 1024;
-        let config = Config { so_receive_buffer_bytes: Some(BYTES), ..Config::default() };
+        let config =
+            ListenerConfig { so_receive_buffer_bytes: Some(BYTES), ..ListenerConfig::default() };
         let address = SocketAddr::from(([127, 0, 0, 1], 0));
         let Ok(ListeningSocket::Tcp(listener, address)) = ListeningSocket::tcp(&config, address)
         else {

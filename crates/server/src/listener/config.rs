@@ -10,7 +10,7 @@ use super::rate::ConnectionRateConfig;
 
 /// The settings under `listener`. A listener that is `None` is disabled.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
+pub struct ListenerConfig {
     pub tcp: Option<TcpListenerConfig>,
     pub ssl: Option<TcpListenerConfig>,
     pub ws: Option<TcpListenerConfig>,
@@ -129,7 +129,7 @@ impl fmt::Debug for Secret {
 mod tests {
     use super::*;
 
-    impl Default for Config {
+    impl Default for ListenerConfig {
         /// All listeners are disabled.
         fn default() -> Self {
             Self {

@@ -12,7 +12,7 @@ use sluice_telemetry::{ListenerKind, RejectReason};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::Config;
+use super::ListenerConfig;
 use super::rate::ConnectionRate;
 
 /// A connection keeps its handshake permit for at least this long.
@@ -32,7 +32,7 @@ pub(super) struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &ListenerConfig) -> Self {
         let addresses = config
             .max_connections_per_address
             .map(|limit| Arc::new(AddressLimit { limit, connections: Mutex::default() }));
@@ -248,7 +248,7 @@ impl Drop for AddressPermit {
 mod tests {
     use super::*;
 
-    fn listener(config: &Config) -> Arc<ListenerLimit> {
+    fn listener(config: &ListenerConfig) -> Arc<ListenerLimit> {
         let limits = Arc::new(ConnectionLimits::new(config));
         Arc::new(ListenerLimit::new(ListenerKind::Unix, limits, None))
     }
@@ -263,7 +263,7 @@ mod tests {
     /// before its grace period has passed.
     #[tokio::test(start_paused = true)]
     async fn a_new_connection_displaces_the_oldest_after_its_grace_period() {
-        let listener = listener(&Config { max_handshakes: 2, ..Config::default() });
+        let listener = listener(&ListenerConfig { max_handshakes: 2, ..ListenerConfig::default() });
         let ((_, first), (_, second)) = (accept(&listener).await, accept(&listener).await);
         let start = Instant::now();
         let (_, third) = accept(&listener).await;
@@ -281,7 +281,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_released_permit_wakes_a_waiting_listener() {
-        let listener = listener(&Config { max_handshakes: 1, ..Config::default() });
+        let listener = listener(&ListenerConfig { max_handshakes: 1, ..ListenerConfig::default() });
         let (permit, handshake_permit) = accept(&listener).await;
         let start = Instant::now();
         let release = async {
@@ -294,10 +294,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_closed_connection_returns_its_permits() {
-        let config = Config {
+        let config = ListenerConfig {
             max_connections: Some(1),
             max_connections_per_address: Some(1),
-            ..Config::default()
+            ..ListenerConfig::default()
         };
         let listener = listener(&config);
         let (permit, _handshake_permit) = accept(&listener).await;

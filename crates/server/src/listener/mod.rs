@@ -35,7 +35,7 @@ use pending::{ListenerContext, PendingConnection};
 use tls::ReloadableTls;
 
 pub use config::{
-    ClientAuth, Config, Secret, TcpListenerConfig, TlsConfig, TlsIdentity, TlsVersion,
+    ClientAuth, ListenerConfig, Secret, TcpListenerConfig, TlsConfig, TlsIdentity, TlsVersion,
     UnixListenerConfig, WsConfig,
 };
 pub use networks::Networks;
@@ -76,7 +76,7 @@ struct Listener {
 impl Listeners {
     /// Binds all enabled listeners, and adds their certificates to `certificates`. Blocks while it
     /// reads files.
-    pub fn bind(config: &Config, certificates: Certificates) -> Result<Self, BindError> {
+    pub fn bind(config: &ListenerConfig, certificates: Certificates) -> Result<Self, BindError> {
         let limits = Arc::new(ConnectionLimits::new(config));
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let tls_permits = Arc::new(Semaphore::new(cpus));

@@ -21,7 +21,7 @@ use super::networks::Networks;
 use super::tcp_socket::TcpSocket;
 use super::tls::{self, ReloadableTls};
 use super::ws::Ws;
-use super::{Config, WsConfig, proxy};
+use super::{ListenerConfig, WsConfig, proxy};
 use crate::session::{IncomingConnection, PeerInfo, Sessions};
 
 static REJECTION_LOG: Throttle = Throttle::every(Duration::from_secs(10));
@@ -52,7 +52,7 @@ impl ListenerContext {
     /// `max_packet_bytes`.
     pub(super) fn new(
         kind: ListenerKind,
-        config: &Config,
+        config: &ListenerConfig,
         limits: &Arc<ConnectionLimits>,
         tls_permits: &Arc<Semaphore>,
     ) -> Self {

@@ -40,7 +40,7 @@ use crate::system_topics::SystemTopics;
 /// The components of the broker that sessions use.
 pub struct Dependencies {
     pub config: Config,
-    pub delivery: Arc<delivery::Config>,
+    pub delivery: Arc<delivery::DeliveryConfig>,
     pub node: NodeId,
     pub log: Arc<dyn PublishLog>,
     pub tables: Arc<dyn TableStore>,

@@ -77,8 +77,8 @@ pub(super) fn config(inbound_budget_bytes: usize) -> Config {
     }
 }
 
-fn delivery() -> delivery::Config {
-    delivery::Config {
+fn delivery() -> delivery::DeliveryConfig {
+    delivery::DeliveryConfig {
         write_buffer_high_bytes: 1 << 16,
         write_buffer_low_bytes: 1 << 15,
         v3_receive_maximum: 100,
