@@ -52,8 +52,8 @@ async fn restore_and_read(bytes: &[u8]) -> Vec<(u64, String)> {
     page.messages.iter().map(|one| (one.seq, text(&one.message))).collect()
 }
 
-/// Messages that are acknowledged while a backup is being written are still part of the backup.
-/// Their log segments are not deleted until the backup has copied them.
+/// Queued messages stay in a backup even if the subscriber acknowledges them while it is being
+/// written. Their log segments are not deleted until the backup has copied them.
 #[tokio::test]
 async fn later_changes_are_not_part_of_a_backup() {
     let mut settings = settings();

@@ -1,11 +1,12 @@
 //! The metric `authentications_total` of the authentication providers. Each provider adds its own
-//! series here, so that the catalogue in `mod.rs` does not have to list the providers.
+//! series here, so that the catalogue in `mod.rs` does not have to list the providers. Only the
+//! series for SCRAM are in the catalogue.
 
 use parking_lot::Mutex;
 
 use super::Counter;
 
-/// The name of the metric family. The series for SCRAM are an exception: they are in the catalogue.
+/// The name of the metric family.
 pub(super) const FAMILY: &str = "authentications_total";
 
 static PROVIDERS: Mutex<Vec<&'static Authentications>> = Mutex::new(Vec::new());
