@@ -1028,7 +1028,7 @@ redis:
   # [database, 0 to 65535, default 0] Number of the database. A Redis Cluster has only database 0.
   db: "${REDIS_DB:0}"
   # [text, default empty] ACL user. It needs `+@read +@write +@scripting +@connection +info +wait
-  # +cluster`, for keys that start with `cache.cache-prefix`.
+  # +cluster +time`, for keys that start with `cache.cache-prefix`.
   username: "${REDIS_USERNAME:}"
   # [text, default empty] Password of the ACL user.
   password: "${REDIS_PASSWORD:}"

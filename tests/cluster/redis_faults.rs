@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{Appended, QueueKey, StorageError};
+use sluice_storage::{Appended, QueueKey, StorageError, Window};
 use sluice_storage_cluster::{Redis, RedisAddress, RedisKind, RedisSettings, RedisTls};
 use sluice_storage_testing::contract::AppendOutcomes;
 
@@ -295,7 +295,7 @@ async fn a_replica_is_rejected() {
 async fn an_acl_user_needs_only_the_documented_rights() {
     let server = RedisServer::start();
     let rights =
-        "on >secret ~sluice:* +@read +@write +@scripting +@connection +info +wait +cluster";
+        "on >secret ~sluice:* +@read +@write +@scripting +@connection +info +wait +cluster +time";
     let mut words = vec!["ACL", "SETUSER", "broker"];
     words.extend(rights.split(' '));
     assert_eq!(server.command(&words), "OK");
@@ -306,12 +306,14 @@ async fn an_acl_user_needs_only_the_documented_rights() {
     let settings = RedisSettings {
         username: Some("broker".into()),
         password: Some(sluice_storage_cluster::RedisPassword::new("secret")),
+        bucket: vec![Window { capacity: 10, period: Duration::from_secs(1) }],
         ..settings
     };
     let redis = Redis::connect(settings).await.unwrap();
     let queue = client("c");
     fill(&redis, &queue, 2).await;
     assert_eq!(texts(&*redis.queues(), &queue).await, ["0", "1"]);
+    assert_eq!(redis.bucket().draw(3).await.unwrap(), 3);
 }
 
 #[tokio::test]
