@@ -710,8 +710,9 @@ mqtt:
     # unacknowledged messages, as far as this node knows. Use `/api/app/shared/subs` to override
     # this for a group. Spellings such as `round-robin` are also accepted.
     processing-type: "${MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE:ROUND_ROBIN}"
-    # [true or false, default false] Skip members that are not writable, unless none is writable. If
-    # `false`, QoS 1 and 2 messages wait for them, and QoS 0 is dropped and counted.
+    # [true or false, default false] Skip members that are not writable. If `false`, QoS 1 and 2
+    # messages wait for them, and QoS 0 is dropped and counted. Applies only while at least one
+    # member is writable.
     skip-non-writable: "${MQTT_SHARED_SUBSCRIPTIONS_SKIP_NON_WRITABLE:false}"
   retain-msg:
     # [ms, 100 to 86400000, default 60000] How often Sluice deletes expired retained messages. They
