@@ -276,7 +276,13 @@ async fn save(
     QueryParams(options): QueryParams<SaveOptions>,
     JsonBody(body): JsonBody<IntegrationBody>,
 ) -> Result<Json<IntegrationView>, ApiError> {
-    let saved = api.integrations.save(body.into(), options.check).await?;
+    let name = body.name.clone();
+    let saved = api.integrations.save(body.into(), options.check).await;
+    if options.check && saved.is_err() {
+        // The check may have sent credentials to the target.
+        by.log_change("integration checked", &name);
+    }
+    let saved = saved?;
     by.log_change("integration saved", &saved.name);
     Ok(Json(view(&api, saved)))
 }

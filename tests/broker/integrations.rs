@@ -531,8 +531,8 @@ fn secrets_are_not_sent_to_a_new_address() {
     assert_eq!(other.connections(), 0);
     changed["configuration"]["clientConfiguration"]["credentials"]["token"] = json!("new");
     operator.post("/api/integration", &changed).ok();
-    broker.eventually("the check is in the audit log", |_| {
-        operator.get("/api/audit-log").text.contains("integration checked")
+    broker.eventually("the check and the failed save are in the audit log", |_| {
+        operator.get("/api/audit-log").text.matches("integration checked").count() == 2
     });
 }
 
