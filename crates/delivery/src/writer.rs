@@ -75,7 +75,7 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
                     let started = Instant::now();
                     let page =
                         read_queue(&*queues, &queue, incarnation, after_seq, max_messages).await;
-                    metrics::PERSISTENT_PROCESSING.observe(started.elapsed());
+                    metrics::QUEUE_PAGE_READ_TIME.observe(started.elapsed());
                     if let Err(error) = &page {
                         delay_retry(&queue, error).await;
                     }

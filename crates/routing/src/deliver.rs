@@ -149,7 +149,7 @@ impl Dispatcher {
             fail_point::hit("copies.refused");
             append_all(&*self.log, &refusals, Some(decisions)).await;
         }
-        metrics::NOT_PERSISTENT_PROCESSING.observe(started.elapsed());
+        metrics::BATCH_DELIVERY_TIME.observe(started.elapsed());
         if !writes.is_empty() {
             returned.extend(self.enqueue(writes).await);
         }

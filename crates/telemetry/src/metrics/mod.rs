@@ -162,9 +162,9 @@ catalogue! {
     "notPersistentMessagesProcessing_seconds",
     "Time to add one batch of messages to the write buffers of clients, and to prepare the copies \
      for durable queues. For a large fan-out, this can include storing them." =>
-        Timer NOT_PERSISTENT_PROCESSING;
+        Timer BATCH_DELIVERY_TIME;
     "persistentMessagesProcessing_seconds", "Time to read one page of a durable queue." =>
-        Timer PERSISTENT_PROCESSING;
+        Timer QUEUE_PAGE_READ_TIME;
     "subscriptionLookup_seconds", "Time to find the subscribers for one batch of messages." =>
         Timer SUBSCRIPTION_LOOKUP;
     "retainedMsgLookup_seconds",
