@@ -45,7 +45,8 @@ enum Command {
     Serve(ConfigArgs),
     /// Check the configuration, and show the settings that differ from the defaults.
     CheckConfig(ConfigArgs),
-    /// Show the health of the broker on this machine. The exit code is 0 if it is up, otherwise 1.
+    /// Show the health of the broker on this machine. The exit code is 0 if it is up, 2 if the
+    /// configuration is invalid, and otherwise 1.
     Health(ConfigArgs),
     /// Monitor and control a local or remote broker through its REST API.
     Ctl(Box<CtlArgs>),

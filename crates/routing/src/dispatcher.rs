@@ -307,7 +307,8 @@ pub(super) fn outgoing<'a>(batch: &'a LogBatch, copy: &'a MessageCopy) -> Outgoi
         index: copy.index as usize,
         delivery: copy.delivery,
         subscription_ids: copy.subscription_ids(),
-        // Copies for shared groups were charged when the message was published (`fan_out`).
+        // The throughput quota was charged for shared groups when the message was published
+        // (`fan_out`).
         charged: copy.group.is_some(),
         group: copy.group.map(|group| GroupCopy { group, from_backlog: false }),
     }

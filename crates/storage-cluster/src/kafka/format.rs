@@ -46,7 +46,8 @@ pub(super) enum RecordKind {
     /// Messages that were published.
     Publishes = 1,
     /// Copies of messages that a node has addressed to one queue: retained messages for a
-    /// new subscription, or messages of a shared group.
+    /// new subscription, or messages of a shared group. Also used for fences, and for copies that
+    /// a rate limit has refused.
     Addressed = 2,
     /// The rows of one `TableStore::put`, in the log.
     Rows = 3,
@@ -136,7 +137,7 @@ struct CopyFields {
     qos: u8,
     retain: bool,
     subscription_ids: Vec<u32>,
-    /// `None` unless the message belongs to a shared group.
+    /// `None` unless the message belongs to a shared group, or a rate limit has refused the copy.
     decision: Option<DecisionFields>,
 }
 

@@ -27,8 +27,8 @@ pub(super) struct KafkaLog {
     pub(super) health: Arc<KafkaHealth>,
     /// The commit that this node started from.
     pub(super) committed: Commit,
-    /// The shared group members that were already chosen for messages after that commit, each with
-    /// the position of the record that contains the decision.
+    /// The routing decisions that were already made for messages after that commit, each with the
+    /// position of the record that contains it.
     pub(super) decided: Vec<(Position, GroupDecision)>,
     /// The end of the log when this node started.
     pub(super) end_at_start: u64,

@@ -210,8 +210,8 @@ async fn appends_succeed_again_after_a_failed_sync() {
     assert!(texts == ["before", "after"] || texts == ["before", "in doubt", "after"], "{texts:?}");
 }
 
-/// MQTT-3.3.1-1: after a crash, the stored send position may be stale, so all reserved packet ids
-/// count as sent, and their messages have DUP=1.
+/// MQTT-3.3.1-1: after a crash, the stored send position (`sent_below`) may be stale, so all
+/// reserved packet ids count as sent, and their messages have DUP=1.
 #[tokio::test]
 async fn the_send_position_is_ignored_after_a_crash() {
     let mut engine = Harness::new(settings());
