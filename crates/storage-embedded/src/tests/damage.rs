@@ -37,7 +37,7 @@ fn open_error(path: &Path) -> String {
     }
 }
 
-/// STO-9: a second process cannot open the data folder, and the first one continues.
+/// A second process cannot open the data folder, and the first one continues.
 #[tokio::test]
 async fn a_data_folder_can_be_opened_only_once() {
     let folder = tempfile::tempdir().expect("a folder");
