@@ -591,8 +591,9 @@ actors:
     # ends them at once. Acknowledged messages are safe either way.
     disconnect-wait-timeout-ms: "${ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS:15000}"
     # [clients per second, 0 to 1000000, default 500] At shutdown, a cluster node disconnects its
-    # clients at this rate, so that they do not all reconnect to other nodes at once. It goes faster
-    # if needed to finish in 10 seconds; a drain never does. 0 disconnects all clients at once.
+    # clients at this rate, so that they do not all reconnect to other nodes at once. It raises the
+    # rate if needed to finish in 10 seconds. When an administrator drains a node, the same rate
+    # applies, but is never raised. 0 disconnects all clients at once.
     disconnects-per-second: "${ACTORS_SYSTEM_DISCONNECTS_PER_SECOND:500}"
 
 # The MQTT protocol. MQTT 3.x means 3.1 and 3.1.1.

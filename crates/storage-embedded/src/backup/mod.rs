@@ -91,7 +91,7 @@ impl Backups {
 }
 
 impl Backup {
-    /// Writes the backup. This call waits for `out`. If the backup fails, it ends with a `Failed`
+    /// Writes the backup to `out`. This call blocks. If the backup fails, it ends with a `Failed`
     /// block that contains the error message.
     pub fn write(self, out: &mut dyn Write) -> Result<(), BackupError> {
         let mut out = BlockWriter::new(out, FIRST_VERSION)?;
