@@ -7,14 +7,17 @@ use std::time::Duration;
 use sluice_delivery::{Outbox, OutboxSettings, SessionSnapshot};
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    Durability, MessageRef, PacketIdRange, Position, QueueAppend, QueueEntry, QueueKey, SourceId,
-    pending_append,
+    CopyOrigin, Durability, MessageRef, MovedFrom, PacketIdRange, Position, QueueAppend,
+    QueueEntry, QueueKey, SourceId, SourceQueue, pending_append,
 };
 use sluice_storage_testing::cluster::Cluster;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
+use super::addressed_append::{AddressedAppend, Destination};
+use super::decisions::Decisions;
 use super::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
-use super::{Dispatcher, GroupRedelivery, MemberQueue};
+use super::matched_copies::MatchedCopies;
+use super::{Dispatcher, GroupBacklogs, GroupRedelivery, MemberQueue};
 
 const FILTER: &str = "$share/g/t";
 
@@ -118,4 +121,55 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
         assert!(allowed.is_connected(), "check {connects_at_check}");
         assert_eq!(dispatcher.queues.depth(&backlog), 1, "check {connects_at_check}");
     }
+}
+
+/// SHR-2: a retried append can store a move twice. If a single node commits between the two records
+/// and restarts, it reads only the second one, and must recognize it as a duplicate.
+#[tokio::test(start_paused = true)]
+async fn a_move_repeated_after_the_commit_is_ignored_after_a_restart() {
+    // The test messages are old, and must not expire.
+    let memory = Memory::new(MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() });
+    let stores = memory.stores();
+    let dispatcher = Dispatcher::for_test(&stores);
+    let backlog = QueueKey::DeviceGroup(FILTER.into());
+    let member = QueueKey::Device(ClientId::new("member"));
+    let seq = stores.queues.open(&backlog, 1).await.expect("the backlog opens").next_seq;
+    stores.queues.open(&member, 1).await.expect("the queue opens");
+    let from = Arc::new(SourceQueue { queue: backlog, incarnation: 1, epoch: None });
+    let message = MessageRef::new(batch("moved"), 0);
+    let origin = CopyOrigin::Moved(MovedFrom { from, seq, group: 7 });
+    let copy = dispatcher.backlog_copy(&message, origin);
+    let to = Destination { queue: member.clone(), incarnation: 1 };
+    let moves = [AddressedAppend::moved(to, std::iter::once((message, copy))).expect("one copy")];
+
+    // Run the dispatcher's steps by hand, so that the commit covers only the first record.
+    let (_, mut consumer) = stores.log.consumer(0);
+    dispatcher.backlogs.move_appends.append(&*stores.log, &moves).await;
+    let first = loop {
+        let read = consumer.next().await.expect("the log is readable");
+        if !read.items.is_empty() {
+            break Arc::new(read);
+        }
+    };
+    let repeated = dispatcher.backlogs.move_appends.append(&*stores.log, &moves).await;
+    let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
+    dispatcher.match_messages(&first, 0..1, Arc::make_mut(&mut matches), &decisions);
+    dispatcher.deliver(&first, 0..1, &matches, &mut decisions).await;
+    decisions.routed_below(first.end);
+    consumer.commit(first.end, &mut || dispatcher.backlogs.encode(&dispatcher.dedup, &decisions));
+    assert_eq!(stores.queues.depth(&member), 1, "the first record moves the message");
+
+    let memory = memory.restart();
+    let stores = memory.stores();
+    let (committed, consumer) = stores.log.consumer(0);
+    assert_eq!(committed.position, repeated, "routing resumes at the second record");
+    let replay_end = stores.log.end(0).offset;
+    let (_, backlogs) = GroupBacklogs::decode(&committed, replay_end).expect("the state decodes");
+    let backlogs = Arc::new(backlogs);
+    let dispatcher = Dispatcher { backlogs, replay_end, ..Dispatcher::for_test(&stores) };
+    let progress = Arc::clone(&dispatcher.progress);
+    let task = dispatcher.start(consumer, committed.decided);
+    progress.wait_stored(repeated.offset + 1).await;
+    assert_eq!(stores.queues.depth(&member), 1, "the member gets the message only once");
+    task.abort();
 }
