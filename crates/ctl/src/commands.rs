@@ -427,7 +427,7 @@ fn publish(client: &mut Client, args: PublishArgs, output: &Output) -> Result<()
     });
     let reply = client.post("/api/mqtt/publish", &body)?;
     output.value(&reply, |output| match reply["reasonCode"].as_u64() {
-        // The reason code of the PUBACK: 0 is Success.
+        // The REST API uses MQTT reason codes: 0 (success) or 16 (no matching subscribers).
         Some(0) => output.line("published"),
         _ => output.line("published, but no client has a matching subscription"),
     })

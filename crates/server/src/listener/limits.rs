@@ -259,8 +259,8 @@ mod tests {
         listener.admit().await
     }
 
-    /// KAL-4: if all handshake permits are used, a new connection displaces the oldest one, but not
-    /// before its grace period has passed.
+    /// LISTEN-7: if all handshake permits are used, a new connection displaces the oldest one, but
+    /// not before its grace period has passed.
     #[tokio::test(start_paused = true)]
     async fn a_new_connection_displaces_the_oldest_after_its_grace_period() {
         let listener = listener(&ListenerConfig { max_handshakes: 2, ..ListenerConfig::default() });
