@@ -413,6 +413,8 @@ fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncReadExt;
+
     use super::*;
     use crate::identity::PeerIdentity;
 
@@ -513,6 +515,42 @@ mod tests {
             assert!(matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_))));
         }
         assert_eq!(*provider.circuit_breaker.lock(), CircuitBreaker::Closed(0));
+    }
+
+    /// Many services close the connection if their handler fails, for example because the user name
+    /// is missing. Any client can cause that.
+    #[tokio::test]
+    async fn a_closed_connection_does_not_open_the_circuit_breaker() {
+        let service = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let config = HttpConfig {
+            service: HttpClientConfig {
+                url: format!("http://{}/", service.local_addr().expect("an address")),
+                timeout: Duration::from_secs(3600),
+                ..Default::default()
+            },
+            content_type: "application/json".into(),
+            max_parallel: 1,
+            ..HttpConfig::default()
+        };
+        let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
+        let peer = PeerIdentity::default();
+        let attempt =
+            ConnectAttempt { client_id: "c", username: None, password: None, peer: &peer };
+        for _ in 0..limits::SERVICE_FAILURES {
+            let close = async {
+                let (mut stream, _) = service.accept().await.expect("a connection");
+                stream.read_u8().await.expect("a request");
+            };
+            let (outcome, ()) = tokio::join!(provider.check(&attempt), close);
+            assert!(matches!(outcome, Ok(AuthOutcome::Unavailable(_))));
+        }
+        assert_eq!(*provider.circuit_breaker.lock(), CircuitBreaker::Closed(0));
+        // A service that cannot be reached still opens it.
+        drop(service);
+        for _ in 0..limits::SERVICE_FAILURES {
+            assert!(matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_))));
+        }
+        assert!(matches!(*provider.circuit_breaker.lock(), CircuitBreaker::Open(_)));
     }
 
     /// Whether a request waits for the service. The circuit breaker refuses a request at once.
