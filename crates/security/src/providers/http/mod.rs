@@ -262,25 +262,26 @@ impl HttpAuthenticator {
             // failure, any client could open the circuit breaker.
             return Err("the URL is too long or invalid".into());
         }
+        // A closed connection or an invalid response does not count either: a client can cause them
+        // with values that the service cannot handle.
+        let is_down = matches!(result, Err(RequestError::Connect(_) | RequestError::Timeout(_)));
         let result = result.map_err(|error| error.to_string());
-        let mut circuit_breaker = self.circuit_breaker.lock();
-        match &result {
-            Ok(_) => *circuit_breaker = CircuitBreaker::Closed(0),
-            Err(error) => {
-                *circuit_breaker = match *circuit_breaker {
-                    CircuitBreaker::Closed(failed) if failed + 1 < limits::SERVICE_FAILURES => {
-                        CircuitBreaker::Closed(failed + 1)
-                    }
-                    CircuitBreaker::Closed(_) | CircuitBreaker::Open(_) => {
-                        let pause = Duration::from_millis(limits::SERVICE_PAUSE_MS);
-                        CircuitBreaker::Open(Instant::now() + pause)
-                    }
-                };
-                if let Some(suppressed) = FAILURE_LOG.ready() {
-                    tracing::warn!(error, suppressed, "HTTP authentication service failed");
-                }
-            }
+        if let Err(error) = &result
+            && let Some(suppressed) = FAILURE_LOG.ready()
+        {
+            tracing::warn!(error, suppressed, "HTTP authentication service failed");
         }
+        let mut circuit_breaker = self.circuit_breaker.lock();
+        *circuit_breaker = match *circuit_breaker {
+            _ if !is_down => CircuitBreaker::Closed(0),
+            CircuitBreaker::Closed(failed) if failed + 1 < limits::SERVICE_FAILURES => {
+                CircuitBreaker::Closed(failed + 1)
+            }
+            CircuitBreaker::Closed(_) | CircuitBreaker::Open(_) => {
+                let pause = Duration::from_millis(limits::SERVICE_PAUSE_MS);
+                CircuitBreaker::Open(Instant::now() + pause)
+            }
+        };
         result
     }
 
