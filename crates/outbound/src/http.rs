@@ -243,7 +243,34 @@ pub fn percent_encode(value: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncReadExt;
+
     use super::*;
+
+    /// The request itself may be the reason why the service closes the connection.
+    #[tokio::test]
+    async fn a_failed_request_is_not_repeated_on_every_idle_connection() {
+        let config = HttpClientConfig {
+            // Nothing listens on this port.
+            url: "http://127.0.0.1:1".into(),
+            timeout: Duration::from_secs(60),
+            max_idle: 3,
+            ..HttpClientConfig::default()
+        };
+        let client = HttpClient::new(&config).expect("the settings are valid");
+        for _ in 0..config.max_idle {
+            let (stream, mut service) = tokio::io::duplex(1024);
+            let handshake = http1::handshake::<_, Full<Bytes>>(TokioIo::new(stream));
+            let (sender, connection) = handshake.await.expect("a connection");
+            task::spawn("connection", async move { drop(connection.await) });
+            // Closes the connection when a request arrives.
+            task::spawn("service", async move { drop(service.read_u8().await) });
+            client.return_to_pool(sender);
+        }
+        let result = client.request(Method::GET, "/", HeaderMap::new(), Bytes::new()).await;
+        assert!(matches!(result, Err(RequestError::Connect(_))), "{result:?}");
+        assert_eq!(client.idle.lock().len(), 2);
+    }
 
     #[test]
     fn an_invalid_port_is_rejected_instead_of_replaced_by_the_default() {
