@@ -117,8 +117,9 @@ impl HttpClient {
 
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<HttpResponse, RequestError> {
         // The service may close an idle connection at any time. If a reused connection fails before
-        // the response arrives, send the request again on another one.
-        while let Some(idle) = self.take_idle() {
+        // the response arrives, send the request again, but only once and on a new connection: the
+        // request itself may have caused the failure.
+        if let Some(idle) = self.take_idle() {
             match self.send(idle, request.clone()).await {
                 Err(RequestError::NoResponse(_)) => {}
                 result => return result,
