@@ -82,8 +82,7 @@ fn members_that_left_receive_nothing() {
 }
 
 /// SHR-2: a member that does not read stays in the rotation: its messages wait, or are dropped and
-/// counted if they cannot wait. If no member can receive a message, it counts as having no
-/// subscribers.
+/// counted if they cannot wait. The same applies if it is the only member.
 #[test]
 fn a_stalled_member_misses_only_its_own_messages() {
     const MESSAGES: usize = 400;
@@ -118,13 +117,32 @@ fn a_stalled_member_misses_only_its_own_messages() {
     );
     fast.disconnect();
     broker.await_metric("connectedSessions", 2.0);
-    let before = broker.dropped("No subscribers");
     publish(10);
-    broker.eventually("ten messages had no recipient", |broker| {
-        broker.dropped("No subscribers") == before + 10
-    });
+    broker.await_dropped("Channel not writable", dropped + 10);
+    assert_eq!(broker.dropped("No subscribers"), 0);
     assert_eq!(slow.drain(QUIET).len() + dropped, MESSAGES / 2, "delivered or counted as dropped");
-    broker.await_dropped("Channel not writable", dropped);
+    broker.await_dropped("Channel not writable", dropped + 10);
+}
+
+/// SHR-2: if all members are slow and none has a persistent session, QoS 1 messages wait in memory,
+/// as they do for a plain subscription.
+#[test]
+fn messages_wait_in_memory_if_all_members_are_slow() {
+    const MESSAGES: usize = 200;
+    let broker = Start::new()
+        .env("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 64)
+        .env("NETTY_WRITE_BUFFER_LOW_WATER_MARK", 32)
+        .env("NETTY_SO_SEND_BUFFER", 8)
+        .start();
+    let mut slow =
+        Client::open_with_small_buffer(&broker, Level::V5).handshake(&Connect::v5("slow"));
+    slow.subscribe("$share/g/t", 1);
+    let mut publisher = client(&broker, "publisher");
+    for number in 0..MESSAGES {
+        publisher.publish("t", format!("{number:<4096}"), 1);
+    }
+    broker.await_metric("nonWritableClients", 1.0);
+    assert_eq!(slow.drain_at_least(MESSAGES, QUIET).len(), MESSAGES);
 }
 
 /// SHR-3: while all members of a persistent group are offline, messages are queued and survive a
