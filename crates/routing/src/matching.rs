@@ -130,7 +130,12 @@ impl Dispatcher {
             |member: &GroupMember| self.member_state(member, decision.position, &view, &denied);
         let load = |member: &GroupMember| self.member_load(member.key, matches);
         let publisher = batch.publisher().client_id.as_str();
-        match self.pick_member(group, publisher, view.topic, self.eligible, &load, state) {
+        let even_if_slow = |member: &GroupMember| match state(member) {
+            MemberState::Congested { .. } => MemberState::Available,
+            other => other,
+        };
+        let topic = view.topic;
+        match self.pick_member(group, publisher, topic, self.eligible, &load, state) {
             Pick::Deliver(member) => GroupRecipient::Member(member.key, member.entry),
             Pick::Backlog(_) => to_backlog(),
             // Members that joined after the message will get it from the backlog.
@@ -142,13 +147,20 @@ impl Dispatcher {
                 to_backlog()
             }
             Pick::Nobody => {
+                // A slow member can still hold the message in memory, or counts it as dropped.
+                match self.pick_member(group, publisher, topic, self.eligible, &load, even_if_slow)
+                {
+                    Pick::Deliver(slow) => return GroupRecipient::Member(slow.key, slow.entry),
+                    Pick::Backlog(_) => return to_backlog(),
+                    Pick::Nobody => {}
+                }
                 let reason = match denied.get() {
                     true => DropReason::NotAuthorized,
                     false => DropReason::NoSubscribers,
                 };
                 if !self.is_replay(decision.position) {
                     let direction = Direction::Outbound;
-                    sluice_telemetry::record_dropped(reason, direction, publisher, view.topic, 1);
+                    sluice_telemetry::record_dropped(reason, direction, publisher, topic, 1);
                 }
                 GroupRecipient::Nobody
             }
