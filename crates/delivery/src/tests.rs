@@ -347,3 +347,22 @@ async fn messages_wait_until_their_packet_ids_are_reserved() {
     tokio::time::sleep(STORAGE_DELAY).await;
     assert_eq!(numbers(&fixture.read().await), [0, 1]);
 }
+
+/// DEV-1: delivery continues if the queue skips all messages of a range of packet ids while that
+/// range is being stored. The queue limit and expiry leave such gaps.
+#[tokio::test(start_paused = true)]
+async fn delivery_continues_after_a_gap_that_skips_a_reservation() {
+    let mut fixture = Fixture::new(1).await;
+    fixture.publish(3000).await;
+    let gaps: Vec<u64> = (2..600).chain(601..3000).collect();
+    fixture.queues.remove_entries(&fixture.queue, 1, &gaps).await.expect("the queue is open");
+    let first = fixture.read().await;
+    fixture.make_storage_slow();
+    fixture.acknowledge(&first);
+    // The second range is reserved when this message is sent.
+    let second = fixture.read().await;
+    assert_eq!(numbers(&second), [599]);
+    fixture.acknowledge(&second);
+    tokio::time::sleep(STORAGE_DELAY * 3).await;
+    assert_eq!(numbers(&fixture.read().await), [2999]);
+}
