@@ -47,8 +47,9 @@ pub(super) struct QueueCursor {
     /// After congestion, sending is paused for a while (DEV-2, DEV-3).
     pub pause: Pause,
     pub ack_timer: AckTimer,
-    /// Nothing has been read yet, so the sequence number of the first message is unknown.
-    never_read: bool,
+    /// The queue must be read even without packet ids: at first to find its first message, and
+    /// later to replace a reservation that was skipped.
+    must_read: bool,
 }
 
 impl QueueCursor {
@@ -68,7 +69,7 @@ impl QueueCursor {
             reserving: None,
             reading: false,
             pause: Pause::default(),
-            never_read: true,
+            must_read: true,
         }
     }
 
@@ -85,19 +86,19 @@ impl QueueCursor {
 
     /// Whether the queue has messages that were not sent yet.
     pub(super) fn has_more(&self) -> bool {
-        self.never_read || self.next_seq < self.end_seq
+        self.must_read || self.next_seq < self.end_seq
     }
 
     /// All messages below `end`, the end of the queue, have been read and sent.
     pub(super) fn reached_end(&mut self, end: u64) {
-        self.never_read = false;
+        self.must_read = false;
         self.next_seq = self.next_seq.max(end);
         self.extended_to(end);
     }
 
     /// The next message in the queue is `seq`.
     pub(super) fn skip_to(&mut self, seq: u64) {
-        self.never_read = false;
+        self.must_read = false;
         self.next_seq = self.next_seq.max(seq);
         self.extended_to(seq + 1);
     }
@@ -131,11 +132,11 @@ impl QueueCursor {
     }
 
     /// Whether reading a page can make progress: either the next message has a packet id, or the
-    /// queue has not been read yet and the next message is unknown.
+    /// read leads to a reservation.
     pub(super) fn is_ready_to_read(&self) -> bool {
         let covers =
             |range: &PacketIdRange| self.next_seq < range.first_seq + u64::from(range.count);
-        self.never_read || self.missing_ids().is_none() && self.id_ranges.back().is_some_and(covers)
+        self.must_read || self.missing_ids().is_none() && self.id_ranges.back().is_some_and(covers)
     }
 
     /// The number of messages between `next_seq` and the first reserved range, which have no packet
@@ -147,7 +148,7 @@ impl QueueCursor {
 
     /// Whether a new message with this sequence number can be sent without reading the queue.
     pub(super) fn is_next(&self, seq: u64) -> bool {
-        !self.never_read && !self.reading && seq == self.next_seq
+        !self.must_read && !self.reading && seq == self.next_seq
     }
 
     /// Returns the packet id reserved for `seq`, and discards those of earlier messages.
@@ -169,7 +170,7 @@ impl QueueCursor {
     pub(super) fn next_reservation(&self) -> Option<u64> {
         // Do not reserve the first range until there is a message to send.
         let needs_no_ids_yet = self.id_ranges.is_empty() && self.next_seq >= self.end_seq;
-        let start_is_unknown = self.never_read && self.next_seq == 1;
+        let start_is_unknown = self.must_read && self.next_seq == 1;
         if self.reserving.is_some() || start_is_unknown || needs_no_ids_yet {
             return None;
         }
@@ -202,6 +203,9 @@ impl QueueCursor {
             Some(first) if range.first_seq < first.first_seq => self.id_ranges.push_front(range),
             Some(_) | None => self.id_ranges.push_back(range),
         }
+        // A gap in the queue may have moved `next_seq` past the range. A storage callback must not
+        // reserve another one, but the writer task does so after each read.
+        self.must_read |= !self.is_ready_to_read();
     }
 }
 
