@@ -132,6 +132,18 @@ impl Fixture {
         self.outbox.offer_queued(incarnation, first_seq, &entries, live);
     }
 
+    /// Ends the connection, and resumes the session on a new one.
+    async fn reconnect(&mut self) {
+        self.outbox.close(None);
+        let state = self.queues.open(&self.queue, 1).await.expect("the queue can be opened");
+        self.outbox = Outbox::new(self.outbox.settings(), config(), Arc::clone(&self.queues));
+        let (broker_end, socket) = tokio::io::duplex(PAYLOAD_BYTES);
+        self.socket = socket;
+        let writing = Arc::clone(&self.outbox);
+        task::spawn("writer", super::write(writing, broker_end, Weak::<NoOwner>::new()));
+        self.outbox.attach_queue(self.queue.clone(), &state);
+    }
+
     /// Makes all later storage writes very slow.
     fn make_storage_slow(&self) {
         self.memory.set_faults(Faults { delay: STORAGE_DELAY, ..Faults::default() });
@@ -365,4 +377,19 @@ async fn delivery_continues_after_a_gap_that_skips_a_reservation() {
     fixture.acknowledge(&second);
     tokio::time::sleep(STORAGE_DELAY * 3).await;
     assert_eq!(numbers(&fixture.read().await), [2999]);
+}
+
+/// MQTT-4.3.3-6: a client may send a PUBREC before its message is sent again on the new connection.
+/// After a PUBREL, it would take the repeated PUBLISH for a new message.
+#[tokio::test(start_paused = true)]
+async fn an_early_pubrec_gets_no_pubrel_before_the_repeated_publish() {
+    const PUBLISH_WITH_DUP: u8 = 0x3c;
+    let mut fixture = Fixture::new(10).await;
+    fixture.publish_at(QoS::ExactlyOnce, 1).await;
+    let id = fixture.read().await[0].1;
+    fixture.reconnect().await;
+    let (kind, reason) = (AckKind::Pubrec, ReasonCode::Success);
+    fixture.outbox.acknowledge(&[ClientAck { kind, id, reason }]).expect("not an error");
+    fixture.read_bytes().await;
+    assert_eq!(fixture.undecoded.first(), Some(&PUBLISH_WITH_DUP));
 }
