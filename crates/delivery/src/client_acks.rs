@@ -157,6 +157,9 @@ impl Outbox {
             (AckKind::Pubrec, Some(Stage::Pubcomp)) if !is_rejected => {
                 send_pubrel(state, ack.id, ReasonCode::Success);
             }
+            // After a PUBREL, the client would take the repeated PUBLISH for a new message.
+            (AckKind::Pubrec, None)
+                if state.queue.as_deref().is_some_and(|queue| queue.may_resend(ack.id)) => {}
             // Answer an unknown PUBREC, so that the client can end the exchange.
             (AckKind::Pubrec, None) if !is_rejected => {
                 send_pubrel(state, ack.id, ReasonCode::PacketIdentifierNotFound);

@@ -113,6 +113,17 @@ impl QueueCursor {
         seq < self.dup_below
     }
 
+    /// Whether `id` belongs to a message that an earlier connection may have sent, and that this
+    /// connection has not reached yet.
+    pub(super) fn may_resend(&self, id: PacketId) -> bool {
+        let ids = u64::from(u16::MAX);
+        self.id_ranges.iter().any(|range| {
+            let steps = (ids + u64::from(id.get()) - u64::from(range.first_id.get())) % ids;
+            steps < u64::from(range.count)
+                && (self.next_seq..self.dup_below).contains(&(range.first_seq + steps))
+        })
+    }
+
     /// The *send position*, which is stored with the queue: messages from this sequence number on
     /// were never sent.
     pub(super) fn sent_below(&self) -> u64 {
