@@ -307,6 +307,19 @@ fn a_wildcard_returns_every_retained_message() {
     assert_eq!(broker.dropped("Queue limit exceeded"), 0);
 }
 
+/// RET-11, DEV-6: the time to live of a queue counts from the SUBSCRIBE, however old the retained
+/// message is.
+#[test]
+fn an_old_retained_message_reaches_a_persistent_session() {
+    let broker =
+        Start::new().env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_TTL", 2).start();
+    publisher(&broker).retain("t", "old");
+    std::thread::sleep(Duration::from_millis(2200));
+    let mut client = Client::connect(&broker, &Connect::v5("s").persistent());
+    client.subscribe("t", 1);
+    assert_eq!(client.take().payload(), "old");
+}
+
 /// RET-11, DEV-5: retained messages evict neither each other nor live messages from a session's
 /// queue, even if the queue is short.
 #[test]
