@@ -393,12 +393,14 @@ impl Dispatcher {
         self.session_handles.by_client(queue.client()?.as_str())
     }
 
-    /// Whether `copy` is still the retained message of its topic.
+    /// Whether `copy` is still the retained message of its topic. A copy can have a later time of
+    /// receipt than its original.
     fn is_newest_retained(&self, copy: &MessageRef) -> bool {
         let view = copy.view();
         self.retained.get(view.topic).is_some_and(|newest| {
-            let same_time = newest.batch().received_at_ms() == copy.batch().received_at_ms();
-            same_time && newest.view().payload == view.payload
+            newest.batch().publisher() == copy.batch().publisher()
+                && newest.expires_at_ms() == copy.expires_at_ms()
+                && newest.view() == view
         })
     }
 }

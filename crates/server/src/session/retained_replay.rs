@@ -16,7 +16,7 @@ use sluice_storage::{
     AddressedCopy, AppendOutcome, Batch, BatchBuilder, CopyOrigin, MessageRef, PendingAppend,
     QueueKey, pending_append,
 };
-use sluice_telemetry::task;
+use sluice_telemetry::{clock, task};
 use tokio::sync::SemaphorePermit;
 
 use super::conn::Conn;
@@ -281,6 +281,7 @@ impl ReplayTask {
         subscription_ids: &Arc<[u32]>,
         space: &mut QueueSpace,
     ) -> usize {
+        let now_ms = clock::wall_ms();
         let mut rest = copies;
         while let Some((first, _)) = rest.first()
             && space.copies > 0
@@ -288,9 +289,10 @@ impl ReplayTask {
         {
             // All messages of a batch have the same publisher and time of receipt, from which their
             // expiry is calculated.
+            let received_at_ms = time_of_receipt(first, now_ms);
             let is_same_batch = |(message, _): &&RetainedCopy| {
                 message.batch().publisher() == first.batch().publisher()
-                    && message.batch().received_at_ms() == first.batch().received_at_ms()
+                    && time_of_receipt(message, now_ms) == received_at_ms
             };
             let count = rest.iter().take(space.copies).take_while(is_same_batch).count();
             let (chunk, later) = rest.split_at(count);
@@ -301,7 +303,7 @@ impl ReplayTask {
             if chunk.is_empty() {
                 continue;
             }
-            let batch = batch_of(first, &chunk);
+            let batch = batch_of(first, received_at_ms, &chunk);
             space.copies -= chunk.len();
             space.bytes = space.bytes.saturating_sub(batch.body().len());
             space.appends.push(self.append_batch(batch, &chunk, subscription_ids));
@@ -349,10 +351,16 @@ async fn all_stored(appends: &mut Vec<PendingAppend>) -> bool {
     all_stored
 }
 
-/// Builds a batch with the publisher and time of receipt of `first`.
-fn batch_of(first: &MessageRef, copies: &[&RetainedCopy]) -> Arc<Batch> {
+/// The time of receipt for a copy of `message`. A Message Expiry Interval counts from the original
+/// time. The queue's time to live counts from now, because the message may be older than that.
+fn time_of_receipt(message: &MessageRef, now_ms: u64) -> u64 {
+    if message.expires_at_ms().is_some() { message.batch().received_at_ms() } else { now_ms }
+}
+
+/// Builds a batch with the publisher of `first`.
+fn batch_of(first: &MessageRef, received_at_ms: u64, copies: &[&RetainedCopy]) -> Arc<Batch> {
     let publisher = Arc::clone(first.batch().publisher());
-    let mut builder = BatchBuilder::new(publisher, first.batch().received_at_ms());
+    let mut builder = BatchBuilder::new(publisher, received_at_ms);
     for (message, _) in copies {
         builder.push(&message.view());
     }
