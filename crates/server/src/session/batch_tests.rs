@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
+use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    AddressedCopy, AppendCallback, Batch, Committed, Durability, LogConsumer, Position, PublishLog,
-    QueueKey,
+    AddressedCopy, AppendCallback, Batch, BatchBuilder, Committed, Durability, Kind, LogConsumer,
+    MessageRef, MessageView, Position, PublishLog, Publisher, QueueKey, retained_row,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
+use sluice_telemetry::clock;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
-use super::tests::{Node, config};
+use super::tests::{Node, SUBSCRIBE, config};
 
 /// An upper bound on the time that a batch waits for further messages.
 const MAX_DELAY: Duration = Duration::from_millis(20);
@@ -22,6 +24,8 @@ const MESSAGES: usize = 5 * BATCH_MESSAGES;
 const PUBLISH_QOS0: u8 = 0x30;
 const PUBLISH_QOS1: u8 = 0x32;
 const PUBACK: u8 = 0x40;
+const SUBACK: u8 = 0x90;
+const RETAIN: u8 = 0x01;
 const PINGREQ: u8 = 0xc0;
 const PINGRESP: u8 = 0xd0;
 
@@ -52,6 +56,7 @@ impl PublishLog for RecordingLog {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
+        self.sizes.lock().push((batch.len(), batch.body().len()));
         self.log.append_addressed(to, incarnation, batch, copies, callback, append_id);
     }
 
@@ -120,4 +125,45 @@ async fn a_full_batch_is_appended() {
         }
         assert!(before.elapsed() < MAX_DELAY, "{:?}", before.elapsed());
     }
+}
+
+/// RET-11: a replay limits the size of its batches, because Kafka rejects a record that is too
+/// large. Imported retained messages all have the same time of receipt.
+#[tokio::test(start_paused = true)]
+async fn a_retained_replay_limits_the_size_of_its_batches() {
+    const TOPICS: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
+    let sizes = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&sizes);
+    let memory = Memory::new(MemoryConfig::default());
+    let node = Node::with_log(memory, config(1 << 20), Duration::ZERO, |log| {
+        Arc::new(RecordingLog { log, sizes: seen })
+    });
+    let payload = vec![b'm'; BATCH_BYTES / 5];
+    let publisher = Arc::new(Publisher { client_id: ClientId::new("p"), incarnation: 0, epoch: 0 });
+    let now_ms = clock::wall_ms();
+    for topic in TOPICS {
+        let mut batch = BatchBuilder::new(Arc::clone(&publisher), now_ms);
+        batch.push(&MessageView {
+            kind: Kind::Publish,
+            qos: QoS::AtLeastOnce,
+            retain: true,
+            packet_id: None,
+            expiry_s: None,
+            topic,
+            properties: &[],
+            payload: &payload,
+        });
+        let value = retained_row(&MessageRef::new(batch.finish(), 0)).value.expect("a payload");
+        node.sessions.context.retained.load(&value).expect("the row is valid");
+    }
+    let mut client = node.connect(5, b's').await;
+    client.send(SUBSCRIBE, &[0, 1, 0, 0, 1, b'+', 1]).await;
+    client.expect(SUBACK).await;
+    for topic in TOPICS {
+        let body = client.expect(PUBLISH_QOS1 | RETAIN).await;
+        assert_eq!(&body[2..3], topic.as_bytes());
+        client.send(PUBACK, &body[3..5]).await;
+    }
+    let largest = sizes.lock().iter().map(|(_, bytes)| *bytes).max().expect("a batch");
+    assert!(largest < BATCH_BYTES + payload.len() + 100, "{largest} bytes");
 }
