@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_delivery::{HandleId, Outgoing, RetainedSender};
+use sluice_limits::BATCH_BYTES;
 use sluice_mqtt::{Delivery, QoS, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
     AddressedCopy, AppendOutcome, Batch, BatchBuilder, CopyOrigin, MessageRef, PendingAppend,
@@ -290,8 +291,13 @@ impl ReplayTask {
             // All messages of a batch have the same publisher and time of receipt, from which their
             // expiry is calculated.
             let received_at_ms = time_of_receipt(first, now_ms);
+            let mut bytes = 0;
             let is_same_batch = |(message, _): &&RetainedCopy| {
-                message.batch().publisher() == first.batch().publisher()
+                // Kafka rejects a record that exceeds `BATCH_BYTES` by more than one message.
+                let has_space = bytes < BATCH_BYTES;
+                bytes += message.batch().message_bytes(message.index());
+                has_space
+                    && message.batch().publisher() == first.batch().publisher()
                     && time_of_receipt(message, now_ms) == received_at_ms
             };
             let count = rest.iter().take(space.copies).take_while(is_same_batch).count();
