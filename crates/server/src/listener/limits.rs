@@ -311,4 +311,18 @@ mod tests {
         assert_eq!(listener.shared.connections.available_permits(), 1);
         assert!(check("192.0.2.7:3").is_ok());
     }
+
+    /// LISTEN-2: one host can use all addresses of its /64 network.
+    #[tokio::test]
+    async fn an_ipv6_network_counts_as_one_address() {
+        let config =
+            ListenerConfig { max_connections_per_address: Some(1), ..ListenerConfig::default() };
+        let limits = ConnectionLimits::new(&config);
+        let check = |address: &str| limits.check_address(Some(address.parse().unwrap()));
+        let permit = check("[2001:db8::1]:1").unwrap();
+        assert!(check("[2001:db8::ffff:0:0:2]:1").is_err());
+        assert!(check("[2001:db8:0:1::1]:1").is_ok());
+        drop(permit);
+        assert!(check("[2001:db8::2]:1").is_ok());
+    }
 }
