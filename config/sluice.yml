@@ -340,9 +340,9 @@ listener:
     # from one IPv4 address, or from one IPv6 /64 network. All of them apply. If empty, there is no
     # limit.
     per-ip-config: "${LISTENER_CONNECTION_RATE_PER_IP_CONFIG:100:1}"
-  # [connections, 0 to 10000000, default 0] Maximum number of MQTT connections from one address.
-  # Further connections are closed. Behind a proxy that sends the address of the client, the limit
-  # applies to that address. 0 means no limit.
+  # [connections, 0 to 10000000, default 0] Maximum number of MQTT connections from one IPv4 address
+  # or IPv6 /64 network. Further connections are closed. Behind a proxy that sends the address of
+  # the client, the limit applies to that address. 0 means no limit.
   max_connections_per_address: "${LISTENER_MAX_CONNECTIONS_PER_ADDRESS:0}"
   # [connections, 1 to 1000000, default 2048] Maximum number of connections that have not yet sent a
   # complete CONNECT, capped at half of `max_connections`. At this limit, a new connection replaces

@@ -20,8 +20,7 @@ const SHARDS_PER_SWEEP: usize = 8;
 pub struct RateKey(u64);
 
 /// Returns the *source* to which per-address limits apply: an IPv4 address itself, or the /64
-/// network of an IPv6 address, because one host can use all addresses of that network. The
-/// exception is `listener.max_connections_per_address`, which counts each IPv6 address separately.
+/// network of an IPv6 address, because one host can use all addresses of that network.
 pub fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & (u128::MAX << 64)).into(),

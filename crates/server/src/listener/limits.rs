@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_limits::HANDSHAKE_GRACE_MS;
+use sluice_limits::{HANDSHAKE_GRACE_MS, source_of};
 use sluice_telemetry::{ListenerKind, RejectReason};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout_at};
@@ -209,7 +209,7 @@ impl Drop for HandshakePermit {
 #[derive(Debug)]
 struct AddressLimit {
     limit: usize,
-    /// The number of connections from each address that has any.
+    /// The number of connections from each source (see [`source_of`]) that has any.
     connections: Mutex<HashMap<IpAddr, usize, ahash::RandomState>>,
 }
 
@@ -222,6 +222,7 @@ pub(super) struct AddressPermit {
 
 impl AddressLimit {
     fn acquire(self: &Arc<Self>, address: IpAddr) -> Result<AddressPermit, RejectReason> {
+        let address = source_of(address);
         let mut connections = self.connections.lock();
         let count = connections.entry(address).or_default();
         if *count >= self.limit {
