@@ -1,18 +1,29 @@
-//! Tests claims that storage does not confirm, but may still store.
+//! Tests claims that storage does not confirm, but may still store, and claims that panic.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use sluice_mqtt::ReasonCode;
+use sluice_storage::{
+    AddressedCopy, AppendCallback, Batch, Committed, Durability, LogConsumer, Position, PublishLog,
+    QueueKey,
+};
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
+use sluice_telemetry::{ListenerKind, task};
+use tokio::time::Instant;
 
 use super::tests::{Client, Node, config};
+use super::{IncomingConnection, PeerInfo};
 
 /// Long enough for retries to finish, and for acknowledgements to be stored.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 
 const PUBLISH_QOS1: u8 = 0x32;
 const PUBLISH_QOS1_DUP: u8 = 0x3a;
+const PUBLISH_QOS2: u8 = 0x34;
 const PUBACK: u8 = 0x40;
+const PUBREC: u8 = 0x50;
 
 /// The body of an MQTT 5 CONNECT with Clean Start for the client `s`.
 const CLEAN_START: [u8; 14] = [0, 4, b'M', b'Q', b'T', b'T', 5, 0x02, 0, 0, 0, 0, 1, b's'];
@@ -85,4 +96,76 @@ async fn a_subscription_that_follows_a_clean_start_is_kept() {
     let mut subscriber = node.connect_with(5, &body).await;
     subscriber.subscribe().await;
     expect_subscribed(node, subscriber).await;
+}
+
+/// A log whose next append panics once `panics` is set.
+struct PanickingLog {
+    log: Arc<dyn PublishLog>,
+    panics: Arc<AtomicBool>,
+}
+
+impl PublishLog for PanickingLog {
+    fn append(
+        &self,
+        batch: Arc<Batch>,
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        assert!(!self.panics.swap(false, Ordering::Relaxed), "on purpose");
+        self.log.append(batch, durability, callback, append_id);
+    }
+
+    fn append_addressed(
+        &self,
+        to: QueueKey,
+        incarnation: u64,
+        batch: Arc<Batch>,
+        copies: Arc<[AddressedCopy]>,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        self.log.append_addressed(to, incarnation, batch, copies, callback, append_id);
+    }
+
+    fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
+        self.log.consumer(partition)
+    }
+
+    fn end(&self, partition: u32) -> Position {
+        self.log.end(partition)
+    }
+
+    fn lag(&self) -> (u64, u64) {
+        self.log.lag()
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.log.problem()
+    }
+}
+
+/// QTA-6: a clean start appends to the log to close the QoS 2 exchanges of the old session. At that
+/// point, the new session already has its connection.
+#[tokio::test(start_paused = true)]
+async fn a_panic_during_the_handshake_ends_the_session() {
+    let panics = Arc::new(AtomicBool::new(false));
+    let memory = Memory::new(MemoryConfig::default());
+    let node = Node::with_log(memory, config(1 << 20), Duration::ZERO, |log| {
+        Arc::new(PanickingLog { log, panics: Arc::clone(&panics) })
+    });
+    let mut old = node.connect(5, b's').await;
+    old.send(PUBLISH_QOS2, &[0, 1, b't', 0, 1, 0, b'1']).await;
+    old.expect(PUBREC).await;
+
+    panics.store(true, Ordering::Relaxed);
+    let read = std::io::Cursor::new([&[0x10, 14][..], &CLEAN_START[..]].concat());
+    let peer =
+        PeerInfo { listener: ListenerKind::Tcp, address: None, may_be_remote: false, tls: None };
+    let incoming = IncomingConnection::new(peer, 1 << 20, Instant::now() + QUIET_PERIOD);
+    let sessions = node.sessions.clone();
+    let serve = async move { sessions.serve(read, tokio::io::sink(), incoming).await };
+    assert!(task::spawn("handshake", serve).await.expect_err("the append panics").is_panic());
+    tokio::time::sleep(QUIET_PERIOD).await;
+    assert_eq!((node.sessions.connected(), node.sessions.total()), (0, 0));
 }
