@@ -21,6 +21,7 @@ use super::registry::{Deadlines, Locked, Session, memory_of};
 use super::request::ConnectRequest;
 use super::session_counter::SessionPermit;
 use super::session_index::ExceededLimit;
+use super::session_task::EndOnPanic;
 use super::{groups, lifecycle, wills};
 
 // These throttle the log lines about rejected clients.
@@ -102,6 +103,7 @@ struct NewOwner {
     /// The values for the session's handle, which the dispatcher reads.
     snapshot: SessionSnapshot,
     session_present: bool,
+    end_on_panic: EndOnPanic,
 }
 
 /// Replaces the old session, closes its connection, and publishes the Wills that are due.
@@ -138,6 +140,7 @@ fn take_over(
     let conn =
         Conn::new(request, &row, persistent, Arc::clone(&outbox), Arc::clone(&inbound_state));
     let conn = Arc::new(conn);
+    let end_on_panic = EndOnPanic::new(context, &conn);
     let session = locked.session().insert(Session {
         conn: Some(Arc::clone(&conn)),
         grant: request.grant.clone(),
@@ -152,7 +155,7 @@ fn take_over(
     lifecycle::displace(context, client_id, old, session_present);
     lifecycle::publish_wills(context, client_id, session);
     let snapshot = SessionSnapshot { incarnation, persistent, application, outbox: Some(outbox) };
-    NewOwner { conn, snapshot, session_present }
+    NewOwner { conn, snapshot, session_present, end_on_panic }
 }
 
 /// Puts CONNACK into the outbox, and connects the outbox to the dispatcher and to the session's
@@ -161,7 +164,7 @@ async fn start_delivery(
     context: &Arc<Context>,
     locked: &mut Locked<'_>,
     request: &ConnectRequest,
-    NewOwner { conn, snapshot, session_present }: NewOwner,
+    NewOwner { conn, snapshot, session_present, end_on_panic: _end_on_panic }: NewOwner,
     mut connack: Connack,
 ) -> Result<Arc<Conn>, ReasonCode> {
     let client_id = &request.client_id;

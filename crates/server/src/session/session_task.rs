@@ -116,6 +116,7 @@ where
     let max_packet_bytes = incoming.max_packet_bytes;
     let mut stream = HandshakeStream { read, write, buffer, max_packet_bytes };
     let (conn, tracker_token) = handshake::accept(&context, &mut stream, *incoming).await?;
+    let _end_on_panic = EndOnPanic::new(&context, &conn);
     metrics::CONNECTION_ACCEPTED.inc();
     context.history.clients.record(context.connection_event(ClientEventKind::Connected, &conn));
     let HandshakeStream { read, write, buffer, .. } = stream;
@@ -507,32 +508,60 @@ impl SessionTask {
 }
 
 impl Drop for SessionTask {
-    /// Ends the connection after a panic. Otherwise, the session would stay connected, keep its
-    /// permits, and never publish its Will. A new task does the work, because it has to wait, and
-    /// because a second panic during unwinding would abort the process.
     fn drop(&mut self) {
-        if !std::thread::panicking() {
-            return;
+        if std::thread::panicking()
+            && let Some(tracker_token) = self.tracker_token.take()
+        {
+            end_after_panic(&self.context, &self.conn, self.inbound.take(), tracker_token);
         }
-        let Some(tracker_token) = self.tracker_token.take() else { return };
-        let Ok(runtime) = Handle::try_current() else { return };
-        let context = Arc::clone(&self.context);
-        let conn = Arc::clone(&self.conn);
-        let inbound = self.inbound.take();
-        sluice_telemetry::task::spawn_on(&runtime, "session cleanup", async move {
-            let end = conn.end_reason().unwrap_or(EndReason::Server(ReasonCode::UnspecifiedError));
-            log_disconnect(&context, &conn, end);
-            conn.end(end);
-            conn.outbox.close(None);
-            lifecycle::disconnected(&context, &conn, end).await;
-            metrics::CLIENT_DISCONNECTS.inc();
-            // This comes last, because the panic may have left the batch inconsistent.
-            if let Some(mut inbound) = inbound {
-                inbound.abandon();
-            }
-            drop(tracker_token);
-        });
     }
+}
+
+/// Ends a connection that has no session task yet, if a panic drops this guard.
+pub(super) struct EndOnPanic {
+    context: Arc<Context>,
+    conn: Arc<Conn>,
+}
+
+impl EndOnPanic {
+    pub(super) fn new(context: &Arc<Context>, conn: &Arc<Conn>) -> Self {
+        Self { context: Arc::clone(context), conn: Arc::clone(conn) }
+    }
+}
+
+impl Drop for EndOnPanic {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            end_after_panic(&self.context, &self.conn, None, self.context.connections.token());
+        }
+    }
+}
+
+/// Ends the connection after a panic. Otherwise, the session would stay connected, keep its
+/// permits, and never publish its Will. A new task does the work, because it has to wait, and
+/// because a second panic during unwinding would abort the process.
+fn end_after_panic(
+    context: &Arc<Context>,
+    conn: &Arc<Conn>,
+    inbound: Option<Box<Inbound>>,
+    tracker_token: TaskTrackerToken,
+) {
+    let Ok(runtime) = Handle::try_current() else { return };
+    let context = Arc::clone(context);
+    let conn = Arc::clone(conn);
+    sluice_telemetry::task::spawn_on(&runtime, "session cleanup", async move {
+        let end = conn.end_reason().unwrap_or(EndReason::Server(ReasonCode::UnspecifiedError));
+        log_disconnect(&context, &conn, end);
+        conn.end(end);
+        conn.outbox.close(None);
+        lifecycle::disconnected(&context, &conn, end).await;
+        metrics::CLIENT_DISCONNECTS.inc();
+        // This comes last, because the panic may have left the batch inconsistent.
+        if let Some(mut inbound) = inbound {
+            inbound.abandon();
+        }
+        drop(tracker_token);
+    });
 }
 
 /// Logs why a client was disconnected, and adds it to the client's history.
