@@ -255,6 +255,33 @@ mod tests {
         assert!(dedup.admit_will(&long(20)));
     }
 
+    /// QOS-1, INV-5: every commit stores the open exchanges.
+    #[test]
+    fn exchanges_of_long_client_ids_keep_the_state_small() {
+        let client_id = ClientId::new(&"c".repeat(65_535));
+        let long = Publisher { client_id, incarnation: 1, epoch: 1 };
+        let dedup = Deduplicator::default();
+        assert!(dedup.admit_publish(&long, ID));
+        let state = dedup.encode();
+        assert!(state.len() < 100, "{} bytes", state.len());
+        let dedup = Deduplicator::decode(&state).expect("decodes");
+        assert!(!dedup.admit_publish(&long, ID));
+        assert_eq!(dedup.open_exchanges_of(&long.client_id, 1), [ID]);
+        dedup.release(&long, ID);
+        assert!(dedup.open_exchanges().is_empty());
+    }
+
+    /// STO-14.
+    #[test]
+    fn an_exchange_stored_with_a_long_client_id_is_recognized() {
+        let id = "c".repeat(1000);
+        let exchanges = vec![(id.as_str(), 1, 1, vec![ID.get()])];
+        let state = StoredDeduplicator { exchanges, wills: Vec::new() };
+        let dedup = Deduplicator::decode(&encode_row(&state)).expect("decodes");
+        let client_id = ClientId::new(&id);
+        assert!(!dedup.admit_publish(&Publisher { client_id, incarnation: 1, epoch: 2 }, ID));
+    }
+
     /// STO-14: a stored state can contain long client ids in full.
     #[test]
     fn a_will_stored_with_a_long_client_id_is_recognized() {

@@ -371,6 +371,35 @@ async fn a_stored_message_is_not_rejected_when_it_is_repeated_in_a_failed_batch(
     subscriber.expect_silence().await;
 }
 
+/// QOS-1: the deduplicator does not keep a long client ID, but its session gets the exchange back.
+#[tokio::test(start_paused = true)]
+async fn an_exchange_of_a_long_client_id_survives_a_restart() {
+    let connect = [&[0, 4, b'M', b'Q', b'T', b'T', 4, 0, 0, 0, 0, 100][..], &[b'p'; 100]].concat();
+    let node = Node::new(1 << 20);
+    let _client = node.connect_with(4, &connect).await;
+    let node = node.restart();
+    let context = &node.sessions.context;
+    let client_id = ClientId::new(&"p".repeat(100));
+    let incarnation =
+        context.registry.lock(&client_id).await.session().as_ref().unwrap().incarnation;
+    // The second exchange belongs to a session that has ended.
+    let dedup = &context.dedup;
+    for (client_id, incarnation) in
+        [(client_id, incarnation), (ClientId::new(&"e".repeat(100)), 99)]
+    {
+        let publisher = sluice_storage::Publisher { client_id, incarnation, epoch: incarnation };
+        assert!(dedup.admit_publish(&publisher, sluice_mqtt::PacketId::new(7).unwrap()));
+    }
+    node.sessions.restore_qos2_exchanges().await;
+    assert_eq!(dedup.open_exchanges().len(), 1);
+
+    let mut client = node.connect_with(4, &connect).await;
+    client.send(PUBREL, &[0, 7]).await;
+    client.expect(PUBCOMP).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(dedup.open_exchanges().is_empty());
+}
+
 /// An MQTT 5 PUBLISH with the topic `r` and the packet id 7.
 const RETAINED_BODY: [u8; 7] = [0, 1, b'r', 0, 7, 0, b'1'];
 
