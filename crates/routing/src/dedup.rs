@@ -14,8 +14,8 @@ use super::rows::{decode_row, encode_row};
 /// How many published Wills to remember in order to detect duplicates, which occur only after a
 /// crash. Above this limit, the oldest are forgotten.
 const MAX_WILLS: usize = 10_000;
-/// The longest client id that is remembered in full for a Will. See [`will_key`].
-const MAX_WILL_ID_BYTES: usize = 64;
+/// The longest client id that is remembered in full. See [`will_key`] and [`session_key`].
+const MAX_ID_BYTES: usize = 64;
 
 /// The open QoS 2 exchanges and the recently published Wills. Receive Maximum bounds the exchanges
 /// of each session, and a session without open exchanges needs no memory.
@@ -26,6 +26,7 @@ pub struct Deduplicator {
 
 #[derive(Debug, Default)]
 struct Inner {
+    /// By [`session_key`].
     exchanges: HashMap<ClientId, PublisherExchanges, ahash::RandomState>,
     /// The [`will_key`] of each connection whose Will was published, oldest first.
     wills: VecDeque<(ClientId, u64)>,
@@ -45,7 +46,7 @@ struct PublisherExchanges {
 /// The serialized form of the deduplicator, which is stored with each commit.
 #[derive(Serialize, Deserialize)]
 struct StoredDeduplicator<'a> {
-    /// Client id, incarnation, epoch and packet ids.
+    /// Client id (or its hash, see [`session_key`]), incarnation, epoch and packet ids.
     #[serde(borrow)]
     exchanges: Vec<(&'a str, u64, u64, Vec<u16>)>,
     /// Client id (or its hash, see [`will_key`]) and epoch.
@@ -57,7 +58,7 @@ struct StoredDeduplicator<'a> {
 /// commit stores all keys, and [`MAX_WILLS`] ids of the maximum length would take 655 MB.
 fn will_key(client_id: &ClientId, epoch: u64) -> (ClientId, u64) {
     let id = client_id.as_str();
-    if id.len() <= MAX_WILL_ID_BYTES {
+    if id.len() <= MAX_ID_BYTES {
         return (client_id.clone(), epoch);
     }
     // A real client id cannot contain U+0000, so it never equals a hash.
@@ -65,17 +66,30 @@ fn will_key(client_id: &ClientId, epoch: u64) -> (ClientId, u64) {
     (ClientId::new(&format!("\0{hash:032x}")), epoch)
 }
 
+/// Identifies the exchanges of a session. Like [`will_key`], it replaces a long client id by its
+/// hash. It adds the incarnation, because a client could choose an id with the hash of another
+/// client's id, and would then suppress that client's messages.
+fn session_key(client_id: &ClientId, incarnation: u64) -> ClientId {
+    let id = client_id.as_str();
+    if id.len() <= MAX_ID_BYTES {
+        return client_id.clone();
+    }
+    let hash = xxh3_128(id.as_bytes());
+    ClientId::new(&format!("\0{hash:032x}{incarnation:x}"))
+}
+
 impl Deduplicator {
     /// Whether a QoS 2 PUBLISH is a new message rather than a duplicate. If so, this records its
     /// exchange as open.
     pub fn admit_publish(&self, publisher: &Publisher, id: PacketId) -> bool {
+        let key = session_key(&publisher.client_id, publisher.incarnation);
         let mut inner = self.inner.lock();
         let new = || PublisherExchanges {
             incarnation: publisher.incarnation,
             epoch: publisher.epoch,
             ids: HashSet::default(),
         };
-        let open = inner.exchanges.entry(publisher.client_id.clone()).or_insert_with(new);
+        let open = inner.exchanges.entry(key).or_insert_with(new);
         // Ignore a PUBLISH that reached the log after one from a later connection. The client got
         // no PUBREC for it, and sends it again if it resumes the session.
         if open.epoch > publisher.epoch {
@@ -91,22 +105,24 @@ impl Deduplicator {
     /// Ends an exchange: the next PUBLISH with this id is a new message. A PUBREL of an earlier
     /// connection is ignored, because a later one may have reused the id.
     pub fn release(&self, publisher: &Publisher, id: PacketId) {
+        let key = session_key(&publisher.client_id, publisher.incarnation);
         let mut inner = self.inner.lock();
-        let Some(open) = inner.exchanges.get_mut(&publisher.client_id) else { return };
+        let Some(open) = inner.exchanges.get_mut(&key) else { return };
         if open.incarnation != publisher.incarnation || open.epoch > publisher.epoch {
             return;
         }
         open.ids.remove(&id);
         if open.ids.is_empty() {
-            inner.exchanges.remove(&publisher.client_id);
+            inner.exchanges.remove(&key);
         }
     }
 
     /// Removes the exchanges of a session that has ended.
     pub fn remove_session(&self, client_id: &ClientId, incarnation: u64) {
+        let key = session_key(client_id, incarnation);
         let mut inner = self.inner.lock();
-        if inner.exchanges.get(client_id).is_some_and(|open| open.incarnation <= incarnation) {
-            inner.exchanges.remove(client_id);
+        if inner.exchanges.get(&key).is_some_and(|open| open.incarnation <= incarnation) {
+            inner.exchanges.remove(&key);
         }
     }
 
@@ -126,8 +142,8 @@ impl Deduplicator {
         true
     }
 
-    /// The client id, incarnation and packet ids of each session with open exchanges. Sessions
-    /// need them after a restart.
+    /// The key, incarnation and packet ids of each session with open exchanges. The key is not
+    /// always the client id, but [`Self::remove_session`] accepts it.
     pub fn open_exchanges(&self) -> Vec<(ClientId, u64, Vec<PacketId>)> {
         let inner = self.inner.lock();
         let entry = |(client_id, open): (&ClientId, &PublisherExchanges)| {
@@ -138,8 +154,9 @@ impl Deduplicator {
 
     /// The packet ids of one session's open exchanges.
     pub fn open_exchanges_of(&self, client_id: &ClientId, incarnation: u64) -> Vec<PacketId> {
+        let key = session_key(client_id, incarnation);
         let inner = self.inner.lock();
-        let open = inner.exchanges.get(client_id).filter(|open| open.incarnation == incarnation);
+        let open = inner.exchanges.get(&key).filter(|open| open.incarnation == incarnation);
         open.map(|open| open.ids.iter().copied().collect()).unwrap_or_default()
     }
 
@@ -165,7 +182,7 @@ impl Deduplicator {
         for (client_id, incarnation, epoch, ids) in state.exchanges {
             let ids = ids.into_iter().filter_map(PacketId::new).collect();
             let open = PublisherExchanges { incarnation, epoch, ids };
-            inner.exchanges.insert(ClientId::new(client_id), open);
+            inner.exchanges.insert(session_key(&ClientId::new(client_id), incarnation), open);
         }
         for (client_id, epoch) in state.wills {
             let will = will_key(&ClientId::new(client_id), epoch);

@@ -1,5 +1,6 @@
 //! The entry point of the `session` module: loads sessions, serves connections, and shuts down.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use super::conn::EndReason;
 use super::context::{Context, Dependencies};
 use super::inbound_state::ExchangeState;
 use super::incoming::IncomingConnection;
+use super::registry::all_clients;
 use super::session_task::AcceptedClient;
 use super::{background, loading, readiness, session_task};
 use crate::history::{self, ClientEvent, History};
@@ -42,20 +44,28 @@ impl Sessions {
 
     /// Restores the packet ids of the open QoS 2 exchanges found during log replay.
     pub async fn restore_qos2_exchanges(&self) {
-        for (client_id, incarnation, ids) in self.context.dedup.open_exchanges() {
-            let mut locked = self.context.registry.lock(&client_id).await;
-            let Some(session) = locked.session() else {
-                // In a cluster, every node keeps these ids, and the node that resumes the session
-                // uses them.
-                if !self.context.is_cluster() {
-                    self.context.dedup.remove_session(&client_id, incarnation);
-                }
-                continue;
-            };
-            if session.incarnation == incarnation {
-                let mut exchanges = session.inbound_state.exchanges();
+        let (dedup, registry) = (&self.context.dedup, &self.context.registry);
+        let open = dedup.open_exchanges();
+        if open.is_empty() {
+            return;
+        }
+        // Visit every session, because the deduplicator knows only the hash of a long client id.
+        let clients: Vec<_> = all_clients(|id, max| registry.clients_after(id, max)).collect();
+        let mut restored = HashSet::new();
+        for client_id in clients {
+            let mut locked = registry.lock(&client_id).await;
+            let Some(session) = locked.session() else { continue };
+            for id in dedup.open_exchanges_of(&client_id, session.incarnation) {
                 // The message is in the log, but if it is retained, its table row may be missing.
-                ids.into_iter().for_each(|id| exchanges.set(id, ExchangeState::InDoubt));
+                session.inbound_state.exchanges().set(id, ExchangeState::InDoubt);
+                restored.insert(session.incarnation);
+            }
+        }
+        // In a cluster, every node keeps the other ids, and the node that resumes the session uses
+        // them.
+        for (key, incarnation, _) in open {
+            if !self.context.is_cluster() && !restored.contains(&incarnation) {
+                dedup.remove_session(&key, incarnation);
             }
         }
     }
