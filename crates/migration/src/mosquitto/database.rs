@@ -434,6 +434,18 @@ mod tests {
         );
     }
 
+    /// Mosquitto 2.0.11 writes this record for an anonymous client that follows the user `a`.
+    #[test]
+    fn an_anonymous_session_with_a_garbled_user_name_is_read() {
+        let mut fields = b"\0\0\0\0\0\0\0\0\xff\xff\xff\xff\0\x01\0\x04".to_vec();
+        fields.extend_from_slice(b"\x07\x5b\x01\0\0\0\0\0anona\0");
+        fields.extend_from_slice(&[0xe0; 254]);
+        let header = [chunk::CLIENT, fields.len() as u32].map(u32::to_be_bytes).concat();
+        let import = parse(&[FILE, &header[..], &fields[..]].concat(), 0);
+        assert_eq!(import.sessions[3].client_id.as_str(), "anon");
+        assert_eq!(import.sessions[3].owner, None);
+    }
+
     #[test]
     fn damaged_files_are_refused() {
         for len in 0..FILE.len() {

@@ -258,4 +258,15 @@ mod tests {
         assert_eq!(owners("listener 1883"), ["user:a"; 3]);
         assert_eq!(owners(&format!("listener 1883\n{certificates}")), ["user:a", "cn:a", ""]);
     }
+
+    #[test]
+    fn a_session_that_may_be_anonymous_has_no_owner() {
+        let lines = format!(
+            "allow_anonymous true\nlistener 1883\nlistener 8883\n{TLS}\n\
+             use_identity_as_username true"
+        );
+        let users = Users { names: ["a".to_owned()].into(), ..read(&lines).0 };
+        let owners = [1883, 8883].map(|port| users.session_owner("a", port).unwrap_or_default());
+        assert_eq!(owners, ["", "cn:a"]);
+    }
 }
