@@ -228,7 +228,9 @@ impl MosquittoDatabase {
             fields.take(4)?;
         }
         let client_id = fields.text(client_id_len)?;
-        let username = fields.text(username_len)?;
+        // For an anonymous client, Mosquitto 2.0.11 can write arbitrary memory as the user name.
+        let username = fields.take(usize::from(username_len))?;
+        let username = std::str::from_utf8(username).unwrap_or_default();
         let expires = expiry_s != NEVER;
         // The expiry time is 0 if the client was still connected when Mosquitto wrote the file.
         let expires_at_s = Some(expires_at_s).filter(|at_s| expires && *at_s != 0);

@@ -18,6 +18,8 @@ pub(super) struct Users {
     names: HashSet<String>,
     /// How clients log in on each port of Mosquitto.
     logins: Vec<(u16, Login)>,
+    /// Whether any listener of Mosquitto accepts anonymous clients.
+    allows_anonymous: bool,
     /// Whether an imported rule contains the client ID placeholder.
     pub(super) has_client_id_rules: bool,
 }
@@ -30,7 +32,8 @@ impl Users {
     ) -> Result<Self, ImportError> {
         let logins =
             listeners.iter().filter_map(|listener| Some((listener.port()?, listener.login())));
-        let mut users = Self { logins: logins.collect(), ..Self::default() };
+        let allows_anonymous = listeners.iter().any(|listener| listener.access.allows_anonymous);
+        let mut users = Self { logins: logins.collect(), allows_anonymous, ..Self::default() };
         users.add_certificate_users(listeners, import)?;
         users.add_password_users(listeners, import)?;
         set_anonymous_access(listeners, import)?;
@@ -44,6 +47,8 @@ impl Users {
         let only_passwords = self.logins.iter().all(|(_, login)| *login == Login::Password);
         let login = self.logins.iter().find(|(known, _)| *known == port).map(|(_, login)| *login);
         match login.or(only_passwords.then_some(Login::Password))? {
+            // Mosquitto 2.0.11 stores an anonymous session with the user name of an earlier one.
+            Login::Password if self.allows_anonymous => None,
             Login::Password => self.names.contains(username).then(|| owner_of_user(username)),
             Login::CommonName => (!username.is_empty()).then(|| owner_of_certificate(username)),
             Login::Subject => None,
