@@ -108,6 +108,29 @@ fn a_full_disk_at_startup_leaves_no_file() {
     assert_eq!(disk.list().expect("lists"), ["LOCK"]);
 }
 
+#[test]
+fn a_full_disk_at_startup_is_reported_with_advice() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let disk = RealDisk::open_limited(folder.path(), 10_000).expect("opens");
+    let error = open_at(&disk, WalConfig::default(), 0).expect_err("the disk is full").to_string();
+    assert!(error.contains("free at least 65 MiB") && error.contains("do not delete"), "{error}");
+}
+
+#[test]
+fn the_log_opens_without_space_for_a_whole_segment() {
+    let folder = tempfile::tempdir().expect("a folder");
+    for append_id in 0..3 {
+        let disk = RealDisk::open_limited(folder.path(), 2 << 20).expect("opens");
+        let (wal, replayed) = open_at(&disk, WalConfig::default(), 0).expect("opens");
+        assert_eq!(replayed.len() as u64, append_id);
+        wal.start(Box::new(Applied::default()), Driver::Thread).expect("starts");
+        let callback = Arc::new(Outcomes::default());
+        submit(&wal, &callback, append_id, 1000, Durability::Durable);
+        callback.wait(1);
+        wal.stop();
+    }
+}
+
 /// A frame that does not fit on the disk is rejected, and smaller ones are written.
 #[test]
 fn smaller_frames_are_written_when_a_large_one_does_not_fit() {
