@@ -20,6 +20,9 @@ use super::segment_reader::{SegmentReader, Stop, StopReason};
 use super::segments::Segments;
 use super::types::{SegmentDamage, SegmentInfo, SyncMode, WalConfig};
 
+/// The capacity of the new segment if the disk has no space for the configured one.
+const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
+
 pub(super) struct RecoveredLog {
     pub(super) segments: Arc<Segments>,
     /// The segment that is written next.
@@ -64,8 +67,7 @@ pub(super) fn recover(
     if config.sync == SyncMode::Always {
         header.synced = header.previous_end;
     }
-    let prepared = next_segment::create(&**disk, header)
-        .map_err(|error| unavailable(&**disk, "cannot create a log segment", &error))?;
+    let prepared = create_segment(&**disk, header)?;
     remove_unused(&**disk, &valid, &abandoned, &header)?;
     let segments = Arc::new(Segments::new(Arc::clone(disk), incarnation, config.segment_bytes));
     for (index, segment) in valid.iter().enumerate() {
@@ -77,6 +79,30 @@ pub(super) fn recover(
     // frames that were lost in a crash. The end of the log must not decrease.
     segments.set_end(end.max(replay_from));
     Ok(RecoveredLog { segments, prepared, damage, lost_tail: end..base })
+}
+
+/// Creates the segment that is written next. On a nearly full disk, a small segment lets the broker
+/// start, so that subscribers can receive their messages, which frees older segments.
+fn create_segment(disk: &dyn Disk, header: SegmentHeader) -> Result<PreparedSegment, StorageError> {
+    let is_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
+    let mut created = next_segment::create(disk, header);
+    if created.as_ref().is_err_and(is_full) && header.capacity > SMALL_SEGMENT_BYTES {
+        let folder = disk.location();
+        tracing::warn!(%folder, "the disk is nearly full; trying a small log segment");
+        let small = SegmentHeader { capacity: SMALL_SEGMENT_BYTES, ..header };
+        created = next_segment::create(disk, small);
+    }
+    created.map_err(|error| {
+        if !is_full(&error) {
+            return unavailable(disk, "cannot create a log segment", &error);
+        }
+        StorageError::Unavailable(format!(
+            "cannot create a log segment in {}: the disk is full; enlarge it or free at least {} \
+             MiB, but do not delete files in the data folder: they contain acknowledged messages",
+            disk.location(),
+            (format::HEADER_BLOCK + header.capacity).div_ceil(1 << 20)
+        ))
+    })
 }
 
 /// Opens all segments, in order of their base offset. Removes unfinished files.
