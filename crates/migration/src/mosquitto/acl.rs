@@ -224,6 +224,15 @@ mod tests {
         }
     }
 
+    /// Mosquitto reads `${…}` literally, but Sluice would replace it with a value of the client.
+    #[test]
+    fn literal_text_does_not_become_a_placeholder() {
+        let acl = parse("pattern u/%u/#").expect("the file is valid");
+        assert_eq!(rules(&acl, "${clientId}"), []);
+        let error = parse("topic a/${clientId}").expect_err("the line is refused");
+        assert!(error.contains("placeholder"), "{error}");
+    }
+
     #[test]
     fn a_denial_restricts_anonymous_clients() {
         let acl = parse("topic readwrite #\ntopic deny secret/#").expect("the file is valid");
