@@ -110,18 +110,21 @@ impl Acl {
     /// groups, it checks `deny` first.
     pub(super) fn rules_of(&self, username: &str) -> AuthRules {
         let user_entries = self.users.iter().find(|(name, _)| name == username);
-        self.rules(user_entries.map(|(_, entries)| &entries[..]).unwrap_or_default(), username)
+        let user_entries = user_entries.map(|(_, entries)| &entries[..]).unwrap_or_default();
+        // In a rule, Sluice would read `${` in the user name as a placeholder.
+        let patterns = if username.contains("${") { &[] } else { &self.patterns[..] };
+        Self::rules(user_entries, patterns, username)
     }
 
     /// The rules of a user who has no section in the file. `username` can be a placeholder.
     pub(super) fn patterns_for(&self, username: &str) -> AuthRules {
-        self.rules(&[], username)
+        Self::rules(&[], &self.patterns, username)
     }
 
-    fn rules(&self, user_entries: &[AclEntry], username: &str) -> AuthRules {
+    fn rules(user_entries: &[AclEntry], patterns: &[AclEntry], username: &str) -> AuthRules {
         // Mosquitto ignores patterns if the user name contains `+` or `#`, which would act as
         // wildcards.
-        let patterns = if username.contains(['+', '#']) { &[] } else { &self.patterns[..] };
+        let patterns = if username.contains(['+', '#']) { &[] } else { patterns };
         // Replace `%c` before `%u`, so that a `%c` in the user name is left unchanged.
         let fill = |filter: &str| filter.replace("%c", "${clientId}").replace("%u", username);
         let user_entries =
@@ -156,6 +159,12 @@ impl AclEntry {
             }
         };
         let filter = filter.trim().to_owned();
+        if filter.contains("${") {
+            return Err(format!(
+                "Sluice would read the `${{` in {filter:?} as a placeholder; remove this line from \
+                 a copy of the file, and import the copy"
+            ));
+        }
         match TopicFilter::new(&filter) {
             Ok(_) => Ok(Self { permission, filter }),
             Err(error) => Err(format!("{filter:?} {error}")),
