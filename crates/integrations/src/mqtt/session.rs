@@ -46,6 +46,8 @@ pub(super) enum BridgeError {
     Io(#[from] std::io::Error),
     #[error("the broker sent an invalid packet: {0}")]
     Invalid(String),
+    #[error("cannot encode {0}: {1}")]
+    Encode(&'static str, codec::EncodeError),
     #[error("the broker did not respond in time")]
     Timeout,
     /// The broker may accept the message later.
@@ -317,7 +319,7 @@ impl BridgeSession {
 
     fn append(&self, packet: &Packet<'_>, bytes: &mut Vec<u8>) -> Result<(), BridgeError> {
         codec::encode(packet, self.version, bytes)
-            .map_err(|error| BridgeError::Invalid(error.to_string()))
+            .map_err(|error| BridgeError::Encode(packet.name(), error))
     }
 
     pub(super) async fn read(&mut self) -> Result<(), BridgeError> {
