@@ -1,6 +1,7 @@
 //! Publishes messages to another MQTT broker, and receives messages from it.
 
 mod denials;
+mod disconnects;
 mod receiver;
 mod session;
 
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 
 use self::receiver::{ORIGIN, Receiver};
 use self::session::{BridgeError, BridgeSession, Publication};
-use crate::batch::TargetBatch;
+use crate::batch::{PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
 use crate::credentials::{self, Credentials};
 use crate::expression::View;
@@ -31,6 +32,8 @@ use crate::{
 
 const HOST: &str = "clientConfiguration.host";
 const TOPIC: &str = "clientConfiguration.topicName";
+
+type Item<'a> = PreparedMessage<'a, Publication>;
 
 pub(crate) struct MqttTarget {
     broker: RemoteBroker,
@@ -45,6 +48,8 @@ pub(crate) struct MqttTarget {
     /// that cancelling the call drops it, which closes the connection.
     session: Arc<Mutex<Option<BridgeSession>>>,
     keep_alive_started: Once,
+    /// The delivered message with the highest sequence number, for [`disconnects`].
+    newest_delivered: parking_lot::Mutex<Option<Message>>,
 }
 
 struct RemoteBroker {
@@ -92,6 +97,7 @@ impl MqttTarget {
             receiver,
             session: Arc::default(),
             keep_alive_started: Once::new(),
+            newest_delivered: parking_lot::Mutex::default(),
         })
     }
 
@@ -157,28 +163,47 @@ impl MqttTarget {
     }
 
     /// Sends messages. Returns the outcome of each, and the error if some outcomes are unknown.
-    async fn send(&self, messages: &[&Publication]) -> (Vec<Option<Outcome>>, Option<BridgeError>) {
-        let mut outcomes = vec![None; messages.len()];
+    async fn send(
+        &self,
+        items: &[Item<'_>],
+        is_stopped: IsStopped<'_>,
+    ) -> (Vec<Option<Outcome>>, Option<BridgeError>) {
+        let mut outcomes = vec![None; items.len()];
         let mut slot = self.session.lock().await;
+        let result = self.publish(&mut slot, items, &mut outcomes, is_stopped).await;
+        self.record_newest_delivered(items, &outcomes);
+        let error = result.err().filter(|_| outcomes.contains(&None));
+        (outcomes, error)
+    }
+
+    async fn publish(
+        &self,
+        slot: &mut Option<BridgeSession>,
+        items: &[Item<'_>],
+        outcomes: &mut [Option<Outcome>],
+        is_stopped: IsStopped<'_>,
+    ) -> Result<(), BridgeError> {
+        let messages: Vec<_> = items.iter().map(|item| &item.content).collect();
         if let Some(mut session) = slot.take() {
-            match session.publish(messages, &mut outcomes).await {
+            match session.publish(&messages, outcomes).await {
                 // The broker may have closed an unused connection. The messages are sent again on a
                 // new one.
-                Err(BridgeError::Io(_) | BridgeError::Closed(_)) => {}
+                Err(BridgeError::Io(_) | BridgeError::Closed(_) | BridgeError::Disconnected(_)) => {
+                }
                 result => {
                     *slot = Some(session).filter(|_| is_usable(&result));
-                    return (outcomes, result.err());
+                    return result;
                 }
             }
         }
-        let mut session = match self.broker.connect().await {
-            Ok(session) => session,
-            Err(error) => return (outcomes, Some(error)),
-        };
-        let result = session.publish(messages, &mut outcomes).await;
+        let mut session = self.broker.connect().await?;
+        let result = session.publish(&messages, outcomes).await;
         self.keep_alive_started.call_once(|| self.spawn_keep_alive(session.ping_interval));
         *slot = Some(session).filter(|_| is_usable(&result));
-        (outcomes, result.err())
+        if result.as_ref().is_err_and(BridgeError::may_be_caused_by_message) {
+            self.reject_cause_of_disconnect(items, outcomes, is_stopped).await;
+        }
+        result
     }
 
     /// Sends a PINGREQ regularly, until the target is dropped.
@@ -262,9 +287,11 @@ impl Target for MqttTarget {
             let mut batch =
                 TargetBatch::new(messages, messages.len().max(1), |view| self.prepare(view));
             while let Some(items) = batch.next_part(is_stopped)? {
-                let publications: Vec<_> = items.iter().map(|item| &item.content).collect();
-                let (outcomes, error) = self.send(&publications).await;
-                batch.report_each(outcomes, error)?;
+                let (outcomes, error) = self.send(items, is_stopped).await;
+                let needs_larger_batch =
+                    error.as_ref().is_some_and(BridgeError::may_be_caused_by_message);
+                let reported = batch.report_each(outcomes, error);
+                reported.map_err(|error| TemporaryError { needs_larger_batch, ..error })?;
             }
             Ok(batch.into_outcomes())
         })
