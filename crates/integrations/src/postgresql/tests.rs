@@ -267,3 +267,23 @@ async fn an_abandoned_insert_is_not_committed() {
     let row = client.query_one("SELECT a, timeouts FROM t", &[]).await.expect("there is one row");
     assert_eq!((row.get(0), row.get(1)), ("sent", "10s 50s"));
 }
+
+/// PostgreSQL reports these values as a syntax error and as an exceeded limit, not as invalid data.
+#[tokio::test]
+async fn a_value_that_cannot_be_converted_is_rejected_whatever_the_error_class() {
+    let Some(server) = postgresql().await else { return };
+    let table = "CREATE TABLE t (words tsvector, numbers integer[])";
+    connect(&server).await.batch_execute(table).await.expect("the table is created");
+    let fields = json!({"words": "payload.words", "numbers": "payload.numbers"});
+    let messages = [
+        message(1, r#"{"words": "'unclosed"}"#),
+        message(2, r#"{"numbers": [[[[[[[1]]]]]]]}"#),
+        message(3, r#"{"words": "good", "numbers": [1]}"#),
+    ];
+    let outcomes = target(&server, "secret", "t", fields).deliver(&messages).await;
+    let outcomes = outcomes.expect("all outcomes are known");
+    assert!(
+        matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Rejected(_), Outcome::Delivered]),
+        "{outcomes:?}"
+    );
+}
