@@ -54,6 +54,8 @@ pub(crate) struct PostgresqlTarget {
     config: Config,
     format: Format,
     statement: String,
+    /// Converts the rows as `statement` does, but does not insert them.
+    conversion: String,
     idle: Mutex<Vec<DatabaseConnection>>,
 }
 
@@ -129,6 +131,7 @@ impl PostgresqlTarget {
             endpoint: Endpoint { host, port, tls: tls.flatten(), only_public_addresses },
             config,
             statement: insert_statement(table, format.field_names()),
+            conversion: format!("SELECT count(*) FROM {}", converted_rows(table)),
             format,
             idle: Mutex::default(),
         })
@@ -140,14 +143,13 @@ impl PostgresqlTarget {
     }
 
     /// `rows` is a JSON array of objects.
-    async fn insert(&self, rows: &str) -> Result<(), PostgresError> {
+    async fn execute(&self, statement: &str, rows: &str) -> Result<(), PostgresError> {
         let idle = self.idle.lock().pop().filter(|connection| !connection.client.is_closed());
         let connection = match idle {
             Some(connection) => connection,
             None => self.connect().await?,
         };
-        let inserted =
-            timeout(TRANSACTION_TIMEOUT, connection.execute(&self.statement, rows)).await;
+        let inserted = timeout(TRANSACTION_TIMEOUT, connection.execute(statement, rows)).await;
         let inserted = inserted.map_err(|_| PostgresError::Timeout(TRANSACTION_TIMEOUT))?;
         let is_reusable = inserted.as_ref().err().is_none_or(is_rejection);
         if is_reusable {
@@ -189,25 +191,51 @@ impl PostgresqlTarget {
         let rows: Vec<&[u8]> = items.iter().map(|item| item.content.as_slice()).collect();
         let rows = [b"[", rows.join(&b","[..]).as_slice(), b"]"].concat();
         let rows = String::from_utf8(rows).map_err(Failure::temporary)?;
-        match self.insert(&rows).await {
+        match self.execute(&self.statement, &rows).await {
             Ok(()) => Ok(()),
-            Err(PostgresError::Postgres(error)) if is_rejection(&error) => {
-                Err(Failure::Rejected(describe(&error)))
+            Err(PostgresError::Postgres(error)) => {
+                if is_rejection(&error) || self.is_conversion_error(&error, &rows).await {
+                    return Err(Failure::Rejected(describe(&error)));
+                }
+                Err(Failure::temporary(describe(&error)))
             }
             Err(error) => Err(Failure::temporary(error)),
         }
+    }
+
+    /// Arrays and types such as `tsvector` and `ltree` report invalid values with codes that also
+    /// have other causes. The values are at fault if converting them is enough to cause the error.
+    async fn is_conversion_error(&self, error: &tokio_postgres::Error, rows: &str) -> bool {
+        let codes =
+            [SqlState::SYNTAX_ERROR, SqlState::PROGRAM_LIMIT_EXCEEDED, SqlState::INTERNAL_ERROR];
+        if !error.code().is_some_and(|code| codes.contains(code)) {
+            return false;
+        }
+        let converted = self.execute(&self.conversion, rows).await;
+        matches!(converted, Err(PostgresError::Postgres(again)) if again.code() == error.code())
+            && self.execute(&self.conversion, "[]").await.is_ok()
     }
 }
 
 /// Rows that already exist are skipped, because messages can be sent twice.
 fn insert_statement<'a>(table: &str, columns: impl Iterator<Item = &'a str>) -> String {
-    let quote = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
-    let table = table.split('.').map(quote).collect::<Vec<_>>().join(".");
+    let rows = converted_rows(table);
+    let table = quote_table(table);
     let columns = columns.map(quote).collect::<Vec<_>>().join(", ");
-    format!(
-        "INSERT INTO {table} ({columns}) SELECT {columns} \
-         FROM json_populate_recordset(NULL::{table}, $1::text::json) ON CONFLICT DO NOTHING"
-    )
+    format!("INSERT INTO {table} ({columns}) SELECT {columns} FROM {rows} ON CONFLICT DO NOTHING")
+}
+
+/// The SQL that converts the JSON parameter to rows of the table.
+fn converted_rows(table: &str) -> String {
+    format!("json_populate_recordset(NULL::{}, $1::text::json)", quote_table(table))
+}
+
+fn quote_table(table: &str) -> String {
+    table.split('.').map(quote).collect::<Vec<_>>().join(".")
+}
+
+fn quote(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Whether the error is caused by the values of a row.
@@ -270,7 +298,8 @@ impl Target for PostgresqlTarget {
         Box::pin(async {
             // Insert zero rows, because PostgreSQL checks privileges only when it executes a
             // statement.
-            self.insert("[]").await.map_err(|error| vec![field_error(&error)])
+            let inserted = self.execute(&self.statement, "[]").await;
+            inserted.map_err(|error| vec![field_error(&error)])
         })
     }
 
