@@ -33,6 +33,8 @@ mod denied_topics;
 mod dispatcher;
 mod fan_out;
 mod group_backlogs;
+#[cfg(test)]
+mod group_crash_tests;
 mod group_redelivery;
 mod id_table;
 mod index;

@@ -1,0 +1,183 @@
+//! SHR-5: a member without a queue returns a message, and then the single node crashes. The group
+//! must get the message back exactly once, wherever the last commit is.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_delivery::{Outbox, SessionHandle, SessionSnapshot};
+use sluice_mqtt::{ClientId, QoS};
+use sluice_storage::{
+    CopyOrigin, Durability, LogConsumer, MessageRef, MovedFrom, Position, QueueKey, SourceQueue,
+    pending_append,
+};
+use sluice_storage_testing::{Memory, MemoryConfig};
+
+use super::addressed_append::{AddressedAppend, Destination};
+use super::addressed_copies::NO_QUEUE;
+use super::decisions::Decisions;
+use super::dispatcher::ranges_by_kind;
+use super::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
+use super::matched_copies::MatchedCopies;
+use super::{Dispatcher, GroupBacklogs, GroupRedelivery};
+
+const FILTER: &str = "$share/g/t";
+const MEMBER: &str = "without-queue";
+
+fn join(dispatcher: &Dispatcher, name: &str, persistent: bool) -> Arc<SessionHandle> {
+    let client_id = ClientId::new(name);
+    let handle = dispatcher.session_handles.ensure(&client_id);
+    handle.set(SessionSnapshot { incarnation: 1, persistent, ..SessionSnapshot::default() });
+    subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+    handle
+}
+
+/// A node whose dispatcher is run by hand. The group has an offline persistent member, and the
+/// connected member [`MEMBER`].
+struct Node {
+    memory: Memory,
+    dispatcher: Dispatcher,
+    consumer: Box<dyn LogConsumer>,
+    decisions: Decisions,
+    routed: Position,
+    outbox: Arc<Outbox>,
+}
+
+impl Node {
+    fn new() -> Self {
+        // The test messages are old, and must not expire.
+        let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
+        let memory = Memory::new(config);
+        let stores = memory.stores();
+        let dispatcher = Dispatcher::for_test(&stores);
+        let settings = outbox_settings(&ClientId::new(MEMBER));
+        let outbox = Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&stores.queues));
+        join(&dispatcher, "offline", true);
+        join(&dispatcher, MEMBER, false).attach(1, Arc::clone(&outbox));
+        dispatcher.subscriptions.advance(1);
+        let (committed, consumer) = stores.log.consumer(0);
+        let decisions = Decisions::default();
+        Self { memory, dispatcher, consumer, decisions, routed: committed.position, outbox }
+    }
+
+    async fn route(&mut self) {
+        let mut matches = Arc::<MatchedCopies>::default();
+        while self.routed < self.dispatcher.log.end(0) {
+            let read = Arc::new(self.consumer.next().await.expect("the log is readable"));
+            for range in ranges_by_kind(&read) {
+                let found = Arc::make_mut(&mut matches);
+                self.dispatcher.match_messages(&read, range.clone(), found, &self.decisions);
+                self.dispatcher.deliver(&read, range, &matches, &mut self.decisions).await;
+            }
+            self.decisions.routed_below(read.end);
+            self.routed = read.end;
+        }
+    }
+
+    fn commit(&mut self) {
+        let state = self.dispatcher.backlogs.encode(&self.dispatcher.dedup, &self.decisions);
+        self.consumer.commit(self.routed, &mut || state.clone());
+    }
+
+    async fn publish(&mut self) {
+        let (callback, mut stored) = pending_append();
+        self.dispatcher.log.append(batch("m"), Durability::Durable, callback, 0);
+        stored.outcome().await;
+        self.route().await;
+    }
+
+    async fn return_message(&mut self) {
+        let messages = self.outbox.close_and_list_group_messages();
+        assert_eq!(messages.len(), 1, "the member holds the message");
+        let groups = GroupRedelivery::new(self.dispatcher.clone());
+        groups.store_returned(groups.prepare_return(&ClientId::new(MEMBER), 1, &messages)).await;
+    }
+
+    /// Restarts from the last commit, and returns the number of messages in the group's backlog.
+    async fn backlog_after_crash(self) -> u64 {
+        let memory = self.memory.restart();
+        let stores = memory.stores();
+        let (committed, consumer) = stores.log.consumer(0);
+        let replay_end = stores.log.end(0).offset;
+        let (_, backlogs) = GroupBacklogs::decode(&committed, replay_end).expect("decodes");
+        let backlogs = Arc::new(backlogs);
+        let dispatcher = Dispatcher { backlogs, replay_end, ..Dispatcher::for_test(&stores) };
+        join(&dispatcher, "offline", true);
+        dispatcher.subscriptions.advance(1);
+        GroupRedelivery::new(dispatcher.clone()).return_after_crash(committed.position).await;
+        let task = dispatcher.start(consumer, committed.decided);
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        task.abort();
+        let depth = stores.queues.depth(&QueueKey::DeviceGroup(FILTER.into()));
+        let (committed, _) = memory.restart().stores().log.consumer(0);
+        assert!(committed.position.offset >= replay_end, "the dispatcher commits again");
+        depth
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_returned_message_is_not_routed_again() {
+    let mut node = Node::new();
+    node.publish().await;
+    node.return_message().await;
+    assert_eq!(node.backlog_after_crash().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_returned_after_the_commit_is_not_returned_again() {
+    let mut node = Node::new();
+    node.publish().await;
+    node.commit();
+    node.return_message().await;
+    assert_eq!(node.backlog_after_crash().await, 1);
+}
+
+/// The dispatcher can read the return and commit before the connection forgets the message.
+#[tokio::test(start_paused = true)]
+async fn a_message_returned_before_the_commit_is_not_returned_again() {
+    let mut node = Node::new();
+    node.publish().await;
+    node.return_message().await;
+    node.route().await;
+    node.commit();
+    assert_eq!(node.backlog_after_crash().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replayed_move_does_not_return_a_message_again() {
+    let mut node = Node::new();
+    let queue = QueueKey::Device(ClientId::new("offline"));
+    let from = Arc::new(SourceQueue { queue, incarnation: 1, epoch: None });
+    let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
+    let message = MessageRef::new(batch("m"), 0);
+    let origin = CopyOrigin::Moved(MovedFrom { from, seq: 1, group });
+    let copy = node.dispatcher.backlog_copy(&message, origin);
+    let queue = QueueKey::Device(ClientId::new(MEMBER));
+    let to = Destination { queue, incarnation: 1 | NO_QUEUE };
+    let moves = [AddressedAppend::moved(to, std::iter::once((message, copy))).expect("one copy")];
+    node.dispatcher.return_to_groups(&moves).await;
+    node.route().await;
+    node.return_message().await;
+    assert_eq!(node.backlog_after_crash().await, 1);
+}
+
+/// A retried append can store a return twice.
+#[tokio::test(start_paused = true)]
+async fn a_return_that_is_stored_twice_counts_once() {
+    let mut node = Node::new();
+    node.publish().await;
+    node.return_message().await;
+    node.return_message().await;
+    assert_eq!(node.backlog_after_crash().await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_that_was_not_returned_survives_the_crash() {
+    for commits in [false, true] {
+        let mut node = Node::new();
+        node.publish().await;
+        if commits {
+            node.commit();
+        }
+        assert_eq!(node.backlog_after_crash().await, 1, "commits: {commits}");
+    }
+}
