@@ -112,7 +112,7 @@ impl DelayedMessages {
 
     /// The messages that must be returned to their shared groups.
     pub(super) fn group_messages(&self) -> impl Iterator<Item = ReturnedMessage> {
-        self.messages.iter().filter_map(|entry| Some((entry.message.clone(), entry.group?.group)))
+        self.messages.iter().filter_map(|entry| Some((entry.message.clone(), entry.group?.source)))
     }
 
     /// Drops all messages that do not belong to a shared group. Calls `dropped` with the topic of

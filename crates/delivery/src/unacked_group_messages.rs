@@ -5,22 +5,22 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use sluice_mqtt::{PacketId, QoS};
-use sluice_storage::{Batch, MessageRef};
+use sluice_storage::{Batch, GroupDecision, MessageRef};
 
 use super::Outgoing;
 
 /// The shared group that a copy belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupCopy {
-    /// The hash of the group's filter, which identifies the group.
-    pub group: u64,
+    /// Identifies the group, and the message in the log record that the copy comes from.
+    pub source: GroupDecision,
     /// The message comes from the group's backlog. If the client has no space for it, it goes back
     /// to the backlog instead of being dropped.
     pub from_backlog: bool,
 }
 
-/// A message that goes back to its shared group, and the hash of the group's filter.
-pub type ReturnedMessage = (MessageRef, u64);
+/// A message that goes back to its shared group, and its [`GroupCopy::source`].
+pub type ReturnedMessage = (MessageRef, GroupDecision);
 
 /// Bounded by Receive Maximum. No allocation while it is empty.
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl UnackedGroupMessages {
         };
         let message = message_ref(copy.batch, copy.index);
         let unacked = self.0.get_or_insert_default();
-        unacked.by_id.insert(id, (unacked.next_position, (message, group.group)));
+        unacked.by_id.insert(id, (unacked.next_position, (message, group.source)));
         unacked.next_position += 1;
     }
 

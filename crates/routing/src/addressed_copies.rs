@@ -6,8 +6,8 @@ use std::sync::Arc;
 use sluice_delivery::{GroupCopy, HandleId, Outgoing, SendLimits, SessionHandle, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
 use sluice_storage::{
-    AddressedCopy, Batch, CopyOrigin, LogBatch, LogItem, MessageRef, MovedFrom, Position,
-    QueueAppend, QueueEntry, QueueKey, SourceId, SourceQueue, StorageError,
+    AddressedCopy, Batch, CopyOrigin, GroupDecision, LogBatch, LogItem, MessageRef, MovedFrom,
+    Position, QueueAppend, QueueEntry, QueueKey, SourceId, SourceQueue, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason};
 
@@ -84,7 +84,12 @@ impl Dispatcher {
                     CopyOrigin::Decided(decision) => decisions.is_first(decision, *position),
                     CopyOrigin::Moved(moved_from) => {
                         self.may_move_from(&moved_from.from, *position)
-                            && decisions.is_first_move(moved_from, messages.received_at_ms())
+                            && match moved_from.returned_source() {
+                                Some(source) => decisions.is_first_return(&source, *position),
+                                None => {
+                                    decisions.is_first_move(moved_from, messages.received_at_ms())
+                                }
+                            }
                     }
                 };
                 if !is_valid {
@@ -114,6 +119,12 @@ impl Dispatcher {
             // If the record is from before the restart and the member had no durable queue, its
             // session no longer exists.
             let session_has_ended = *incarnation & NO_QUEUE != 0 && self.is_replay(*position);
+            if session_has_ended {
+                // Skip the copies that the member has returned itself, later in the log.
+                entries.retain(|entry| {
+                    group_source(entry).is_none_or(|source| !decisions.is_decided(&source))
+                });
+            }
             let (queue, incarnation) = match to.group_filter() {
                 Some(filter) => self.backlogs.add_record(filter, to, *position),
                 None => (to.clone(), *incarnation & !NO_QUEUE),
@@ -235,7 +246,7 @@ impl Dispatcher {
                 delivery: entry.delivery,
                 subscription_ids: &entry.subscription_ids,
                 charged: true,
-                group: entry.group.map(|group| GroupCopy { group, from_backlog }),
+                group: group_source(entry).map(|source| GroupCopy { source, from_backlog }),
             });
             let mut tokens = TokenReservation::UNLIMITED;
             let mut limits =
@@ -403,6 +414,12 @@ impl Dispatcher {
                 && newest.view() == view
         })
     }
+}
+
+/// The [`GroupCopy::source`] of an entry, if it belongs to a shared group.
+fn group_source(entry: &QueueEntry) -> Option<GroupDecision> {
+    let SourceId { position, index, .. } = entry.source;
+    Some(GroupDecision { position, index, group: entry.group? })
 }
 
 /// The [`MovedFrom::seq`] of a returned copy that was never queued, and so has no sequence number.

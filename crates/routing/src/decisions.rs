@@ -37,6 +37,12 @@ pub(super) fn client_hash(client_id: &ClientId) -> u64 {
     xxh3_64_with_seed(client_id.as_str().as_bytes(), 1)
 }
 
+/// Identifies the log record and the group of a returned message in [`RecentMoves`]. The hash is
+/// stored with commits, so its formula must not change.
+fn return_hash(source: &GroupDecision) -> u64 {
+    xxh3_64_with_seed(&source.position.offset.to_le_bytes(), source.group)
+}
+
 /// A decision that may be in the log twice, because the outcome of the first append was unknown.
 #[derive(Debug)]
 struct PossibleDuplicate {
@@ -167,6 +173,18 @@ impl Decisions {
         self.moves.is_first(hash ^ received_at_ms, moved_from.seq)
     }
 
+    /// Like [`Self::is_first_move`], for a [return](MovedFrom::returned) at `position`.
+    pub(super) fn is_first_return(&mut self, source: &GroupDecision, position: Position) -> bool {
+        // Called only for its side effect: a recovered duplicate is no longer expected.
+        self.is_first(source, position);
+        self.moves.is_first(return_hash(source), u64::from(source.index))
+    }
+
+    /// Whether the dispatcher has recently read a return of this message.
+    pub(super) fn was_returned(&self, source: &GroupDecision) -> bool {
+        self.moves.contains(return_hash(source), u64::from(source.index))
+    }
+
     /// Notes that the record at `position` has been read, and returns whether it is the first one
     /// with this decision.
     pub(super) fn is_first(&mut self, decision: &GroupDecision, position: Position) -> bool {
@@ -218,6 +236,22 @@ mod tests {
         );
         decisions.routed_below(at(11));
         assert!(!decisions.is_decided(&decision(10)) && decisions.is_decided(&decision(11)));
+    }
+
+    #[test]
+    fn a_message_returns_once_to_each_of_its_groups() {
+        let mut decisions = Decisions::default();
+        let first = decision(10);
+        let other_group = GroupDecision { group: 8, ..first };
+        for source in [first, other_group, GroupDecision { index: 1, ..first }, decision(11)] {
+            let moved_from = MovedFrom::returned(source);
+            assert_eq!(moved_from.returned_source(), Some(source));
+            assert_ne!(moved_from.seq & crate::addressed_copies::NOT_DELIVERED, 0);
+            assert!(!decisions.was_returned(&source));
+            assert!(decisions.is_first_return(&source, at(20)));
+            assert!(decisions.was_returned(&source));
+            assert!(!decisions.is_first_return(&source, at(21)));
+        }
     }
 
     #[test]

@@ -301,7 +301,8 @@ pub(super) fn count_dropped(
 }
 
 pub(super) fn outgoing<'a>(batch: &'a LogBatch, copy: &'a MessageCopy) -> Outgoing<'a> {
-    let (_, publishes) = source_of(batch, copy);
+    let (position, publishes) = source_of(batch, copy);
+    let source = |group| GroupDecision { position, index: copy.index, group };
     Outgoing {
         batch: publishes,
         index: copy.index as usize,
@@ -310,7 +311,7 @@ pub(super) fn outgoing<'a>(batch: &'a LogBatch, copy: &'a MessageCopy) -> Outgoi
         // The throughput quota was charged for shared groups when the message was published
         // (`fan_out`).
         charged: copy.group.is_some(),
-        group: copy.group.map(|group| GroupCopy { group, from_backlog: false }),
+        group: copy.group.map(|group| GroupCopy { source: source(group), from_backlog: false }),
     }
 }
 

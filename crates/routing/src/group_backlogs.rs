@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sluice_storage::{Committed, Position, QueueKey, StorageError};
+use sluice_storage::{Committed, GroupDecision, Position, QueueKey, StorageError};
 use tokio::sync::{Notify, RwLock};
 
 use super::busy_members::BusyMembers;
@@ -30,8 +30,10 @@ const APPENDING: u64 = u64::MAX;
 /// The first byte of a [`StoredDispatcherState`]. Earlier releases stored only the state of the
 /// deduplicator, which begins with a different byte.
 const STATE: u8 = 0x80;
-/// The first byte of a [`StateWithMessages`].
+/// The first byte of a [`StateWithMessages`] without [`Sources`]. Only earlier releases store this.
 const STATE_WITH_MESSAGES: u8 = 0x81;
+/// The first byte of a [`StateWithMessages`] that is followed by [`Sources`].
+const STATE_WITH_SOURCES: u8 = 0x82;
 
 /// The backlogs of all shared groups. There is at most one per group, and the backlog of a group
 /// without members is removed.
@@ -110,6 +112,10 @@ struct StateWithMessages<'a> {
     #[serde(borrow)]
     unacknowledged: Vec<(u64, &'a [u8])>,
 }
+
+/// For each message of a [`StateWithMessages`]: the offset of the log record from which the member
+/// got it, and its index in that record.
+type Sources = Vec<(u64, u32)>;
 
 /// The state that lets a node recognize late and duplicate log records after a restart. It is
 /// encoded after the [`StoredDispatcherState`]: always in a cluster, and on a single node only if
@@ -303,14 +309,18 @@ impl GroupBacklogs {
             Some((&**filter, backlog.incarnation?, backlog.application))
         });
         let state = StoredDispatcherState { dedup: &dedup, backlogs: created.collect() };
-        let unacknowledged = self.unacknowledged_without_queue.encode();
+        let unacknowledged = self.unacknowledged_without_queue.encode(decisions);
         let mut encoded = if unacknowledged.is_empty() {
             [&[STATE], &encode_row(&state)[..]].concat()
         } else {
+            let sources: Sources = unacknowledged
+                .iter()
+                .map(|(source, _)| (source.position.offset, source.index))
+                .collect();
             let unacknowledged =
-                unacknowledged.iter().map(|(group, body)| (*group, &**body)).collect();
+                unacknowledged.iter().map(|(source, body)| (source.group, &**body)).collect();
             let state = StateWithMessages { state, unacknowledged };
-            [&[STATE_WITH_MESSAGES], &encode_row(&state)[..]].concat()
+            [&[STATE_WITH_SOURCES], &encode_row(&state)[..], &encode_row(&sources)[..]].concat()
         };
         if decisions.clustered || self.move_appends.may_repeat_from(decisions.routed_offset) {
             let fences = self.fences.lock().clone();
@@ -329,9 +339,22 @@ impl GroupBacklogs {
         let backlogs = Self { move_appends: MoveAppends::new(log_end), ..Self::default() };
         let (state, rest) = match committed.state.split_first() {
             Some((&STATE, state)) => decode_leading_row::<StoredDispatcherState<'_>>(state, WHAT)?,
-            Some((&STATE_WITH_MESSAGES, state)) => {
+            Some((&(STATE_WITH_MESSAGES | STATE_WITH_SOURCES), state)) => {
                 let (all, rest) = decode_leading_row::<StateWithMessages<'_>>(state, WHAT)?;
-                backlogs.unacknowledged_without_queue.decode(all.unacknowledged)?;
+                let (sources, rest) = if committed.state[0] == STATE_WITH_SOURCES {
+                    decode_leading_row::<Sources>(rest, WHAT)?
+                } else {
+                    // Any distinct sources will do, if they are below the replayed part of the log.
+                    let offset = committed.position.offset.saturating_sub(1);
+                    let indexes = 0..all.unacknowledged.len() as u32;
+                    (indexes.map(|index| (offset, index)).collect::<Sources>(), rest)
+                };
+                let messages = all.unacknowledged.into_iter().zip(sources);
+                let messages = messages.map(|((group, body), (offset, index))| {
+                    let position = Position { partition: 0, offset };
+                    (GroupDecision { position, index, group }, body)
+                });
+                backlogs.unacknowledged_without_queue.decode(messages.collect(), committed)?;
                 (all.state, rest)
             }
             _ => return Ok((Deduplicator::decode(&committed.state)?, backlogs)),
@@ -432,16 +455,32 @@ mod tests {
         builder.push_release(PacketId::new(4).expect("not 0"));
         let message = builder.finish();
         let backlogs = GroupBacklogs::default();
-        let encoded = vec![(7, &**message.body()); 2];
-        backlogs.unacknowledged_without_queue.decode(encoded).expect("decodes");
+        let source = GroupDecision { position: at(5), index: 6, group: 7 };
+        let encoded = vec![(source, &**message.body()); 2];
+        let unacknowledged = &backlogs.unacknowledged_without_queue;
+        unacknowledged.decode(encoded, &Committed::default()).expect("decodes");
         let state = backlogs.encode(&Deduplicator::default(), &Decisions::default());
         let committed = Committed { state, ..Committed::default() };
         let (_, restored) = GroupBacklogs::decode(&committed, 30).expect("decodes");
         let recovered = restored.unacknowledged_without_queue.recovered();
-        let bodies = recovered.iter().map(|(message, group)| (message.batch().body(), *group));
-        assert!(bodies.eq([(message.body(), 7); 2]));
+        let bodies = recovered.iter().map(|(message, source)| (message.batch().body(), *source));
+        assert!(bodies.eq([(message.body(), source); 2]));
         restored.unacknowledged_without_queue.forget_recovered();
         assert_eq!(restored.encode(&Deduplicator::default(), &Decisions::default())[0], STATE);
+    }
+
+    #[test]
+    fn unacknowledged_messages_of_an_earlier_release_get_distinct_sources() {
+        let message = crate::dispatcher_tests::batch("old");
+        let dedup = Deduplicator::default().encode();
+        let state = StoredDispatcherState { dedup: &dedup, backlogs: Vec::new() };
+        let old = StateWithMessages { state, unacknowledged: vec![(7, &**message.body()); 2] };
+        let state = [&[STATE_WITH_MESSAGES], &encode_row(&old)[..]].concat();
+        let committed = Committed { position: at(20), state, decided: Vec::new() };
+        let (_, restored) = GroupBacklogs::decode(&committed, 30).expect("decodes");
+        let recovered = restored.unacknowledged_without_queue.recovered();
+        let expected = [0, 1].map(|index| GroupDecision { position: at(19), index, group: 7 });
+        assert!(recovered.iter().map(|(_, source)| *source).eq(expected));
     }
 
     /// SHR-3.

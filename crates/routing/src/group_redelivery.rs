@@ -93,20 +93,26 @@ impl GroupRedelivery {
         epoch: u64,
         messages: &[ReturnedMessage],
     ) -> ReturnedCopies {
-        // The client has no queue. This key only identifies the moves, to detect duplicates.
+        // The client has no queue. In a cluster, this key identifies the moves, to detect
+        // duplicates. A single node names the source of each message instead, because it also
+        // recovers the messages after a crash, and must know which ones have already returned.
         let queue = QueueKey::Device(client_id.clone());
         let from = Arc::new(SourceQueue { queue, incarnation: epoch, epoch: None });
         let mut plan = MovePlan::default();
-        for (number, (message, group)) in messages.iter().enumerate() {
-            let Some(backlog) = self.dispatcher.backlog_of(*group) else {
+        for (number, (message, source)) in messages.iter().enumerate() {
+            let Some(backlog) = self.dispatcher.backlog_of(source.group) else {
                 let client = client_id.as_str();
                 let topic = message.view().topic;
                 let reason = DropReason::SessionEnded;
                 sluice_telemetry::record_dropped(reason, Direction::Outbound, client, topic, 1);
                 continue;
             };
-            let seq = NOT_DELIVERED | number as u64;
-            let moved_from = MovedFrom { from: Arc::clone(&from), seq, group: *group };
+            let moved_from = if self.dispatcher.cluster.is_some() {
+                let seq = NOT_DELIVERED | number as u64;
+                MovedFrom { from: Arc::clone(&from), seq, group: source.group }
+            } else {
+                MovedFrom::returned(*source)
+            };
             let copy = self.dispatcher.backlog_copy(message, CopyOrigin::Moved(moved_from));
             plan.add(Destination::backlog(backlog), message, copy);
         }
@@ -121,9 +127,7 @@ impl GroupRedelivery {
         if messages.is_empty() {
             return;
         }
-        // The members are gone, so an empty client id and the offset identify these moves instead.
-        // If the node crashes again before its next commit, this appends the same copies again.
-        // They get the same sequence numbers, so the dispatcher ignores the duplicates.
+        // The members are gone, so their client ids are unknown.
         let returned = self.prepare_return(&ClientId::new(""), committed.offset, &messages);
         self.store_returned(returned).await;
         unacknowledged.forget_recovered();

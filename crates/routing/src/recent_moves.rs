@@ -38,6 +38,10 @@ impl RecentMoves {
         is_first
     }
 
+    pub(super) fn contains(&self, source_hash: u64, seq: u64) -> bool {
+        self.moved.contains(&(source_hash, seq))
+    }
+
     /// The last `count` moves, oldest first.
     pub(super) fn last(&self, count: usize) -> Vec<(u64, u64)> {
         self.order.range(self.order.len().saturating_sub(count)..).copied().collect()

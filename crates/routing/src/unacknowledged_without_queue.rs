@@ -6,13 +6,15 @@
 //! again anyway. A cluster does not store the unacknowledged messages, because its dispatcher state
 //! is one Kafka record, which is too small for them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_delivery::{Outbox, ReturnedMessage};
-use sluice_storage::{Batch, MessageRef, StorageError};
+use sluice_storage::{Batch, Committed, GroupDecision, MessageRef, StorageError};
+
+use super::decisions::Decisions;
 
 /// The maximum total size of the messages in the stored state. Messages beyond this limit are lost
 /// in a crash.
@@ -41,9 +43,9 @@ impl UnacknowledgedWithoutQueue {
         !self.0.lock().outboxes.is_empty()
     }
 
-    /// Encodes the unacknowledged messages, up to [`MAX_STORED_BYTES`], each with the hash of its
-    /// group. Stops tracking connections that have none.
-    pub(super) fn encode(&self) -> Vec<(u64, Bytes)> {
+    /// Encodes the unacknowledged messages, up to [`MAX_STORED_BYTES`], each with its source.
+    /// Stops tracking connections that have none.
+    pub(super) fn encode(&self, decisions: &Decisions) -> Vec<(GroupDecision, Bytes)> {
         let mut inner = self.0.lock();
         let mut messages = inner.recovered.clone();
         let mut byte_budget = MAX_STORED_BYTES;
@@ -55,20 +57,30 @@ impl UnacknowledgedWithoutQueue {
             !found.is_empty() || byte_budget == 0
         });
         drop(inner);
-        let encoded = messages.into_iter().map(|(message, group)| {
+        // An outbox lists its messages until it learns that all their returns are stored.
+        messages.retain(|(_, source)| !decisions.was_returned(source));
+        let encoded = messages.into_iter().map(|(message, source)| {
             // Store each message as a batch of its own.
             let is_alone = message.batch().len() == 1;
             let message = if is_alone { message } else { message.detached() };
-            (group, message.batch().body().clone())
+            (source, message.batch().body().clone())
         });
         encoded.collect()
     }
 
-    /// Restores the messages that the previous run stored in the dispatcher's state.
-    pub(super) fn decode(&self, encoded: Vec<(u64, &[u8])>) -> Result<(), StorageError> {
-        let decode = |(group, body): (u64, &[u8])| {
+    /// Restores the messages that the previous run stored in the dispatcher's state, except those
+    /// that were returned after the commit.
+    pub(super) fn decode(
+        &self,
+        mut encoded: Vec<(GroupDecision, &[u8])>,
+        committed: &Committed,
+    ) -> Result<(), StorageError> {
+        let decided: HashSet<GroupDecision> =
+            committed.decided.iter().map(|(_, decision)| *decision).collect();
+        encoded.retain(|(source, _)| !decided.contains(source));
+        let decode = |(source, body): (GroupDecision, &[u8])| {
             let batch = Batch::parse(Bytes::copy_from_slice(body))?;
-            Ok((MessageRef::new(Arc::new(batch), 0), group))
+            Ok((MessageRef::new(Arc::new(batch), 0), source))
         };
         self.0.lock().recovered = encoded.into_iter().map(decode).collect::<Result<_, _>>()?;
         Ok(())

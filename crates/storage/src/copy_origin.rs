@@ -38,6 +38,24 @@ pub struct MovedFrom {
     pub group: u64,
 }
 
+impl MovedFrom {
+    /// The origin of a copy that a member without a queue returns on a single node. `source` is the
+    /// message in the log record from which the member got it. No group has an empty name, so the
+    /// source queue is a placeholder. The highest bit of `seq` says that there is no queue entry.
+    pub fn returned(source: GroupDecision) -> Self {
+        let queue = QueueKey::DeviceGroup(Arc::from(""));
+        let from = SourceQueue { queue, incarnation: source.position.offset, epoch: None };
+        Self { from: Arc::new(from), seq: (1 << 63) | u64::from(source.index), group: source.group }
+    }
+
+    /// The argument of [`Self::returned`], if that function has created this value.
+    pub fn returned_source(&self) -> Option<GroupDecision> {
+        let is_return = matches!(&self.from.queue, QueueKey::DeviceGroup(name) if name.is_empty());
+        let position = Position { partition: 0, offset: self.from.incarnation };
+        is_return.then_some(GroupDecision { position, index: self.seq as u32, group: self.group })
+    }
+}
+
 /// Why a node has created a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyOrigin {
@@ -52,11 +70,13 @@ pub enum CopyOrigin {
 }
 
 impl AddressedCopy {
-    /// The decision that this copy records.
+    /// The decision that this copy records. A [return](MovedFrom::returned) also counts as one: it
+    /// decides that the message goes to the backlog of its group.
     pub fn decision(&self) -> Option<GroupDecision> {
-        match self.origin {
-            CopyOrigin::Decided(decision) => Some(decision),
-            CopyOrigin::Retained | CopyOrigin::Moved(_) => None,
+        match &self.origin {
+            CopyOrigin::Retained => None,
+            CopyOrigin::Decided(decision) => Some(*decision),
+            CopyOrigin::Moved(moved_from) => moved_from.returned_source(),
         }
     }
 

@@ -157,7 +157,8 @@ pub struct Committed {
     /// Which members of shared groups were picked for the messages after that position. The
     /// decisions are in log order, each with the position of the record that contains it. The same
     /// messages will be routed again, and must go to the same members. An entry can occur twice if
-    /// its first append was in doubt.
+    /// its first append was in doubt. On a single node, this also lists the
+    /// [returns](crate::MovedFrom::returned) after that position, even those of earlier messages.
     pub decided: Vec<(Position, GroupDecision)>,
 }
 

@@ -46,7 +46,7 @@ fn slow_node(delay: Duration, is_slow: fn(&AddressedCopy) -> bool) -> Node {
 
 /// Whether the copy moves a message between queues, rather than assigning a new one to a member.
 fn is_move(copy: &AddressedCopy) -> bool {
-    copy.decision().is_none()
+    !matches!(copy.origin, sluice_storage::CopyOrigin::Decided(_))
 }
 
 impl PublishLog for SlowCopies {

@@ -65,10 +65,7 @@ impl PublishLog for MemoryLog {
         state.consumer_opened = true;
         let (offset, encoded) = state.commit.clone();
         let uncommitted = state.log.iter().filter(|logged| logged.offset >= offset);
-        let decided = uncommitted
-            .flat_map(group_decisions)
-            .filter(|(_, decision)| decision.position.offset >= offset);
-        let decided = decided.collect();
+        let decided = uncommitted.flat_map(group_decisions).collect();
         let committed = Committed { position: at(offset), state: encoded, decided };
         (committed, Box::new(MemoryConsumer { engine: Arc::clone(&self.engine) }))
     }
