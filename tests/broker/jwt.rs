@@ -2,6 +2,7 @@
 //! (JWKS).
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -181,6 +182,30 @@ fn key_set_changes_are_followed() {
     let header = Header { kid: Some("x".into()), ..Header::new(Algorithm::HS256) };
     let key = EncodingKey::from_secret(b"secret").unwrap();
     refused(&broker, &connect_with(jsonwebtoken::encode(&header, &claims, &key).unwrap()), 0x86);
+}
+
+/// A token without a key ID cannot name the new key, so only its signature shows the change.
+#[test]
+fn a_new_key_is_loaded_for_a_token_without_a_key_id() {
+    let [old, new] = [None; 2].map(|id| Issuer::new(Algorithm::ES256, id));
+    let response = Arc::new(Mutex::new(json!({ "keys": [old.public()] })));
+    let served = Arc::clone(&response);
+    let service = HttpService::start(move |_| (200, served.lock().to_string()));
+    let started = Instant::now();
+    let broker = start()
+        .env("SECURITY_MQTT_JWT_JWKS_URL", format!("http://127.0.0.1:{}/keys", service.port()))
+        .start();
+    let claims = json!({ "sub": "c" });
+    assert!(is_accepted(&broker, old.token(&claims)));
+    *response.lock() = json!({ "keys": [new.public()] });
+    let pause = Duration::from_millis(sluice_limits::JWKS_REFRESH_MIN_MS);
+    std::thread::sleep(pause);
+    assert!(is_accepted(&broker, new.token(&claims)));
+    for _ in 0..5 {
+        refused(&broker, &connect_with(old.token(&claims)), 0x86);
+    }
+    let pauses = started.elapsed().as_millis() / pause.as_millis();
+    assert!(service.requests().len() as u128 <= 1 + pauses, "reloads are rate-limited");
 }
 
 /// Until a key set is loaded, clients are refused with 0x88 (server unavailable).
