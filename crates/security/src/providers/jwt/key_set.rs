@@ -106,6 +106,26 @@ impl KeySet {
         if keys.iter().any(|key| key.matches(&header)) {
             return keys;
         }
+        self.reload().await
+    }
+
+    /// Returns newer keys for a token that was rejected with the keys in `tried`. A token without a
+    /// key ID matches every key for its algorithm, so `keys_for` cannot tell that its key is new.
+    pub(super) async fn newer_keys_for(
+        &self,
+        token: &str,
+        tried: &Arc<Vec<JwksKey>>,
+    ) -> Option<Arc<Vec<JwksKey>>> {
+        let header = decode_header(token).ok()?;
+        if header.kid.is_some() || !tried.iter().any(|key| key.matches(&header)) {
+            return None;
+        }
+        let keys = self.reload().await;
+        (!Arc::ptr_eq(&keys, tried)).then_some(keys)
+    }
+
+    /// Waits for a reload, unless one was attempted very recently, and returns the current keys.
+    async fn reload(&self) -> Arc<Vec<JwksKey>> {
         // Subscribe before calling `may_refresh`. If a load finishes right after that call,
         // `refresh_periodically` ignores our request, so the wait below must notice that load.
         let mut attempts = self.attempts.subscribe();

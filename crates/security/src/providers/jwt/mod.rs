@@ -165,12 +165,21 @@ impl JwtAuthenticator {
         };
         let is_unavailable =
             self.key_set.is_some() && set_keys.is_empty() && !self.verifier.has_key_for(token);
-        let verifier = Arc::clone(&self.verifier);
-        let token = token.to_owned();
-        let client_id = attempt.client_id.to_owned();
-        let username = attempt.username.map(str::to_owned);
-        let verify = move || verifier.verify(&set_keys, &token, &client_id, username.as_deref());
-        let verified = security.pool.run(attempt.peer.address, verify).await?;
+        let verify = |keys: Arc<Vec<JwksKey>>| {
+            let verifier = Arc::clone(&self.verifier);
+            let token = token.to_owned();
+            let client_id = attempt.client_id.to_owned();
+            let username = attempt.username.map(str::to_owned);
+            move || verifier.verify(&keys, &token, &client_id, username.as_deref())
+        };
+        let address = attempt.peer.address;
+        let mut verified = security.pool.run(address, verify(Arc::clone(&set_keys))).await?;
+        if verified.is_err()
+            && let Some(set) = &self.key_set
+            && let Some(keys) = set.newer_keys_for(token, &set_keys).await
+        {
+            verified = security.pool.run(address, verify(keys)).await?;
+        }
         Ok(match verified {
             Ok(mut identity) => {
                 identity.cn = attempt.cn().map(str::to_owned);
