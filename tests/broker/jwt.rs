@@ -208,6 +208,24 @@ fn a_new_key_is_loaded_for_a_token_without_a_key_id() {
     assert!(service.requests().len() as u128 <= 1 + pauses, "reloads are rate-limited");
 }
 
+#[test]
+fn an_empty_key_set_revokes_all_keys() {
+    let issuer = Issuer::new(Algorithm::ES256, Some("k"));
+    let response = Arc::new(Mutex::new(json!({ "keys": [issuer.public()] })));
+    let served = Arc::clone(&response);
+    let service = HttpService::start(move |_| (200, served.lock().to_string()));
+    let broker = start()
+        .env("SECURITY_MQTT_JWT_JWKS_URL", format!("http://127.0.0.1:{}/keys", service.port()))
+        .env("SECURITY_MQTT_JWT_JWKS_REFRESH_MS", 1000)
+        .allow_log("cannot load the JWT key set")
+        .start();
+    let token = issuer.token(&json!({ "sub": "c" }));
+    assert!(is_accepted(&broker, token.clone()));
+    *response.lock() = json!({ "keys": [] });
+    broker.eventually("the key is revoked", |broker| !is_accepted(broker, token.clone()));
+    refused(&broker, &connect_with(token), 0x88);
+}
+
 /// Until a key set is loaded, clients are refused with 0x88 (server unavailable).
 #[test]
 fn a_key_set_that_is_unavailable_at_startup_is_loaded_later() {
