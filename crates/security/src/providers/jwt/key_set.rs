@@ -174,7 +174,7 @@ impl KeySet {
         }
     }
 
-    /// Replaces the keys. After a failure, the previous keys remain in use.
+    /// Replaces the keys. After a failure, the previous keys remain, unless the set is empty.
     async fn load(&self) -> Result<(), String> {
         let response = self
             .client
@@ -188,6 +188,11 @@ impl KeySet {
             .map_err(|error| format!("invalid key set: {error}"))?;
         if set.keys.len() > limits::JWKS_KEYS {
             return Err(format!("the key set has more than {} keys", limits::JWKS_KEYS));
+        }
+        if set.keys.is_empty() {
+            // The issuer has revoked all keys. The error causes a warning and an early retry.
+            *self.keys.write() = Arc::default();
+            return Err("the key set is empty, so all its keys are revoked".to_owned());
         }
         let keys: Vec<JwksKey> = set.keys.iter().filter_map(JwksKey::from_jwk).collect();
         if keys.is_empty() {
