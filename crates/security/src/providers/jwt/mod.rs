@@ -420,6 +420,20 @@ mod tests {
         }
     }
 
+    /// The session of such a token would have no owner, so any client could take it over.
+    #[test]
+    fn a_subject_that_is_not_a_string_is_rejected() {
+        let verifier = verifier(JwtConfig::default());
+        let verify = |subject: &Value| {
+            let token = token(SECRET, Algorithm::HS256, &json!({ "sub": subject }));
+            verifier.verify(&[], &token, "c", None)
+        };
+        assert!(verify(&json!("42")).is_ok_and(|identity| identity.owner.is_some()));
+        for subject in [json!(42), json!(true), json!(["a"]), json!({}), Value::Null] {
+            assert!(verify(&subject).is_err(), "{subject}");
+        }
+    }
+
     #[test]
     fn a_forged_token_is_rejected() {
         let verifier = verifier(JwtConfig::default());
