@@ -263,7 +263,11 @@ impl TokenVerifier {
         if let Some(reason) = rules.invalid_reason() {
             return Err(format!("JWT: {reason}"));
         }
-        let subject = claims.get("sub").and_then(Value::as_str);
+        let subject = match claims.get("sub") {
+            Some(Value::String(name)) => Some(name),
+            Some(_) => return Err("JWT: the sub claim is not a string".into()),
+            None => None,
+        };
         let verified_username = username.filter(|_| self.config.username_claim.is_some());
         let is_client_id_verified = self.config.client_id_claim.is_some();
         // The owner of the session must be a name that the token proves.
