@@ -17,10 +17,10 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::Api;
 use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
 use super::page::{PageData, PageParams, Pager, SortKey, contains, is_listed};
+use super::{Api, blocking};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
@@ -195,22 +195,22 @@ impl CredentialBody {
 
 impl From<&Credential> for CredentialView {
     fn from(credential: &Credential) -> Self {
-        let (kind, has_password, value) = match &credential.value {
+        let (has_password, value) = match &credential.value {
             CredentialValue::Basic(basic) => {
                 let value = json!({ "clientId": basic.client_id, "userName": basic.username,
                     "password": null, "authRules": basic.rules });
-                ("MQTT_BASIC", basic.password.is_some(), value)
+                (basic.password.is_some(), value)
             }
             CredentialValue::Scram(scram) => {
                 let value = json!({ "userName": scram.username, "password": null,
                     "algorithm": scram.hash.name(), "authRules": scram.rules });
-                ("SCRAM", true, value)
+                (true, value)
             }
             CredentialValue::Certificate(certificate) => {
                 let mapping: BTreeMap<_, _> = certificate.rules.iter().cloned().collect();
                 let value = json!({ "certCnPattern": certificate.cn,
                     "certCnIsRegex": certificate.is_expression, "authRulesMapping": mapping });
-                ("X_509", false, value)
+                (false, value)
             }
         };
         Self {
@@ -218,11 +218,19 @@ impl From<&Credential> for CredentialView {
             created_time: credential.created_ms,
             name: credential.name.clone(),
             client_type: credential.client_type,
-            credentials_type: kind,
+            credentials_type: credentials_type(credential),
             credentials_id: credentials_id(&credential.key()),
             has_password,
             credentials_value: value.to_string(),
         }
+    }
+}
+
+fn credentials_type(credential: &Credential) -> &'static str {
+    match credential.value {
+        CredentialValue::Basic(_) => "MQTT_BASIC",
+        CredentialValue::Scram(_) => "SCRAM",
+        CredentialValue::Certificate(_) => "X_509",
     }
 }
 
@@ -270,7 +278,10 @@ async fn list(
             let found = found.ok_or_else(|| ApiError::not_found("credential"))?;
             Json(CredentialView::from(&*found)).into_response()
         }
-        None => Json(page(&api, &paging, |_| true)?).into_response(),
+        None => {
+            let found = blocking(api, move |api| page(api, &paging, |_| true)).await??;
+            Json(found).into_response()
+        }
     })
 }
 
@@ -284,7 +295,8 @@ async fn list_v2(
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(filters): QueryParams<CredentialFilters>,
 ) -> Result<Json<PageData<CredentialView>>, ApiError> {
-    Ok(Json(page(&api, &paging, |credential| filters.matches(credential))?))
+    let search = move |api: &Api| page(api, &paging, |credential| filters.matches(credential));
+    blocking(api, search).await?.map(Json)
 }
 
 impl CredentialFilters {
@@ -296,12 +308,11 @@ impl CredentialFilters {
             CredentialValue::Scram(scram) => (None, Some(scram.username.as_str())),
             CredentialValue::Certificate(_) => (None, None),
         };
-        let credentials_type = CredentialView::from(credential).credentials_type;
         contains(&credential.name, self.name.as_deref())
             && contains(client_id.unwrap_or_default(), self.client_id.as_deref())
             && contains(username.unwrap_or_default(), self.username.as_deref())
             && is_listed(self.client_type_list.as_deref(), credential.client_type.name())
-            && is_listed(self.credentials_type_list.as_deref(), credentials_type)
+            && is_listed(self.credentials_type_list.as_deref(), credentials_type(credential))
     }
 }
 
@@ -329,15 +340,18 @@ fn page(
 /// Returns the number of credentials by client type.
 #[utoipa::path(get, path = "/api/mqtt/client/credentials/info", tag = "credentials",
     responses((status = 200, body = Totals)))]
-async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Json<Totals> {
-    let all = api.security.credentials();
-    let devices =
-        all.iter().filter(|credential| credential.client_type == ClientType::Device).count();
-    Json(Totals {
-        device_credentials_count: devices,
-        application_credentials_count: all.len() - devices,
-        total_count: all.len(),
+async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<Totals>, ApiError> {
+    blocking(api, |api| {
+        let all = api.security.credentials();
+        let devices =
+            all.iter().filter(|credential| credential.client_type == ClientType::Device).count();
+        Json(Totals {
+            device_credentials_count: devices,
+            application_credentials_count: all.len() - devices,
+            total_count: all.len(),
+        })
     })
+    .await
 }
 
 /// Returns a credential.
