@@ -14,10 +14,10 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::Api;
 use super::access::{Administrator, QueryParams, Viewer};
 use super::error::{ApiError, ErrorBody};
 use super::page::{PageData, PageParams, Pager, SortKey, entry_name};
+use super::{Api, blocking};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(list, clear))
@@ -194,7 +194,7 @@ async fn list(
     let partial = others.is_none();
     let others = others.unwrap_or_default();
     // This searches the whole table, so it runs on a thread that may block.
-    let reply = tokio::task::spawn_blocking(move || {
+    let reply = blocking(api, move |_| {
         let own = drop_stats::matching_rows(search.query.row_filter());
         let rows = match others.is_empty() {
             true => own,
