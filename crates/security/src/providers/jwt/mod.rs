@@ -185,7 +185,7 @@ impl JwtAuthenticator {
                 identity.cn = attempt.cn().map(str::to_owned);
                 AuthOutcome::Success(Box::new(identity), None)
             }
-            // The key set is empty or not loaded yet. The next load may bring the key for this token.
+            // The key set is empty or not loaded yet. The next load may bring the key.
             Err(error) if is_unavailable => AuthOutcome::Unavailable(error),
             Err(error) => AuthOutcome::Failure(error),
         })
