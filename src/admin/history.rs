@@ -11,9 +11,9 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::Api;
 use super::access::{QueryParams, Viewer};
 use super::error::ApiError;
+use super::{Api, blocking};
 
 /// The default and the maximum of the parameter `limit`.
 const DEFAULT_LIMIT: usize = 100;
@@ -63,8 +63,11 @@ async fn client_events(
     QueryParams(EventQuery { client_id, r#type }): QueryParams<EventQuery>,
     QueryParams(paging): QueryParams<EventPageParams>,
 ) -> Result<Json<EventPage>, ApiError> {
-    let events = &api.sessions.history().clients;
-    page(paging, |before, limit| events.search(before, limit, client_id.as_deref(), r#type))
+    blocking(api, move |api| {
+        let events = &api.sessions.history().clients;
+        page(paging, |before, limit| events.search(before, limit, client_id.as_deref(), r#type))
+    })
+    .await?
 }
 
 /// Returns the changes that administrators have made.
