@@ -264,8 +264,10 @@ impl TokenVerifier {
             return Err(format!("JWT: {reason}"));
         }
         let subject = match claims.get("sub") {
-            Some(Value::String(name)) => Some(name),
-            Some(_) => return Err("JWT: the sub claim is not a string".into()),
+            Some(Value::String(name)) => Some(name.clone()),
+            // RFC 7519 requires a string, but many issuers send a numeric user ID.
+            Some(Value::Number(id)) => Some(id.to_string()),
+            Some(_) => return Err("JWT: the sub claim is neither a string nor a number".into()),
             None => None,
         };
         let verified_username = username.filter(|_| self.config.username_claim.is_some());
@@ -424,16 +426,18 @@ mod tests {
         }
     }
 
-    /// The session of such a token would have no owner, so any client could take it over.
+    /// Any client could take over a session without an owner.
     #[test]
-    fn a_subject_that_is_not_a_string_is_rejected() {
+    fn a_subject_becomes_the_owner_or_is_rejected() {
         let verifier = verifier(JwtConfig::default());
         let verify = |subject: &Value| {
             let token = token(SECRET, Algorithm::HS256, &json!({ "sub": subject }));
             verifier.verify(&[], &token, "c", None)
         };
-        assert!(verify(&json!("42")).is_ok_and(|identity| identity.owner.is_some()));
-        for subject in [json!(42), json!(true), json!(["a"]), json!({}), Value::Null] {
+        for subject in [json!("42"), json!(42)] {
+            assert_eq!(verify(&subject).unwrap().owner.as_deref(), Some("sub:42"));
+        }
+        for subject in [json!(true), json!(["a"]), json!({}), Value::Null] {
             assert!(verify(&subject).is_err(), "{subject}");
         }
     }
