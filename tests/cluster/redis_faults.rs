@@ -131,18 +131,64 @@ async fn writes_that_an_acl_denies_in_a_script_are_not_lost() {
     }
 }
 
-/// Redis does not undo the writes of a failed script. Each repetition of this one would remove
-/// another message.
+/// STO-7: the user may run the first write of a script, but not a later command. Needs Redis 7.
 #[tokio::test]
-async fn a_script_that_fails_after_a_write_is_not_repeated() {
+async fn an_acl_that_denies_only_some_writes_damages_no_queue() {
+    // With a limit of 2, the append also trims the queue.
+    for (denied, queue_limit) in [("-set", 3), ("-set", 2), ("-ltrim", 2), ("-lrange", 2)] {
+        let server = RedisServer::start();
+        let settings = RedisSettings { queue_limit, ..with_short_timeout(&server) };
+        let redis = Redis::connect(settings).await.unwrap();
+        let (queue, queues) = (client("c"), redis.queues());
+        fill(&redis, &queue, 2).await;
+        assert_eq!(server.command(&["ACL", "SETUSER", "default", denied]), "OK");
+        let appended = queues.append(vec![copy(&queue, 2, "2")]).await;
+        assert!(matches!(appended, Err(StorageError::Unavailable(_))), "{denied}: {appended:?}");
+
+        assert_eq!(server.command(&["ACL", "SETUSER", "default", "+@all"]), "OK");
+        assert_eq!(texts(&*queues, &queue).await, ["0", "1"]);
+        queues.append(vec![copy(&queue, 2, "2")]).await.unwrap();
+        assert_eq!(texts(&*queues, &queue).await.last().unwrap(), "2");
+    }
+}
+
+/// STO-7: the user may remove entries from the list, but not update the meta string. Needs Redis 7.
+#[tokio::test]
+async fn an_acknowledgement_waits_until_the_acl_allows_all_its_writes() {
     let server = RedisServer::start();
     let redis = Redis::connect(server.settings()).await.unwrap();
     let (queue, queues) = (client("c"), redis.queues());
     fill(&redis, &queue, 3).await;
     assert_eq!(server.command(&["ACL", "SETUSER", "default", "-set"]), "OK");
-    queues.remove_entries(&queue, 1, &[1]).await.unwrap();
+    server.command(&["CONFIG", "RESETSTAT"]);
+    queues.ack(&queue, 1, &[1], 2);
+    let is_refused = async || server.command(&["INFO", "errorstats"]).contains("errorstat_");
+    wait_until("a refused acknowledgement", is_refused).await;
     let length = "return redis.call('LLEN', redis.call('KEYS', '*}l')[1])";
-    assert_eq!(server.command(&["EVAL", length, "0"]), "2");
+    assert_eq!(server.command(&["EVAL", length, "0"]), "3");
+
+    assert_eq!(server.command(&["ACL", "SETUSER", "default", "+@all"]), "OK");
+    wait_until("the acknowledgement", async || texts(&*queues, &queue).await == ["1", "2"]).await;
+}
+
+/// Redis does not undo the writes of a failed script. Each repetition of this one would add the
+/// message again.
+#[tokio::test]
+async fn a_script_that_fails_after_a_write_is_not_repeated() {
+    let server = RedisServer::start();
+    let settings = RedisSettings { queue_limit: 2, ..server.settings() };
+    let redis = Redis::connect(settings).await.unwrap();
+    let (queue, queues) = (client("c"), redis.queues());
+    fill(&redis, &queue, 2).await;
+    queues.ack(&queue, 1, &[1], 3);
+    wait_until("the acknowledgement", async || texts(&*queues, &queue).await == ["1"]).await;
+    queues.append(vec![copy(&queue, 2, "2")]).await.unwrap();
+    // The next append parks the entry that was sent, but finds a string instead of the hash.
+    let damage = "return redis.call('SET', redis.call('KEYS', '*}l')[1]:sub(1, -2) .. 'p', '')";
+    assert_eq!(server.command(&["EVAL", damage, "0"]), "OK");
+    queues.append(vec![copy(&queue, 3, "3")]).await.unwrap();
+    let length = "return redis.call('LLEN', redis.call('KEYS', '*}l')[1])";
+    assert_eq!(server.command(&["EVAL", length, "0"]), "3");
 }
 
 /// Redis evicts the list of a full queue, but not its meta string. The queue must keep new
