@@ -15,7 +15,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redis::{Cmd, Pipeline, ServerErrorKind, Value};
 use sluice_storage::{AppendCallback, AppendOutcome, PacketIdRange, Position, StorageError};
-use sluice_telemetry::{DropReason, metrics};
+use sluice_telemetry::{DropReason, Throttle, metrics};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
@@ -35,6 +35,8 @@ const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(1000);
 /// The timeout of one WAIT command. The command is repeated until a replica has the writes.
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
+
+static DENIED: Throttle = Throttle::per_minute();
 
 /// A script call for one queue.
 pub(super) struct Call {
@@ -349,6 +351,9 @@ fn pack_seqs(seqs: &[u64]) -> Vec<u8> {
     packed
 }
 
+/// `lua/core.lua` raises this error, too.
+const ACL_FAILURE: &str = "ACL failure in script";
+
 /// Parts of the errors with which Redis refuses a command, also inside a script, until the cluster
 /// recovers or an operator intervenes.
 const REFUSALS: [&str; 7] = [
@@ -358,7 +363,7 @@ const REFUSALS: [&str; 7] = [
     "NOREPLICAS ",
     // An ACL denies the command: up to Redis 7.0, and in later versions and Valkey.
     "The user executing the script can't",
-    "ACL failure in script",
+    ACL_FAILURE,
     // Redis Cluster is moving the slot, or is down.
     "non local key",
     "cluster is down",
@@ -562,6 +567,11 @@ async fn handle_replies(
             Reply::TryAgain { reason, must_reconnect } => {
                 if must_reconnect {
                     shard.drop_connection(pipeline.purpose, connection);
+                }
+                if reason.contains(ACL_FAILURE)
+                    && let Some(suppressed) = DENIED.ready()
+                {
+                    tracing::warn!(reason, suppressed, "a Redis ACL denies a command, will retry");
                 }
                 error = Some(refused(reason));
                 to_retry.push(call);

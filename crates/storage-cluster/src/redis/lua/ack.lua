@@ -12,6 +12,7 @@ local count = #seqs / 6
 if m.parked == 0 and m.depth == m.next - m.base and count <= m.depth and #m.trimmed == 0 and
   (count == 0 or (unpack_at('<I6', seqs) == m.base and
     unpack_at('<I6', seqs, #seqs - 5) == m.base + count - 1)) then
+  only_saves = true
   if count > 0 then
     call('LTRIM', KEYS[2], count, -1)
     m.base, m.depth = m.base + count, m.depth - count

@@ -30,6 +30,7 @@ else
 end
 m.next, m.depth = m.next + count - skipped, m.depth + count - skipped
 if m.depth <= limit and #m.early_pubrecs == 0 and count < 1000 then
+  only_saves = true
   call('RPUSH', KEYS[2], unpack(ARGV, 7 + skipped))
   save(m)
   return { first, skipped, m.depth, 0, 0 }

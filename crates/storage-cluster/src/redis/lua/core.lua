@@ -31,10 +31,35 @@ local ZERO = '\0\0\0\0\0\0\0\0'
 -- Redis does not undo the writes of a failed script, so repeating it could duplicate or remove
 -- entries. The node never retries a call whose error contains "SLUICE".
 local has_written = false
+-- A script sets this if `save` is the only call that follows its first write.
+local only_saves = false
 local function call(command, ...)
   if not has_written then
     has_written = command ~= 'GET' and command ~= 'LRANGE' and command ~= 'LINDEX' and
       command ~= 'HGET' and command ~= 'HKEYS'
+    -- Refuse the first write if an ACL denies a command that may follow it. The node retries the
+    -- call (`REFUSALS` in `pipeline.rs`). Redis 6 cannot check this.
+    if has_written and redis.acl_check_cmd then
+      local function check(name, ...)
+        if not redis.acl_check_cmd(name, ...) then
+          error('ACL failure in script: the user needs permission to run ' .. name)
+        end
+      end
+      check('SET', KEYS[1], '')
+      if not only_saves then
+        local list, hash = KEYS[2], KEYS[3]
+        check('DEL', list, hash)
+        check('RPUSH', list, '')
+        check('LSET', list, '0', '')
+        check('LTRIM', list, '0', '0')
+        check('LRANGE', list, '0', '0')
+        check('LINDEX', list, '0')
+        check('HSET', hash, '', '')
+        check('HDEL', hash, '')
+        check('HGET', hash, '')
+        check('HKEYS', hash)
+      end
+    end
     return redis.call(command, ...)
   end
   local reply = redis.pcall(command, ...)
