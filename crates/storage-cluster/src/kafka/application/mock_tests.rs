@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
-use rdkafka::types::RDKafkaRespErr;
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use sluice_mqtt::{Delivery, QoS};
 use sluice_storage::{
     Appended, MessageRef, Position, QueueAppend, QueueEntry, QueueKey, SourceId, StorageError,
@@ -45,6 +45,10 @@ impl Fixture {
 
     /// Appends `count` messages whose payloads have this size.
     async fn append(&self, count: u64, bytes: usize) -> Result<Vec<Appended>, StorageError> {
+        self.logs.queues().append(vec![self.messages(count, bytes)]).await
+    }
+
+    fn messages(&self, count: u64, bytes: usize) -> QueueAppend {
         let batch = batch_of("p", &[&"x".repeat(bytes)], None);
         let entry = |offset| QueueEntry {
             source: SourceId {
@@ -60,8 +64,23 @@ impl Fixture {
         };
         let end = self.log.end();
         let entries = (end..end + count).map(entry).collect();
-        let append = QueueAppend { queue: self.log.queue.clone(), incarnation: 1, entries };
-        self.logs.queues().append(vec![append]).await
+        QueueAppend { queue: self.log.queue.clone(), incarnation: 1, entries }
+    }
+
+    /// Repeats the appends until they succeed, as the queue writer does.
+    async fn append_with_retry(&self, appends: &[QueueAppend]) {
+        let queues = self.logs.queues();
+        let retry = async {
+            while queues.append(appends.to_vec()).await.is_err() {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), retry).await.expect("appends");
+    }
+
+    /// The number of records in the log's topic, including duplicates.
+    fn records(&self, log: &ApplicationLog) -> u64 {
+        self.logs.inner.context.consumers.bounds(&log.topic).expect("can be read").end - 1
     }
 
     fn open_stream(&self) {
@@ -98,6 +117,44 @@ async fn an_append_fails_unless_the_controller_confirms_that_the_topic_is_missin
     let appended = fixture.append(1, 1).await;
     assert!(matches!(appended, Err(StorageError::Unavailable(_))), "{appended:?}");
     assert!(fixture.logs.inner.log(&fixture.log.queue, 1).is_some(), "the log is still in use");
+}
+
+const DENIED: RDKafkaRespErr = RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED;
+
+/// STO-7: the node may describe the topic, but not write to it.
+#[tokio::test]
+async fn a_message_that_an_acl_denies_is_not_dropped() {
+    let fixture = Fixture::new(|settings| settings.config.command_timeout = Duration::from_secs(5));
+    fixture.mock.request_errors(RDKafkaApiKey::Produce, &[DENIED; 8]);
+    let appends = [fixture.messages(1, 1)];
+    let error = fixture.logs.queues().append(appends.to_vec()).await.expect_err("is denied");
+    let text = error.to_string();
+    assert!(text.contains("permission") && text.contains(&fixture.log.topic), "{text}");
+
+    fixture.mock.clear_request_errors(RDKafkaApiKey::Produce);
+    fixture.append_with_retry(&appends).await;
+    assert_eq!(fixture.records(&fixture.log), 1);
+}
+
+/// Duplicates count towards the retention limit of a topic, so they would displace its messages.
+#[tokio::test]
+async fn retries_for_a_denied_topic_do_not_fill_other_topics_with_duplicates() {
+    let fixture = Fixture::new(|settings| settings.config.command_timeout = Duration::from_secs(5));
+    let queue = QueueKey::ApplicationGroup("$share/denied/t".into());
+    let denied = fixture.logs.inner.get_or_register_log(&queue, 1).expect("is the newest log");
+    fixture.mock.create_topic(&denied.topic, 1, 1).expect("creates a topic");
+    fixture.mock.topic_error(&denied.topic, DENIED).expect("denies the topic");
+    let appends = [fixture.messages(1, 1), QueueAppend { queue, ..fixture.messages(1, 1) }];
+    for _ in 0..6 {
+        fixture.logs.queues().append(appends.to_vec()).await.expect_err("is denied");
+    }
+    let records = fixture.records(&fixture.log);
+    assert!(records <= 2, "the other topic has {records} records");
+
+    let allowed = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR;
+    fixture.mock.topic_error(&denied.topic, allowed).expect("allows the topic");
+    fixture.append_with_retry(&appends).await;
+    assert_eq!(fixture.records(&denied), 1);
 }
 
 /// The message was accepted by another node, or before the packet limit was lowered.
