@@ -8,7 +8,7 @@ use sluice_storage::{Appended, QueueAppend, QueueEntry, QueueKey, StorageError};
 
 use super::delivery_state::DeliveryState;
 use super::log::{ApplicationLog, blocking};
-use super::producer::{AppendResult, LogRecord};
+use super::producer::{AppendResult, LogRecord, PendingDelivery};
 use super::{Inner, record};
 use crate::redis::SessionRef;
 
@@ -53,37 +53,61 @@ impl Inner {
     }
 
     /// Appends to all logs concurrently. Each log receives its messages in order.
+    ///
+    /// If one log fails, the caller repeats all appends, possibly for hours. So the logs of a failed
+    /// request are first tried one at a time. Otherwise, every attempt would add duplicates to the
+    /// working logs, until their retention limit deletes unread messages.
     pub(super) async fn append(
         self: &Arc<Self>,
         appends: &[QueueAppend],
     ) -> Result<Vec<Appended>, StorageError> {
-        let mut pending = Vec::with_capacity(appends.len());
-        for append in appends {
-            let log = self.get_or_load_log(&append.queue, append.incarnation).await?;
-            pending.push(log.map(|log| {
-                let records: Vec<_> =
-                    append.entries.iter().map(|entry| log_record(&log, entry)).collect();
-                let delivery = self.producer.send(&log.topic, &records);
-                (log, delivery)
-            }));
-        }
-        let mut appended = Vec::with_capacity(appends.len());
-        for (append, pending) in appends.iter().zip(pending) {
-            let Some((log, delivery)) = pending else {
-                appended.push(Appended::NoQueue);
+        let failed_queues = self.failed_queues.lock().clone();
+        let mut appended = vec![Appended::NoQueue; appends.len()];
+        let mut concurrent = Vec::with_capacity(appends.len());
+        for (append, result) in appends.iter().zip(&mut appended) {
+            let Some(log) = self.get_or_load_log(&append.queue, append.incarnation).await? else {
                 continue;
             };
-            appended.push(match self.producer.result(&delivery).await {
-                AppendResult::Stored { last_seq } => {
-                    log.extend_to(last_seq + 1);
-                    all_skipped(append, &log)
-                }
-                AppendResult::NoTopic => self.forget_if_deleted(&log).await?,
-                AppendResult::Failed => return Err(log.append_failed()),
-                AppendResult::Rejected => self.append_one_by_one(append, &log).await?,
-            });
+            if failed_queues.contains(&append.queue) {
+                let delivery = self.send(append, &log);
+                *result = self.finish_append(append, &log, &delivery).await?;
+                self.failed_queues.lock().remove(&append.queue);
+            } else {
+                concurrent.push((append, log, result));
+            }
+        }
+        let deliveries: Vec<_> =
+            concurrent.iter().map(|(append, log, _)| self.send(append, log)).collect();
+        for ((append, log, result), delivery) in concurrent.into_iter().zip(deliveries) {
+            *result = self.finish_append(append, &log, &delivery).await.inspect_err(|_| {
+                let queues = appends.iter().map(|append| append.queue.clone());
+                *self.failed_queues.lock() = queues.collect();
+            })?;
         }
         Ok(appended)
+    }
+
+    fn send(&self, append: &QueueAppend, log: &ApplicationLog) -> Arc<PendingDelivery> {
+        let records: Vec<_> = append.entries.iter().map(|entry| log_record(log, entry)).collect();
+        self.producer.send(&log.topic, &records)
+    }
+
+    async fn finish_append(
+        self: &Arc<Self>,
+        append: &QueueAppend,
+        log: &Arc<ApplicationLog>,
+        delivery: &PendingDelivery,
+    ) -> Result<Appended, StorageError> {
+        match self.producer.result(delivery).await {
+            AppendResult::Stored { last_seq } => {
+                log.extend_to(last_seq + 1);
+                Ok(all_skipped(append, log))
+            }
+            AppendResult::NoTopic => self.forget_if_deleted(log).await,
+            AppendResult::Failed => Err(log.append_failed()),
+            AppendResult::Denied => Err(log.append_denied()),
+            AppendResult::Rejected => self.append_one_by_one(append, log).await,
+        }
     }
 
     /// Handles a topic that the producer cannot find. A broker's metadata can be wrong, so the
@@ -120,6 +144,7 @@ impl Inner {
                     }
                     AppendResult::NoTopic => return self.forget_if_deleted(log).await,
                     AppendResult::Failed => return Err(log.append_failed()),
+                    AppendResult::Denied => return Err(log.append_denied()),
                     AppendResult::Rejected => rejections += 1,
                 }
                 if rejections == MAX_REJECTIONS {

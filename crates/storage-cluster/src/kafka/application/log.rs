@@ -328,6 +328,11 @@ impl ApplicationLog {
         StorageError::Unavailable(format!("topic {} is not accepting messages", self.topic))
     }
 
+    /// The error to return while an ACL denies the topic.
+    pub(super) fn append_denied(&self) -> StorageError {
+        StorageError::Unavailable(format!("no permission to write to Kafka topic {}", self.topic))
+    }
+
     /// Drops a message that the topic will never accept (IN-9).
     pub(super) fn drop_rejected(&self, entry: &QueueEntry) {
         let view = entry.message.view();

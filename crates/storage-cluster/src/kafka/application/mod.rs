@@ -21,7 +21,7 @@ mod producer;
 mod record;
 mod seq_set;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -80,6 +80,8 @@ struct Inner {
     other_queues: Arc<dyn DurableQueues>,
     /// One log for each session and group that this node appends to or reads from.
     logs: Mutex<HashMap<QueueKey, Arc<ApplicationLog>, ahash::RandomState>>,
+    /// The queues of the last failed request, until an append to them succeeds.
+    failed_queues: Mutex<HashSet<QueueKey>>,
     is_stopped: Arc<AtomicBool>,
 }
 
@@ -100,6 +102,7 @@ impl ApplicationLogs {
             context: LogContext { states, consumers: Arc::clone(&consumers), runtime },
             other_queues,
             logs: Mutex::default(),
+            failed_queues: Mutex::default(),
             is_stopped: Arc::default(),
             settings,
         });

@@ -41,6 +41,7 @@ pub(super) struct PendingDelivery {
     last_seq: AtomicU64,
     has_failed: AtomicBool,
     topic_is_missing: AtomicBool,
+    is_denied: AtomicBool,
     /// The generation of the producer that sends the records.
     generation: u64,
     all_reported: Notify,
@@ -53,9 +54,12 @@ pub(super) enum AppendResult {
     },
     /// The append failed and can be retried. Some of its records may have been stored.
     Failed,
-    /// Kafka has permanently rejected a record, because it is too large or invalid, or because this
-    /// node lacks the permission (IN-9). The rejected record may belong to a concurrent append.
-    /// Some of the other records may have been stored.
+    /// An ACL denies the topic. The append can be retried, and succeeds once an operator has
+    /// granted the permission.
+    Denied,
+    /// Kafka has permanently rejected a record, because it is too large or invalid (IN-9). The
+    /// rejected record may belong to a concurrent append. Some of the other records may have been
+    /// stored.
     Rejected,
     /// The topic does not exist.
     NoTopic,
@@ -68,6 +72,7 @@ impl PendingDelivery {
             last_seq: AtomicU64::new(0),
             has_failed: AtomicBool::new(false),
             topic_is_missing: AtomicBool::new(false),
+            is_denied: AtomicBool::new(false),
             generation,
             all_reported: Notify::new(),
         })
@@ -87,6 +92,8 @@ impl PendingDelivery {
         }
         if self.topic_is_missing.load(Ordering::Acquire) {
             AppendResult::NoTopic
+        } else if self.is_denied.load(Ordering::Acquire) {
+            AppendResult::Denied
         } else if self.has_failed.load(Ordering::Acquire) {
             AppendResult::Failed
         } else {
@@ -95,11 +102,14 @@ impl PendingDelivery {
     }
 
     fn fail(&self, error: &KafkaError) {
-        if matches!(
-            error.rdkafka_error_code(),
-            Some(RDKafkaErrorCode::UnknownTopic | RDKafkaErrorCode::UnknownTopicOrPartition)
-        ) {
-            self.topic_is_missing.store(true, Ordering::Release);
+        match error.rdkafka_error_code() {
+            Some(RDKafkaErrorCode::UnknownTopic | RDKafkaErrorCode::UnknownTopicOrPartition) => {
+                self.topic_is_missing.store(true, Ordering::Release);
+            }
+            Some(RDKafkaErrorCode::TopicAuthorizationFailed) => {
+                self.is_denied.store(true, Ordering::Release);
+            }
+            Some(_) | None => {}
         }
         self.has_failed.store(true, Ordering::Release);
     }
@@ -134,11 +144,8 @@ impl ProducerContext for ApplicationDeliveryReports {
 }
 
 /// Errors that mean a topic will never accept the record.
-const REJECTIONS: [RDKafkaErrorCode; 3] = [
-    RDKafkaErrorCode::MessageSizeTooLarge,
-    RDKafkaErrorCode::InvalidRecord,
-    RDKafkaErrorCode::TopicAuthorizationFailed,
-];
+const REJECTIONS: [RDKafkaErrorCode; 2] =
+    [RDKafkaErrorCode::MessageSizeTooLarge, RDKafkaErrorCode::InvalidRecord];
 
 /// Whether the reason for a fatal error contains one of [`REJECTIONS`]. librdkafka reports the
 /// reason only as a string.
