@@ -208,6 +208,52 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
     });
 }
 
+/// An operator deletes the topic of one APPLICATION client. librdkafka alone would keep trying to
+/// write to it for 30 seconds or more.
+#[test]
+fn a_deleted_topic_does_not_stall_other_application_clients() {
+    const PREFIX: &str = "deleted.";
+    let Some(services) = services() else { return };
+    let broker = Start::new()
+        .env("TB_KAFKA_PREFIX", PREFIX)
+        .env("CACHE_PREFIX", PREFIX)
+        .env("SECURITY_ADMIN_PASSWORD", PASSWORD)
+        .env("SECURITY_MQTT_BASIC_ENABLED", "true")
+        .allow_log("WARN")
+        .allow_log("Kafka")
+        .start();
+    let operator = Operator::login(&broker);
+    operator.credential("dev", &json!({ "userName": "dev" }));
+    let value = json!({ "userName": "app" });
+    let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
+    operator.post("/api/mqtt/client/credentials", &body).ok();
+    let mut gone = Client::connect(&broker, &Connect::v5("gone").user("app").persistent());
+    gone.subscribe("t", 1);
+    let mut other = Client::connect(&broker, &Connect::v5("other").user("app").persistent());
+    other.subscribe("t", 1);
+    let mut publisher = Client::connect(&broker, &Connect::v5("p").user("dev"));
+    publisher.publish("t", "before", 1);
+    assert_eq!(gone.take().payload(), "before");
+    assert_eq!(other.take().payload(), "before");
+    drop(gone);
+
+    let topics = || application_topics(services.kafka(), PREFIX);
+    let topic = topics().into_iter().find(|topic| topic.contains(".gone.")).unwrap();
+    let admin: AdminClient<DefaultClientContext> =
+        ClientConfig::new().set("bootstrap.servers", services.kafka()).create().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let done = runtime.block_on(admin.delete_topics(&[&topic], &AdminOptions::new())).unwrap();
+    assert!(done.iter().all(Result::is_ok), "{done:?}");
+    broker.eventually("the topic is deleted", |_| !topics().contains(&topic));
+
+    let started = tokio::time::Instant::now();
+    for payload in ["1", "2", "3"] {
+        publisher.publish("t", payload, 1);
+        assert_eq!(other.take().payload(), payload);
+    }
+    assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
+}
+
 /// A topic that is created and configured while one of three Kafka brokers is down is as
 /// durable as the others.
 #[test]
