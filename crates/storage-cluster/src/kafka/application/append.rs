@@ -15,6 +15,8 @@ use crate::redis::SessionRef;
 /// A message is dropped after its topic has rejected it this many times (IN-9).
 const MAX_REJECTIONS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// While an append is unconfirmed, the node checks at this interval whether its topic still exists.
+const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Inner {
     /// Returns the log of a session. Returns `None` if the session has ended, so that its topic no
@@ -98,7 +100,12 @@ impl Inner {
         log: &Arc<ApplicationLog>,
         delivery: &PendingDelivery,
     ) -> Result<Appended, StorageError> {
-        match self.producer.result(delivery).await {
+        let result = tokio::select! {
+            biased;
+            result = self.producer.result(delivery) => result,
+            () = self.wait_until_deleted(log) => AppendResult::NoTopic,
+        };
+        match result {
             AppendResult::Stored { last_seq } => {
                 log.extend_to(last_seq + 1);
                 Ok(all_skipped(append, log))
@@ -110,17 +117,33 @@ impl Inner {
         }
     }
 
+    /// Returns once Kafka's controller reports that the topic is gone. The producer needs 30 seconds
+    /// or more to give up on a deleted topic, and all other logs would wait meanwhile.
+    async fn wait_until_deleted(self: &Arc<Self>, log: &ApplicationLog) {
+        loop {
+            tokio::time::sleep(TOPIC_CHECK_INTERVAL).await;
+            if matches!(self.topic_exists(log).await, Ok(false)) {
+                return;
+            }
+        }
+    }
+
+    async fn topic_exists(self: &Arc<Self>, log: &ApplicationLog) -> Result<bool, StorageError> {
+        let inner = Arc::clone(self);
+        let topic = log.topic.clone();
+        blocking(move || inner.admin.topic_exists(&topic)).await
+    }
+
     /// Handles a topic that the producer cannot find. A broker's metadata can be wrong, so the
     /// append fails, and is retried, unless Kafka's controller confirms that the topic is gone.
     async fn forget_if_deleted(
         self: &Arc<Self>,
         log: &ApplicationLog,
     ) -> Result<Appended, StorageError> {
-        let inner = Arc::clone(self);
-        let topic = log.topic.clone();
-        if blocking(move || inner.admin.topic_exists(&topic)).await? {
+        if self.topic_exists(log).await? {
             return Err(log.append_failed());
         }
+        tracing::info!(kafka_topic = log.topic, "a topic was deleted, dropping messages for it");
         self.forget(&log.queue, log.incarnation);
         Ok(Appended::NoQueue)
     }
