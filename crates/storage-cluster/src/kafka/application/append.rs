@@ -56,8 +56,8 @@ impl Inner {
 
     /// Appends to all logs concurrently. Each log receives its messages in order.
     ///
-    /// If one log fails, the caller repeats all appends, possibly for hours. So the logs of a failed
-    /// request are first tried one at a time. Otherwise, every attempt would add duplicates to the
+    /// If one log fails, the caller repeats all appends, possibly for hours. So the logs of a
+    /// failed request are tried one at a time. Otherwise, every attempt would add duplicates to the
     /// working logs, until their retention limit deletes unread messages.
     pub(super) async fn append(
         self: &Arc<Self>,
@@ -117,8 +117,8 @@ impl Inner {
         }
     }
 
-    /// Returns once Kafka's controller reports that the topic is gone. The producer needs 30 seconds
-    /// or more to give up on a deleted topic, and all other logs would wait meanwhile.
+    /// Returns once Kafka's controller reports that the topic is gone. The producer needs 30
+    /// seconds or more to give up on a deleted topic, and all other logs would wait meanwhile.
     async fn wait_until_deleted(self: &Arc<Self>, log: &ApplicationLog) {
         loop {
             tokio::time::sleep(TOPIC_CHECK_INTERVAL).await;
