@@ -11,8 +11,7 @@ use tokio::net::TcpListener;
 
 use crate::test_process::{Server, free_port, is_installed};
 use crate::{
-    BoxFuture, Inbox, Message, MessageId, Outcome, ReceivedMessage, Target, TargetRestrictions,
-    open,
+    BoxFuture, Inbox, Message, Outcome, ReceivedMessage, Target, TargetRestrictions, open,
 };
 
 async fn mosquitto(settings: &str) -> Server {
@@ -315,103 +314,76 @@ async fn the_messages_before_a_refused_one_are_acknowledged() {
     assert!(sent.ends_with(&FIRST_PUBACK), "{sent:?}");
 }
 
-/// Returns a bridge to an MQTT 3.1.1 broker that passes the last byte of each PUBLISH to
-/// `disconnects`, and closes the connection if the result is `true`.
+/// Returns a bridge to a broker that sends `last_packet` and closes the connection when a payload
+/// ends with `!`. Topics must be one byte long.
 async fn bridge_to_disconnecting_broker(
     client_id: &str,
-    mut disconnects: impl FnMut(u8) -> bool + Send + 'static,
+    version: u8,
+    last_packet: &'static [u8],
 ) -> Arc<dyn Target> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let configuration = json!({ "clientConfiguration": {
         "host": "127.0.0.1",
         "port": listener.local_addr().expect("an address").port(),
         "clientId": client_id,
-        "mqttVersion": 4,
+        "mqttVersion": version,
     }});
     sluice_telemetry::task::spawn("test broker", async move {
         while let Ok((mut stream, _)) = listener.accept().await {
+            stream.set_nodelay(true).ok();
             let mut header = [0_u8; 2];
             while stream.read_exact(&mut header).await.is_ok() {
                 let mut body = vec![0_u8; usize::from(header[1])];
                 stream.read_exact(&mut body).await.ok();
-                let response: Vec<u8> = match (header[0], body.as_slice()) {
-                    (0x10, _) => vec![0x20, 2, 0, 0],
-                    (0xc0, _) => vec![0xd0, 0],
-                    (0x30, &[.., byte]) if !disconnects(byte) => Vec::new(),
-                    (0x32, &[.., high, low, byte]) if !disconnects(byte) => {
-                        vec![0x40, 2, high, low]
-                    }
+                let response: Vec<u8> = match header[0] {
+                    0x10 if version == 5 => vec![0x20, 3, 0, 0, 0],
+                    0x10 => vec![0x20, 2, 0, 0],
+                    0xc0 => vec![0xd0, 0],
+                    0x30 if !body.ends_with(b"!") => Vec::new(),
+                    0x32 if !body.ends_with(b"!") => vec![0x40, 2, body[3], body[4]],
                     _ => break,
                 };
                 stream.write_all(&response).await.ok();
             }
+            stream.write_all(last_packet).await.ok();
+            // Closing with unread data would reset the connection.
+            stream.shutdown().await.ok();
+            stream.read_to_end(&mut Vec::new()).await.ok();
         }
     });
     open("MQTT", &configuration, &TargetRestrictions::default()).expect("the settings are valid")
 }
 
-/// Sends one message for each byte, and retries as the worker does. Returns a character for each
-/// outcome: `d` for delivered, `r` for rejected, and `?` for unknown.
-async fn deliver_bytes(target: &dyn Target, first_seq: u64, bytes: &[u8], qos: u8) -> String {
-    let mut results = vec!['?'; bytes.len()];
-    for _ in 0..50 {
-        let unsent: Vec<usize> = (0..bytes.len()).filter(|at| results[*at] == '?').collect();
-        let to_message = |at: &usize| Message {
-            id: MessageId { seq: first_seq + *at as u64, ..MessageId::default() },
-            payload: vec![bytes[*at]].into(),
-            ..message("t", b"", qos)
-        };
-        let messages: Vec<Message> = unsent.iter().map(to_message).collect();
-        let outcomes: Vec<Option<Outcome>> = match target.deliver(&messages).await {
-            Ok(outcomes) => outcomes.into_iter().map(Some).collect(),
-            Err(error) => error.outcomes,
-        };
-        for (at, outcome) in unsent.into_iter().zip(outcomes) {
-            results[at] = match outcome {
-                Some(Outcome::Delivered) => 'd',
-                Some(Outcome::Rejected(_)) => 'r',
-                Some(Outcome::Skipped) | None => '?',
-            };
-        }
-    }
-    results.into_iter().collect()
-}
-
 #[tokio::test]
-async fn a_message_that_makes_the_broker_disconnect_is_rejected() {
+async fn a_message_that_a_disconnect_blames_is_rejected() {
+    const PAYLOAD_FORMAT_INVALID: &[u8] = &[0xe0, 1, 0x99];
     for qos in [0, 1] {
-        let target = bridge_to_disconnecting_broker("bridge", |byte| byte == b'!').await;
-        assert_eq!(deliver_bytes(&*target, 1, b"a!!bc!d", qos).await, "drrddrd");
+        let target = bridge_to_disconnecting_broker("bridge", 5, PAYLOAD_FORMAT_INVALID).await;
+        let payloads = ["a", "!", "!", "b", "c", "!"];
+        let messages = payloads.map(|payload| message("t", payload.as_bytes(), qos));
+        let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
+        let rejected: Vec<_> =
+            outcomes.iter().map(|outcome| matches!(outcome, Outcome::Rejected(_))).collect();
+        assert_eq!(rejected, payloads.map(|payload| payload == "!"), "{outcomes:?}");
     }
 }
 
 #[tokio::test]
-async fn a_newer_message_of_another_batch_shows_that_the_broker_works() {
-    let target = bridge_to_disconnecting_broker("bridge", |byte| byte == b'!').await;
-    assert_eq!(deliver_bytes(&*target, 1, b"a", 1).await, "d");
-    assert_eq!(deliver_bytes(&*target, 2, b"!", 1).await, "?");
-    assert_eq!(deliver_bytes(&*target, 3, b"b", 1).await, "d");
-    assert_eq!(deliver_bytes(&*target, 2, b"!", 1).await, "r");
-}
-
-#[tokio::test]
-async fn no_message_is_rejected_if_the_broker_disconnects_regardless_of_the_message() {
-    // The broker repeatedly disconnects at `down` messages, and then accepts `up` messages.
-    for (down, up) in [(1_u32, 0_u32), (1, 1), (2, 1), (3, 1), (3, 2), (4, 2), (4, 3), (20, 5)] {
-        let mut count = 0;
-        let disconnects = move |_: u8| {
-            count += 1;
-            (count - 1) % (down + up) < down
-        };
-        let target = bridge_to_disconnecting_broker("bridge", disconnects).await;
-        let results = deliver_bytes(&*target, 1, b"abcdefgh", 1).await;
-        assert!(!results.contains('r'), "down={down} up={up}: {results}");
+async fn other_disconnects_are_retried_and_the_error_names_the_topic() {
+    const UNSPECIFIED_ERROR: &[u8] = &[0xe0, 1, 0x80];
+    const NOTHING: &[u8] = &[];
+    for (version, last_packet) in [(4, NOTHING), (5, NOTHING), (5, UNSPECIFIED_ERROR)] {
+        let target = bridge_to_disconnecting_broker("bridge", version, last_packet).await;
+        let messages = [message("a", b"1", 1), message("b", b"!", 1), message("c", b"3", 1)];
+        let error = target.deliver(&messages).await.expect_err("the broker disconnects");
+        assert_eq!(error.outcomes, [Some(Outcome::Delivered), None, None]);
+        assert!(error.message.contains(r#"topic "b""#), "{error:?}");
     }
 }
 
 #[tokio::test]
 async fn an_encoding_error_is_not_blamed_on_the_broker() {
-    let target = bridge_to_disconnecting_broker(&"x".repeat(70_000), |_| false).await;
+    let target = bridge_to_disconnecting_broker(&"x".repeat(70_000), 4, &[]).await;
     let error = target.deliver(&[message("t", b"a", 1)]).await.expect_err("the ID is too long");
     assert!(error.message.starts_with("cannot encode CONNECT"), "{error:?}");
 }
