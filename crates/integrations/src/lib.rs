@@ -61,9 +61,6 @@ pub struct TemporaryError {
     pub message: String,
     /// The retry delay that the target requested.
     pub retry_after: Option<Duration>,
-    /// Asks for one more message in the next attempt, even if it exceeds the batch limits. The
-    /// target needs it to tell an outage from a message that it cannot deliver.
-    pub needs_larger_batch: bool,
     /// The outcome of each message, or `None` if it must be sent again.
     pub outcomes: Vec<Option<Outcome>>,
 }

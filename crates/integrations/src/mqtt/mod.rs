@@ -1,11 +1,11 @@
 //! Publishes messages to another MQTT broker, and receives messages from it.
 
 mod denials;
-mod disconnects;
 mod receiver;
 mod session;
 
 use std::hash::{BuildHasher, RandomState};
+use std::slice;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use self::receiver::{ORIGIN, Receiver};
 use self::session::{BridgeError, BridgeSession, Publication};
-use crate::batch::{PreparedMessage, TargetBatch};
+use crate::batch::TargetBatch;
 use crate::config_reader::ConfigReader;
 use crate::credentials::{self, Credentials};
 use crate::expression::View;
@@ -32,8 +32,6 @@ use crate::{
 
 const HOST: &str = "clientConfiguration.host";
 const TOPIC: &str = "clientConfiguration.topicName";
-
-type Item<'a> = PreparedMessage<'a, Publication>;
 
 pub(crate) struct MqttTarget {
     broker: RemoteBroker,
@@ -48,8 +46,6 @@ pub(crate) struct MqttTarget {
     /// that cancelling the call drops it, which closes the connection.
     session: Arc<Mutex<Option<BridgeSession>>>,
     keep_alive_started: Once,
-    /// The delivered message with the highest sequence number, for [`disconnects`].
-    newest_delivered: parking_lot::Mutex<Option<Message>>,
 }
 
 struct RemoteBroker {
@@ -97,7 +93,6 @@ impl MqttTarget {
             receiver,
             session: Arc::default(),
             keep_alive_started: Once::new(),
-            newest_delivered: parking_lot::Mutex::default(),
         })
     }
 
@@ -162,34 +157,50 @@ impl MqttTarget {
         Ok(properties)
     }
 
-    /// Sends messages. Returns the outcome of each, and the error if some outcomes are unknown.
+    /// Sends messages. Returns the outcome of each, and the last error, if any.
     async fn send(
         &self,
-        items: &[Item<'_>],
+        messages: &[&Publication],
         is_stopped: IsStopped<'_>,
     ) -> (Vec<Option<Outcome>>, Option<BridgeError>) {
-        let mut outcomes = vec![None; items.len()];
+        let mut outcomes = vec![None; messages.len()];
         let mut slot = self.session.lock().await;
-        let result = self.publish(&mut slot, items, &mut outcomes, is_stopped).await;
-        self.record_newest_delivered(items, &outcomes);
-        let error = result.err().filter(|_| outcomes.contains(&None));
-        (outcomes, error)
+        let mut last_error = self.publish(&mut slot, messages, &mut outcomes).await.err();
+        if !matches!(last_error, Some(BridgeError::ClosedByMessage(_))) {
+            return (outcomes, last_error);
+        }
+        // Send the unconfirmed messages one at a time, to find the cause.
+        for (message, outcome) in messages.iter().zip(&mut outcomes) {
+            if outcome.is_some() || is_stopped() {
+                continue;
+            }
+            match self.publish(&mut slot, &[*message], slice::from_mut(outcome)).await {
+                Ok(()) => {}
+                Err(BridgeError::ClosedByMessage(reason)) => {
+                    *outcome = Some(Outcome::Rejected(reason.into()));
+                }
+                Err(error @ BridgeError::NotAccepted(_)) => last_error = Some(error),
+                Err(error) => {
+                    last_error = Some(error);
+                    break;
+                }
+            }
+        }
+        (outcomes, last_error)
     }
 
+    /// Publishes on the connection in `slot`, or on a new one.
     async fn publish(
         &self,
         slot: &mut Option<BridgeSession>,
-        items: &[Item<'_>],
+        messages: &[&Publication],
         outcomes: &mut [Option<Outcome>],
-        is_stopped: IsStopped<'_>,
     ) -> Result<(), BridgeError> {
-        let messages: Vec<_> = items.iter().map(|item| &item.content).collect();
         if let Some(mut session) = slot.take() {
-            match session.publish(&messages, outcomes).await {
+            match session.publish(messages, outcomes).await {
                 // The broker may have closed an unused connection. The messages are sent again on a
                 // new one.
-                Err(BridgeError::Io(_) | BridgeError::Closed(_) | BridgeError::Disconnected(_)) => {
-                }
+                Err(BridgeError::Io(_) | BridgeError::Closed(_)) => {}
                 result => {
                     *slot = Some(session).filter(|_| is_usable(&result));
                     return result;
@@ -197,12 +208,9 @@ impl MqttTarget {
             }
         }
         let mut session = self.broker.connect().await?;
-        let result = session.publish(&messages, outcomes).await;
+        let result = session.publish(messages, outcomes).await;
         self.keep_alive_started.call_once(|| self.spawn_keep_alive(session.ping_interval));
         *slot = Some(session).filter(|_| is_usable(&result));
-        if result.as_ref().is_err_and(BridgeError::may_be_caused_by_message) {
-            self.reject_cause_of_disconnect(items, outcomes, is_stopped).await;
-        }
         result
     }
 
@@ -287,11 +295,15 @@ impl Target for MqttTarget {
             let mut batch =
                 TargetBatch::new(messages, messages.len().max(1), |view| self.prepare(view));
             while let Some(items) = batch.next_part(is_stopped)? {
-                let (outcomes, error) = self.send(items, is_stopped).await;
-                let needs_larger_batch =
-                    error.as_ref().is_some_and(BridgeError::may_be_caused_by_message);
-                let reported = batch.report_each(outcomes, error);
-                reported.map_err(|error| TemporaryError { needs_larger_batch, ..error })?;
+                let publications: Vec<_> = items.iter().map(|item| &item.content).collect();
+                let (outcomes, error) = self.send(&publications, is_stopped).await;
+                // The error names the local topic, because a `condition` uses that one.
+                let unconfirmed = outcomes.iter().position(Option::is_none);
+                let error = error.zip(unconfirmed).map(|(error, index)| {
+                    let topic = &items[index].message.topic;
+                    format!("{error}; the first unconfirmed message has the topic {topic:?}")
+                });
+                batch.report_each(outcomes, error)?;
             }
             Ok(batch.into_outcomes())
         })

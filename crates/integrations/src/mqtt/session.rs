@@ -42,9 +42,9 @@ pub(super) enum BridgeError {
     Refused(String),
     #[error("the broker closed the connection: {0}")]
     Closed(String),
-    /// The broker has sent DISCONNECT on the sending connection.
-    #[error("the broker closed the connection: {}", .0.text())]
-    Disconnected(ReasonCode),
+    /// The reason code of the broker's DISCONNECT blames a message, but does not say which.
+    #[error("the broker closed the connection: {0}")]
+    ClosedByMessage(&'static str),
     #[error("connection failed: {0}")]
     Io(#[from] std::io::Error),
     #[error("the broker sent an invalid packet: {0}")]
@@ -62,29 +62,7 @@ pub(super) enum BridgeError {
     NotStored(String),
 }
 
-impl BridgeError {
-    /// Whether the connection has ended in a way that a message can cause.
-    pub(super) fn may_be_caused_by_message(&self) -> bool {
-        match self {
-            Self::Io(_) | Self::Closed(_) => true,
-            Self::Disconnected(reason) => {
-                is_rejection(*reason)
-                    || matches!(
-                        reason,
-                        ReasonCode::UnspecifiedError
-                            | ReasonCode::MalformedPacket
-                            | ReasonCode::ProtocolError
-                            | ReasonCode::ImplementationSpecificError
-                            | ReasonCode::NotAuthorized
-                    )
-            }
-            _ => false,
-        }
-    }
-}
-
 /// A message in the form in which it is published.
-#[derive(Clone)]
 pub(super) struct Publication {
     pub(super) topic: String,
     pub(super) qos: QoS,
@@ -315,7 +293,12 @@ impl BridgeSession {
         self.next_packet(|packet| match packet {
             Packet::Ack(kind, ack) => Ok(Response::Ack(kind, ack)),
             Packet::Pingresp => Ok(Response::Pong),
-            Packet::Disconnect(disconnect) => Err(BridgeError::Disconnected(disconnect.reason)),
+            Packet::Disconnect(disconnect) if is_rejection(disconnect.reason) => {
+                Err(BridgeError::ClosedByMessage(disconnect.reason.text()))
+            }
+            Packet::Disconnect(disconnect) => {
+                Err(BridgeError::Closed(disconnect.reason.text().into()))
+            }
             other => Err(BridgeError::Invalid(format!("unexpected {}", other.name()))),
         })
     }
@@ -399,7 +382,7 @@ pub(super) fn is_error(reason: ReasonCode) -> bool {
 }
 
 /// Whether the failure is caused by the message rather than by the broker or its settings.
-pub(super) fn is_rejection(reason: ReasonCode) -> bool {
+fn is_rejection(reason: ReasonCode) -> bool {
     matches!(
         reason,
         ReasonCode::TopicNameInvalid

@@ -74,8 +74,6 @@ struct SendQueue {
     retry_at: Instant,
     /// The number of consecutive attempts in which no message was completed.
     failures: u32,
-    /// The batch limits do not apply to this many messages of the next batch.
-    min_batch_len: usize,
     is_sending: bool,
 }
 
@@ -158,7 +156,6 @@ impl Worker {
             due: now,
             retry_at: now,
             failures: 0,
-            min_batch_len: 1,
             is_sending: false,
         };
         let send_queues = (0..settings.parallel_requests).map(send_queue).collect();
@@ -268,10 +265,9 @@ impl Worker {
             }
             let mut batch = Vec::new();
             let mut bytes = 0;
-            while let Some(waiting) = send_queue.waiting.front()
-                && (batch.len() < send_queue.min_batch_len
-                    || (batch.len() < self.settings.batch_messages
-                        && bytes + size(&waiting.message) <= self.settings.batch_bytes))
+            while batch.len() < self.settings.batch_messages
+                && let Some(waiting) = send_queue.waiting.front()
+                && (batch.is_empty() || bytes + size(&waiting.message) <= self.settings.batch_bytes)
             {
                 bytes += size(&waiting.message);
                 batch.extend(send_queue.waiting.pop_front());
@@ -297,8 +293,6 @@ impl Worker {
         let send_queue = &mut self.send_queues[index];
         send_queue.is_sending = false;
         send_queue.failures = if completed.is_empty() { send_queue.failures + 1 } else { 0 };
-        let needs_larger_batch = error.as_ref().is_some_and(|error| error.needs_larger_batch);
-        send_queue.min_batch_len = if needs_larger_batch { unsent.len() + 1 } else { 1 };
         if let Some(error) = error.filter(|_| !self.sender.stop.is_cancelled()) {
             send_queue.retry_at =
                 Instant::now() + self.sender.report_retry(error, send_queue.failures);
