@@ -402,3 +402,41 @@ async fn a_json_body_is_escaped_whatever_the_case_of_its_content_type() {
     assert_eq!(outcomes, Ok(vec![Outcome::Delivered]));
     assert_eq!(server.take_received()[0].json(), json!({"topic": topic}));
 }
+
+#[tokio::test]
+async fn a_value_of_any_type_stays_in_its_place_in_a_json_body() {
+    let server = Server::start(|_| status(200)).await;
+    let body = r#"{"bare": [${payload}], "quoted": ["\"${payload}\\"], "last": ${qos}}"#;
+    let target = server.target(json!({ "body": body }), json!({}));
+    for (payload, value) in [
+        ("1, 2", json!("1, 2")),
+        ("", json!("")),
+        (r#"[",1,"]"#, json!([",1,"])),
+        (r#"{"a":1}"#, json!({"a": 1})),
+        ("1.5", json!(1.5)),
+    ] {
+        let messages = [message("t", payload)];
+        assert_eq!(target.deliver(&messages).await, Ok(vec![Outcome::Delivered]));
+        let quoted = format!("\"{payload}\\");
+        let expected = json!({"bare": [value], "quoted": [quoted], "last": messages[0].qos});
+        assert_eq!(server.take_received()[0].json(), expected);
+    }
+}
+
+#[test]
+fn a_json_body_template_must_be_valid_for_all_values() {
+    let is_valid = |content_type: &str, body: &str| {
+        let configuration = json!({"clientConfiguration": {
+            "restEndpointUrl": "http://localhost/",
+            "headers": {"Content-Type": content_type},
+            "body": body,
+        }});
+        open("HTTP", &configuration, &TargetRestrictions::default()).is_ok()
+    };
+    for body in ["[-${qos}]", "[${qos}${qos}]", "{${topic}: 1}", r#"["\${topic}"]"#] {
+        assert!(!is_valid("application/json", body), "{body}");
+        assert!(is_valid("text/plain", body), "{body}");
+    }
+    assert!(is_valid("application/json", "{\n\"${topic}\": ${payload}\n}"));
+    assert!(is_valid("application/x-ndjson", "{\"index\": {}}\n${payload}\n"));
+}
