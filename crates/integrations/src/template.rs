@@ -52,20 +52,36 @@ impl Template {
     /// Returns the text with `x` in place of each expression, so that the fixed parts can be
     /// validated.
     pub(crate) fn with_dummy_values(&self) -> String {
+        self.with_each_value("x")
+    }
+
+    /// Whether [`Escape::Json`] produces JSON or JSON Lines, whatever the values are.
+    pub(crate) fn is_json(&self) -> bool {
+        // Unlike a number or `null`, `[]` cannot continue a number or an escape sequence.
+        let text = self.with_each_value("[]");
+        let is_valid = |text: &str| serde_json::from_str::<Value>(text).is_ok();
+        is_valid(&text) || text.lines().all(is_valid)
+    }
+
+    fn with_each_value(&self, value: &str) -> String {
         let parts = self.0.iter().map(|part| match part {
             TemplatePart::Text(text) => text.as_str(),
-            TemplatePart::Expression(_) => "x",
+            TemplatePart::Expression(_) => value,
         });
         parts.collect()
     }
 
     pub(crate) fn fill(&self, view: &View<'_>, escape: Escape) -> Result<String, String> {
         let mut text = String::new();
+        let mut is_quoted = false;
         for part in &self.0 {
             match part {
-                TemplatePart::Text(part) => text.push_str(part),
+                TemplatePart::Text(part) => {
+                    is_quoted ^= escape == Escape::Json && has_unpaired_quote(part);
+                    text.push_str(part);
+                }
                 TemplatePart::Expression(expression) => {
-                    escape.append(&expression.value(view)?, &mut text)?
+                    escape.append(&expression.value(view)?, is_quoted, &mut text)?
                 }
             }
         }
@@ -88,8 +104,19 @@ fn check_path(url: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Whether a fragment of JSON has an odd number of unescaped quotes.
+fn has_unpaired_quote(json: &str) -> bool {
+    let (mut is_odd, mut is_escaped) = (false, false);
+    for byte in json.bytes() {
+        is_odd ^= byte == b'"' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+    }
+    is_odd
+}
+
 impl Escape {
-    fn append(self, value: &Value, text: &mut String) -> Result<(), String> {
+    /// `is_quoted` says whether `text` ends inside a JSON string.
+    fn append(self, value: &Value, is_quoted: bool, text: &mut String) -> Result<(), String> {
         match (self, value) {
             // An empty path segment would address a different resource.
             (Escape::Url, Value::Null) => return Err("a value in the URL is missing".into()),
@@ -100,9 +127,12 @@ impl Escape {
             (Escape::Url, other) => text.push_str(&percent_encode(&other.to_string())),
             (Escape::No, Value::Null) => {}
             (Escape::No, Value::String(value)) => text.push_str(value),
-            (Escape::Json, Value::String(_)) => {
+            (Escape::Json, _) if is_quoted => {
+                let quoted = match value {
+                    Value::String(_) => value.to_string(),
+                    other => Value::String(other.to_string()).to_string(),
+                };
                 // The template supplies the quotes.
-                let quoted = value.to_string();
                 text.push_str(&quoted[1..quoted.len() - 1]);
             }
             (Escape::No | Escape::Json, other) => text.push_str(&other.to_string()),

@@ -119,7 +119,17 @@ impl HttpTarget {
             request_format,
         };
         target.check_settings_for_batches(settings);
+        target.check_json_body(settings);
         Some(target)
+    }
+
+    fn check_json_body(&self, settings: &mut ConfigReader<'_>) {
+        let Some(body) = &self.body else { return };
+        if self.body_escape() == Escape::Json && body.has_expressions() && !body.is_json() {
+            let reason = "expected JSON in which each expression is a whole value or inside a \
+                          string; for other formats, set the Content-Type header";
+            settings.error(BODY, reason);
+        }
     }
 
     /// Rejects per-message templates if requests contain several messages, because those messages
