@@ -287,3 +287,14 @@ async fn a_value_that_cannot_be_converted_is_rejected_whatever_the_error_class()
         "{outcomes:?}"
     );
 }
+
+#[tokio::test]
+async fn a_row_that_does_not_fit_in_a_page_is_rejected() {
+    let Some(server) = postgresql().await else { return };
+    let setup = "CREATE TABLE t (a text); ALTER TABLE t ALTER a SET STORAGE PLAIN";
+    connect(&server).await.batch_execute(setup).await.expect("the table is created");
+    let messages = [message(1, &"x".repeat(10_000)), message(2, "good")];
+    let outcomes = target(&server, "secret", "t", json!({"a": "payload"})).deliver(&messages).await;
+    let outcomes = outcomes.expect("all outcomes are known");
+    assert!(matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Delivered]), "{outcomes:?}");
+}
