@@ -242,11 +242,12 @@ fn quote(name: &str) -> String {
 fn is_rejection(error: &tokio_postgres::Error) -> bool {
     let Some(error) = error.as_db_error() else { return false };
     match *error.code() {
-        // A value is too large for an index. The server uses the same code when it refuses all
-        // writes to prevent a wraparound of transaction IDs.
+        // A row is too large for an index or a page. The server uses the same code when it refuses
+        // all writes to prevent a wraparound of transaction IDs.
         SqlState::PROGRAM_LIMIT_EXCEEDED => {
             error.constraint().is_some()
                 || error.routine().is_some_and(|routine| routine.starts_with("index_form_tuple"))
+                || error.routine() == Some("RelationGetBufferForTuple")
         }
         // JSON is nested too deeply, or a trigger refuses the row.
         SqlState::STATEMENT_TOO_COMPLEX | SqlState::RAISE_EXCEPTION => true,
