@@ -71,6 +71,27 @@ async fn a_pending_will_of_a_displaced_connection_survives_a_crash() {
     }
 }
 
+/// MQTT-3.14.4-3: a DISCONNECT deletes the stored Will even while an earlier Will is pending.
+#[tokio::test(start_paused = true)]
+async fn a_will_that_was_cancelled_while_another_was_pending_is_not_published_after_a_crash() {
+    for expiry_s in [0, 255] {
+        let node = Node::new(1 << 20);
+        node.connect(5, b's').await.subscribe().await;
+        let _first = connect_with_will(&node, expiry_s, b'1').await;
+        node.reject_messages();
+        let mut second = connect_with_will(&node, expiry_s, b'2').await;
+        second.send(DISCONNECT, &[]).await;
+        tokio::time::sleep(QUIET_PERIOD).await;
+        let node = node.crash(Duration::ZERO);
+        let tasks = node.sessions.start();
+        let mut subscriber = node.connect(5, b's').await;
+        assert_eq!(subscriber.receive().await, b'1', "expiry {expiry_s}");
+        tokio::time::sleep(QUIET_PERIOD).await;
+        subscriber.expect_silence().await;
+        tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    }
+}
+
 /// A Will is retried until it is stored, published once, and then removed from the session.
 #[tokio::test(start_paused = true)]
 async fn a_will_is_retried_until_it_is_stored() {
