@@ -97,6 +97,10 @@ pub(super) fn handle_offline_session(
     if session.conn.is_some() {
         return;
     }
+    if row_changed && !session.pending_wills.is_empty() {
+        // Do not wait for the earlier Wills: a crash would restore a Will that has been cancelled.
+        store(context, client_id, session);
+    }
     if session.will_due_ms().is_some_and(|due_ms| due_ms <= clock::steady_ms()) {
         wills::make_pending(session);
         row_changed = true;
