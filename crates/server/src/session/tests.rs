@@ -244,7 +244,12 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) async fn send(&mut self, first_byte: u8, body: &[u8]) {
-        let mut bytes = vec![first_byte, u8::try_from(body.len()).expect("a short packet")];
+        let (mut bytes, mut length) = (vec![first_byte], body.len());
+        while length >= 128 {
+            bytes.push((length % 128 + 128) as u8);
+            length /= 128;
+        }
+        bytes.push(length as u8);
         bytes.extend(body);
         self.stream.write_all(&bytes).await.expect("the connection is open");
     }

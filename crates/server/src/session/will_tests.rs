@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use sluice_mqtt::ClientId;
+use sluice_mqtt::{ClientId, ReasonCode};
 use sluice_telemetry::{ListenerKind, task};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 
@@ -90,6 +90,28 @@ async fn a_will_that_was_cancelled_while_another_was_pending_is_not_published_af
         subscriber.expect_silence().await;
         tasks.iter().for_each(tokio::task::JoinHandle::abort);
     }
+}
+
+/// The row of a session must fit into a Kafka record, however low the packet limit is.
+#[tokio::test(start_paused = true)]
+async fn the_size_of_pending_wills_is_limited() {
+    // An MQTT 5 CONNECT for the client `w`, with a Will of 60,000 bytes.
+    let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 5, 0x0C, 0, 0, 0, 0, 1, b'w', 0, 0, 1, b't'];
+    body.extend(60_000_u16.to_be_bytes());
+    body.resize(body.len() + 60_000, b'1');
+    let node = Node::new(1 << 20);
+    node.reject_messages();
+    let mut clients = Vec::new();
+    for _ in 0..4 {
+        clients.push(node.connect_with(5, &body).await);
+    }
+    assert_eq!(node.try_connect(5, &body).await.1, ReasonCode::ServerUnavailable as u8);
+    // A connection without a Will does not add to the row.
+    clients.push(node.connect(5, b'w').await);
+    node.clear_faults();
+    tokio::time::sleep(QUIET_PERIOD).await;
+    node.connect_with(5, &body).await;
+    drop(clients);
 }
 
 /// A Will is retried until it is stored, published once, and then removed from the session.
