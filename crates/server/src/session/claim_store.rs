@@ -17,7 +17,7 @@ use super::registry::{Locked, Session};
 use super::rows::SessionRow;
 use super::session_counter::SessionPermit;
 use super::session_index::ExceededLimit;
-use super::{groups, lifecycle, rows};
+use super::{groups, lifecycle, rows, wills};
 
 /// How often to check whether the client has disconnected from another node.
 const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -25,7 +25,7 @@ const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Why a claim has failed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ClaimError {
-    /// Storage has failed, or the deadline has passed.
+    /// Storage has failed, the deadline has passed, or too many Wills wait to be stored.
     Unavailable,
     /// The session belongs to another identity.
     AnotherUser,
@@ -166,6 +166,10 @@ impl<'a> ClaimStore<'a> {
         deadline: Instant,
     ) -> Result<ClaimOutcome, ClaimError> {
         let Self { context, client_id, .. } = self;
+        let is_full = |row: &SessionRow| !wills::has_space(&row.pending_wills);
+        if claim.will.is_some() && current.as_ref().is_some_and(is_full) {
+            return Err(ClaimError::Unavailable);
+        }
         let claim = claim.expecting(current.as_ref().map(|current| current.epoch));
         match self.mode {
             Mode::SingleNode => {

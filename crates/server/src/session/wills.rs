@@ -26,6 +26,16 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// add one while storage is unavailable.
 pub(super) const MAX_PENDING_WILLS: usize = 16;
 
+/// A session whose pending Wills are larger than this accepts no connection with a Will. Its row
+/// then holds at most two more Wills, and fits into a Kafka record with any packet limit.
+const MAX_PENDING_BYTES: usize = 128 << 10;
+
+/// Whether a session with these pending Wills accepts a connection that has a Will.
+pub(super) fn has_space(pending_wills: &[PendingWill]) -> bool {
+    let bytes = |pending: &PendingWill| size_of::<WillRow>() + pending.will.bytes();
+    pending_wills.iter().map(bytes).sum::<usize>() <= MAX_PENDING_BYTES
+}
+
 /// Makes the session's Will pending, if the client may still publish it.
 pub(super) fn make_pending(session: &mut Session) {
     let Some(will) = session.will.take() else { return };
