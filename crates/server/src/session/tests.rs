@@ -728,3 +728,27 @@ async fn server_messages_that_were_not_stored_do_not_count_towards_the_retained_
     }
     assert_eq!(publish(0).await, Err(PublishError::RetainedLimit));
 }
+
+/// In a cluster, the epochs that two nodes generate say nothing about the order of their messages.
+#[tokio::test(start_paused = true)]
+async fn an_administrator_replaces_a_retained_message_from_another_node() {
+    use sluice_storage::{Position, TableObserver, retained_row};
+
+    let table = RetainedTable::new(None, None);
+    for last_epoch in [1000, 1] {
+        let node = Node::new(1 << 20);
+        node.sessions.context.observe_epoch(last_epoch);
+        let message = ServerMessage {
+            topic: "t".into(),
+            payload: b"m".to_vec(),
+            qos: QoS::AtLeastOnce,
+            retain: true,
+            expiry_s: None,
+            properties: Vec::new(),
+        };
+        assert_eq!(node.sessions.publish(message).await, Ok(false));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let retained = node.sessions.context.retained.get("t").expect("a retained message");
+        assert!(table.accept(Position::default(), &retained_row(&retained)), "{last_epoch}");
+    }
+}
