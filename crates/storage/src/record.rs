@@ -44,14 +44,15 @@ pub struct Publisher {
     /// Identifies the session. It is the epoch of the session's first connection.
     pub incarnation: u64,
     /// Identifies the connection. Later connections of a client have higher epochs. In a cluster,
-    /// it is the log offset of the connection's claim.
+    /// it is the log offset of the connection's claim. It is 0 if there is no connection, as for a
+    /// message from an administrator.
     pub epoch: u64,
 }
 
 impl Publisher {
     /// Whether `other` is a later connection of the same client.
     pub fn is_before(&self, other: &Publisher) -> bool {
-        self.client_id == other.client_id && self.epoch < other.epoch
+        self.client_id == other.client_id && (1..other.epoch).contains(&self.epoch)
     }
 }
 

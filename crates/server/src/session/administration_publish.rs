@@ -69,9 +69,8 @@ impl Sessions {
     /// subscribers.
     pub async fn publish(&self, message: ServerMessage) -> Result<bool, PublishError> {
         let topic = message.topic.clone();
-        let epoch = self.context.next_epoch();
         let client_id = ClientId::new(ADMINISTRATION_CLIENT_ID);
-        let publisher = Publisher { client_id, incarnation: epoch, epoch };
+        let publisher = Publisher { client_id, incarnation: 0, epoch: 0 };
         self.append(Arc::new(publisher), &message)?.await?;
         let (_, subscription_count) = self.context.subscriptions.matching(&topic, 0);
         Ok(subscription_count > 0)
