@@ -752,3 +752,25 @@ async fn an_administrator_replaces_a_retained_message_from_another_node() {
         assert!(table.accept(Position::default(), &retained_row(&retained)), "{last_epoch}");
     }
 }
+
+/// RET-11: a subscriber gets its retained messages once storage accepts their copies again.
+#[tokio::test(start_paused = true)]
+async fn a_retained_replay_continues_after_a_storage_failure() {
+    let node = Node::new(1 << 20);
+    let mut publisher = node.connect(5, b'p').await;
+    publisher.send(PUBLISH_QOS1 | RETAIN, &[0, 1, b't', 0, 1, 0, b'1']).await;
+    publisher.expect(PUBACK).await;
+    let [mut staying, mut leaving] = [node.connect(5, b's').await, node.connect(5, b'l').await];
+    node.reject_messages();
+    staying.subscribe().await;
+    leaving.subscribe().await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    leaving.send(UNSUBSCRIBE, &[0, 2, 0, 0, 1, b't']).await;
+    leaving.expect(UNSUBACK).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    node.clear_faults();
+    assert_eq!(staying.expect(PUBLISH_QOS1 | RETAIN).await.last(), Some(&b'1'));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    staying.expect_silence().await;
+    leaving.expect_silence().await;
+}
