@@ -17,7 +17,7 @@ use sluice_storage::{
     AddressedCopy, AppendOutcome, Batch, BatchBuilder, CopyOrigin, MessageRef, PendingAppend,
     QueueKey, pending_append,
 };
-use sluice_telemetry::{clock, task};
+use sluice_telemetry::{Direction, DropReason, clock, record_dropped, task};
 use tokio::sync::SemaphorePermit;
 
 use super::conn::Conn;
@@ -31,6 +31,8 @@ const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 /// check, up to [`MAX_POLL_INTERVAL`].
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
+/// Pause before copies that could not be stored are appended again.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A replay counts as short, and needs no permits, until it has found this many messages.
 const SHORT_REPLAY: usize = 1024;
@@ -77,7 +79,14 @@ struct QueueSpace {
     copies: usize,
     bytes: usize,
     /// Appends whose result is not known yet.
-    appends: Vec<PendingAppend>,
+    appends: Vec<(QueueRecord, PendingAppend)>,
+}
+
+/// A log record with copies for the session's queue.
+struct QueueRecord {
+    filter: TopicFilter,
+    batch: Arc<Batch>,
+    copies: Arc<[AddressedCopy]>,
 }
 
 impl ReplayTask {
@@ -96,7 +105,7 @@ impl ReplayTask {
             if self.conn.replays.len() == 0 {
                 // Finish pending appends before this task ends: the next task would not count them
                 // when it checks the queue for space.
-                all_stored(&mut space.appends).await;
+                self.store_all(&mut space).await;
             }
             let Some(request) = self.conn.replays.next() else { return };
             self.context.progress.wait_routed(request.log_end).await;
@@ -237,25 +246,22 @@ impl ReplayTask {
         space: &mut QueueSpace,
     ) -> bool {
         while !copies.is_empty() {
-            if (space.copies == 0 || space.bytes == 0) && !self.wait_for_space(space).await {
-                return false;
+            if space.copies == 0 || space.bytes == 0 {
+                self.wait_for_space(space).await;
             }
             let _permit = self.work_permit().await;
             if self.subscription(&request.filter).is_none() {
                 return false;
             }
-            let appended = self.append(&request.sender, copies, subscription_ids, space);
+            let appended = self.append(request, copies, subscription_ids, space);
             copies = &copies[appended..];
         }
         true
     }
 
-    /// Waits until all previous messages are in the queue and it has space for more. Returns
-    /// `false` if a message could not be stored.
-    async fn wait_for_space(&self, space: &mut QueueSpace) -> bool {
-        if !all_stored(&mut space.appends).await {
-            return false;
-        }
+    /// Waits until all previous messages are in the queue and it has space for more.
+    async fn wait_for_space(&self, space: &mut QueueSpace) {
+        self.store_all(space).await;
         self.context.progress.wait_stored(self.context.log.end(0).offset).await;
         let queue = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
         let limit = self.context.refill_limit;
@@ -266,7 +272,7 @@ impl ReplayTask {
             if depth <= limit / 2 {
                 space.copies = (limit - depth) as usize;
                 space.bytes = MAX_IN_FLIGHT_BYTES;
-                return true;
+                return;
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(MAX_POLL_INTERVAL);
@@ -277,7 +283,7 @@ impl ReplayTask {
     /// space. Returns how many it has appended, or skipped because a newer one was sent live.
     fn append(
         &self,
-        sender: &RetainedSender,
+        request: &ReplayRequest,
         copies: &[RetainedCopy],
         subscription_ids: &Arc<[u32]>,
         space: &mut QueueSpace,
@@ -304,7 +310,7 @@ impl ReplayTask {
             let (chunk, later) = rest.split_at(count);
             rest = later;
             let is_current =
-                |(message, _): &&RetainedCopy| !sender.was_sent_live(message.view().topic);
+                |(message, _): &&RetainedCopy| !request.sender.was_sent_live(message.view().topic);
             let chunk: Vec<&RetainedCopy> = chunk.iter().filter(is_current).collect();
             if chunk.is_empty() {
                 continue;
@@ -312,25 +318,23 @@ impl ReplayTask {
             let batch = batch_of(first, received_at_ms, &chunk);
             space.copies -= chunk.len();
             space.bytes = space.bytes.saturating_sub(batch.body().len());
-            space.appends.push(self.append_batch(batch, &chunk, subscription_ids));
+            let addressed = |(_, delivery): &&RetainedCopy| AddressedCopy {
+                delivery: *delivery,
+                subscription_ids: Arc::clone(subscription_ids),
+                origin: CopyOrigin::Retained,
+            };
+            let filter = request.filter.clone();
+            let record =
+                QueueRecord { filter, batch, copies: chunk.iter().map(addressed).collect() };
+            space.appends.push(self.append_record(record));
         }
         copies.len() - rest.len()
     }
 
-    fn append_batch(
-        &self,
-        batch: Arc<Batch>,
-        copies: &[&RetainedCopy],
-        subscription_ids: &Arc<[u32]>,
-    ) -> PendingAppend {
+    fn append_record(&self, record: QueueRecord) -> (QueueRecord, PendingAppend) {
         let (callback, pending) = pending_append();
         let to = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
-        let addressed = |(_, delivery): &&RetainedCopy| AddressedCopy {
-            delivery: *delivery,
-            subscription_ids: Arc::clone(subscription_ids),
-            origin: CopyOrigin::Retained,
-        };
-        let copies = copies.iter().map(addressed).collect();
+        let (batch, copies) = (Arc::clone(&record.batch), Arc::clone(&record.copies));
         // When the dispatcher reaches the copy in the log, it checks that this is still the topic's
         // retained message. The copy must therefore not be written between a newer retained PUBLISH
         // and the table row that stores it.
@@ -344,17 +348,43 @@ impl ReplayTask {
                 0,
             );
         });
-        pending
+        (record, pending)
     }
-}
 
-/// Waits until all these appends are in the log. Returns `false` if one could not be stored.
-async fn all_stored(appends: &mut Vec<PendingAppend>) -> bool {
-    let mut all_stored = true;
-    for mut pending in std::mem::take(appends) {
-        all_stored &= matches!(pending.outcome().await, AppendOutcome::Stored(_));
+    /// Waits until all appends are in the log, and repeats those that fail while their subscription
+    /// exists. If an append was in doubt, the client may get its messages twice.
+    async fn store_all(&self, space: &mut QueueSpace) {
+        while !space.appends.is_empty() {
+            let mut failed = Vec::new();
+            for (record, mut pending) in std::mem::take(&mut space.appends) {
+                let is_stored = matches!(pending.outcome().await, AppendOutcome::Stored(_));
+                if !is_stored && !self.drop_if_too_large(&record.batch) {
+                    failed.push(record);
+                }
+            }
+            if !failed.is_empty() {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            failed.retain(|record| self.subscription(&record.filter).is_some());
+            space.appends.extend(failed.into_iter().map(|record| self.append_record(record)));
+        }
     }
-    all_stored
+
+    /// Counts a refused batch as dropped if a retry cannot help, because the packet limit has been
+    /// lowered since one of its messages was published.
+    fn drop_if_too_large(&self, batch: &Batch) -> bool {
+        let views = || (0..batch.len()).map(|index| batch.view(index));
+        let max = self.context.log.max_message_bytes();
+        if views().all(|view| view.topic.len() + view.properties.len() + view.payload.len() <= max)
+        {
+            return false;
+        }
+        let client = self.conn.client_id.as_str();
+        for view in views() {
+            record_dropped(DropReason::PacketTooLarge, Direction::Outbound, client, view.topic, 1);
+        }
+        true
+    }
 }
 
 /// The time of receipt for a copy of `message`. A Message Expiry Interval counts from the original
