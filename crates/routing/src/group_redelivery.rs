@@ -773,6 +773,20 @@ mod tests {
     use super::*;
     use crate::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
 
+    /// Kafka refuses a record that exceeds `BATCH_BYTES` by more than one message.
+    #[tokio::test]
+    async fn large_moves_are_split_into_several_records() {
+        let memory = Memory::new(MemoryConfig::default());
+        let dispatcher = Dispatcher::for_test(&memory.stores());
+        let message = MessageRef::new(batch(&"x".repeat(sluice_limits::BATCH_BYTES * 2 / 3)), 0);
+        let to = Destination::backlog(QueueKey::DeviceGroup("$share/g/t".into()));
+        let mut plan = MovePlan::default();
+        for _ in 0..6 {
+            plan.add(to.clone(), &message, dispatcher.backlog_copy(&message, CopyOrigin::Retained));
+        }
+        assert_eq!(plan.into_appends().len(), 3);
+    }
+
     /// In a cluster, a new coordinator can load an outdated delivery state, in which a moved
     /// message is still in the backlog. It must neither deliver it again, nor retry forever.
     #[tokio::test(start_paused = true)]
