@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_delivery::{HandleId, ReturnedMessage, SessionSnapshot};
+use sluice_limits::BATCH_BYTES;
 use sluice_mqtt::{ClientId, Delivery, QoS, TopicFilter};
 use sluice_storage::{
     AddressedCopy, BatchBuilder, CopyOrigin, DurableQueues, MessageRef, MovedFrom, Position,
@@ -739,14 +740,23 @@ impl MovePlan {
     }
 
     fn into_appends(self) -> Vec<AddressedAppend> {
-        // A batch has one publisher and one time of receipt, from which expiry is calculated.
-        let can_share_batch = |(a, _): &(MessageRef, AddressedCopy),
-                               (b, _): &(MessageRef, AddressedCopy)| {
-            let (a, b) = (a.batch(), b.batch());
-            a.publisher() == b.publisher() && a.received_at_ms() == b.received_at_ms()
-        };
         let mut appends = Vec::new();
         for (to, copies) in self.moves {
+            let mut bytes = 0;
+            // A batch has one publisher and one time of receipt, from which expiry is calculated.
+            // Kafka rejects a record that exceeds `BATCH_BYTES` by more than one message.
+            let can_share_batch =
+                |(a, _): &(MessageRef, AddressedCopy), (b, _): &(MessageRef, AddressedCopy)| {
+                    bytes += a.batch().message_bytes(a.index());
+                    let (a, b) = (a.batch(), b.batch());
+                    let can_share = bytes < BATCH_BYTES
+                        && a.publisher() == b.publisher()
+                        && a.received_at_ms() == b.received_at_ms();
+                    if !can_share {
+                        bytes = 0;
+                    }
+                    can_share
+                };
             for copies in copies.chunk_by(can_share_batch) {
                 appends.extend(AddressedAppend::moved(to.clone(), copies.iter().cloned()));
             }
@@ -778,7 +788,7 @@ mod tests {
     async fn large_moves_are_split_into_several_records() {
         let memory = Memory::new(MemoryConfig::default());
         let dispatcher = Dispatcher::for_test(&memory.stores());
-        let message = MessageRef::new(batch(&"x".repeat(sluice_limits::BATCH_BYTES * 2 / 3)), 0);
+        let message = MessageRef::new(batch(&"x".repeat(BATCH_BYTES * 2 / 3)), 0);
         let to = Destination::backlog(QueueKey::DeviceGroup("$share/g/t".into()));
         let mut plan = MovePlan::default();
         for _ in 0..6 {
