@@ -393,3 +393,36 @@ async fn an_early_pubrec_gets_no_pubrel_before_the_repeated_publish() {
     fixture.read_bytes().await;
     assert_eq!(fixture.undecoded.first(), Some(&PUBLISH_WITH_DUP));
 }
+
+/// OUT-2: a replay that waits behind delayed messages continues when the writer task drops them.
+#[tokio::test(start_paused = true)]
+async fn a_replay_continues_when_all_delayed_messages_have_expired() {
+    let memory = Memory::new(MemoryConfig::default());
+    let outbox = Outbox::new(settings(1000), config(), memory.stores().queues);
+    let batch = batch(12, QoS::AtLeastOnce, false);
+    let copy = |index| Outgoing {
+        batch: &batch,
+        index,
+        delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+        subscription_ids: &[],
+        charged: false,
+        group: None,
+    };
+    let mut tokens = TokenReservation::UNLIMITED;
+    outbox.offer((0..12).map(copy), &mut SendLimits { subscriber: None, tokens: &mut tokens });
+    assert!(outbox.status().delayed > 0);
+
+    // Run the writer task's steps by hand, so that the replay checks the outbox between them.
+    let super::queue_delivery::Work::Write(mut buffer) = outbox.next_work() else {
+        panic!("messages are buffered");
+    };
+    tokio::time::sleep(config().delayed_ttl * 2).await;
+    let written = buffer.len();
+    outbox.bytes_written(buffer.advance(written));
+    let mut ready = std::pin::pin!(outbox.ready(true));
+    let wait = Duration::from_secs(1);
+    assert!(tokio::time::timeout(wait, &mut ready).await.is_err());
+    outbox.next_work();
+    assert_eq!(outbox.status().delayed, 0);
+    assert_eq!(tokio::time::timeout(wait, ready).await, Ok(true));
+}
