@@ -134,6 +134,10 @@ impl Outbox {
         if state.can_send_delayed() {
             state.send_delayed(&self.config);
             state.update_metrics();
+            // If all were dropped, no write follows that would wake a retained replay.
+            if state.has_capacity() && std::mem::take(&mut state.has_waiters) {
+                self.changed.notify_waiters();
+            }
         }
         let out = state.out.take().filter(|out| !out.is_empty());
         state.writing = out.is_some();
