@@ -86,9 +86,11 @@ pub enum AppendOutcome {
 /// Receives the outcomes of appends. An append is complete when its callback has been called.
 ///
 /// The engine runs the callback on one of its own threads, or directly if it rejects the append at
-/// once. The callback must not block, and must not use the store that invoked it. The caller can
-/// use one callback for many appends, and tell them apart by the `append_id` that it passes with
-/// each. This avoids an allocation per append.
+/// once. The callback must not block, and must not use the store that invoked it, except for
+/// [`DurableQueues::ack`]: the engine must hold no lock that `ack` takes.
+///
+/// The caller can use one callback for many appends, and tell them apart by the `append_id` that it
+/// passes with each. This avoids an allocation per append.
 pub trait AppendCallback: Send + Sync {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome);
 
