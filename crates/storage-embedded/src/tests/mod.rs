@@ -8,6 +8,7 @@ mod contract_real;
 mod contract_sim;
 mod damage;
 mod harness;
+mod late_wills;
 mod limits;
 mod long_keys;
 mod random_checkpoints;
