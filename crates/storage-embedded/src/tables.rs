@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Durability, Position, Row, StorageError, Table, TableObserver,
-    TableStore,
+    AppendCallback, AppendOutcome, Durability, Kind, Position, Row, StorageError, Table,
+    TableObserver, TableStore, retained_message,
 };
 use sluice_storage_io::{Database, Space, WriteBatch};
 
@@ -62,6 +62,15 @@ fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> u64 {
     (key.len() + value.map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES) as u64
 }
 
+/// On a single node, only a Will can follow the messages of its client's next connection: when it
+/// is retried, or published again after a crash.
+fn is_retained_will(row: &Row) -> bool {
+    let is_will = |value: &Bytes| {
+        retained_message(value).is_ok_and(|message| message.view().kind == Kind::Will)
+    };
+    row.table == Table::Retained && row.value.as_ref().is_some_and(is_will)
+}
+
 impl Tables {
     pub(super) fn new() -> Self {
         let (tables, after_commit) = Default::default();
@@ -107,8 +116,21 @@ impl Tables {
 
     pub(super) fn notify_observer(&self, offset: u64, row: &Row) {
         let observer = self.tables[table_index(row.table)].lock().observer.clone();
-        if let Some(observer) = observer {
-            observer.apply(Position { partition: 0, offset }, row);
+        let Some(observer) = observer else { return };
+        let position = Position { partition: 0, offset };
+        if !is_retained_will(row) {
+            observer.apply(position, row);
+        } else if !observer.accept(position, row) {
+            self.forget_row(offset, row);
+        }
+    }
+
+    /// Keeps a row after the last commit from reaching the database.
+    fn forget_row(&self, offset: u64, row: &Row) {
+        let mut rows = self.after_commit.lock();
+        if let Some(index) = rows.iter().position(|(at, other)| *at == offset && other == row) {
+            rows.remove(index);
+            self.dirty_bytes.fetch_sub(row_bytes(&row.key, row.value.as_ref()), Ordering::Relaxed);
         }
     }
 

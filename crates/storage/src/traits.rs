@@ -321,10 +321,10 @@ pub struct Row {
 pub trait TableObserver: Send + Sync {
     fn apply(&self, position: Position, row: &Row);
 
-    /// In a cluster, called instead of `apply` for the row of a retained message. Applies the row
-    /// and returns `true`, unless a later connection of the same client has already published a
-    /// retained message on that topic. Then it returns `false`, and the engine must not store the
-    /// row.
+    /// Called instead of `apply` for a retained message that may be late: any message in a cluster,
+    /// and a Will on embedded storage. Applies the row and returns `true`, unless a later
+    /// connection of the same client has already published a retained message on that topic. Then
+    /// it returns `false`, and the engine must not store the row.
     fn accept(&self, position: Position, row: &Row) -> bool {
         self.apply(position, row);
         true
