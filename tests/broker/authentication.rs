@@ -672,3 +672,21 @@ fn unanswered_scram_challenges_time_out() {
     let closed = silent.expect_close_within(Duration::from_secs(30));
     assert!(matches!(closed.packets[..], [Packet::Connack { code: 0x87, .. }]), "{closed:?}");
 }
+
+/// A client that does not answer its challenge still counts towards `listener.max_handshakes`.
+#[test]
+fn a_new_connection_displaces_an_unanswered_scram_challenge() {
+    let start = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true");
+    let broker = start.env("LISTENER_MAX_HANDSHAKES", 1).start();
+    let connect = Connect::v5("c")
+        .with(prop::text(0x15, METHOD))
+        .with(prop::text(0x16, format!("n,,{FIRST}")));
+    let [mut silent, _newer] = [(); 2].map(|()| {
+        let mut client = Client::open(&broker, Level::V5);
+        client.send(&connect.bytes());
+        challenge(&mut client);
+        client
+    });
+    let closed = silent.expect_close_within(Duration::from_secs(30));
+    assert!(matches!(closed.packets[..], [Packet::Connack { code: 0x89, .. }]), "{closed:?}");
+}

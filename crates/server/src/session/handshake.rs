@@ -426,3 +426,26 @@ impl ErrorConnack {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A CONNECT with one empty user property, followed by a PINGREQ.
+    const PACKETS: &[u8] = b"\x10\x13\0\x04MQTT\x05\x02\0\0\x05\x26\0\0\0\0\0\x01c\xC0\0";
+
+    #[tokio::test]
+    async fn an_unauthenticated_client_holds_no_unused_memory() {
+        let mut stream = HandshakeStream {
+            read: PACKETS,
+            write: tokio::io::sink(),
+            buffer: ReadBuffer::default(),
+            max_packet_bytes: 1024,
+        };
+        let Ok(connect) = read_connect(&mut stream).await else { panic!("CONNECT is valid") };
+        assert_eq!(connect.properties.user_properties.capacity(), 0);
+        assert_eq!(stream.buffer.unread().len(), 2);
+        stream.close(Some(Vec::new())).await;
+        assert!(stream.buffer.unread().is_empty());
+    }
+}
