@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::conn::{Conn, EndReason};
 use super::handshake_stream::{HandshakeStream, NoPacket};
-use super::incoming::PeerInfo;
+use super::incoming::{Displaced, PeerInfo};
 
 const NO_METHOD: DecodeError =
     DecodeError::protocol("AUTH without an authentication method in CONNECT (MQTT-4.12.0-7)");
@@ -75,12 +75,16 @@ pub(super) async fn authenticate<R, W>(
     connect: &Connect,
     attempt: &ConnectAttempt<'_>,
     stream: &mut HandshakeStream<R, W>,
+    displaced: Displaced,
 ) -> Result<Authenticated, Refusal>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
     let Some(method) = connect.properties.authentication_method.as_deref() else {
+        // From here on, the client waits for the broker. If it kept its handshake permit, slow
+        // password checks would keep other clients from connecting.
+        drop(displaced);
         let grant = security.admit(attempt).await?;
         return Ok(Authenticated { grant, ..Authenticated::default() });
     };
@@ -88,9 +92,15 @@ where
     let data = connect.properties.authentication_data.as_deref();
     let exchange = security.begin_scram(method, data, attempt)?;
     let challenge = auth_packet(ReasonCode::ContinueAuthentication, method, exchange.challenge());
-    let response =
-        timeout(Duration::from_millis(AUTHENTICATION_MS), send_challenge(stream, &challenge)).await;
-    let response = response.map_err(|_| ReasonCode::NotAuthorized)??;
+    let time_limit = Duration::from_millis(AUTHENTICATION_MS);
+    let response = tokio::select! {
+        biased;
+        response = timeout(time_limit, send_challenge(stream, &challenge)) => {
+            response.unwrap_or(Err(ReasonCode::NotAuthorized))
+        }
+        () = displaced => Err(ReasonCode::ServerBusy),
+    };
+    let response = response?;
     if response.authentication_method.as_deref() != Some(method) {
         return Err(ReasonCode::ProtocolError.into());
     }

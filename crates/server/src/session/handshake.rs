@@ -21,7 +21,7 @@ use super::claim::claim;
 use super::conn::Conn;
 use super::context::Context;
 use super::handshake_stream::{HandshakeStream, NoPacket};
-use super::incoming::{IncomingConnection, PeerInfo};
+use super::incoming::{Displaced, IncomingConnection, PeerInfo};
 use super::read_buffer::ReadBuffer;
 use super::request::ConnectRequest;
 use super::rows::{NEVER, WillRow};
@@ -41,11 +41,11 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let IncomingConnection { peer, connect_by, displaced, .. } = incoming;
+    let IncomingConnection { peer, connect_by, mut displaced, .. } = incoming;
     let connect = tokio::select! {
         biased;
         // The listener has evicted this connection, because `listener.max_handshakes` is reached.
-        () = displaced => Err(NoConnect::from(RejectReason::Displaced)),
+        () = &mut displaced => Err(NoConnect::from(RejectReason::Displaced)),
         connect = timeout_at(connect_by, read_connect(stream)) => {
             connect.unwrap_or(Err(RejectReason::Timeout.into()))
         }
@@ -57,7 +57,7 @@ where
             let client_id = ClientId::new(&connect.client_id);
             let username = connect.username.as_deref().map(Into::into);
             let address = peer.address.map(|address| address.ip().to_string().into());
-            match answer(context, stream, connect, peer).await {
+            match answer(context, stream, connect, peer, displaced).await {
                 Ok(accepted) => return Some(accepted),
                 Err(Refusal { reason, detail }) => {
                     let detail = detail.unwrap_or_else(|| reason.text().to_owned());
@@ -74,6 +74,7 @@ where
             }
         }
         Err(NoConnect { reason, connack }) => {
+            drop(displaced);
             peer.listener.connection_rejected(reason);
             tracing::debug!(%peer, reason = reason.text(), "connection rejected before CONNECT");
             connack
@@ -91,6 +92,7 @@ async fn answer<R, W>(
     stream: &mut HandshakeStream<R, W>,
     mut connect: Box<Connect>,
     peer: PeerInfo,
+    displaced: Displaced,
 ) -> Result<(Arc<Conn>, TaskTrackerToken), Refusal>
 where
     R: AsyncRead + Unpin,
@@ -106,7 +108,8 @@ where
     let client_id = requested_or_generated_id(&connect);
     let identity = peer_identity(&peer);
     let attempt = connect_attempt(&client_id, &connect, &identity);
-    let authenticated = authenticate(&context.security, &connect, &attempt, stream).await?;
+    let authenticated =
+        authenticate(&context.security, &connect, &attempt, stream, displaced).await?;
     check_will_permission(&client_id, will.as_ref(), &authenticated)?;
 
     // Step 7: decide the session expiry and the keep alive, and prepare CONNACK.
@@ -250,10 +253,13 @@ where
     let unread = stream.buffer.unread();
     let packet = codec::decode(&unread[..length], None, Side::Client);
     let packet = packet.map_err(|error| malformed(unread, error))?;
-    let Packet::Connect(connect) = packet else { return Err(RejectReason::InvalidConnect.into()) };
+    let Packet::Connect(mut connect) = packet else {
+        return Err(RejectReason::InvalidConnect.into());
+    };
     stream.buffer.consume(length);
     // Release unused memory: thousands of clients can be waiting for authentication or storage at
-    // the same time.
+    // the same time. Decoded user properties can be ten times as large as the packet.
+    connect.properties.user_properties = Vec::new();
     stream.buffer.shrink();
     Ok(connect)
 }

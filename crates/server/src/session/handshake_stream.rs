@@ -60,6 +60,8 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
     /// Sends the last packet, if there is one, and closes the stream, including its WebSocket or
     /// TLS layer, which has a closing handshake of its own.
     pub(super) async fn close(&mut self, last: Option<Vec<u8>>) {
+        // The peer can delay the close, so release the unread input first.
+        self.buffer = ReadBuffer::default();
         let bytes = last.as_deref().unwrap_or_default();
         let close = async {
             self.write.write_all(bytes).await?;

@@ -53,9 +53,11 @@ pub struct IncomingConnection {
     /// while the socket is full.
     pub socket: Option<Arc<dyn Socket>>,
     /// Resolves when the listener evicts this connection to make space for a new one, because
-    /// `listener.max_handshakes` is reached. Only awaited until CONNECT has arrived.
-    pub displaced: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// `listener.max_handshakes` is reached. Dropping it releases the handshake permit.
+    pub displaced: Displaced,
 }
+
+pub(super) type Displaced = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl IncomingConnection {
     /// Creates a connection for tests. Its `displaced` future never resolves.
