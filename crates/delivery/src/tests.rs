@@ -7,8 +7,8 @@ use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::codec::{self, AckKind, Packet, Peer};
 use sluice_mqtt::{ClientId, Delivery, PacketId, ProtocolVersion, QoS, ReasonCode};
 use sluice_storage::{
-    Batch, BatchBuilder, DurableQueues, Kind, MessageRef, MessageView, Position, Publisher,
-    QueueAppend, QueueEntry, QueueKey, SourceId,
+    Batch, BatchBuilder, DurableQueues, Kind, MessageRef, MessageView, PacketIdRange, Position,
+    Publisher, QueueAppend, QueueEntry, QueueKey, SourceId, pending_append,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::task;
@@ -425,4 +425,23 @@ async fn a_replay_continues_when_all_delayed_messages_have_expired() {
     outbox.next_work();
     assert_eq!(outbox.status().delayed, 0);
     assert_eq!(tokio::time::timeout(wait, ready).await, Ok(true));
+}
+
+/// MQTT-2.2.1-4: a crash can undo an acknowledgement after its packet id was reserved again. Two
+/// queued messages then have the same id.
+#[tokio::test(start_paused = true)]
+async fn a_message_waits_while_its_packet_id_is_in_flight() {
+    let mut fixture = Fixture::new(10).await;
+    for first_seq in [1, 2] {
+        let range = PacketIdRange { first_seq, first_id: PacketId::MIN, count: 1 };
+        let (callback, mut pending) = pending_append();
+        fixture.queues.reserve_ids(&fixture.queue, 1, range, callback, 0);
+        assert!(matches!(pending.outcome().await, sluice_storage::AppendOutcome::Stored(_)));
+    }
+    fixture.reconnect().await;
+    fixture.publish(2).await;
+    let first = fixture.read().await;
+    assert_eq!(first, [(0, PacketId::MIN)]);
+    fixture.acknowledge(&first);
+    assert_eq!(fixture.read().await, [(1, PacketId::MIN)]);
 }
