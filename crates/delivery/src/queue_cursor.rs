@@ -162,6 +162,14 @@ impl QueueCursor {
         !self.must_read && !self.reading && seq == self.next_seq
     }
 
+    /// The packet id reserved for the next message.
+    pub(super) fn next_packet_id(&self) -> Option<PacketId> {
+        let seq = self.next_seq;
+        let range =
+            self.id_ranges.iter().find(|range| seq < range.first_seq + u64::from(range.count))?;
+        (range.first_seq <= seq).then(|| id_at(range, seq))
+    }
+
     /// Returns the packet id reserved for `seq`, and discards those of earlier messages.
     pub(super) fn reserved_packet_id(&mut self, seq: u64) -> Option<PacketId> {
         while let Some(range) = self.id_ranges.front() {

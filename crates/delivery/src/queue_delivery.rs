@@ -236,6 +236,9 @@ impl Outbox {
             return false;
         }
         let Some(id) = cursor.reserved_packet_id(message.seq) else { return false };
+        if state.ids.get(id).is_some() {
+            return false;
+        }
         cursor.advance_past(message.seq);
         if has_pubrec {
             // The client has already sent PUBREC, so the exchange continues with PUBREL.

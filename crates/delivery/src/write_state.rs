@@ -177,6 +177,14 @@ impl WriteState {
     pub(super) fn can_send_queued(&self) -> bool {
         self.has_capacity()
             && self.queue.as_deref().is_some_and(|cursor| cursor.pause.allows_sending())
+            && !self.next_id_is_in_flight()
+    }
+
+    /// Two queued messages have the same packet id if a crash has undone the acknowledgement of the
+    /// first. The second must wait until the client acknowledges the first again.
+    fn next_id_is_in_flight(&self) -> bool {
+        let next_id = self.queue.as_deref().and_then(QueueCursor::next_packet_id);
+        next_id.is_some_and(|id| self.ids.get(id).is_some())
     }
 
     pub(super) fn should_read_queue(&self) -> bool {
