@@ -436,6 +436,40 @@ mod tests {
         );
     }
 
+    /// QOS-8: the client may remember the packet ID of an open QoS 2 exchange.
+    #[test]
+    fn an_expired_message_is_kept_only_in_an_open_qos2_exchange() {
+        let record = |kind: u32, fields: &[&[u8]]| {
+            let fields = fields.concat();
+            [[kind, fields.len() as u32].map(u32::to_be_bytes).concat(), fields].concat()
+        };
+        let (store_id, expires_at_s) = (900_u64.to_le_bytes(), 1_u64.to_le_bytes());
+        // An empty message to the topic `t`, with QoS 2.
+        let rest = b"\0\x01\0\0\x02\0t";
+        let mut file = FILE.to_vec();
+        file.extend(record(chunk::MESSAGE, &[&store_id, &expires_at_s, &[0; 10], rest]));
+        file.extend(record(chunk::RETAINED, &[&store_id]));
+        for (id, qos, state) in [
+            (1, 2, state::WAIT_FOR_PUBCOMP),
+            (2, 2, state::WAIT_FOR_PUBREC),
+            (3, 1, state::WAIT_FOR_PUBACK),
+            // Not sent yet.
+            (4, 2, 11),
+        ] {
+            let fields = [0, id, 0, 6, qos, state, 0, 1];
+            file.extend(record(chunk::CLIENT_MESSAGE, &[&store_id, &fields, b"screen"]));
+        }
+        let import = parse(&file, 2);
+        let kept: Vec<_> = import.sessions[0]
+            .queue
+            .iter()
+            .filter(|queued| queued.message.topic == "t")
+            .map(|queued| queued.in_flight.map(|sent| (sent.packet_id.get(), sent.received)))
+            .collect();
+        assert_eq!(kept, [Some((1, true)), Some((2, false))]);
+        assert_eq!(import.retained.len(), 1);
+    }
+
     /// Mosquitto 2.0.11 writes this record for an anonymous client that follows the user `a`.
     #[test]
     fn an_anonymous_session_with_a_garbled_user_name_is_read() {
