@@ -4,7 +4,7 @@
 //! with up to 4 bytes are big endian. Those with 8 bytes are written as they are in memory, so this
 //! module expects files written on little endian machines.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ const DUP_MASK: u8 = 0x0F;
 /// The first byte of a PUBLISH packet with QoS 0 and no flags.
 const PUBLISH_FIRST_BYTE: u8 = 0x30;
 
-/// Adds everything that has not expired at `now_s` to `import`.
+/// Adds everything that has not expired at `now_s` to `import`, and all open QoS 2 deliveries.
 pub(super) fn read(
     path: &Path,
     now_s: u64,
@@ -119,8 +119,10 @@ impl<'a> ChunkReader<'a> {
 
 #[derive(Default)]
 struct MosquittoDatabase {
-    /// Unexpired messages, by their Mosquitto store ID, which other chunks refer to.
+    /// Messages, by their Mosquitto store ID, which other chunks refer to.
     messages: HashMap<u64, Arc<ImportedMessage>>,
+    /// The store IDs of the expired messages.
+    expired: HashSet<u64>,
     /// The store IDs of the retained messages.
     retained: Vec<u64>,
     /// In the order of the file.
@@ -192,7 +194,7 @@ impl MosquittoDatabase {
         let payload = fields.take(payload_len as usize)?;
         let expires_at_s = Some(expires_at_s).filter(|at_s| *at_s != 0);
         if expires_at_s.is_some_and(|at_s| at_s <= now_s) {
-            return Ok(());
+            self.expired.insert(store_id);
         }
         let properties = with_properties(topic, fields.0, |publish| publish.properties.to_vec())?;
         let message = ImportedMessage {
@@ -265,7 +267,16 @@ impl MosquittoDatabase {
         let retain_and_dup = fields.u8()?;
         let direction = fields.u8()?;
         let client_id = fields.text(client_id_len)?;
-        // A message is missing if `add_message` skipped it because it had expired.
+        let received = matches!(state, state::RESEND_PUBREL | state::WAIT_FOR_PUBCOMP);
+        let is_sent = received
+            || matches!(state, state::WAIT_FOR_PUBACK | state::WAIT_FOR_PUBREC)
+            || retain_and_dup & DUP_MASK != 0;
+        // An open QoS 2 delivery continues even if its message has expired. Otherwise, the client
+        // would mistake the next message with this packet ID for a duplicate (QOS-8).
+        let must_continue = direction != FROM_CLIENT && qos == QoS::ExactlyOnce && is_sent;
+        if self.expired.contains(&store_id) && !must_continue {
+            return Ok(());
+        }
         let Some(message) = self.messages.get(&store_id).cloned() else { return Ok(()) };
         let subscription_ids =
             with_properties(&message.topic, fields.0, |publish| publish.subscription_ids.clone())?;
@@ -279,10 +290,6 @@ impl MosquittoDatabase {
             self.skipped_qos0 += 1;
             return Ok(());
         }
-        let received = matches!(state, state::RESEND_PUBREL | state::WAIT_FOR_PUBCOMP);
-        let is_sent = received
-            || matches!(state, state::WAIT_FOR_PUBACK | state::WAIT_FOR_PUBREC)
-            || retain_and_dup & DUP_MASK != 0;
         session.queue.push(ImportedQueuedMessage {
             message,
             qos,
@@ -321,6 +328,7 @@ impl MosquittoDatabase {
             // Move the in-flight messages to the front, as `ImportedSession::queue` requires.
             session.queue.sort_by_key(|queued| queued.in_flight.is_none());
         }
+        self.retained.retain(|store_id| !self.expired.contains(store_id));
         let retained = self.retained.iter().filter_map(|store_id| self.messages.get(store_id));
         import.retained.extend(retained.cloned());
         import.sessions.append(&mut self.sessions);
