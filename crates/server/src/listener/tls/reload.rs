@@ -161,3 +161,45 @@ pub(in crate::listener) async fn reload_periodically(certificates: Certificates,
         drop(tokio::task::spawn_blocking(move || certificates.reload_changed()).await);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+
+    use super::*;
+    use crate::listener::{ClientAuth, TlsIdentity, TlsVersion};
+
+    /// A renewed key can be unreadable until a deploy hook changes its permissions. Permissions do
+    /// not stop root, so this test repairs the key without changing its size and time instead.
+    #[test]
+    fn a_failed_reload_is_retried() {
+        let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/tls");
+        let folder = tempfile::TempDir::new().unwrap();
+        let key_file = folder.path().join("key.pem");
+        let write_key = |bytes: &[u8]| {
+            fs::write(&key_file, bytes).unwrap();
+            File::open(&key_file).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        };
+        let key = fs::read(data.join("ec_pkcs8.key")).unwrap();
+        fs::write(&key_file, &key).unwrap();
+        let config = TlsConfig {
+            identities: vec![TlsIdentity {
+                cert_file: data.join("ec.pem"),
+                key_file: key_file.clone(),
+                key_password: None,
+            }],
+            min_version: TlsVersion::V12,
+            cipher_suites: Vec::new(),
+            client_auth: ClientAuth::Off,
+            ca_file: None,
+            crl_file: None,
+        };
+        let tls = ReloadableTls::load("test", &config).unwrap();
+        let before = tls.current();
+        write_key(&key.to_ascii_lowercase());
+        assert!(tls.reload(false).is_err());
+        write_key(&key);
+        tls.reload(false).unwrap();
+        assert!(!Arc::ptr_eq(&before.config, &tls.current().config));
+    }
+}
