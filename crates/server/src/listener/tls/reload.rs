@@ -29,8 +29,15 @@ pub(in crate::listener) struct ReloadableTls {
     section: &'static str,
     config: TlsConfig,
     current: RwLock<LoadedTls>,
-    /// The files at the last attempt to load them, even if it failed. `None` for a missing file.
-    seen_versions: Mutex<Vec<Option<FileVersion>>>,
+    /// Locked during a reload, so that an older reload cannot overwrite a newer one.
+    last_attempt: Mutex<LoadAttempt>,
+}
+
+#[derive(Debug)]
+struct LoadAttempt {
+    /// `None` for a missing file.
+    versions: Vec<Option<FileVersion>>,
+    has_failed: bool,
 }
 
 impl ReloadableTls {
@@ -41,9 +48,10 @@ impl ReloadableTls {
     ) -> Result<Self, Vec<TlsConfigError>> {
         // Record the versions before reading the files, so that a later check notices files that
         // change meanwhile.
-        let seen_versions = Mutex::new(file_versions(config));
+        let last_attempt =
+            Mutex::new(LoadAttempt { versions: file_versions(config), has_failed: false });
         let current = RwLock::new(load(config)?);
-        Ok(Self { section, config: config.clone(), current, seen_versions })
+        Ok(Self { section, config: config.clone(), current, last_attempt })
     }
 
     pub(in crate::listener) fn current(&self) -> LoadedTls {
@@ -59,24 +67,26 @@ impl ReloadableTls {
         found.collect()
     }
 
-    /// Reads the files again if they have changed, or if `force` is set. If there are errors, the
-    /// current configuration stays in use. Performs blocking I/O.
+    /// Reads the files again if they have changed, if the last attempt has failed, or if `force` is
+    /// set. If there are errors, the current configuration stays in use. Performs blocking I/O.
     fn reload(&self, force: bool) -> Result<(), Vec<TlsConfigError>> {
+        let mut last_attempt = self.last_attempt.lock();
         let versions = file_versions(&self.config);
-        {
-            let mut seen_versions = self.seen_versions.lock();
-            if *seen_versions == versions && !force {
-                return Ok(());
-            }
-            *seen_versions = versions;
+        let is_retry = last_attempt.versions == versions && !force;
+        if is_retry && !last_attempt.has_failed {
+            return Ok(());
         }
+        let result = load(&self.config);
+        *last_attempt = LoadAttempt { versions, has_failed: result.is_err() };
         let section = self.section;
-        match load(&self.config) {
+        match result {
             Ok(loaded) => {
                 *self.current.write() = loaded;
                 tracing::info!(section, "reloaded certificates");
                 Ok(())
             }
+            // The first attempt has logged its errors.
+            Err(errors) if is_retry => Err(errors),
             Err(errors) => {
                 for TlsConfigError { setting, text } in &errors {
                     tracing::warn!(
@@ -146,7 +156,7 @@ impl Certificates {
 
     fn reload_changed(&self) {
         for tls in self.all() {
-            // Errors have been logged. The next attempt follows when the files change again.
+            // Errors have been logged. The next check tries again.
             let _logged = tls.reload(false);
         }
     }
