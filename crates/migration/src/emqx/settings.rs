@@ -153,6 +153,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_revocation_check_is_reported() {
+        let options = json!({ "verify": "verify_peer", "enable_crl_check": "true" });
+        let config = json!({ "listeners": { "ssl": { "default": { "ssl_options": options } } } });
+        let expected = ["listeners.ssl.default.ssl_options.enable_crl_check"];
+        assert_eq!(listener_restrictions(&config), expected);
+    }
+
+    #[test]
     fn settings_are_translated() {
         let mut import = Import::default();
         let config = json!({
