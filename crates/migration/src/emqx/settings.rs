@@ -120,6 +120,10 @@ pub(super) fn listener_restrictions(config: &Value) -> Vec<String> {
                 ("access_rules", list("access_rules").any(|rule| rule != "allow all")),
                 ("authentication", list("authentication").any(is_enabled)),
                 ("mountpoint", !listener["mountpoint"].as_str().unwrap_or_default().is_empty()),
+                (
+                    "ssl_options.enable_crl_check",
+                    listener["ssl_options"]["enable_crl_check"] == "true",
+                ),
                 ("ssl_options.verify", !is_translated && verifies_certificates(listener)),
             ];
             let set = restrictions.into_iter().filter(|(_, is_set)| *is_set);
