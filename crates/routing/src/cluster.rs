@@ -343,3 +343,54 @@ impl RemoteCopies {
         });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use sluice_storage::cluster::MembershipRecord;
+
+    use super::*;
+    use crate::dispatcher_tests::batch;
+
+    /// Node `a` of a cluster in which node `b` coordinates `group`.
+    struct TwoNodes {
+        routing: ClusterRouting,
+        members: Members,
+        group: u64,
+    }
+
+    impl TwoNodes {
+        fn new() -> Self {
+            let peers = Peers::new("a", 1, Members::default(), 0, 1000);
+            let routing = ClusterRouting::new(Arc::new(peers));
+            let mut nodes = Self { routing, members: Members::default(), group: 0 };
+            nodes.read(1, 1, &MembershipRecord::Joined { node: "a".into(), commit: 0 });
+            nodes.read(2, 2, &MembershipRecord::Joined { node: "b".into(), commit: 0 });
+            nodes.group = (0..).find(|group| !nodes.routing.coordinates(*group)).unwrap();
+            nodes
+        }
+
+        /// Reads a record that `run` has written at `offset`.
+        fn read(&mut self, offset: u64, run: u64, record: &MembershipRecord) -> TakenOver {
+            self.members.apply(offset, run, record);
+            let end = Position { partition: 0, offset };
+            let changes = vec![(end, ClusterChange::Nodes(Arc::new(self.members.clone())))];
+            let batch = LogBatch { incarnation: 1, changes, items: Vec::new(), end };
+            self.routing.apply_changes(&batch, &SessionHandles::default())
+        }
+
+        fn route(&self, offset: u64, batch: &Arc<Batch>) {
+            let position = Position { partition: 0, offset };
+            let decision = GroupDecision { position, index: 0, group: self.group };
+            assert!(self.routing.leave_to_coordinator(&decision, batch));
+        }
+    }
+
+    /// SHR-3
+    #[test]
+    fn all_messages_of_a_failed_coordinator_are_taken_over() {
+        let (mut nodes, message) = (TwoNodes::new(), batch("m"));
+        (10..200_010).for_each(|offset| nodes.route(offset, &message));
+        let failed = MembershipRecord::Failed { node: "b".into(), run: 2 };
+        assert_eq!(nodes.read(300_000, 1, &failed).picks.len(), 200_000);
+    }
+}
