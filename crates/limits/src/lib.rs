@@ -200,6 +200,9 @@ pub const QUEUE_WRITER_BYTES: usize = 64 << 20;
 /// Bytes of messages that this node keeps for sessions on other nodes, in case those nodes have not
 /// stored them yet. Above this, it stores them in the queues itself.
 pub const REMOTE_MESSAGES_BYTES: usize = 256 << 20;
+/// Bytes of messages that this node keeps until another node has picked a member of their shared
+/// group. Above this, publishers are paused.
+pub const PENDING_PICKS_BYTES: usize = 256 << 20;
 
 // === security ===
 

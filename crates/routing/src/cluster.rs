@@ -10,7 +10,7 @@
 //! that [`Members`] and the variables named `members` refer to the nodes of the cluster, not to the
 //! members of a group.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -22,10 +22,6 @@ use sluice_storage::{
     Batch, ClusterChange, GroupDecision, LogBatch, Peers, Position, QueueAppend, QueueEntry,
     QueueKey,
 };
-
-/// The maximum number of [`PendingPick`]s. Above this, the oldest are discarded: if their
-/// coordinator fails, no member gets these messages.
-const MAX_PENDING_PICKS: usize = 100_000;
 
 /// This node's cluster routing state.
 #[derive(Debug)]
@@ -45,8 +41,7 @@ struct ClusterState {
     /// The queues ignore most of them as duplicates.
     joined: bool,
     remote_copies: RemoteCopies,
-    /// In log order.
-    pending_picks: VecDeque<PendingPick>,
+    pending_picks: PendingPicks,
 }
 
 /// Copies for sessions of other nodes, by queue. Each copy is paired with the incarnation of its
@@ -68,6 +63,25 @@ pub(super) struct PendingPick {
     run: u64,
     /// The log offset at which this coordinator took over from a failed one, or 0.
     took_over_at: u64,
+}
+
+/// None is ever discarded. If they use too much memory, publishers are paused. The dispatcher
+/// itself must not wait, because it learns from the log that a coordinator has failed.
+#[derive(Debug, Default)]
+struct PendingPicks {
+    in_log_order: Vec<PendingPick>,
+    /// Estimated memory, including the batches.
+    bytes: usize,
+}
+
+impl PendingPicks {
+    fn push(&mut self, pick: PendingPick) {
+        if self.in_log_order.last().is_none_or(|last| !Arc::ptr_eq(&last.batch, &pick.batch)) {
+            self.bytes += pick.batch.memory();
+        }
+        self.bytes += size_of::<PendingPick>();
+        self.in_log_order.push(pick);
+    }
 }
 
 /// Work that this node has taken over from others.
@@ -119,18 +133,20 @@ impl ClusterRouting {
         if batch.view(decision.index as usize).qos.is_acknowledged() {
             let decision = *decision;
             let batch = Arc::clone(batch);
-            state.pending_picks.push_back(PendingPick {
+            state.pending_picks.push(PendingPick {
                 decision,
                 batch,
                 coordinator,
                 run,
                 took_over_at: 0,
             });
-            if state.pending_picks.len() > MAX_PENDING_PICKS {
-                state.pending_picks.pop_front();
-            }
         }
         true
+    }
+
+    /// The memory of the messages that this node keeps in case their coordinators fail.
+    pub(super) fn pending_pick_bytes(&self) -> usize {
+        self.state.lock().pending_picks.bytes
     }
 
     /// Whether this node coordinates a group.
@@ -224,7 +240,7 @@ impl ClusterRouting {
         self.update_pending_picks(state, membership_changed, taken_over);
         // Keep the decisions about messages that are still pending: without them, a new coordinator
         // would pick a member a second time.
-        for pick in state.pending_picks.front().into_iter().chain(&taken_over.picks) {
+        for pick in state.pending_picks.in_log_order.first().into_iter().chain(&taken_over.picks) {
             let offset = pick.decision.position.offset;
             taken_over.decided_below = taken_over.decided_below.min(Some(offset));
         }
@@ -252,7 +268,7 @@ impl ClusterRouting {
         taken_over: &mut TakenOver,
     ) {
         let ClusterState { members, pending_picks, joined, .. } = state;
-        for mut pick in std::mem::take(pending_picks) {
+        for mut pick in std::mem::take(pending_picks).in_log_order {
             // A successor picks the member only when it reaches the position of its take-over.
             let due_at = pick.decision.position.offset.max(pick.took_over_at);
             let coordinator =
@@ -273,7 +289,7 @@ impl ClusterRouting {
                 pick.coordinator = Arc::from(successor);
                 pick.took_over_at = members.last_change();
             }
-            pending_picks.push_back(pick);
+            pending_picks.push(pick);
         }
     }
 
@@ -392,5 +408,20 @@ mod tests {
         (10..200_010).for_each(|offset| nodes.route(offset, &message));
         let failed = MembershipRecord::Failed { node: "b".into(), run: 2 };
         assert_eq!(nodes.read(300_000, 1, &failed).picks.len(), 200_000);
+        assert_eq!(nodes.routing.pending_pick_bytes(), 0);
+    }
+
+    #[test]
+    fn a_message_uses_memory_until_its_coordinator_has_committed_it() {
+        let (mut nodes, payload) = (TwoNodes::new(), "m".repeat(1 << 20));
+        (10..13).for_each(|offset| nodes.route(offset, &batch(&payload)));
+        assert_eq!(nodes.routing.pending_pick_bytes() >> 20, 3);
+        let node = "b".into();
+        nodes.read(
+            20,
+            2,
+            &MembershipRecord::Heartbeat { node, commit: 12, tables_written_below: 0 },
+        );
+        assert_eq!(nodes.routing.pending_pick_bytes() >> 20, 1);
     }
 }

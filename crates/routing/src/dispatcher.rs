@@ -148,6 +148,9 @@ impl Dispatcher {
             decisions.routed_below(batch.end);
             self.subscriptions.advance(batch.end.offset);
             self.queue_writer.mark_routed(&self.progress, batch.end.offset);
+            if let Some(cluster) = &self.cluster {
+                self.progress.set_pending_pick_bytes(cluster.pending_pick_bytes());
+            }
             let mut encode_state = || self.backlogs.encode(&self.dedup, &decisions);
             if let Some(commits) = &mut commits {
                 commits.routed(batch.end, encode_state);

@@ -205,12 +205,16 @@ impl Dispatcher {
     ) -> LogBatch {
         matches.clear(self.session_handles.id_end());
         let subscriptions = self.subscriptions.read();
-        let mut items = Vec::with_capacity(picks.len());
+        let mut items: Vec<(Position, LogItem)> = Vec::new();
         for PendingPick { decision, batch, .. } in picks {
             if decisions.is_decided(&decision) {
                 continue;
             }
-            let item = items.len();
+            // Messages of one batch share an item, so that their copies share log records.
+            if items.last().is_none_or(|(position, _)| *position != decision.position) {
+                items.push((decision.position, LogItem::Publishes(Arc::clone(&batch))));
+            }
+            let item = items.len() - 1;
             let index = decision.index as usize;
             let view = batch.view(index);
             let mut recipient = GroupRecipient::Nobody;
@@ -230,7 +234,6 @@ impl Dispatcher {
                 }
                 GroupRecipient::Nobody => {}
             }
-            items.push((decision.position, LogItem::Publishes(batch)));
         }
         LogBatch { incarnation, changes: Vec::new(), items, end: Position::default() }
     }

@@ -1,7 +1,7 @@
 //! The dispatcher's position in the log, for tasks that wait for it.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use sluice_storage::Position;
@@ -17,6 +17,7 @@ pub struct Progress {
     routed: WaitableOffset,
     /// Everything below this offset is also stored in its queues. Never above `routed`.
     stored: WaitableOffset,
+    pending_pick_bytes: AtomicUsize,
 }
 
 impl Progress {
@@ -25,6 +26,7 @@ impl Progress {
         Self {
             routed: WaitableOffset::at(committed.offset),
             stored: WaitableOffset::at(committed.offset),
+            pending_pick_bytes: AtomicUsize::new(0),
         }
     }
 
@@ -40,6 +42,16 @@ impl Progress {
 
     pub fn routed_offset(&self) -> u64 {
         self.routed.get()
+    }
+
+    /// In a cluster: the memory of the routed messages for which another node has yet to pick a
+    /// member of a shared group.
+    pub fn pending_pick_bytes(&self) -> usize {
+        self.pending_pick_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_pending_pick_bytes(&self, bytes: usize) {
+        self.pending_pick_bytes.store(bytes, Ordering::Relaxed);
     }
 
     pub(super) fn stored_offset(&self) -> u64 {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sluice_limits::PENDING_PICKS_BYTES;
 use sluice_mqtt::ReasonCode;
 use sluice_security::{EnabledProviders, Grant};
 use sluice_telemetry::{Throttle, clock, metrics, task};
@@ -182,8 +183,10 @@ async fn monitor_log(context: Arc<Context>) {
         metrics::LOG_LAG_BYTES.set(bytes as i64);
         metrics::LOG_LAG_MS.set(age_ms as i64);
         let max_age_ms = context.config.dispatch_lag_max_age.as_millis();
-        let is_lagging =
-            bytes > context.config.dispatch_lag_max_bytes || u128::from(age_ms) > max_age_ms;
+        let pending_pick_bytes = context.progress.pending_pick_bytes();
+        let is_lagging = bytes > context.config.dispatch_lag_max_bytes
+            || u128::from(age_ms) > max_age_ms
+            || pending_pick_bytes > PENDING_PICKS_BYTES;
         if is_lagging != context.is_lagging() {
             // Near the limit, the state can change often, so the log lines are throttled.
             if is_lagging {
@@ -191,6 +194,7 @@ async fn monitor_log(context: Arc<Context>) {
                     tracing::warn!(
                         bytes,
                         age_ms,
+                        bytes_awaiting_other_nodes = pending_pick_bytes,
                         suppressed,
                         "pausing publishers: message routing is behind the log"
                     );
