@@ -260,6 +260,17 @@ fn denied_topics_stay_denied() {
 }
 
 #[test]
+fn topics_that_an_external_source_may_deny_are_denied() {
+    let config = with_rules("{allow,all}.")
+        .replace("no_match = deny", "no_match = allow")
+        .replace("{type = built_in_database}", "{type = http}");
+    let (broker, shown) = import(&config, &[]);
+    let mut pump = connect_pump(&broker);
+    assert_eq!([pump.subscribe("other", 1), pump.publish("other", "", 1)], [0x87; 2]);
+    assert!(shown.contains("topic rules of type http"), "{shown}");
+}
+
+#[test]
 fn emqx_6_denies_topics_without_a_rule() {
     for (rules, code) in [("", 0x87), ("{allow,{security_profile,legacy}}.", 1)] {
         let config = with_rules(rules).replace("no_match = deny", "");

@@ -289,7 +289,11 @@ mod tests {
 
     fn read(rules: &str, no_match: &str) -> (Rules, Vec<String>) {
         let sources = json!([{ "type": "file", "enable": "true", "rules": rules },
-            { "type": "http", "enable": "false" }, { "type": "mysql" }]);
+            { "type": "http", "enable": "false" }]);
+        read_sources(&sources, no_match)
+    }
+
+    fn read_sources(sources: &Value, no_match: &str) -> (Rules, Vec<String>) {
         let config = json!({ "authorization": { "no_match": no_match, "sources": sources } });
         let archive = Archive { config, version: "5.8.1".into(), ..Archive::default() };
         let mut notes = Vec::new();
@@ -318,11 +322,28 @@ mod tests {
         let of_user = ["Allow Subscribe $SYS/#", "Allow Subscribe ${clientId}/${username}"];
         assert_eq!(shown(rules.for_client(Some("a"), None)), [&of_user[..], &others].concat());
         assert_eq!(shown(rules.for_client(None, Some("c")))[0], "Deny Publish x");
-        assert_eq!(notes.len(), 2, "{notes:?}");
-        assert!(notes[0].contains("mysql"), "{notes:?}");
+        assert_eq!(notes.len(), 1, "{notes:?}");
         let unsupported = r#": {deny, {ipaddr, "10.0.0.0/8"}, all, all}; {deny, all, subscribe, "#;
-        assert!(notes[1].contains(unsupported), "{notes:?}");
-        assert_eq!(notes[1].matches("; ").count(), 3, "{notes:?}");
+        assert!(notes[0].contains(unsupported), "{notes:?}");
+        assert_eq!(notes[0].matches("; ").count(), 3, "{notes:?}");
+    }
+
+    /// The external source may deny any topic before EMQX reaches later rules or `no_match`.
+    #[test]
+    fn only_rules_before_an_external_source_allow_topics() {
+        let sources = json!([
+            { "type": "file", "rules": r#"{allow, {user, "a"}, all, ["a"]}."# },
+            { "type": "mysql" },
+            { "type": "file", "rules": "{allow, all}." },
+        ]);
+        for no_match in ["allow", "deny"] {
+            let (rules, notes) = read_sources(&sources, no_match);
+            assert_eq!(shown(rules.for_client(Some("a"), None)), ["Allow All a"]);
+            assert!(shown(rules.for_client(Some("b"), None)).is_empty());
+            assert!(rules.restricts_anonymous_clients());
+            assert_eq!(notes.len(), 1, "{notes:?}");
+            assert!(notes[0].contains("mysql"), "{notes:?}");
+        }
     }
 
     #[test]
