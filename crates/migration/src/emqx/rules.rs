@@ -38,7 +38,7 @@ impl Rules {
     pub(super) fn read(archive: &Archive, notes: &mut Vec<String>) -> Result<Self, String> {
         let config = &archive.config["authorization"];
         let sources = config["sources"].as_array();
-        let default_allow = match config["no_match"].as_str() {
+        let mut default_allow = match config["no_match"].as_str() {
             Some(action) => action == "allow",
             // The database has rules, which EMQX ignores by default. So authorization is probably
             // configured in `emqx.conf`, which is not exported. Deny by default, to be safe.
@@ -67,10 +67,16 @@ impl Rules {
                     })?;
                     rules.iter().for_each(|rule| translation.add(&Principal::Everybody, rule));
                 }
-                (other, _) => notes.push(format!(
-                    "topic rules of type {other}: not imported; an HTTP service can return \
-                     rules to Sluice (security.mqtt.http)"
-                )),
+                // This source may deny any topic, so later rules and `no_match` must not allow it.
+                (other, _) => {
+                    notes.push(format!(
+                        "topic rules of type {other}, and those of all later sources: not \
+                         imported, so users may use only the topics that an earlier source \
+                         allows; add the missing rules to their credentials (docs/migration.md)"
+                    ));
+                    default_allow = false;
+                    break;
+                }
             }
         }
         if sources.is_none() {
