@@ -297,7 +297,7 @@ impl Target for MqttTarget {
             while let Some(items) = batch.next_part(is_stopped)? {
                 let publications: Vec<_> = items.iter().map(|item| &item.content).collect();
                 let (outcomes, error) = self.send(&publications, is_stopped).await;
-                // The error names the local topic, because a `condition` uses that one.
+                // Name the local topic, so that the operator can exclude it with a `condition`.
                 let unconfirmed = outcomes.iter().position(Option::is_none);
                 let error = error.zip(unconfirmed).map(|(error, index)| {
                     let topic = &items[index].message.topic;

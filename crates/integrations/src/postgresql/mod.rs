@@ -149,16 +149,16 @@ impl PostgresqlTarget {
             Some(connection) => connection,
             None => self.connect().await?,
         };
-        let inserted = timeout(TRANSACTION_TIMEOUT, connection.execute(statement, rows)).await;
-        let inserted = inserted.map_err(|_| PostgresError::Timeout(TRANSACTION_TIMEOUT))?;
-        let is_reusable = inserted.as_ref().err().is_none_or(is_rejection);
+        let result = timeout(TRANSACTION_TIMEOUT, connection.execute(statement, rows)).await;
+        let result = result.map_err(|_| PostgresError::Timeout(TRANSACTION_TIMEOUT))?;
+        let is_reusable = result.as_ref().err().is_none_or(is_rejection);
         if is_reusable {
             let mut idle = self.idle.lock();
             if idle.len() < MAX_IDLE_CONNECTIONS {
                 idle.push(connection);
             }
         }
-        inserted?;
+        result?;
         Ok(())
     }
 
