@@ -7,19 +7,20 @@ use parking_lot::Mutex;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    AddressedCopy, AppendCallback, Batch, BatchBuilder, Committed, Durability, Kind, LogConsumer,
-    MessageRef, MessageView, Position, PublishLog, Publisher, QueueKey, retained_row,
+    AddressedCopy, AppendCallback, AppendOutcome, Batch, BatchBuilder, Committed, Durability, Kind,
+    LogConsumer, MessageRef, MessageView, Position, PublishLog, Publisher, QueueKey, retained_row,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::clock;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
-use super::tests::{Node, SUBSCRIBE, config};
+use super::tests::{Client, Node, SUBSCRIBE, config};
 
 /// An upper bound on the time that a batch waits for further messages.
 const MAX_DELAY: Duration = Duration::from_millis(20);
 const MESSAGES: usize = 5 * BATCH_MESSAGES;
+const MAX_MESSAGE_BYTES: usize = 2 * BATCH_BYTES;
 
 const PUBLISH_QOS0: u8 = 0x30;
 const PUBLISH_QOS1: u8 = 0x32;
@@ -29,7 +30,8 @@ const RETAIN: u8 = 0x01;
 const PINGREQ: u8 = 0xc0;
 const PINGRESP: u8 = 0xd0;
 
-/// Forwards to `log`, and records the number of messages and bytes of each batch.
+/// Forwards to `log`, and records the number of messages and bytes of each batch. Like Kafka, it
+/// rejects a record of copies that is too large.
 struct RecordingLog {
     log: Arc<dyn PublishLog>,
     sizes: Arc<Mutex<Vec<(usize, usize)>>>,
@@ -57,7 +59,15 @@ impl PublishLog for RecordingLog {
         append_id: u64,
     ) {
         self.sizes.lock().push((batch.len(), batch.body().len()));
+        if batch.body().len() > BATCH_BYTES + MAX_MESSAGE_BYTES {
+            callback.on_complete(append_id, AppendOutcome::NotStored);
+            return;
+        }
         self.log.append_addressed(to, incarnation, batch, copies, callback, append_id);
+    }
+
+    fn max_message_bytes(&self) -> usize {
+        MAX_MESSAGE_BYTES
     }
 
     fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>) {
@@ -127,21 +137,12 @@ async fn a_full_batch_is_appended() {
     }
 }
 
-/// RET-11: a replay limits the size of its batches, because Kafka rejects a record that is too
-/// large. Imported retained messages all have the same time of receipt.
-#[tokio::test(start_paused = true)]
-async fn a_retained_replay_limits_the_size_of_its_batches() {
-    const TOPICS: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
-    let sizes = Arc::new(Mutex::new(Vec::new()));
-    let seen = Arc::clone(&sizes);
-    let memory = Memory::new(MemoryConfig::default());
-    let node = Node::with_log(memory, config(1 << 20), Duration::ZERO, |log| {
-        Arc::new(RecordingLog { log, sizes: seen })
-    });
-    let payload = vec![b'm'; BATCH_BYTES / 5];
+/// Loads a retained message of the given size for each topic. They all have the same publisher and
+/// time of receipt, as after an import.
+fn load_retained(node: &Node, messages: &[(&str, usize)]) {
     let publisher = Arc::new(Publisher { client_id: ClientId::new("p"), incarnation: 0, epoch: 0 });
     let now_ms = clock::wall_ms();
-    for topic in TOPICS {
+    for &(topic, bytes) in messages {
         let mut batch = BatchBuilder::new(Arc::clone(&publisher), now_ms);
         batch.push(&MessageView {
             kind: Kind::Publish,
@@ -151,19 +152,52 @@ async fn a_retained_replay_limits_the_size_of_its_batches() {
             expiry_s: None,
             topic,
             properties: &[],
-            payload: &payload,
+            payload: &vec![b'm'; bytes],
         });
         let value = retained_row(&MessageRef::new(batch.finish(), 0)).value.expect("a payload");
         node.sessions.context.retained.load(&value).expect("the row is valid");
     }
-    let mut client = node.connect(5, b's').await;
+}
+
+/// Subscribes to `+`, and expects the retained messages of these topics.
+async fn expect_replay(client: &mut Client, topics: &[&str]) {
     client.send(SUBSCRIBE, &[0, 1, 0, 0, 1, b'+', 1]).await;
     client.expect(SUBACK).await;
-    for topic in TOPICS {
+    for topic in topics {
         let body = client.expect(PUBLISH_QOS1 | RETAIN).await;
         assert_eq!(&body[2..3], topic.as_bytes());
         client.send(PUBACK, &body[3..5]).await;
     }
+}
+
+/// RET-11: a replay limits the size of its batches, because Kafka rejects a record that is too
+/// large.
+#[tokio::test(start_paused = true)]
+async fn a_retained_replay_limits_the_size_of_its_batches() {
+    const TOPICS: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
+    const PAYLOAD_BYTES: usize = BATCH_BYTES / 5;
+    let sizes = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&sizes);
+    let memory = Memory::new(MemoryConfig::default());
+    let node = Node::with_log(memory, config(1 << 20), Duration::ZERO, |log| {
+        Arc::new(RecordingLog { log, sizes: seen })
+    });
+    load_retained(&node, &TOPICS.map(|topic| (topic, PAYLOAD_BYTES)));
+    let mut client = node.connect(5, b's').await;
+    expect_replay(&mut client, &TOPICS).await;
     let largest = sizes.lock().iter().map(|(_, bytes)| *bytes).max().expect("a batch");
-    assert!(largest < BATCH_BYTES + payload.len() + 100, "{largest} bytes");
+    assert!(largest < BATCH_BYTES + PAYLOAD_BYTES + 100, "{largest} bytes");
+}
+
+/// RET-11: a retained message is too large for the log if the packet limit has been lowered since
+/// it was published. The subscriber still gets the other messages.
+#[tokio::test(start_paused = true)]
+async fn a_retained_replay_drops_only_the_message_that_is_too_large() {
+    let memory = Memory::new(MemoryConfig::default());
+    let node = Node::with_log(memory, config(1 << 20), Duration::ZERO, |log| {
+        Arc::new(RecordingLog { log, sizes: Arc::default() })
+    });
+    load_retained(&node, &[("0", 1), ("1", 2 * MAX_MESSAGE_BYTES), ("2", 1)]);
+    let mut client = node.connect(5, b's').await;
+    expect_replay(&mut client, &["0", "2"]).await;
 }
