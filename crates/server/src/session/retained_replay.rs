@@ -289,6 +289,9 @@ impl ReplayTask {
         space: &mut QueueSpace,
     ) -> usize {
         let now_ms = clock::wall_ms();
+        // Kafka rejects a record that is too large. A message above this size gets a batch of its
+        // own, so that no other message is dropped with it.
+        let max_bytes = BATCH_BYTES.min(self.context.log.max_message_bytes());
         let mut rest = copies;
         while let Some((first, _)) = rest.first()
             && space.copies > 0
@@ -299,15 +302,13 @@ impl ReplayTask {
             let received_at_ms = time_of_receipt(first, now_ms);
             let mut bytes = 0;
             let is_same_batch = |(message, _): &&RetainedCopy| {
-                // Kafka rejects a record that exceeds `BATCH_BYTES` by more than one message.
-                let has_space = bytes < BATCH_BYTES;
                 bytes += message.batch().message_bytes(message.index());
-                has_space
+                bytes <= max_bytes
                     && message.batch().publisher() == first.batch().publisher()
                     && time_of_receipt(message, now_ms) == received_at_ms
             };
             let count = rest.iter().take(space.copies).take_while(is_same_batch).count();
-            let (chunk, later) = rest.split_at(count);
+            let (chunk, later) = rest.split_at(count.max(1));
             rest = later;
             let is_current =
                 |(message, _): &&RetainedCopy| !request.sender.was_sent_live(message.view().topic);
@@ -370,20 +371,15 @@ impl ReplayTask {
         }
     }
 
-    /// Counts a refused batch as dropped if a retry cannot help, because the packet limit has been
-    /// lowered since one of its messages was published.
+    /// Counts a refused message as dropped if a retry cannot help, because the packet limit has
+    /// been lowered since it was published. Such a message is alone in its batch.
     fn drop_if_too_large(&self, batch: &Batch) -> bool {
-        let views = || (0..batch.len()).map(|index| batch.view(index));
-        let max = self.context.log.max_message_bytes();
-        if views().all(|view| view.topic.len() + view.properties.len() + view.payload.len() <= max)
-        {
-            return false;
+        let is_too_large = batch.message_bytes(0) > self.context.log.max_message_bytes();
+        if is_too_large {
+            let (client, topic) = (self.conn.client_id.as_str(), batch.view(0).topic);
+            record_dropped(DropReason::PacketTooLarge, Direction::Outbound, client, topic, 1);
         }
-        let client = self.conn.client_id.as_str();
-        for view in views() {
-            record_dropped(DropReason::PacketTooLarge, Direction::Outbound, client, view.topic, 1);
-        }
-        true
+        is_too_large
     }
 }
 
