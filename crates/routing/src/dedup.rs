@@ -152,6 +152,11 @@ impl Deduplicator {
         inner.exchanges.iter().map(entry).collect()
     }
 
+    /// Whether a key from [`Self::open_exchanges`] is the hash of a long client id.
+    pub fn is_hash(key: &ClientId) -> bool {
+        key.as_str().starts_with('\0')
+    }
+
     /// The packet ids of one session's open exchanges.
     pub fn open_exchanges_of(&self, client_id: &ClientId, incarnation: u64) -> Vec<PacketId> {
         let key = session_key(client_id, incarnation);

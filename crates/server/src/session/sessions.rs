@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_mqtt::ReasonCode;
+use sluice_routing::Deduplicator;
 use sluice_storage::StorageError;
 use sluice_telemetry::task;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -46,11 +47,11 @@ impl Sessions {
     pub async fn restore_qos2_exchanges(&self) {
         let (dedup, registry) = (&self.context.dedup, &self.context.registry);
         let open = dedup.open_exchanges();
-        if open.is_empty() {
-            return;
+        let mut clients: Vec<_> = open.iter().map(|(key, ..)| key.clone()).collect();
+        if clients.iter().any(Deduplicator::is_hash) {
+            // A hash does not name its session, so look at all of them.
+            clients = all_clients(|id, max| registry.clients_after(id, max)).collect();
         }
-        // Visit every session, because the deduplicator knows only the hash of a long client id.
-        let clients: Vec<_> = all_clients(|id, max| registry.clients_after(id, max)).collect();
         let mut restored = HashSet::new();
         for client_id in clients {
             let mut locked = registry.lock(&client_id).await;
@@ -61,8 +62,8 @@ impl Sessions {
                 restored.insert(session.incarnation);
             }
         }
-        // In a cluster, every node keeps the other ids, and the node that resumes the session uses
-        // them.
+        // On a single node, the remaining exchanges belong to sessions that have ended. In a
+        // cluster, every node keeps them for the node that resumes the session.
         for (key, incarnation, _) in open {
             if !self.context.is_cluster() && !restored.contains(&incarnation) {
                 dedup.remove_session(&key, incarnation);
