@@ -65,7 +65,7 @@ pub(super) struct PendingPick {
     took_over_at: u64,
 }
 
-/// None is ever discarded. If they use too much memory, publishers are paused. The dispatcher
+/// All [`PendingPick`]s. If they use too much memory, the node pauses publishers. The dispatcher
 /// itself must not wait, because it learns from the log that a coordinator has failed.
 #[derive(Debug, Default)]
 struct PendingPicks {

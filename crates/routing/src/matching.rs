@@ -147,7 +147,7 @@ impl Dispatcher {
                 to_backlog()
             }
             Pick::Nobody => {
-                // A slow member can still hold the message in memory, or counts it as dropped.
+                // Try the slow members. Their outboxes delay the message, or count it as dropped.
                 match self.pick_member(group, publisher, topic, self.eligible, &load, even_if_slow)
                 {
                     Pick::Deliver(slow) => return GroupRecipient::Member(slow.key, slow.entry),

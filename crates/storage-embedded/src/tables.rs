@@ -62,8 +62,8 @@ fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> u64 {
     (key.len() + value.map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES) as u64
 }
 
-/// On a single node, only a Will can follow the messages of its client's next connection: when it
-/// is retried, or published again after a crash.
+/// Whether the row may be late. On a single node, only a Will can reach the log after messages from
+/// the client's next connection: when it is retried, or published again after a crash.
 fn is_retained_will(row: &Row) -> bool {
     let is_will = |value: &Bytes| {
         retained_message(value).is_ok_and(|message| message.view().kind == Kind::Will)
@@ -125,7 +125,7 @@ impl Tables {
         }
     }
 
-    /// Keeps a row after the last commit from reaching the database.
+    /// Discards a row that awaits a commit, so that it never reaches the database.
     fn forget_row(&self, offset: u64, row: &Row) {
         let mut rows = self.after_commit.lock();
         if let Some(index) = rows.iter().position(|(at, other)| *at == offset && other == row) {
