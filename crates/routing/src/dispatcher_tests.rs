@@ -356,3 +356,34 @@ async fn a_group_keeps_unrouted_messages_when_its_members_are_replaced() {
         assert_eq!(matches.backlogged.len(), expected, "the old member joined at {old_since}");
     }
 }
+
+/// Kafka's records have room for only one large message. The dispatcher would retry a larger record
+/// forever.
+#[tokio::test(start_paused = true)]
+async fn copies_of_a_large_message_for_two_groups_get_separate_records() {
+    let memory = Memory::new(MemoryConfig::default());
+    let stores = memory.stores();
+    let dispatcher = Dispatcher::for_test(&stores);
+    let (_, mut consumer) = stores.log.consumer(0);
+    let member = dispatcher.session_handles.ensure(&ClientId::new("member"));
+    member.set(SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() });
+    let message = batch(&"m".repeat(sluice_limits::BATCH_BYTES));
+    let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
+    let mut matches = MatchedCopies::default();
+    matches.clear(dispatcher.session_handles.id_end());
+    for group in [1, 2] {
+        let copy = MessageCopy::new((0, 0), &message.view(0), &options);
+        matches.add(member.id(), copy.for_group(group));
+    }
+    let end = Position::default();
+    let items = vec![(end, LogItem::Publishes(message))];
+    let read = Arc::new(LogBatch { incarnation: 1, changes: Vec::new(), items, end });
+    dispatcher.deliver(&read, 0..1, &Arc::new(matches), &mut Decisions::default()).await;
+
+    let mut copies_per_record = Vec::new();
+    while copies_per_record.iter().sum::<usize>() < 2 {
+        let items = consumer.next().await.expect("the log is readable").items;
+        copies_per_record.extend(items.iter().map(|(_, item)| item.batch().len()));
+    }
+    assert_eq!(copies_per_record, [1, 1]);
+}
