@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use sluice_delivery::{SendLimits, SessionHandle, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
+use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_storage::{
     AddressedCopy, Appended, CopyOrigin, GroupDecision, LogBatch, MessageRef, QueueAppend,
     QueueEntry, QueueKey, QueuePointer, SourceId, StorageError, is_integration,
@@ -590,10 +591,10 @@ impl Dispatcher {
             .collect()
     }
 
-    /// Creates appends for the copies that this recipient gets as a member of shared groups, one
-    /// for each item of the batch. In a cluster, all QoS 1 and 2 copies go through the log, so that
-    /// a node that takes over the group knows which member was picked. So do QoS 0 copies for a
-    /// member on another node. On a single node, only copies for durable queues do.
+    /// Creates appends for the copies that this recipient gets as a member of shared groups. In a
+    /// cluster, all QoS 1 and 2 copies go through the log, so that a node that takes over the group
+    /// knows which member was picked. So do QoS 0 copies for a member on another node. On a single
+    /// node, only copies for durable queues do.
     fn member_appends(
         &self,
         batch: &LogBatch,
@@ -608,8 +609,19 @@ impl Dispatcher {
         let needs_log = |copy: &&MessageCopy| is_remote || copy.is_queued();
         let copies: Vec<&MessageCopy> =
             copies.iter().filter(|copy| copy.group.is_some()).filter(needs_log).collect();
-        let by_item = copies.chunk_by(|a, b| a.item == b.item);
-        by_item
+        // A member of several groups gets a copy for each, so its copies can be larger than their
+        // item. Split them like a publisher's batches, or Kafka's record limit may reject them.
+        let (mut bytes, mut count) = (0, 0);
+        let by_record = copies.chunk_by(move |a, b| {
+            bytes += source_of(batch, a).1.message_bytes(a.index as usize);
+            count += 1;
+            let fits = a.item == b.item && bytes < BATCH_BYTES && count < BATCH_MESSAGES;
+            if !fits {
+                (bytes, count) = (0, 0);
+            }
+            fits
+        });
+        by_record
             .map(|copies| {
                 let (position, publishes) = source_of(batch, copies[0]);
                 let indices: Vec<usize> = copies.iter().map(|copy| copy.index as usize).collect();
