@@ -363,8 +363,11 @@ impl RemoteCopies {
 #[cfg(test)]
 mod tests {
     use sluice_storage::cluster::MembershipRecord;
+    use sluice_storage::{BoxFuture, CopyOrigin, LogConsumer, LogItem, MessageRef, StorageError};
+    use sluice_storage_testing::{Memory, MemoryConfig};
 
     use super::*;
+    use crate::Dispatcher;
     use crate::dispatcher_tests::batch;
 
     /// Node `a` of a cluster in which node `b` coordinates `group`.
@@ -423,5 +426,50 @@ mod tests {
             &MembershipRecord::Heartbeat { node, commit: 12, tables_written_below: 0 },
         );
         assert_eq!(nodes.routing.pending_pick_bytes() >> 20, 1);
+    }
+
+    /// A log that consists of these batches.
+    struct FixedLog(std::vec::IntoIter<LogBatch>);
+
+    impl LogConsumer for FixedLog {
+        fn next(&mut self) -> BoxFuture<'_, Result<LogBatch, StorageError>> {
+            match self.0.next() {
+                Some(batch) => Box::pin(std::future::ready(Ok(batch))),
+                None => Box::pin(std::future::pending()),
+            }
+        }
+
+        fn commit(&mut self, _position: Position, _state: &mut dyn FnMut() -> Vec<u8>) {}
+    }
+
+    /// A commit follows at least five seconds later, and not at all while Redis is unavailable.
+    #[tokio::test(start_paused = true)]
+    async fn a_message_uses_no_memory_once_its_member_is_in_the_log() {
+        let (nodes, message) = (TwoNodes::new(), batch(&"m".repeat(1 << 20)));
+        (10..12).for_each(|offset| nodes.route(offset, &message));
+        let TwoNodes { routing, members, group } = nodes;
+        let routing = Arc::new(routing);
+        let memory = Memory::new(MemoryConfig::default());
+        let cluster = Some(Arc::clone(&routing));
+        let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&memory.stores()) };
+        let at = |offset| Position { partition: 0, offset };
+        let picked = |offset| {
+            let origin =
+                CopyOrigin::Decided(GroupDecision { position: at(offset), index: 0, group });
+            let copy = dispatcher.backlog_copy(&MessageRef::new(batch("m"), 0), origin);
+            let to = QueueKey::Device(ClientId::new("member"));
+            LogItem::Addressed { to, incarnation: 1, batch: batch("m"), copies: Arc::from([copy]) }
+        };
+        let items = vec![(at(12), picked(10)), (at(13), picked(11))];
+        let heartbeat = vec![(at(14), ClusterChange::Nodes(Arc::new(members)))];
+        let log = vec![
+            LogBatch { incarnation: 1, changes: Vec::new(), items, end: at(14) },
+            LogBatch { incarnation: 1, changes: heartbeat, items: Vec::new(), end: at(15) },
+        ];
+        let progress = Arc::clone(&dispatcher.progress);
+        let task = dispatcher.start(Box::new(FixedLog(log.into_iter())), Vec::new());
+        progress.wait_routed(15).await;
+        task.abort();
+        assert_eq!(routing.pending_pick_bytes(), 0);
     }
 }
