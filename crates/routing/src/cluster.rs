@@ -23,6 +23,8 @@ use sluice_storage::{
     QueueKey,
 };
 
+use super::decisions::Decisions;
+
 /// This node's cluster routing state.
 #[derive(Debug)]
 pub struct ClusterRouting {
@@ -81,6 +83,17 @@ impl PendingPicks {
         }
         self.bytes += size_of::<PendingPick>();
         self.in_log_order.push(pick);
+    }
+
+    /// Removes the messages whose members are in the log, without waiting for the coordinator's
+    /// commit, which is seconds behind. Messages that were taken over stay: they keep their
+    /// decisions from being forgotten, which the successor's commit does not.
+    fn remove_decided(&mut self, decisions: &Decisions) {
+        for pick in std::mem::take(self).in_log_order {
+            if pick.took_over_at != 0 || !decisions.is_decided(&pick.decision) {
+                self.push(pick);
+            }
+        }
     }
 }
 
@@ -206,12 +219,14 @@ impl ClusterRouting {
         &self,
         batch: &LogBatch,
         session_handles: &SessionHandles,
+        decisions: &Decisions,
     ) -> TakenOver {
         let mut taken_over = TakenOver::default();
         for (position, change) in &batch.changes {
             let mut state = self.state.lock();
             match change {
                 ClusterChange::Nodes(members) => {
+                    state.pending_picks.remove_decided(decisions);
                     self.members_changed(&mut state, members, session_handles, &mut taken_over);
                 }
                 ClusterChange::Claimed { client, by, .. } => {
@@ -394,7 +409,7 @@ mod tests {
             let end = Position { partition: 0, offset };
             let changes = vec![(end, ClusterChange::Nodes(Arc::new(self.members.clone())))];
             let batch = LogBatch { incarnation: 1, changes, items: Vec::new(), end };
-            self.routing.apply_changes(&batch, &SessionHandles::default())
+            self.routing.apply_changes(&batch, &SessionHandles::default(), &Decisions::default())
         }
 
         fn route(&self, offset: u64, batch: &Arc<Batch>) {

@@ -122,7 +122,7 @@ impl Dispatcher {
             // In a cluster, this node may have taken over sessions from other nodes, or messages
             // for which a shared group member has yet to be picked.
             if let Some(cluster) = &self.cluster {
-                let taken_over = cluster.apply_changes(&batch, &self.session_handles);
+                let taken_over = cluster.apply_changes(&batch, &self.session_handles, &decisions);
                 decisions.prune_seen_below(taken_over.decided_below);
                 self.store_taken_over(taken_over.appends).await;
                 if !taken_over.picks.is_empty() {
