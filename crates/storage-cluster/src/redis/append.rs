@@ -65,7 +65,7 @@ impl Appender {
             }
             for (shard, mut appends) in self.group_by_shard(std::mem::take(&mut pending)) {
                 while !appends.is_empty() {
-                    let rest = appends.split_off(appends.len().min(APPENDS_PER_PIPELINE));
+                    let rest = appends.split_off(pipeline_len(&appends));
                     pending.extend(self.send(&shard, appends, &mut replies).await?);
                     appends = rest;
                 }
@@ -255,5 +255,46 @@ impl Appender {
         let next_seq = first_seq + (append.request.entries.len() - skipped) as u64;
         self.shards.open_queues.update_after_append(append.keys.tag, depth as u64, next_seq);
         Ok(Appended::Added { first_seq, skipped })
+    }
+}
+
+/// How many of these appends go into the next pipeline.
+fn pipeline_len(appends: &[PendingQueueAppend<'_>]) -> usize {
+    appends.len().min(APPENDS_PER_PIPELINE)
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_mqtt::{ClientId, Delivery, QoS};
+    use sluice_storage::{MessageRef, Position, QueueEntry, QueueKey, SourceId};
+    use sluice_storage_testing::contract::batch_of;
+
+    use super::*;
+
+    /// The length of the first pipeline if a message of this size goes to 1000 queues.
+    fn pipeline_len_for(payload_bytes: usize) -> usize {
+        let payload = "m".repeat(payload_bytes);
+        let entry = QueueEntry {
+            source: SourceId { incarnation: 1, position: Position::default(), index: 0 },
+            message: MessageRef::new(batch_of("p", &[&payload], None), 0),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: None,
+        };
+        let queue = QueueKey::Device(ClientId::new("c"));
+        let keys = Arc::new(RedisKeys::new("", &queue));
+        let request = QueueAppend { queue, incarnation: 1, entries: vec![entry] };
+        let append =
+            |index| PendingQueueAppend { request: &request, keys: Arc::clone(&keys), index };
+        pipeline_len(&(0..1000).map(append).collect::<Vec<_>>())
+    }
+
+    /// INV-5.
+    #[test]
+    fn large_messages_make_pipelines_shorter() {
+        assert_eq!(pipeline_len_for(100), APPENDS_PER_PIPELINE);
+        assert_eq!(pipeline_len_for(1 << 20), 4);
+        assert_eq!(pipeline_len_for(10 << 20), 1);
     }
 }
