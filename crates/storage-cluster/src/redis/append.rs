@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{Cmd, Pipeline, Value};
-use sluice_storage::{Appended, QueueAppend, StorageError};
+use sluice_storage::{Appended, QueueAppend, QueueEntry, StorageError};
 use sluice_telemetry::DropReason;
 
 use super::connection::{MasterConnection, refused, unavailable};
@@ -18,6 +18,9 @@ use crate::redis_settings::RedisKind;
 
 /// Roughly the number of appends that a master processes in 10 ms.
 const APPENDS_PER_PIPELINE: usize = 512;
+/// A pipeline is full once its messages reach this size. It contains a copy of a message for each
+/// queue, and must complete within one read timeout.
+const PIPELINE_BYTES: usize = 4 << 20;
 /// How many times an append is sent before it fails. Redis Cluster uses `max_redirects` instead.
 const ATTEMPTS: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -260,13 +263,22 @@ impl Appender {
 
 /// How many of these appends go into the next pipeline.
 fn pipeline_len(appends: &[PendingQueueAppend<'_>]) -> usize {
+    let mut bytes = 0;
+    for (index, append) in appends.iter().take(APPENDS_PER_PIPELINE).enumerate() {
+        for QueueEntry { message, .. } in &append.request.entries {
+            bytes += message.batch().message_bytes(message.index());
+        }
+        if bytes >= PIPELINE_BYTES {
+            return index + 1;
+        }
+    }
     appends.len().min(APPENDS_PER_PIPELINE)
 }
 
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, Delivery, QoS};
-    use sluice_storage::{MessageRef, Position, QueueEntry, QueueKey, SourceId};
+    use sluice_storage::{MessageRef, Position, QueueKey, SourceId};
     use sluice_storage_testing::contract::batch_of;
 
     use super::*;
