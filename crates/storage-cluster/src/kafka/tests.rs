@@ -301,3 +301,43 @@ async fn a_returning_node_replaces_its_outdated_commit() {
     assert_eq!(own_commit, Some(newest));
     fixture.stop().await;
 }
+
+/// The table writer deletes the commit of a former member, possibly just as that node returns.
+#[tokio::test]
+async fn a_deleted_start_commit_is_written_again() {
+    let fixture = Fixture::new().await;
+    let settings = &fixture.kafka.settings;
+    let key = Bytes::from(format!("{}{}", commit_key_prefix(settings), settings.node));
+    let state = &settings.config.topics.state;
+    let (config, topic) = (settings.consumer(state), settings.topic_name(state));
+    let header = RecordHeader { kind: RecordKind::State, writer: 6, number: 0 };
+    let tombstone = OutgoingRecord {
+        topic: topic.clone(),
+        partition: 0,
+        key: key.clone(),
+        payload: None,
+        header,
+    };
+    BlockingWriter::new(settings.state_producer(), Arc::default())
+        .write(&[tombstone], &|| false)
+        .expect("deletes the commit");
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
+    loop {
+        let (mut was_deleted, mut exists) = (false, false);
+        let mut visit = |record: StoredRecord<'_>| {
+            if key == record.key {
+                exists = record.payload.is_some();
+                was_deleted |= !exists;
+            }
+            Ok(())
+        };
+        scan_topic(&config, &Arc::default(), &topic, 1, Offset::Beginning, TIMEOUT, &mut visit)
+            .expect("reads the state topic");
+        if was_deleted && exists {
+            break;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "the node has no commit");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    fixture.stop().await;
+}
