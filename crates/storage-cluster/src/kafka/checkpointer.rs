@@ -67,6 +67,8 @@ struct CheckpointerState {
     row_writer: Option<BlockingWriter>,
     /// The newest durable commit.
     committed: Commit,
+    /// Whether `committed` is still the commit that this node has started from.
+    is_start_commit: bool,
     /// Positions below which no node needs the log, each with the time at which this became true.
     unneeded_below: VecDeque<(Instant, u64)>,
     last_maintenance: Instant,
@@ -125,6 +127,7 @@ impl KafkaCheckpointer {
             ),
             row_writer: None,
             committed,
+            is_start_commit: true,
             unneeded_below: VecDeque::new(),
             last_maintenance: Instant::now(),
             previous_members: BTreeSet::new(),
@@ -132,7 +135,7 @@ impl KafkaCheckpointer {
         };
         while !stopped() {
             self.checkpoint(&mut state, stopped);
-            self.maintain(&mut state);
+            self.maintain(&mut state, stopped);
             let mut pending = self.pending.lock();
             if !pending.is_woken {
                 self.wakeup.wait_for(&mut pending, MAINTENANCE_INTERVAL);
@@ -191,18 +194,7 @@ impl KafkaCheckpointer {
             // The other nodes have declared this one failed.
             return Ok(());
         }
-        let record = OutgoingRecord {
-            topic: self.state_topic.clone(),
-            partition: 0,
-            key: commit_key(&self.settings, &self.settings.node),
-            payload: Some(encode_state(&commit)),
-            header: RecordHeader {
-                kind: RecordKind::State,
-                writer: self.run,
-                number: commit.position,
-            },
-        };
-        let written = state.commit_writer.write(&[record], cancelled);
+        let written = state.commit_writer.write(&[self.commit_record(&commit)], cancelled);
         if written.is_err() {
             // Retry this commit, unless a newer one has been requested in the meantime.
             self.pending.lock().commit.get_or_insert(commit);
@@ -212,7 +204,36 @@ impl KafkaCheckpointer {
         *self.tables.committed.lock() = commit.position;
         self.peers.record_commit(commit.position, commit.tables_written_below);
         state.committed = commit;
+        state.is_start_commit = false;
         Ok(())
+    }
+
+    fn commit_record(&self, commit: &Commit) -> OutgoingRecord {
+        OutgoingRecord {
+            topic: self.state_topic.clone(),
+            partition: 0,
+            key: commit_key(&self.settings, &self.settings.node),
+            payload: Some(encode_state(commit)),
+            header: RecordHeader {
+                kind: RecordKind::State,
+                writer: self.run,
+                number: commit.position,
+            },
+        }
+    }
+
+    /// Writes the start commit again, until this node has a newer one. The table writer may have
+    /// deleted it just as this node rejoined. A starting node would then skip messages that this
+    /// node has not stored yet.
+    fn renew_start_commit(&self, state: &mut CheckpointerState, cancelled: &dyn Fn() -> bool) {
+        let earlier_run_was_ahead = self.peers.decided_below() > state.committed.position;
+        if !state.is_start_commit || earlier_run_was_ahead || self.peers.is_fenced() {
+            return;
+        }
+        let record = self.commit_record(&state.committed);
+        if let Err(error) = state.commit_writer.write(&[record], cancelled) {
+            tracing::debug!(%error, "cannot write the start commit again, will retry");
+        }
     }
 
     /// The position below which all rows are in their table topics.
@@ -334,11 +355,12 @@ impl KafkaCheckpointer {
     }
 
     /// Deletes old data and checks Kafka's health, at most once per `MAINTENANCE_INTERVAL`.
-    fn maintain(&self, state: &mut CheckpointerState) {
+    fn maintain(&self, state: &mut CheckpointerState, cancelled: &dyn Fn() -> bool) {
         if state.last_maintenance.elapsed() < MAINTENANCE_INTERVAL {
             return;
         }
         state.last_maintenance = Instant::now();
+        self.renew_start_commit(state, cancelled);
         self.delete_old_commits(state);
         // Without traffic, nothing else would notice that Kafka is available again.
         if self.health.has_problem() && self.admin.ping(&self.log_topic, PING_TIMEOUT) {
