@@ -16,12 +16,12 @@ use tokio::time::timeout_at;
 use super::claim_store::{ClaimError, ClaimStore};
 use super::conn::{Conn, EndReason};
 use super::context::Context;
+use super::disconnect::EndOnPanic;
 use super::ownership::{StoredClaim, claim_session};
 use super::registry::{Deadlines, Locked, Session, memory_of};
 use super::request::ConnectRequest;
 use super::session_counter::SessionPermit;
 use super::session_index::ExceededLimit;
-use super::session_task::EndOnPanic;
 use super::{groups, lifecycle, wills};
 
 // These throttle the log lines about rejected clients.

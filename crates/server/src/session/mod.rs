@@ -42,6 +42,7 @@ mod conn;
 mod context;
 mod delivery_state;
 mod directory;
+mod disconnect;
 mod displaced_connections;
 mod drain;
 mod groups;

@@ -18,15 +18,15 @@ use sluice_mqtt::codec::{
     self, AckKind, Auth, DecodeError, Disconnect, Packet, Peer, Subscribe, Unsubscribe,
 };
 use sluice_security::ScramExchange;
-use sluice_telemetry::{CountGuard, Throttle, metrics};
+use sluice_telemetry::{CountGuard, metrics};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::authentication::reauthenticate;
 use super::conn::{Conn, EndReason, start_writing};
 use super::context::Context;
+use super::disconnect::{EndOnPanic, end_after_panic, log_disconnect};
 use super::handshake;
 use super::handshake_stream::{HandshakeStream, LAST_PACKET_TIMEOUT, linger};
 use super::inbound::{Inbound, PublishResult};
@@ -35,7 +35,7 @@ use super::large_packets::{PacketMemory, log_too_large, must_reserve_memory};
 use super::lifecycle;
 use super::read_buffer::ReadBuffer;
 use super::subscribe::SubscribeHandler;
-use crate::history::{ClientEvent, ClientEventKind};
+use crate::history::ClientEventKind;
 
 const WRONG_ACK: DecodeError =
     DecodeError::protocol("acknowledgement does not match the QoS of the message (MQTT-4.3)");
@@ -514,78 +514,6 @@ impl Drop for SessionTask {
         {
             end_after_panic(&self.context, &self.conn, self.inbound.take(), tracker_token);
         }
-    }
-}
-
-/// Ends a connection that has no session task yet, if a panic drops this guard.
-pub(super) struct EndOnPanic {
-    context: Arc<Context>,
-    conn: Arc<Conn>,
-}
-
-impl EndOnPanic {
-    pub(super) fn new(context: &Arc<Context>, conn: &Arc<Conn>) -> Self {
-        Self { context: Arc::clone(context), conn: Arc::clone(conn) }
-    }
-}
-
-impl Drop for EndOnPanic {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            end_after_panic(&self.context, &self.conn, None, self.context.connections.token());
-        }
-    }
-}
-
-/// Ends the connection after a panic. Otherwise, the session would stay connected, keep its
-/// permits, and never publish its Will. A new task does the work, because it has to wait, and
-/// because a second panic during unwinding would abort the process.
-fn end_after_panic(
-    context: &Arc<Context>,
-    conn: &Arc<Conn>,
-    inbound: Option<Box<Inbound>>,
-    tracker_token: TaskTrackerToken,
-) {
-    let Ok(runtime) = Handle::try_current() else { return };
-    let context = Arc::clone(context);
-    let conn = Arc::clone(conn);
-    sluice_telemetry::task::spawn_on(&runtime, "session cleanup", async move {
-        let end = conn.end_reason().unwrap_or(EndReason::Server(ReasonCode::UnspecifiedError));
-        log_disconnect(&context, &conn, end);
-        conn.end(end);
-        conn.outbox.close(None);
-        lifecycle::disconnected(&context, &conn, end).await;
-        metrics::CLIENT_DISCONNECTS.inc();
-        // This comes last, because the panic may have left the batch inconsistent.
-        if let Some(mut inbound) = inbound {
-            inbound.abandon();
-        }
-        drop(tracker_token);
-    });
-}
-
-/// Logs why a client was disconnected, and adds it to the client's history.
-fn log_disconnect(context: &Context, conn: &Conn, end: EndReason) {
-    let Conn { client_id, peer, .. } = conn;
-    let reason = Some(end.to_string().into());
-    let reason_code = end.reason().map(|reason| reason.byte());
-    let event = context.connection_event(ClientEventKind::Disconnected, conn);
-    context.history.clients.record(ClientEvent { reason, reason_code, ..event });
-    match end {
-        EndReason::ProtocolError(_) => metrics::CONNECTION_ERROR.inc(),
-        EndReason::StorageFailed => {
-            return tracing::warn!(%client_id, "closing connection: a message could not be stored");
-        }
-        EndReason::Closed
-        | EndReason::Disconnect(_)
-        | EndReason::DisconnectWithWill(_)
-        | EndReason::TakenOver
-        | EndReason::KeepAlive
-        | EndReason::Server(_) => {}
-    }
-    if let Some(omitted) = context.disconnect_log.as_ref().and_then(Throttle::ready) {
-        let omitted = (omitted > 0).then_some(omitted);
-        tracing::info!(%client_id, %peer, reason = %end, omitted, "client disconnected");
     }
 }
 
