@@ -91,7 +91,7 @@ fn subscribe(stream: &mut TcpStream, client: usize) {
         body.push(1);
     }
     stream.write_all(&frame(0x82, &body)).unwrap();
-    // SUBACK: a fixed header of three bytes, a packet id of two, and one code per filter.
+    // SUBACK: a fixed header of three bytes, a packet ID of two, and one code per filter.
     let mut suback = vec![0; 3 + 2 + FILTERS];
     stream.read_exact(&mut suback).unwrap();
     assert!(suback[5..].iter().all(|code| *code == 1), "SUBSCRIBE was refused");

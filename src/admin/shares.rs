@@ -88,7 +88,7 @@ pub(super) struct GroupBody {
     /// Whether the group has APPLICATION clients.
     application: bool,
     processing_type: &'static str,
-    /// The id of the definition that an administrator created for the group, if there is one.
+    /// The ID of the definition that an administrator created for the group, if there is one.
     entity_id: Option<String>,
     /// The number of messages in the group's backlog, as seen by this node.
     waiting_messages: u64,

@@ -51,7 +51,7 @@ pub(super) fn encode_message(queued: &QueuedMessage, packet_id: Option<PacketId>
     })
 }
 
-/// Returns the message, and its packet id if it may have been sent. `seq` is always 0, because a
+/// Returns the message, and its packet ID if it may have been sent. `seq` is always 0, because a
 /// backup does not store it.
 pub(crate) fn decode_message(
     value: &[u8],

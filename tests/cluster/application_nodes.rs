@@ -57,7 +57,7 @@ fn publish(publisher: &mut Client, numbers: std::ops::Range<usize>, qos: u8) {
     }
 }
 
-/// APP-2, TKO-1: unacknowledged messages are sent again with DUP and the same id, QoS 2 exchanges
+/// APP-2, TKO-1: unacknowledged messages are sent again with DUP and the same ID, QoS 2 exchanges
 /// continue, and later messages follow in order, from either node.
 #[test]
 fn an_application_client_continues_on_another_node() {
@@ -203,7 +203,7 @@ fn the_position_of_an_application_client_is_committed_to_kafka() {
     nodes[0].eventually("the position is committed", |_| {
         let topics = application_topics(kafka, "ag.");
         let [name] = topics.as_slice() else { panic!("one topic: {topics:?}") };
-        // The client id contains a slash, so the topic name uses its hash.
+        // The client ID contains a slash, so the topic name uses its hash.
         assert_eq!(name.split('.').nth(4).map(str::len), Some(64), "{name}");
         committed_offset(kafka, "ag.", name) == Some(Offset::Offset(30))
     });

@@ -156,7 +156,7 @@ impl Cluster {
     }
 }
 
-/// Connects a persistent session. The first three letters of the client id are the user name.
+/// Connects a persistent session. The first three letters of the client ID are the user name.
 fn session(node: &Broker, id: &str) -> Client {
     Client::connect(node, &Connect::v5(id).user(&id[..3]).persistent())
 }
@@ -194,7 +194,7 @@ fn take_numbers(client: &mut Client, first: usize) -> usize {
 }
 
 /// Leaves two QoS 2 exchanges open; the client has sent PUBREC only for the first. Returns their
-/// packet ids.
+/// packet IDs.
 fn open_exchanges(node: &Broker, publisher: &mut Client, id: &str) -> [u16; 2] {
     let mut client = session(node, id);
     client.subscribe(id, 2);
@@ -253,7 +253,7 @@ fn no_node_starts_after_a_failed_restore(old: &Cluster, backup: &[u8]) {
     assert!(log.contains("restore is incomplete"), "{log}");
 }
 
-/// STO-13: every kind of queue is restored in order, with its packet ids, even if its node had
+/// STO-13: every kind of queue is restored in order, with its packet IDs, even if its node had
 /// failed. Connected clients continue during the backup. With `SLUICE_TESTS_BACKUP_DEVICES=1000`,
 /// more than a million messages are queued.
 #[test]

@@ -1,4 +1,4 @@
-//! Tests of the cluster engine, with a real Kafka and a real Redis. The ids in doc comments (such
+//! Tests of the cluster engine, with a real Kafka and a real Redis. The IDs in doc comments (such
 //! as CLU-1) refer to docs/requirements.md.
 //!
 //! `tests/services` starts both once for this binary. If it cannot, the tests print a notice and

@@ -23,7 +23,7 @@ fn disconnect_with_expiry(mut client: Client, expiry: u32) {
     client.expect_close();
 }
 
-/// TKO-2, TKO-6, TKO-7, TKO-8: many connections with the same client ids are opened and aborted
+/// TKO-2, TKO-6, TKO-7, TKO-8: many connections with the same client IDs are opened and aborted
 /// on all nodes. The last one gets the session, and the earlier ones leave no connection or session
 /// behind.
 #[test]
@@ -243,7 +243,7 @@ fn retained_messages_are_the_same_on_every_node() {
 }
 
 /// QOS-2, QOS-4, QOS-5, ORD-4, FLO-8: QoS 2 exchanges of subscribers and publishers continue
-/// with their packet ids and in order.
+/// with their packet IDs and in order.
 #[test]
 fn qos2_exchanges_continue_on_another_node() {
     let Some(nodes) = nodes(2, &[]) else { return };

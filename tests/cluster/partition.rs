@@ -190,7 +190,7 @@ fn a_node_without_redis_keeps_its_sessions() {
 /// QOS-1, RET-18, CLU-1: a node that was cut off from Kafka stores messages after their publisher
 /// has moved to another node. Each QoS 2 message is delivered exactly once, whether or not the
 /// publisher has resent it to the new node. An old retained message does not replace a newer one,
-/// even after a restart. All packet ids can be used again.
+/// even after a restart. All packet IDs can be used again.
 #[test]
 fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     let Some(mut partition) = Partition::start() else { return };

@@ -270,7 +270,7 @@ async fn a_removal_returns_only_after_redis_has_executed_it() {
     assert_eq!(texts(&*queues, &queue).await, ["2"]);
 }
 
-/// STO-6, TOP-11: each client id has its own queue, and leaves no key in Redis after its
+/// STO-6, TOP-11: each client ID has its own queue, and leaves no key in Redis after its
 /// session has ended.
 #[tokio::test]
 async fn unusual_client_ids_have_their_own_queues() {

@@ -163,7 +163,7 @@ async fn moved_entries_do_not_come_back() {
     assert_eq!((before.len(), all(&*queues, &queue).await), (3, before));
 }
 
-/// A connection uses the packet ids that an earlier connection has reserved, so the new
+/// A connection uses the packet IDs that an earlier connection has reserved, so the new
 /// connection's node must restore that reservation if Redis loses it.
 #[tokio::test]
 async fn packet_ids_of_an_earlier_connection_are_restored() {
@@ -251,7 +251,7 @@ async fn a_promoted_replica_gets_the_missing_writes() {
 }
 
 /// MQTT-4.3.3, docs/decisions/013: PUBREL is not sent before a replica has stored the PUBREC. After
-/// a failover, the node then sends PUBREL with the same packet id, not PUBLISH.
+/// a failover, the node then sends PUBREL with the same packet ID, not PUBLISH.
 #[tokio::test]
 async fn a_pubrec_and_reserved_packet_ids_survive_a_failover() {
     let mut master = RedisServer::start();

@@ -35,7 +35,7 @@ enum PublishResult {
 /// Publishes one message on a new connection.
 fn publish(broker: &Broker, level: Level, qos: u8, text: &str) -> PublishResult {
     let mut client = Client::open(broker, level);
-    // Each message has its own client id, so that no session is resumed.
+    // Each message has its own client ID, so that no session is resumed.
     if !client.try_send(&Connect::new(level, format!("p{text}")).bytes()) {
         return PublishResult::Closed;
     }

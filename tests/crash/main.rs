@@ -1,5 +1,5 @@
 //! Crash tests. The broker is killed with SIGKILL at random moments under load, on a disk that
-//! loses unsynced data. Then the tests check everything that it has acknowledged. The ids in doc
+//! loses unsynced data. Then the tests check everything that it has acknowledged. The IDs in doc
 //! comments (such as STO-1) refer to docs/requirements.md.
 //!
 //! `SLUICE_CRASH_KILLS=100` runs the long version. `SLUICE_CRASH_SEED=…` repeats a run with the

@@ -1,5 +1,5 @@
 //! A publisher that resumes its session after each disconnection, and retransmits unacknowledged
-//! messages with the same packet ids and in the same order.
+//! messages with the same packet IDs and in the same order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -24,7 +24,7 @@ pub(crate) struct Subscriber {
     random: Random,
     qos: u8,
     received: BTreeMap<Series, Received>,
-    /// The payloads of QoS 2 messages that wait for PUBREL, by packet id. They outlive the
+    /// The payloads of QoS 2 messages that wait for PUBREL, by packet ID. They outlive the
     /// connection.
     unreleased: HashMap<u16, Vec<u8>>,
     unsent_acks: Vec<u8>,

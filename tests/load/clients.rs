@@ -101,7 +101,7 @@ impl KeepAlive {
     }
 }
 
-/// The PUBLISH of one publisher. Only the packet id and the message number change.
+/// The PUBLISH of one publisher. Only the packet ID and the message number change.
 struct Template {
     bytes: Vec<u8>,
     id_at: usize,
@@ -131,7 +131,7 @@ pub(crate) struct Publisher {
     shared: Arc<Shared>,
     number: usize,
     template: Template,
-    /// Packet id and number of each unacknowledged message, oldest first.
+    /// Packet ID and number of each unacknowledged message, oldest first.
     in_flight: VecDeque<(u16, u32)>,
     last_id: u16,
     out: Vec<u8>,

@@ -124,12 +124,12 @@ fn packet(bytes: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
-/// Reads a Two Byte Integer, such as a packet id.
+/// Reads a Two Byte Integer, such as a packet ID.
 pub(crate) fn number(bytes: &[u8]) -> u16 {
     u16::from_be_bytes([bytes[0], bytes[1]])
 }
 
-/// Packet id and payload of a PUBLISH with at most 127 bytes of properties.
+/// Packet ID and payload of a PUBLISH with at most 127 bytes of properties.
 pub(crate) fn publish(first: u8, body: &[u8]) -> (u16, &[u8]) {
     let mut at = 2 + usize::from(number(body));
     let mut id = 0;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::history::{Key, SHARED_TOPICS, matches};
 use crate::wire::Publish;
 
-/// The message that uses a packet id.
+/// The message that uses a packet ID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Exchange {
     key: Key,
@@ -18,7 +18,7 @@ struct Exchange {
 pub(crate) struct Exchanges {
     /// Messages that are not completely acknowledged. They outlive the connection.
     open: BTreeMap<u16, Exchange>,
-    /// QoS 2 packet ids between PUBREC and PUBREL. They outlive the connection.
+    /// QoS 2 packet IDs between PUBREC and PUBREL. They outlive the connection.
     unreleased: BTreeSet<u16>,
     /// Messages that count towards the Receive Maximum on this connection.
     in_flight: BTreeSet<u16>,

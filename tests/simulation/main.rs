@@ -9,7 +9,7 @@
 //!
 //! With `cluster` instead of `seeds`, these commands simulate several nodes.
 //!
-//! The first letter of a client id shows the client's role: `p` is a publisher, `k` a subscriber
+//! The first letter of a client ID shows the client's role: `p` is a publisher, `k` a subscriber
 //! with a persistent session, and `q` a subscriber without one. `g` and `h` are members of the
 //! shared subscription with and without a persistent session. `m` has a Will, and `v` connects only
 //! once.

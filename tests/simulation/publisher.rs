@@ -21,7 +21,7 @@ struct PendingPublish {
     payload: Vec<u8>,
     /// PUBREC was received, so PUBREL must be sent.
     received: bool,
-    /// If PUBREL was sent more than once, PUBCOMP may report an unknown packet id.
+    /// If PUBREL was sent more than once, PUBCOMP may report an unknown packet ID.
     pubrels_sent: u32,
 }
 
@@ -232,7 +232,7 @@ impl Publisher {
         }
     }
 
-    /// Packet ids are reused soon, to detect ids that are freed too early.
+    /// Packet IDs are reused soon, to detect ids that are freed too early.
     fn fresh_id(&mut self) -> u16 {
         loop {
             self.next_id = self.next_id % 40 + 1;

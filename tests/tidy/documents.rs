@@ -55,7 +55,7 @@ fn section<'a>(text: &'a str, heading: &str) -> Option<Vec<&'a str>> {
     Some(lines.take_while(|line| !line.starts_with('#') || line.starts_with("###")).collect())
 }
 
-/// A row of a table's body: it contains a number or an id, and is not the line of dashes.
+/// A row of a table's body: it contains a number or an ID, and is not the line of dashes.
 fn is_row(line: &str) -> bool {
     line.starts_with('|') && line.bytes().any(|b| b.is_ascii_digit()) && !line.starts_with("|--")
 }
@@ -116,7 +116,7 @@ const BOTH_ENGINES: [&str; 7] = ["IN-", "OUT-", "DEV-", "RM-", "MET-", "MEM-", "
 /// These do not depend on storage: a socket option, and the names of metrics.
 const WITHOUT_STORAGE: [&str; 2] = ["IN-3", "MEM-5"];
 
-/// Checks that each row for an id in `BOTH_ENGINES` names tests with both kinds of storage.
+/// Checks that each row for an ID in `BOTH_ENGINES` names tests with both kinds of storage.
 /// `cluster` is the text of `tests/cluster/main.rs`, which includes modules of the black-box tests.
 pub(crate) fn both_engines(text: &str, cluster: &str) -> Vec<String> {
     let mut errors = Vec::new();
@@ -224,7 +224,7 @@ pub(crate) fn has_test(file: &Source, name: &str, files: &[Source]) -> bool {
 /// This file contains the name of each case twice: in `use` and in the suite.
 const CONTRACT: &str = "crates/storage-testing/src/contract/mod.rs";
 
-/// The ids that must have a row: requirements that can be tested on one node, the test vectors of
+/// The IDs that must have a row: requirements that can be tested on one node, the test vectors of
 /// the codec, and the invariants in ARCHITECTURE.md that the compiler does not check.
 fn required_ids() -> Vec<String> {
     const IDS: [(&str, &[u8]); 27] = [

@@ -34,7 +34,7 @@ impl AckTimer {
     pub(super) fn acknowledged(&mut self, id: PacketId, kind: AckKind) {
         let Some(sample) = self.sample.take_if(|sample| sample.id == id) else { return };
         // If the timed exchange was aborted, this acknowledgement belongs to a later one with the
-        // same id.
+        // same ID.
         if sample.expected != kind {
             return;
         }

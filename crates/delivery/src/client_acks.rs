@@ -12,7 +12,7 @@ use super::Outbox;
 use super::packet_ids::Stage;
 use super::write_state::WriteState;
 
-/// The append ID for a reservation of packet ids. The appends that store PUBRECs have higher IDs,
+/// The append ID for a reservation of packet IDs. The appends that store PUBRECs have higher IDs,
 /// so `on_complete` can tell the two apart.
 pub(super) const RESERVATION_APPEND_ID: u64 = 0;
 
@@ -28,11 +28,11 @@ pub struct ClientAck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongAck;
 
-/// PUBRECs that are being stored, oldest first. Bounded by the ids in flight.
+/// PUBRECs that are being stored, oldest first. Bounded by the IDs in flight.
 #[derive(Debug)]
 pub(super) struct PendingPubrecs {
     next_append_id: u64,
-    /// The ID of each append, and the packet ids of the PUBRECs that it stores.
+    /// The ID of each append, and the packet IDs of the PUBRECs that it stores.
     pending: VecDeque<(u64, Vec<PacketId>)>,
 }
 

@@ -1,4 +1,4 @@
-//! Allocates packet ids for messages to one client (MQTT-2.2.1-3, -4) and tracks the exchanges in
+//! Allocates packet IDs for messages to one client (MQTT-2.2.1-3, -4) and tracks the exchanges in
 //! flight.
 
 use sluice_mqtt::PacketId;
@@ -46,7 +46,7 @@ impl InFlight {
     }
 }
 
-/// The ids in flight, in a table that is indexed by an id's low bits. It grows until no two ids
+/// The IDs in flight, in a table that is indexed by an ID's low bits. It grows until no two ids
 /// share a position (at most 65 536 entries), so each operation is one array access. The table is
 /// allocated on first use, and a large table is freed when it becomes empty.
 #[derive(Debug, Default)]
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(given[65_535], 1);
     }
 
-    /// FLO-7: an id in flight is never allocated, even after all others were used.
+    /// FLO-7: an ID in flight is never allocated, even after all others were used.
     #[test]
     fn an_id_in_flight_is_skipped() {
         let mut ids = PacketIds::default();
@@ -222,7 +222,7 @@ mod tests {
             let mut ids = PacketIds::default();
             let mut model: HashMap<PacketId, InFlight> = HashMap::new();
             for (operation, number) in steps {
-                // Spread the ids over the whole range so that low bits collide.
+                // Spread the IDs over the whole range so that low bits collide.
                 let id = PacketId::new(number.wrapping_mul(641).max(1)).expect("not 0");
                 // Insert, remove, look up, or allocate a range.
                 match operation {

@@ -1,5 +1,5 @@
 //! The position of a connection in its session's queue: which message is sent next, and under which
-//! packet id. It does no I/O; the writer task reads the queue.
+//! packet ID. It does no I/O; the writer task reads the queue.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
@@ -10,7 +10,7 @@ use sluice_storage::{PacketIdRange, QueueKey, QueueState};
 use super::ack_timer::AckTimer;
 use super::pause::Pause;
 
-/// Packet ids are reserved in bulk, because each reservation costs a durable write.
+/// Packet IDs are reserved in bulk, because each reservation costs a durable write.
 pub(super) const IDS_PER_RESERVATION: u16 = 1024;
 /// Another range is reserved when fewer unused ids than this are left.
 const RESERVE_BELOW: u64 = 512;
@@ -38,7 +38,7 @@ pub(super) struct QueueCursor {
     /// The sequence number of the first message that was sent since the send position
     /// ([`Self::sent_below`]) was last reported to storage.
     first_unreported: Option<NonZeroU64>,
-    /// Reserved packet ids for messages from `next_seq` on.
+    /// Reserved packet IDs for messages from `next_seq` on.
     id_ranges: VecDeque<PacketIdRange>,
     /// A reservation that is being stored.
     reserving: Option<PacketIdRange>,
@@ -47,7 +47,7 @@ pub(super) struct QueueCursor {
     /// After congestion, sending is paused for a while (DEV-2, DEV-3).
     pub pause: Pause,
     pub ack_timer: AckTimer,
-    /// The queue must be read even without packet ids: at first to find its first message, and
+    /// The queue must be read even without packet IDs: at first to find its first message, and
     /// later to replace a reservation that was skipped.
     must_read: bool,
 }
@@ -73,7 +73,7 @@ impl QueueCursor {
         }
     }
 
-    /// The last packet id that an earlier connection may have used.
+    /// The last packet ID that an earlier connection may have used.
     pub(super) fn last_id(&self) -> Option<PacketId> {
         let range = self.id_ranges.back()?;
         Some(id_at(range, range.first_seq + u64::from(range.count) - 1))
@@ -142,7 +142,7 @@ impl QueueCursor {
         self.first_unreported.is_some_and(|seq| self.end_seq.saturating_sub(seq.get()) >= limit / 2)
     }
 
-    /// Whether reading a page can make progress: either the next message has a packet id, or the
+    /// Whether reading a page can make progress: either the next message has a packet ID, or the
     /// read leads to a reservation.
     pub(super) fn is_ready_to_read(&self) -> bool {
         let covers =
@@ -162,7 +162,7 @@ impl QueueCursor {
         !self.must_read && !self.reading && seq == self.next_seq
     }
 
-    /// The packet id reserved for the next message.
+    /// The packet ID reserved for the next message.
     pub(super) fn next_packet_id(&self) -> Option<PacketId> {
         let seq = self.next_seq;
         let range =
@@ -170,7 +170,7 @@ impl QueueCursor {
         (range.first_seq <= seq).then(|| id_at(range, seq))
     }
 
-    /// Returns the packet id reserved for `seq`, and discards those of earlier messages.
+    /// Returns the packet ID reserved for `seq`, and discards those of earlier messages.
     pub(super) fn reserved_packet_id(&mut self, seq: u64) -> Option<PacketId> {
         while let Some(range) = self.id_ranges.front() {
             if seq < range.first_seq {
@@ -184,7 +184,7 @@ impl QueueCursor {
         None
     }
 
-    /// Returns the sequence number of the first message without a packet id, if more ids should be
+    /// Returns the sequence number of the first message without a packet ID, if more ids should be
     /// reserved now.
     pub(super) fn next_reservation(&self) -> Option<u64> {
         // Do not reserve the first range until there is a message to send.
@@ -206,7 +206,7 @@ impl QueueCursor {
         end.max(self.next_seq)
     }
 
-    /// The number of reserved packet ids that were not used yet.
+    /// The number of reserved packet IDs that were not used yet.
     pub(super) fn unused_ids(&self) -> u64 {
         self.reserved_end() - self.next_seq
     }
@@ -228,7 +228,7 @@ impl QueueCursor {
     }
 }
 
-/// The packet id that `range` assigns to the message `seq`. Ids wrap around from 65 535 to 1.
+/// The packet ID that `range` assigns to the message `seq`. Ids wrap around from 65 535 to 1.
 fn id_at(range: &PacketIdRange, seq: u64) -> PacketId {
     let steps = (seq - range.first_seq) % u64::from(u16::MAX);
     let zero_based = (u64::from(range.first_id.get()) - 1 + steps) % u64::from(u16::MAX);
@@ -250,7 +250,7 @@ mod tests {
         QueueCursor::new(queue, &QueueState { incarnation: 1, next_seq, sent_below, id_ranges })
     }
 
-    /// FLO-5: packet ids wrap from 65 535 to 1.
+    /// FLO-5: packet IDs wrap from 65 535 to 1.
     #[test]
     fn ids_wrap_inside_a_range() {
         let mut cursor = cursor(vec![range(10, 65_534, 4)], 14, 12);
@@ -285,7 +285,7 @@ mod tests {
         assert!(cursor.has_more());
     }
 
-    /// STO-3: packet ids that Redis has lost are replaced, up to the first range that it still has.
+    /// STO-3: packet IDs that Redis has lost are replaced, up to the first range that it still has.
     #[test]
     fn lost_ids_are_reserved_again() {
         let mut cursor = cursor(vec![range(900, 7, 1024)], 400, 1);

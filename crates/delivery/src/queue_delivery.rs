@@ -1,6 +1,6 @@
 //! Sends the messages of a session's queue. A new message that is next in sequence is sent from
 //! memory; all others are read from the queue, page by page, as capacity allows
-//! (docs/decisions/017). Their packet ids are reserved in advance (docs/decisions/016).
+//! (docs/decisions/017). Their packet IDs are reserved in advance (docs/decisions/016).
 
 use std::sync::Arc;
 
@@ -56,7 +56,7 @@ impl Outbox {
             self.send_if_possible(&mut state, seq, entry);
         }
         self.report_position_if_due(&mut state);
-        // Reserve packet ids for later messages.
+        // Reserve packet IDs for later messages.
         let reservation = state.reserve_ids();
         self.flush(state);
         self.store_reservation(reservation);
@@ -94,7 +94,7 @@ impl Outbox {
             cursor.extended_to(end);
         }
         self.report_position_if_due(&mut state);
-        // Reserve packet ids first, because the writer task does not read the queue without them.
+        // Reserve packet IDs first, because the writer task does not read the queue without them.
         let reservation = state.reserve_ids();
         self.flush(state);
         self.store_reservation(reservation);
@@ -119,7 +119,7 @@ impl Outbox {
         }
     }
 
-    /// Stores a range of packet ids. Must not be called with the state locked: after a shutdown,
+    /// Stores a range of packet IDs. Must not be called with the state locked: after a shutdown,
     /// storage runs the callback at once, and the callback takes the same lock.
     pub(super) fn store_reservation(&self, reservation: Option<IdReservation>) {
         let Some(IdReservation { queue, incarnation, range }) = reservation else { return };
@@ -225,7 +225,7 @@ impl Outbox {
     }
 
     /// Sends or drops one message of a page. Returns `false` if the message has to wait for credit,
-    /// buffer space or a packet id.
+    /// buffer space or a packet ID.
     fn send_queued(&self, state: &mut WriteState, message: &QueuedMessage) -> bool {
         let can_send = state.can_send_queued();
         let Some(cursor) = state.queue.as_deref_mut() else { return false };
@@ -257,7 +257,7 @@ impl Outbox {
             group: None,
         };
         // A QoS 2 message that may have been sent before is sent again even if it has expired. The
-        // client may remember its packet id, and would mistake the next message with this id for a
+        // client may remember its packet ID, and would mistake the next message with this ID for a
         // duplicate (QOS-8).
         let is_qos2_resend = dup && message.delivery.qos == QoS::ExactlyOnce;
         let expired = message.expires_at_ms.is_some_and(|at| at <= clock::expiry_ms());

@@ -160,7 +160,7 @@ impl Fixture {
         }
     }
 
-    /// Returns the numbers and packet ids of all messages that the client can receive now.
+    /// Returns the numbers and packet IDs of all messages that the client can receive now.
     async fn read(&mut self) -> Vec<(u32, PacketId)> {
         self.read_bytes().await;
         let mut messages = Vec::new();
@@ -328,7 +328,7 @@ async fn nothing_is_sent_after_the_outbox_is_closed() {
 }
 
 /// INV-1, MQTT-4.3.3-8: PUBREL is sent only when its PUBREC is stored. Otherwise, the message could
-/// be sent again after a crash, with a packet id that the receiver has already freed.
+/// be sent again after a crash, with a packet ID that the receiver has already freed.
 #[tokio::test(start_paused = true)]
 async fn pubrel_waits_until_its_pubrec_is_stored() {
     let mut fixture = Fixture::new(10).await;
@@ -348,7 +348,7 @@ async fn pubrel_waits_until_its_pubrec_is_stored() {
     assert_eq!(fixture.undecoded, [0x62, 2, high, low], "expected PUBREL");
 }
 
-/// FLO-8, MQTT-4.4.0-1, docs/decisions/016: a packet id is used only when its reservation is
+/// FLO-8, MQTT-4.4.0-1, docs/decisions/016: a packet ID is used only when its reservation is
 /// stored. Otherwise, a message could be sent again after a crash with another id.
 #[tokio::test(start_paused = true)]
 async fn messages_wait_until_their_packet_ids_are_reserved() {
@@ -360,7 +360,7 @@ async fn messages_wait_until_their_packet_ids_are_reserved() {
     assert_eq!(numbers(&fixture.read().await), [0, 1]);
 }
 
-/// DEV-1: delivery continues if the queue skips all messages of a range of packet ids while that
+/// DEV-1: delivery continues if the queue skips all messages of a range of packet IDs while that
 /// range is being stored. The queue limit and expiry leave such gaps.
 #[tokio::test(start_paused = true)]
 async fn delivery_continues_after_a_gap_that_skips_a_reservation() {
@@ -427,8 +427,8 @@ async fn a_replay_continues_when_all_delayed_messages_have_expired() {
     assert_eq!(tokio::time::timeout(wait, ready).await, Ok(true));
 }
 
-/// MQTT-2.2.1-4: a crash can undo an acknowledgement after its packet id was reserved again. Two
-/// queued messages then have the same id.
+/// MQTT-2.2.1-4: a crash can undo an acknowledgement after its packet ID was reserved again. Two
+/// queued messages then have the same ID.
 #[tokio::test(start_paused = true)]
 async fn a_message_waits_while_its_packet_id_is_in_flight() {
     let mut fixture = Fixture::new(10).await;

@@ -62,7 +62,7 @@ pub(super) struct WriteState {
     drops: Option<Box<ConnectionDrops>>,
 }
 
-/// A range of packet ids that must be stored before the first of them is used.
+/// A range of packet IDs that must be stored before the first of them is used.
 #[derive(Debug)]
 pub(super) struct IdReservation {
     pub(super) queue: QueueKey,
@@ -180,7 +180,7 @@ impl WriteState {
             && !self.next_id_is_in_flight()
     }
 
-    /// Two queued messages have the same packet id if a crash has undone the acknowledgement of the
+    /// Two queued messages have the same packet ID if a crash has undone the acknowledgement of the
     /// first. The second must wait until the client acknowledges the first again.
     fn next_id_is_in_flight(&self) -> bool {
         let next_id = self.queue.as_deref().and_then(QueueCursor::next_packet_id);
@@ -201,7 +201,7 @@ impl WriteState {
         self.has_output() || self.should_read_queue() || self.can_send_delayed()
     }
 
-    /// Reserves another range of packet ids when few are left.
+    /// Reserves another range of packet IDs when few are left.
     pub(super) fn reserve_ids(&mut self) -> Option<IdReservation> {
         let cursor = self.queue.as_deref_mut()?;
         let first_seq = cursor.next_reservation()?;
@@ -297,7 +297,7 @@ impl WriteState {
         self.count_unsent(sent, copy);
     }
 
-    /// Takes a credit and marks the id as in use. Must follow every successful [`Self::send`] at
+    /// Takes a credit and marks the ID as in use. Must follow every successful [`Self::send`] at
     /// QoS 1 or 2. `seq` is 0 if the message is not from a queue.
     pub(super) fn add_in_flight(&mut self, id: PacketId, seq: u64, delivery: Delivery) {
         let credited = self.credit.take();

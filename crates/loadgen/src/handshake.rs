@@ -11,7 +11,7 @@ use super::plan::{ClientRole, LoadPlan, Version};
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 /// With MQTT 5, the broker deletes a persistent session after this time if the benchmark does not.
 const SESSION_EXPIRY_SECS: u32 = 3600;
-/// The packet id of the only SUBSCRIBE.
+/// The packet ID of the only SUBSCRIBE.
 const SUBSCRIBE_ID: u16 = 1;
 
 fn qos(level: u8) -> QoS {
@@ -91,7 +91,7 @@ pub(super) fn template(plan: &LoadPlan, publisher: u32) -> PublishTemplate {
     let topic_bytes = topic.len();
     let payload_bytes = payload.len();
     let level = qos(plan.args.qos);
-    // A placeholder: each message gets its own packet id when it is sent.
+    // A placeholder: each message gets its own packet ID when it is sent.
     let pkid = u16::from(plan.args.qos > 0);
     let bytes = match plan.version {
         Version::V4 => {

@@ -1,5 +1,5 @@
 //! Encodes and decodes packets on the hot path. The `mqttbytes` crate encodes each publisher's
-//! PUBLISH once, as a template. Sending a message means copying it and filling in the packet id and
+//! PUBLISH once, as a template. Sending a message means copying it and filling in the packet ID and
 //! the [`Stamp`]. Only the necessary fields of received packets are decoded. The tests compare all
 //! this with `mqttbytes`.
 
@@ -114,7 +114,7 @@ impl<'a> RawPacket<'a> {
         self.type_and_flags >> 4
     }
 
-    /// The packet id of a PUBACK, PUBREC, PUBREL or PUBCOMP.
+    /// The packet ID of a PUBACK, PUBREC, PUBREL or PUBCOMP.
     #[inline]
     pub(super) fn packet_id(&self) -> Result<u16, Malformed> {
         match *self.body {

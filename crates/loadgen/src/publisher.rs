@@ -14,7 +14,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// are reported as not sent.
 pub(super) const SEND_GRACE_NS: u64 = 100_000_000;
 
-/// The state of a packet id.
+/// The state of a packet ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum IdState {
     Free,
@@ -51,7 +51,7 @@ pub(super) struct LoadPublisher {
     sent: u64,
     /// Number of messages that were due according to the schedule.
     pub(super) due: u64,
-    /// Indexed by packet id, starting at 1. Empty at QoS 0.
+    /// Indexed by packet ID, starting at 1. Empty at QoS 0.
     id_states: Vec<IdState>,
     free_ids: VecDeque<u16>,
 }

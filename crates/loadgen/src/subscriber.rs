@@ -18,7 +18,7 @@ pub(super) struct LoadSubscriber {
     first_publisher: u32,
     /// One for each publisher whose messages it receives, starting with `first_publisher`.
     checkers: Vec<SequenceChecker>,
-    /// One bit for each QoS 2 packet id between PUBREC and PUBREL. Empty before the first QoS 2
+    /// One bit for each QoS 2 packet ID between PUBREC and PUBREL. Empty before the first QoS 2
     /// message.
     unreleased: Vec<u64>,
 }
@@ -98,7 +98,7 @@ impl LoadSubscriber {
         Ok(())
     }
 
-    /// Returns whether the id was already marked.
+    /// Returns whether the ID was already marked.
     fn mark_unreleased(&mut self, id: u16) -> bool {
         if self.unreleased.is_empty() {
             self.unreleased = vec![0; PACKET_IDS / 64];

@@ -25,7 +25,7 @@ impl QoS {
         self as u8
     }
 
-    /// Whether packets with this QoS have a packet id and are acknowledged.
+    /// Whether packets with this QoS have a packet ID and are acknowledged.
     pub fn is_acknowledged(self) -> bool {
         self != QoS::AtMostOnce
     }

@@ -50,13 +50,13 @@ pub fn is_reserved(topic: &str) -> bool {
 }
 
 /// Whether a topic or filter refers only to the connect and disconnect events under `$SYS`. These
-/// topics contain client ids, so a client may receive them only if an authorization rule explicitly
+/// topics contain client IDs, so a client may receive them only if an authorization rule explicitly
 /// allows it.
 pub fn is_client_event(topic_or_filter: &str) -> bool {
     topic_or_filter.starts_with("$SYS/brokers/")
 }
 
-/// Whether the topic is `$SYS/broker/connection/<client id>/state`. The client id can contain `/`.
+/// Whether the topic is `$SYS/broker/connection/<client id>/state`. The client ID can contain `/`.
 /// Sluice itself publishes nothing below `$SYS/broker/connection/`.
 fn is_bridge_state(topic: &str) -> bool {
     let bridge = topic.strip_prefix("$SYS/broker/connection/");

@@ -58,7 +58,7 @@ impl AddressedAppend {
     }
 
     /// Creates a record of refused copies. `refused` yields the index of each message in `source`,
-    /// and the client that would have received it. The record contains the client id in place of
+    /// and the client that would have received it. The record contains the client ID in place of
     /// the topic, and no payload.
     pub(super) fn refused<'a>(
         source: &Batch,

@@ -167,7 +167,7 @@ impl Dispatcher {
             let Some(decision) = copy.decision() else { continue };
             // Only marks the decision as seen; `copy_refused` tolerates duplicates.
             decisions.is_first(&decision, position);
-            // These records contain the client id in place of the topic.
+            // These records contain the client ID in place of the topic.
             let client_id = messages.view(index).topic;
             self.copy_refused(client_id, &decision, decisions);
         }
@@ -198,7 +198,7 @@ impl Dispatcher {
     }
 
     /// Whether this session was a group member without a durable queue, and has been replaced by a
-    /// new connection with the same client id.
+    /// new connection with the same client ID.
     fn is_replaced(&self, incarnation: u64) -> bool {
         self.backlogs.replaced_members.lock().contains(incarnation)
     }

@@ -4,7 +4,7 @@
 //! (INV-2).
 //!
 //! A [`GroupDecision`] identifies a decision: the message, and the shared group. If the limit
-//! refuses a copy that belongs to no group, the decision contains the hash of the client id in
+//! refuses a copy that belongs to no group, the decision contains the hash of the client ID in
 //! place of the group.
 
 use std::collections::{BTreeSet, HashMap};

@@ -14,7 +14,7 @@ use super::rows::{decode_row, encode_row};
 /// How many published Wills to remember in order to detect duplicates, which occur only after a
 /// crash. Above this limit, the oldest are forgotten.
 const MAX_WILLS: usize = 10_000;
-/// The longest client id that is remembered in full. See [`will_key`] and [`session_key`].
+/// The longest client ID that is remembered in full. See [`will_key`] and [`session_key`].
 const MAX_ID_BYTES: usize = 64;
 
 /// The open QoS 2 exchanges and the recently published Wills. Receive Maximum bounds the exchanges
@@ -46,28 +46,28 @@ struct PublisherExchanges {
 /// The serialized form of the deduplicator, which is stored with each commit.
 #[derive(Serialize, Deserialize)]
 struct StoredDeduplicator<'a> {
-    /// Client id (or its hash, see [`session_key`]), incarnation, epoch and packet ids.
+    /// Client ID (or its hash, see [`session_key`]), incarnation, epoch and packet IDs.
     #[serde(borrow)]
     exchanges: Vec<(&'a str, u64, u64, Vec<u16>)>,
-    /// Client id (or its hash, see [`will_key`]) and epoch.
+    /// Client ID (or its hash, see [`will_key`]) and epoch.
     #[serde(borrow)]
     wills: Vec<(&'a str, u64)>,
 }
 
-/// Identifies the Will of a connection. A long client id is replaced by its hash, because every
+/// Identifies the Will of a connection. A long client ID is replaced by its hash, because every
 /// commit stores all keys, and [`MAX_WILLS`] ids of the maximum length would take 655 MB.
 fn will_key(client_id: &ClientId, epoch: u64) -> (ClientId, u64) {
     let id = client_id.as_str();
     if id.len() <= MAX_ID_BYTES {
         return (client_id.clone(), epoch);
     }
-    // A real client id cannot contain U+0000, so it never equals a hash.
+    // A real client ID cannot contain U+0000, so it never equals a hash.
     let hash = xxh3_128(id.as_bytes());
     (ClientId::new(&format!("\0{hash:032x}")), epoch)
 }
 
-/// Identifies the exchanges of a session. Like [`will_key`], it replaces a long client id by its
-/// hash. It adds the incarnation, because a client could choose an id with the hash of another
+/// Identifies the exchanges of a session. Like [`will_key`], it replaces a long client ID by its
+/// hash. It adds the incarnation, because a client could choose an ID with the hash of another
 /// client's id, and would then suppress that client's messages.
 fn session_key(client_id: &ClientId, incarnation: u64) -> ClientId {
     let id = client_id.as_str();
@@ -102,8 +102,8 @@ impl Deduplicator {
         open.ids.insert(id)
     }
 
-    /// Ends an exchange: the next PUBLISH with this id is a new message. A PUBREL of an earlier
-    /// connection is ignored, because a later one may have reused the id.
+    /// Ends an exchange: the next PUBLISH with this ID is a new message. A PUBREL of an earlier
+    /// connection is ignored, because a later one may have reused the ID.
     pub fn release(&self, publisher: &Publisher, id: PacketId) {
         let key = session_key(&publisher.client_id, publisher.incarnation);
         let mut inner = self.inner.lock();
@@ -142,8 +142,8 @@ impl Deduplicator {
         true
     }
 
-    /// The key, incarnation and packet ids of each session with open exchanges. The key is not
-    /// always the client id, but [`Self::remove_session`] accepts it.
+    /// The key, incarnation and packet IDs of each session with open exchanges. The key is not
+    /// always the client ID, but [`Self::remove_session`] accepts it.
     pub fn open_exchanges(&self) -> Vec<(ClientId, u64, Vec<PacketId>)> {
         let inner = self.inner.lock();
         let entry = |(client_id, open): (&ClientId, &PublisherExchanges)| {
@@ -152,12 +152,12 @@ impl Deduplicator {
         inner.exchanges.iter().map(entry).collect()
     }
 
-    /// Whether a key from [`Self::open_exchanges`] is the hash of a long client id.
+    /// Whether a key from [`Self::open_exchanges`] is the hash of a long client ID.
     pub fn is_hash(key: &ClientId) -> bool {
         key.as_str().starts_with('\0')
     }
 
-    /// The packet ids of one session's open exchanges.
+    /// The packet IDs of one session's open exchanges.
     pub fn open_exchanges_of(&self, client_id: &ClientId, incarnation: u64) -> Vec<PacketId> {
         let key = session_key(client_id, incarnation);
         let inner = self.inner.lock();
@@ -304,7 +304,7 @@ mod tests {
         assert!(!dedup.admit_publish(&Publisher { client_id, incarnation: 1, epoch: 2 }, ID));
     }
 
-    /// STO-14: a stored state can contain long client ids in full.
+    /// STO-14: a stored state can contain long client IDs in full.
     #[test]
     fn a_will_stored_with_a_long_client_id_is_recognized() {
         let id = "c".repeat(1000);

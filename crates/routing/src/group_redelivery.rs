@@ -128,7 +128,7 @@ impl GroupRedelivery {
         if messages.is_empty() {
             return;
         }
-        // The members are gone, so their client ids are unknown.
+        // The members are gone, so their client IDs are unknown.
         let returned = self.prepare_return(&ClientId::new(""), committed.offset, &messages);
         self.store_returned(returned).await;
         unacknowledged.forget_recovered();

@@ -21,7 +21,7 @@ use super::{Dispatcher, GroupBacklogs, GroupRedelivery, MemberQueue};
 
 const FILTER: &str = "$share/g/t";
 
-/// Queues a QoS 2 message of the group. The member's connection reserves a packet id for it, but
+/// Queues a QoS 2 message of the group. The member's connection reserves a packet ID for it, but
 /// ends before sending it.
 async fn queue_unsent_message(dispatcher: &Dispatcher, queue: &QueueKey) {
     let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());

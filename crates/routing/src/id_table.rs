@@ -1,4 +1,4 @@
-//! A hash table of slab ids. The keys stay in the slab, so an entry needs only eight bytes: the id
+//! A hash table of slab ids. The keys stay in the slab, so an entry needs only eight bytes: the ID
 //! and 32 bits of the key's hash. Storing the hash lets the table grow without reading the keys.
 //! The table consists of shards that grow separately, so that no insert has to move all entries of
 //! a large table.
@@ -33,7 +33,7 @@ fn spread(hash: u32) -> u64 {
 }
 
 impl IdTable {
-    /// `matches` is given an id, and must check whether its key is the wanted one.
+    /// `matches` is given an ID, and must check whether its key is the wanted one.
     pub(super) fn find(&self, hash: u32, mut matches: impl FnMut(u32) -> bool) -> Option<u32> {
         let shard = &self.shards[shard(hash)];
         let entry = shard.find(spread(hash), |entry| entry.hash == hash && matches(entry.id))?;

@@ -22,7 +22,7 @@ pub struct LiveMessages {
 #[derive(Debug)]
 pub(super) struct LiveObserver {
     filter: TopicFilter,
-    /// If set, only messages from the client with this id are shown.
+    /// If set, only messages from the client with this ID are shown.
     publisher: Option<String>,
     messages: mpsc::Sender<MessageRef>,
     skipped: AtomicU64,

@@ -77,7 +77,7 @@ impl Dispatcher {
             },
         );
         for (handle_id, entry) in plain.drain(..) {
-            // MQTT-3.8.3-3. No Local applies to the client id, not to the connection (SUB-5).
+            // MQTT-3.8.3-3. No Local applies to the client ID, not to the connection (SUB-5).
             if entry.options.no_local
                 && self.belongs_to(handle_id, &entry, &batch.publisher().client_id)
             {

@@ -27,7 +27,7 @@ use super::id_table::IdTable;
 use super::slab::Slab;
 use super::subscribers::Subscriber;
 
-/// Identifies a group until its last member leaves. Then the id is reused.
+/// Identifies a group until its last member leaves. Then the ID is reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupId(u32);
 
@@ -298,7 +298,7 @@ pub struct JoinResult<E> {
 pub struct LeaveResult<E> {
     pub group: GroupId,
     /// The last member has left: the group must be removed from the subscription index now, because
-    /// its id is reused.
+    /// its ID is reused.
     pub removed: bool,
     pub entry: E,
 }
@@ -347,7 +347,7 @@ impl<K: Copy + Eq + Hash, E> Groups<K, E> {
         Some(&mut self.groups[id.0])
     }
 
-    /// Like [`Self::by_filter`], but returns the id.
+    /// Like [`Self::by_filter`], but returns the ID.
     pub fn find(&self, filter: &str) -> Option<GroupId> {
         let hash = self.hasher.hash_one(filter) as u32;
         self.by_filter.find(hash, |id| self.groups[id].filter.as_str() == filter).map(GroupId)

@@ -27,7 +27,7 @@ struct SlabChunk<T> {
     used: usize,
 }
 
-/// An id is reused after [`Self::remove`].
+/// An ID is reused after [`Self::remove`].
 #[derive(Debug)]
 pub(super) struct Slab<T> {
     chunks: Vec<SlabChunk<T>>,

@@ -38,7 +38,7 @@ struct TrieNode<K, E> {
     multi_level_child: u32,
     /// The number of children whose label begins with a literal level. They are in the edge table.
     literal_children: u32,
-    /// The XOR of the ids of these children. If there is only one, this is its id, so a merge
+    /// The XOR of the IDs of these children. If there is only one, this is its ID, so a merge
     /// can find it without a list of children.
     literal_xor: u32,
     subscribers: Subscribers<K, E>,
@@ -306,7 +306,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         }
     }
 
-    /// Merges a node without subscribers with its only child, which keeps its id.
+    /// Merges a node without subscribers with its only child, which keeps its ID.
     fn merge_with_child(&mut self, upper: u32) {
         if upper == ROOT {
             return;

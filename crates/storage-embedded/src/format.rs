@@ -205,7 +205,7 @@ pub(super) fn read_pubrec_frame(
     Ok((key, incarnation, seqs))
 }
 
-// === reserved packet ids ===
+// === reserved packet IDs ===
 
 pub(super) fn id_range_frame(key: &QueueKey, incarnation: u64, range: &PacketIdRange) -> Bytes {
     let mut out = queue_metadata(key, incarnation, 12);

@@ -22,7 +22,7 @@ use super::queue_meta::{
     ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta,
 };
 
-/// The maximum number of entries in `Queue::trimmed`: one per packet id. Beyond it, the oldest are
+/// The maximum number of entries in `Queue::trimmed`: one per packet ID. Beyond it, the oldest are
 /// counted as dropped.
 const MAX_TRIMMED: usize = 65_535;
 /// Memory use of an entry without its message.
@@ -137,7 +137,7 @@ impl Queue {
         Self { retention_bytes: Some(u64::MAX), ..self }
     }
 
-    /// Called after a crash. It is unknown which of the reserved packet ids were used, so all of
+    /// Called after a crash. It is unknown which of the reserved packet IDs were used, so all of
     /// them count as used. Returns `true` if this clears `sent_below_exact`, in which case the
     /// queue must be written again.
     pub(super) fn recover(&mut self) -> bool {
@@ -341,9 +341,9 @@ impl Queue {
 
     /// DEV-5: removes the oldest removable entry below `end`. Returns `false` if there is none.
     ///
-    /// Entries that are known to have been sent stay, because the client knows their packet ids and
+    /// Entries that are known to have been sent stay, because the client knows their packet IDs and
     /// continues the exchange when it reconnects. Entries whose PUBREC has arrived also stay. An
-    /// entry that only has a reserved packet id may or may not have been sent: it is removed, and
+    /// entry that only has a reserved packet ID may or may not have been sent: it is removed, and
     /// recorded in `trimmed`.
     fn trim_oldest(&mut self, end: u64, delta: &mut CounterDelta) -> bool {
         let received = &self.meta.received;
@@ -563,7 +563,7 @@ impl Queue {
         delta
     }
 
-    /// Removes the chunks, recorded message sizes, packet id ranges and PUBREC marks below the
+    /// Removes the chunks, recorded message sizes, packet ID ranges and PUBREC marks below the
     /// floor.
     fn prune_metadata(&mut self, delta: &mut CounterDelta) {
         self.drop_chunks_below_floor(delta);
@@ -586,7 +586,7 @@ impl Queue {
         received.extend(seqs.iter().copied().filter(exists));
     }
 
-    /// Records reserved packet ids. Recording the same range again has no effect.
+    /// Records reserved packet IDs. Recording the same range again has no effect.
     pub(super) fn reserve(&mut self, range: PacketIdRange) {
         let is_known = self.meta.id_ranges.iter().any(|known| known.first_seq == range.first_seq);
         if range.count == 0 || is_known || range_end(&range) <= self.floor() {

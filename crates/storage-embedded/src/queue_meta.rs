@@ -25,12 +25,12 @@ pub(super) struct QueueMeta {
     pub(super) sent_below: u64,
     /// Set if it is certain that no entry at or above `sent_below` was sent, for example because
     /// the connection reported the value when it closed. Otherwise, any entry with a reserved
-    /// packet id may have been sent, too.
+    /// packet ID may have been sent, too.
     pub(super) sent_below_exact: bool,
     /// For each partition of the log, the position of the last message that was added to the queue.
     /// `append` skips messages up to that position as duplicates.
     pub(super) last_sources: Vec<SourceId>,
-    /// The reserved packet ids.
+    /// The reserved packet IDs.
     pub(super) id_ranges: VecDeque<PacketIdRange>,
     pub(super) unacked: Ranges,
     /// QoS 2 entries whose PUBREC is stored. After a crash, an entry that is listed here can be

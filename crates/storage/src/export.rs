@@ -14,7 +14,7 @@ use super::traits::{LogItem, QueueState, QueuedMessage, StorageError};
 /// A backup fails if its [`ReturnedMessages`] exceed this size.
 const MAX_RETURNED_BYTES: usize = 64 << 20;
 
-/// A callback for each message of a queue. It also gets the packet id if the message may already
+/// A callback for each message of a queue. It also gets the packet ID if the message may already
 /// have been sent to the client.
 pub type VisitQueued<'a> =
     dyn FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), StorageError> + 'a;
@@ -45,14 +45,14 @@ pub trait ClusterExport: Send + Sync {
 }
 
 impl QueueState {
-    /// The packet id of an entry that may have been sent. `None` for all other entries.
+    /// The packet ID of an entry that may have been sent. `None` for all other entries.
     pub fn sent_id(&self, seq: u64) -> Option<PacketId> {
         if seq >= self.sent_below {
             return None;
         }
         self.id_ranges.iter().rev().find_map(|range| {
             let index = seq.checked_sub(range.first_seq).filter(|at| *at < range.count.into())?;
-            // Packet ids wrap around from 65,535 to 1.
+            // Packet IDs wrap around from 65,535 to 1.
             let id = (u64::from(range.first_id.get()) - 1 + index) % u64::from(u16::MAX) + 1;
             PacketId::new(id as u16)
         })

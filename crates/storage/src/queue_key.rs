@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use sluice_mqtt::ClientId;
 
-/// The prefix of every integration's client id. Clients cannot use such an id.
+/// The prefix of every integration's client ID. Clients cannot use such an ID.
 pub const INTEGRATION_PREFIX: &str = "$integration/";
 
-/// Whether a client id belongs to an integration.
+/// Whether a client ID belongs to an integration.
 #[inline]
 pub fn is_integration(client_id: &str) -> bool {
     client_id.starts_with(INTEGRATION_PREFIX)
@@ -52,7 +52,7 @@ impl QueueKey {
         matches!(self, QueueKey::Application(id) if is_integration(id.as_str()))
     }
 
-    /// The client id or the group's filter.
+    /// The client ID or the group's filter.
     pub fn name(&self) -> &str {
         match self {
             QueueKey::Device(id) | QueueKey::Application(id) => id.as_str(),

@@ -5,8 +5,8 @@
 //!
 //! ```text
 //! version u8 · reserved u8 · id length u16 · session incarnation u64 · epoch u64 · received ms u64
-//!          · client id · message …
-//! message: flags u8 · packet id u16 · expiry s u32 (if flagged) · topic length u16
+//!          · client ID · message …
+//! message: flags u8 · packet ID u16 · expiry s u32 (if flagged) · topic length u16
 //!          · properties length u32 · payload length u32 · topic · properties · payload
 //! ```
 //! `properties` are the MQTT 5 properties that are forwarded unchanged and in order: payload
@@ -25,7 +25,7 @@ use super::traits::StorageError;
 /// The only supported version of the batch format.
 pub const BATCH_VERSION: u8 = 1;
 
-/// The size of the fields before the client id.
+/// The size of the fields before the client ID.
 const HEADER_BYTES: usize = 28;
 /// Batches of at least this size release their unused capacity.
 const MIN_SHRINK_BYTES: usize = 4096;
@@ -61,7 +61,7 @@ pub enum Kind {
     Publish,
     /// A Will. A second Will with the same client and epoch is ignored.
     Will,
-    /// PUBREL: ends the QoS 2 exchange of its packet id.
+    /// PUBREL: ends the QoS 2 exchange of its packet ID.
     Release,
 }
 
@@ -93,7 +93,7 @@ pub struct MessageView<'a> {
     pub kind: Kind,
     pub qos: QoS,
     pub retain: bool,
-    /// The publisher's packet id. Set for its QoS 1 and 2 messages, and for PUBRELs.
+    /// The publisher's packet ID. Set for its QoS 1 and 2 messages, and for PUBRELs.
     pub packet_id: Option<PacketId>,
     /// The Message Expiry Interval in seconds, counted from `received_at_ms`.
     pub expiry_s: Option<u32>,

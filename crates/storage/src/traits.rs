@@ -441,8 +441,8 @@ pub enum Appended {
     NoQueue,
 }
 
-/// Assigns consecutive packet ids, starting with `first_id`, to the sequence numbers
-/// `first_seq..first_seq + count`. The packet id 65,535 is followed by 1.
+/// Assigns consecutive packet IDs, starting with `first_id`, to the sequence numbers
+/// `first_seq..first_seq + count`. The packet ID 65,535 is followed by 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PacketIdRange {
     pub first_seq: u64,
@@ -459,12 +459,12 @@ pub struct QueueState {
     /// Entries below this sequence number may already have been sent. They are sent again with
     /// DUP=1.
     pub sent_below: u64,
-    /// The reserved ranges of packet ids that cover unacknowledged or future entries, in order.
+    /// The reserved ranges of packet IDs that cover unacknowledged or future entries, in order.
     pub id_ranges: Vec<PacketIdRange>,
 }
 
 impl QueueState {
-    /// Returns the newest range of reserved packet ids, if queued messages need it and it may not
+    /// Returns the newest range of reserved packet IDs, if queued messages need it and it may not
     /// be durable yet. A range is known to be durable once a connection has reported a `sent_below`
     /// above its start.
     pub fn unconfirmed_range(&self, reported_sent_below: u64) -> Option<PacketIdRange> {
@@ -535,7 +535,7 @@ pub struct IntegrationProgress {
 ///   future of `append` resolves. It becomes durable no later than the consumer commit that covers
 ///   it. If a crash removes the end of a queue, it also removes the commits that cover the lost
 ///   entries, so the replay adds the entries again. The replay must route them in the same way.
-///   Then each entry gets the same sequence number, packet id and `received` flag as before.
+///   Then each entry gets the same sequence number, packet ID and `received` flag as before.
 /// * When a queue exceeds its limit, the oldest entries are removed and counted as
 ///   `Queue limit exceeded` (DEV-5). Entries that the connection has reported as sent are kept,
 ///   and do not count towards a limit on the number of messages. Entries whose PUBREC has arrived
@@ -545,7 +545,7 @@ pub struct IntegrationProgress {
 ///   receipt (DEV-6).
 /// * `ack` removes entries and ignores unknown sequence numbers. A crash may undo it; then the
 ///   message is sent again with DUP=1. `mark_received` and `reserve_ids` are durable once their
-///   callbacks report `Stored`. Until then, PUBREL must not be sent, and the packet ids must not be
+///   callbacks report `Stored`. Until then, PUBREL must not be sent, and the packet IDs must not be
 ///   used.
 /// * Calls with a different incarnation than the queue's have no effect, except those that open
 ///   it. `read` then returns `Fenced`, as it does if the queue does not exist.
@@ -632,7 +632,7 @@ pub trait DurableQueues: Send + Sync {
     /// The connection has sent the messages below `sent_below`; a later connection resends them
     /// with DUP=1. A connection's last call has an empty `seqs`, and guarantees that nothing from
     /// `sent_below` on was sent. Without such a call, and after a crash, every message with a
-    /// reserved packet id counts as sent.
+    /// reserved packet ID counts as sent.
     fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64);
 
     /// Reports that the connection has sent the messages below `sent_below`, so that the limit does
@@ -663,7 +663,7 @@ pub trait DurableQueues: Send + Sync {
         append_id: u64,
     );
 
-    /// Stores a range of packet ids, so that its messages keep their ids after a crash.
+    /// Stores a range of packet IDs, so that its messages keep their IDs after a crash.
     fn reserve_ids(
         &self,
         queue: &QueueKey,

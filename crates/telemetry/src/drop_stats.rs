@@ -28,7 +28,7 @@ const RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 const SHARDS: usize = 16;
 /// Maximum number of rows in a shard. Further drops are counted without client and topic.
 const SHARD_ROWS_MAX: usize = 1024;
-/// Maximum length of client id and topic together. If they are longer, the drop is counted without
+/// Maximum length of client ID and topic together. If they are longer, the drop is counted without
 /// client and topic.
 const NAME_BYTES_MAX: usize = 512;
 const MERGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub struct DroppedRow {
 
 impl DroppedRow {
     /// Encodes the row as key and value, to share it with other nodes. The fields of the key are
-    /// separated by U+0000, which cannot occur in client ids and topics.
+    /// separated by U+0000, which cannot occur in client IDs and topics.
     pub fn to_pair(&self) -> (Vec<u8>, Vec<u8>) {
         let direction = match self.direction {
             Direction::Inbound => "in",

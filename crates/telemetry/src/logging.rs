@@ -136,7 +136,7 @@ fn use_colors() -> bool {
 }
 
 /// Whether a character could forge a log line, control the terminal, or reorder the text around it.
-/// Client ids can contain such characters.
+/// Client IDs can contain such characters.
 fn needs_escape(char: char) -> bool {
     let is_line_separator = matches!(char, '\u{2028}' | '\u{2029}');
     let is_bidi_mark = matches!(char, '\u{61c}' | '\u{200e}' | '\u{200f}');

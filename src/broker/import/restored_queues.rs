@@ -31,13 +31,13 @@ const PARALLEL_QUEUES: usize = 32;
 const KEEP_EVERYTHING: RetentionLimits =
     RetentionLimits { max_bytes: 1 << 60, max_age: Duration::from_secs(100 * 365 * 24 * 3600) };
 
-/// The messages of one append. Each has its queue and, if it was in flight, its packet id.
+/// The messages of one append. Each has its queue and, if it was in flight, its packet ID.
 type RestoredPage = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;
 
 struct RestoredQueue {
     incarnation: u64,
     length: u64,
-    /// The packet ids of the messages at the head of the queue that were in flight.
+    /// The packet IDs of the messages at the head of the queue that were in flight.
     in_flight: Vec<ImportedInFlight>,
 }
 
@@ -84,7 +84,7 @@ impl RestoredQueues {
         Ok(())
     }
 
-    /// Stores all messages of the backup, with their packet ids.
+    /// Stores all messages of the backup, with their packet IDs.
     pub(super) async fn fill(&mut self, backup: File) -> Result<(), BoxError> {
         let (sender, mut pages) = mpsc::channel(1);
         let reading = tokio::task::spawn_blocking(move || read_pages(backup, &sender));
@@ -106,7 +106,7 @@ impl RestoredQueues {
         let mut appends: HashMap<QueueKey, QueueAppend> = HashMap::new();
         for (key, (queued, packet_id)) in page {
             let queue = self.queues.get_mut(&key).ok_or("the backup has an unknown queue")?;
-            // Keep a packet id only if all earlier messages of the queue have one, too.
+            // Keep a packet ID only if all earlier messages of the queue have one, too.
             if let Some(packet_id) = packet_id
                 && queue.in_flight.len() as u64 == queue.length
             {

@@ -233,7 +233,7 @@ impl ImportWriter {
         self.put(messages.iter().map(row).collect()).await
     }
 
-    /// Stores sessions with their subscriptions, queues and packet ids.
+    /// Stores sessions with their subscriptions, queues and packet IDs.
     pub(super) async fn store_sessions(
         &mut self,
         sessions: &[ImportedSession],
@@ -349,8 +349,8 @@ impl ImportWriter {
     }
 }
 
-/// Restores the packet ids of the in-flight messages at the head of a queue. The client may have
-/// received these messages already, so they must be resent with the same ids.
+/// Restores the packet IDs of the in-flight messages at the head of a queue. The client may have
+/// received these messages already, so they must be resent with the same IDs.
 pub(super) fn restore_packet_ids(
     queues: &dyn DurableQueues,
     key: &QueueKey,
@@ -358,7 +358,7 @@ pub(super) fn restore_packet_ids(
     in_flight: &[ImportedInFlight],
     pending: &mut ImportAppends,
 ) {
-    // Reserve each run of consecutive packet ids as one range. Sequence numbers start at 1.
+    // Reserve each run of consecutive packet IDs as one range. Sequence numbers start at 1.
     let mut first_seq = 1;
     for run in in_flight.chunk_by(|previous, next| previous.packet_id.next() == next.packet_id) {
         let first_id = run[0].packet_id;

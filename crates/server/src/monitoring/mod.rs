@@ -82,7 +82,7 @@ impl Monitoring {
         store.set_drain_request(&node.node_id, draining.then_some(node.started_at)).await
     }
 
-    /// Returns the id and start time of each node that an administrator has asked to drain. Always
+    /// Returns the ID and start time of each node that an administrator has asked to drain. Always
     /// empty on a single node.
     pub async fn drain_requests(&self) -> Result<Vec<(String, u64)>, StorageError> {
         match &self.store {

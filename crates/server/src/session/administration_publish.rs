@@ -15,7 +15,7 @@ use super::overview::SubscriptionView;
 use super::sessions::Sessions;
 use super::wills;
 
-/// The client id of messages that administrators publish.
+/// The client ID of messages that administrators publish.
 const ADMINISTRATION_CLIENT_ID: &str = "sluice-administration";
 
 /// A message from an administrator or an integration rather than from an MQTT client.
@@ -151,7 +151,7 @@ impl Sessions {
     }
 
     /// Returns a stream of the messages that are routed from now on and match the filter. If
-    /// `publisher` is set, it contains only the messages from this client id.
+    /// `publisher` is set, it contains only the messages from this client ID.
     pub fn live_messages(
         &self,
         filter: TopicFilter,

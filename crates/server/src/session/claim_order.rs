@@ -1,4 +1,4 @@
-//! Orders the claims of one client id: first come, first served. A claim may release the session's
+//! Orders the claims of one client ID: first come, first served. A claim may release the session's
 //! lock while it waits for the previous connection to handle the packets that it has received.
 //! Without this ordering, a concurrent claim could succeed in the meantime, and all waiting claims
 //! would have to start over and wait for the new connection.
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-/// A fair mutex for each client id that has a claim in progress.
+/// A fair mutex for each client ID that has a claim in progress.
 #[derive(Debug, Default)]
 pub(super) struct ClaimOrder(Mutex<HashMap<ClientId, Arc<AsyncMutex<()>>, ahash::RandomState>>);
 

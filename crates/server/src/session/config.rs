@@ -71,7 +71,7 @@ pub struct Config {
     /// Time after which the persistent session of an offline v3 client expires. With `None`, it
     /// never expires.
     pub v3_session_ttl_secs: Option<u32>,
-    /// Maximum length of the client id of an MQTT 3.1 client, in characters. A longer id is refused
+    /// Maximum length of the client ID of an MQTT 3.1 client, in characters. A longer id is refused
     /// with return code 2.
     pub v31_max_client_id_chars: usize,
     /// Response Information for v5 clients that request it. With `None`, the property is not sent.

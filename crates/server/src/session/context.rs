@@ -86,7 +86,7 @@ pub(super) struct GroupMembers {
 pub(super) struct Context {
     dependencies: Dependencies,
     pub(super) registry: Registry,
-    /// Orders the claims of one client id.
+    /// Orders the claims of one client ID.
     pub(super) claim_order: ClaimOrder,
     pub(super) session_counter: SessionCounter,
     /// Counts persistent APPLICATION clients.

@@ -139,7 +139,7 @@ impl Directory {
         all_clients(|after, max| self.clients_after(after, max))
     }
 
-    /// Returns up to `max` clients, in the order of their ids, beginning after `after`.
+    /// Returns up to `max` clients, in the order of their IDs, beginning after `after`.
     pub(super) fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
         self.index.lock().clients_after(after, max)
     }

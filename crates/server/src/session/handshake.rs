@@ -326,7 +326,7 @@ fn check_limits(context: &Context, connect: &Connect) -> Result<(), ReasonCode> 
     if v31 && connect.client_id.chars().count() > context.config.v31_max_client_id_chars {
         return Err(ReasonCode::ClientIdentifierNotValid);
     }
-    // Client ids that start with `$integration/` are reserved.
+    // Client IDs that start with `$integration/` are reserved.
     if is_integration(&connect.client_id) {
         return Err(ReasonCode::ClientIdentifierNotValid);
     }
@@ -344,7 +344,7 @@ fn check_limits(context: &Context, connect: &Connect) -> Result<(), ReasonCode> 
     Ok(())
 }
 
-/// Returns the client id in CONNECT. If that is empty, generates one from 128 random bits.
+/// Returns the client ID in CONNECT. If that is empty, generates one from 128 random bits.
 fn requested_or_generated_id(connect: &Connect) -> ClientId {
     if !connect.client_id.is_empty() {
         return ClientId::new(&connect.client_id);

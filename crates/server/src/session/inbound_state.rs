@@ -18,7 +18,7 @@ pub(super) enum ExchangeState {
     /// It is unknown whether the PUBLISH, or the table row for its retained message, is in the log.
     /// A repeated PUBLISH is stored again, and the dispatcher drops the second copy. To reject
     /// the repeated PUBLISH, Sluice first stores a PUBREL on the client's behalf. Otherwise, the
-    /// dispatcher could drop the next message with this packet id as a duplicate.
+    /// dispatcher could drop the next message with this packet ID as a duplicate.
     InDoubt,
     /// A repeated PUBLISH is being stored, because the outcome of the first was in doubt, or
     /// because it has the RETAIN flag.
@@ -57,7 +57,7 @@ impl InboundState {
 }
 
 /// The open QoS 2 exchanges of a session. Their number is bounded by the broker's Receive Maximum
-/// for v5 clients, and by the 65 535 packet ids for v3.x. The map is allocated on first use.
+/// for v5 clients, and by the 65 535 packet IDs for v3.x. The map is allocated on first use.
 #[derive(Debug, Default)]
 pub(super) struct OpenExchanges(Option<Box<ExchangesById>>);
 

@@ -38,7 +38,7 @@ const SUBSCRIPTION_OPTIONS: SubscriptionOptions = SubscriptionOptions {
     subscription_id: None,
 };
 
-/// The client id of an integration's session.
+/// The client ID of an integration's session.
 pub fn integration_client(id: &str) -> ClientId {
     ClientId::new(&format!("{INTEGRATION_PREFIX}{id}"))
 }
@@ -65,9 +65,9 @@ impl Sessions {
         directory.get(&client_id).is_some_and(|row| directory.owns(&client_id, &row))
     }
 
-    /// The ids of all integrations that have a session.
+    /// The IDs of all integrations that have a session.
     pub(crate) fn integration_sessions(&self) -> Vec<String> {
-        // Client ids are sorted, so those of integrations form one range that starts at the prefix.
+        // Client IDs are sorted, so those of integrations form one range that starts at the prefix.
         let clients = super::registry::all_clients(|after, max| {
             self.clients_after(after.max(INTEGRATION_PREFIX), max)
         });

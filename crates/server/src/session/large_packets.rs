@@ -148,7 +148,7 @@ mod tests {
 
     const PUBACK: u8 = 0x40;
 
-    /// A QoS 1 PUBLISH with topic `t` and packet id 7. Only one such packet fits into 1 MiB.
+    /// A QoS 1 PUBLISH with topic `t` and packet ID 7. Only one such packet fits into 1 MiB.
     fn large_publish() -> Vec<u8> {
         // The fixed header has 4 bytes, and announces a Remaining Length of 917 503.
         let mut packet = vec![0x32, 0xff, 0xff, 0x37, 0, 1, b't', 0, 7];

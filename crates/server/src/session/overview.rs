@@ -78,7 +78,7 @@ pub enum SessionError {
 }
 
 impl Sessions {
-    /// Returns up to `max` clients that have a session in the cluster, in the order of their ids,
+    /// Returns up to `max` clients that have a session in the cluster, in the order of their IDs,
     /// beginning after `after`.
     pub fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
         match &self.context.directory {
@@ -88,7 +88,7 @@ impl Sessions {
     }
 
     /// Visits every session of the cluster, except those of integrations, in the order of the
-    /// client ids. Needs a thread that may block, like [`Self::view_blocking`].
+    /// client IDs. Needs a thread that may block, like [`Self::view_blocking`].
     ///
     /// `subscriptions` is 0 and `lag` is `None`, because looking them up for every session is slow.
     pub fn each_summary(&self, visit: &mut dyn FnMut(SessionView)) {

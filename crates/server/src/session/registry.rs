@@ -222,14 +222,14 @@ impl Session {
     }
 }
 
-/// The session of one client id, with its lock.
+/// The session of one client ID, with its lock.
 type SessionEntry = AsyncMutex<LockedState>;
 
 #[derive(Default)]
 struct LockedState {
     session: Option<Session>,
     /// The entry was removed from the registry. A task that has waited for its lock has to look up
-    /// the client id again.
+    /// the client ID again.
     is_removed: bool,
 }
 
@@ -320,7 +320,7 @@ impl Registry {
         self.shard(&client_id).lock().insert(client_id, entry);
     }
 
-    /// Returns up to `max` clients, in the order of their ids, beginning after `after`.
+    /// Returns up to `max` clients, in the order of their IDs, beginning after `after`.
     pub(super) fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
         // Each shard is sorted, so merge them with a heap that holds the next id of each shard.
         let shards = self.entries.each_ref().map(|shard| shard.lock());

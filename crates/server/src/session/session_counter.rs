@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use sluice_limits::{SESSION_BYTES, SESSION_TEXT_BYTES};
 
-/// Estimates the memory of a session whose client id and Will have `text_bytes` bytes. Bytes beyond
+/// Estimates the memory of a session whose client ID and Will have `text_bytes` bytes. Bytes beyond
 /// [`SESSION_TEXT_BYTES`] count twice, because they are stored twice.
 pub(super) fn session_bytes(text_bytes: usize) -> u64 {
     SESSION_BYTES + 2 * text_bytes.saturating_sub(SESSION_TEXT_BYTES) as u64

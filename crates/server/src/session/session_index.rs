@@ -1,4 +1,4 @@
-//! Indexes all sessions of the cluster by client id, and counts them.
+//! Indexes all sessions of the cluster by client ID, and counts them.
 //!
 //! Claims are counted in the order of the log. All nodes therefore agree on which claims exceed
 //! `mqtt.sessions-limit` or `mqtt.application-clients-limit`, however many are in progress. A claim
@@ -75,7 +75,7 @@ impl LimitedCount {
     }
 }
 
-/// The sessions of the cluster, sorted by client id. There is one entry for each session, and for
+/// The sessions of the cluster, sorted by client ID. There is one entry for each session, and for
 /// each new session whose claim is in progress.
 #[derive(Debug, Default)]
 pub(super) struct SessionIndex {
@@ -124,7 +124,7 @@ impl SessionIndex {
         self.entry(client_id).map_or(0, IndexEntry::bytes)
     }
 
-    /// Returns up to `max` clients, in the order of their ids, beginning after `after`.
+    /// Returns up to `max` clients, in the order of their IDs, beginning after `after`.
     pub(super) fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
         let range = self.entries.range::<str, _>((Bound::Excluded(after), Bound::Unbounded));
         range.take(max).map(|entry| entry.0.client_id.clone()).collect()

@@ -43,7 +43,7 @@ impl Sessions {
         loading::load(&self.context, will_grace)
     }
 
-    /// Restores the packet ids of the open QoS 2 exchanges found during log replay.
+    /// Restores the packet IDs of the open QoS 2 exchanges found during log replay.
     pub async fn restore_qos2_exchanges(&self) {
         let (dedup, registry) = (&self.context.dedup, &self.context.registry);
         let open = dedup.open_exchanges();

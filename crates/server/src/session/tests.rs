@@ -405,7 +405,7 @@ async fn an_exchange_of_a_long_client_id_survives_a_restart() {
     assert!(dedup.open_exchanges().is_empty());
 }
 
-/// An MQTT 5 PUBLISH with the topic `r` and the packet id 7.
+/// An MQTT 5 PUBLISH with the topic `r` and the packet ID 7.
 const RETAINED_BODY: [u8; 7] = [0, 1, b'r', 0, 7, 0, b'1'];
 
 /// Returns a node on which client `p` has not released its retained QoS 2 message. The table of
@@ -452,7 +452,7 @@ async fn a_stored_retained_message_is_not_rejected_when_it_is_repeated_at_the_li
 }
 
 /// QOS-1, INV-2: if the first copy is in doubt, a repeated message that exceeds the limit cannot be
-/// acknowledged. It is rejected, but only after its packet id is free for the next message.
+/// acknowledged. It is rejected, but only after its packet ID is free for the next message.
 #[tokio::test(start_paused = true)]
 async fn rejecting_a_message_that_is_in_doubt_frees_its_packet_id() {
     let node = node_with_open_exchange_at_the_retained_limit().await;

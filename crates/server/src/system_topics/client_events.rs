@@ -17,8 +17,8 @@ pub(super) fn topic(event: &ClientEvent) -> Option<String> {
     let node = escape_level(&event.node_id);
     let client = escape_level(&event.client_id);
     let topic = format!("$SYS/brokers/{node}/clients/{client}/{kind}");
-    // A very long client id would make the topic too long. This check is only a precaution, because
-    // client ids are truncated when an event is recorded.
+    // A very long client ID would make the topic too long. This check is only a precaution, because
+    // client IDs are truncated when an event is recorded.
     check_topic_name(&topic).is_ok().then_some(topic)
 }
 

@@ -50,7 +50,7 @@ pub(super) struct KafkaCheckpointer {
     pub(super) admin: TopicAdmin,
     pub(super) log_topic: String,
     pub(super) state_topic: String,
-    /// The id of this run of the process.
+    /// The ID of this run of the process.
     pub(super) run: u64,
     pub(super) queue: Arc<ConsumerQueue>,
     pub(super) tables: Arc<KafkaTableStore>,

@@ -1,6 +1,6 @@
 //! The format of records in Kafka.
 //!
-//! Each record has a header with its kind, the id of the run (the node process) that wrote it, and
+//! Each record has a header with its kind, the ID of the run (the node process) that wrote it, and
 //! a number. The payload depends on the kind:
 //!
 //! ```text
@@ -70,7 +70,7 @@ pub(super) enum RecordKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
     pub(super) kind: RecordKind,
-    /// The id of the run that wrote the record.
+    /// The ID of the run that wrote the record.
     pub(super) writer: u64,
     pub(super) number: u64,
 }

@@ -65,7 +65,7 @@ impl AllPendingAppends {
 
 /// The key and the payload of a record.
 pub(super) enum RecordContent {
-    /// The payload is the body of the batch, and the key is its publisher's client id.
+    /// The payload is the body of the batch, and the key is its publisher's client ID.
     Batch(Arc<Batch>),
     Encoded {
         key: Vec<u8>,

@@ -1,15 +1,15 @@
 //! The format of a queue entry. It is compact, because Redis keeps millions of them in memory.
 //!
 //! ```text
-//! flags u8 · expires at ms u48 · received at ms u48 · subscription ids (count, ids) · [group u64]
+//! flags u8 · expires at ms u48 · received at ms u48 · subscription IDs (count, ids) · [group u64]
 //! · publisher (length, id) · message flags u8 · [expiry s u32] · topic (length, text)
 //! · properties (length, bytes) · payload
 //! ```
 //!
-//! Numbers are little endian. Lengths, counts and subscription ids are varints, with seven bits per
+//! Numbers are little endian. Lengths, counts and subscription IDs are varints, with seven bits per
 //! byte. When a PUBREC arrives, a Lua script in Redis sets the lowest bit of the flags. The scripts
 //! also read the QoS and both times. Fields that only the dispatcher needs, such as the publisher's
-//! packet id, are not included.
+//! packet ID, are not included.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ const RETAIN: u8 = 1 << 3;
 /// Identifies this version of the format.
 const VERSION: u8 = 1 << 4;
 const VERSION_MASK: u8 = 0b1101_0000;
-/// The ID of a shared group follows the subscription ids.
+/// The ID of a shared group follows the subscription IDs.
 const HAS_GROUP: u8 = 1 << 5;
 
 // The bits of `message flags`, which describe the PUBLISH. The lowest two are its QoS.

@@ -1,8 +1,8 @@
 //! The keys of queues in Redis.
 //!
-//! A key contains a hash of the client id or group name instead of the id itself, which may be long
+//! A key contains a hash of the client ID or group name instead of the ID itself, which may be long
 //! or contain braces. All keys of a queue have the same hash tag, so Redis Cluster puts them in the
-//! same hash slot. The Lua scripts also compare the id itself, or the full digest of a long id, so
+//! same hash slot. The Lua scripts also compare the ID itself, or the full digest of a long id, so
 //! that two ids with the same hash tag never share a queue.
 
 use sha2::{Digest, Sha256};
@@ -20,15 +20,15 @@ pub(super) const SLOTS: u16 = 16_384;
 /// The keys of one queue, and the value with which scripts verify that they have the right queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RedisKeys {
-    /// The hash tag as a number: the first half of the id's digest.
+    /// The hash tag as a number: the first half of the ID's digest.
     pub(super) tag: u128,
     pub(super) slot: u16,
     /// The start of all keys of the queue: `<prefix>{<hash tag>}`.
     stem: Vec<u8>,
-    /// A byte for the kind of the queue, followed by the id or its digest. Scripts compare this
+    /// A byte for the kind of the queue, followed by the ID or its digest. Scripts compare this
     /// with the value stored in the queue.
     pub(super) identity: Vec<u8>,
-    /// The id, if `identity` only contains its digest.
+    /// The ID, if `identity` only contains its digest.
     pub(super) long_id: Option<Vec<u8>>,
 }
 
@@ -57,7 +57,7 @@ impl KeyKind {
 
 impl RedisKeys {
     pub(super) fn new(prefix: &str, queue: &QueueKey) -> Self {
-        // The kind byte also tells whether `identity` contains the id or only its digest.
+        // The kind byte also tells whether `identity` contains the ID or only its digest.
         let (short_kind, long_kind, id) = match queue {
             QueueKey::Device(id) => (b'c', b'C', id.as_str().as_bytes()),
             QueueKey::DeviceGroup(name) => (b'g', b'G', name.as_bytes()),

@@ -21,7 +21,7 @@ const REPORTS_KEY: &str = "nodes";
 /// its process). The request does not apply to later runs.
 const DRAIN_REQUESTS_KEY: &str = "drained";
 
-/// An entry of a stream: its id, and the name and the value of its only field.
+/// An entry of a stream: its ID, and the name and the value of its only field.
 type StreamEntry = (String, (String, String));
 
 /// Events in a Redis stream.

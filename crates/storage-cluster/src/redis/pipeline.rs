@@ -1,7 +1,7 @@
 //! The calls from sessions to one Redis master.
 //!
 //! All waiting calls are sent in one pipeline. Calls that arrive meanwhile wait for the next one.
-//! A call that acknowledges messages, records a PUBREC, reserves packet ids or removes a queue must
+//! A call that acknowledges messages, records a PUBREC, reserves packet IDs or removes a queue must
 //! not be lost, so it is retried until a master has executed it. Such calls are idempotent. If a
 //! task is waiting for the reply, however, the call fails at its deadline.
 //!
@@ -90,7 +90,7 @@ pub(super) enum QueueOperation {
     Received {
         seqs: Vec<u64>,
     },
-    /// Reserves packet ids.
+    /// Reserves packet IDs.
     Reserve {
         range: PacketIdRange,
     },
@@ -118,9 +118,9 @@ pub(super) struct CallPipeline {
 #[derive(Default)]
 struct WaitingCalls {
     calls: VecDeque<Call>,
-    /// Calls have consecutive ids. This is the id of the call at the front of `calls`.
+    /// Calls have consecutive ids. This is the ID of the call at the front of `calls`.
     first_id: u64,
-    /// For each queue whose last call is an acknowledgement, the id of that call. The next
+    /// For each queue whose last call is an acknowledgement, the ID of that call. The next
     /// acknowledgement is merged into it.
     last_acks: HashMap<u128, u64>,
 }

@@ -112,7 +112,7 @@ impl RedisQueues {
         };
         let has_final_position = number(6)? == 1;
         let reported_sent_below = number(8)?;
-        // An earlier connection may have ended before its reservation of packet ids reached a
+        // An earlier connection may have ended before its reservation of packet IDs reached a
         // replica. Repeat the reservation, and wait for a replica to confirm it.
         if let Some(range) = state.unconfirmed_range(reported_sent_below) {
             let reserve = QueueOperation::Reserve { range };
@@ -184,7 +184,7 @@ impl RedisQueues {
     }
 }
 
-/// Parses reserved packet ids. Each range consists of its first sequence number, its first id
+/// Parses reserved packet IDs. Each range consists of its first sequence number, its first id
 /// (`u16`) and its length (`u16`).
 pub(super) fn parse_ranges(raw: &[u8]) -> Result<Vec<PacketIdRange>, StorageError> {
     let range = |raw: &[u8]| {

@@ -211,7 +211,7 @@ async fn appends_succeed_again_after_a_failed_sync() {
 }
 
 /// MQTT-3.3.1-1: after a crash, the stored send position (`sent_below`) may be stale, so all
-/// reserved packet ids count as sent, and their messages have DUP=1.
+/// reserved packet IDs count as sent, and their messages have DUP=1.
 #[tokio::test]
 async fn the_send_position_is_ignored_after_a_crash() {
     let mut engine = Harness::new(settings());

@@ -52,7 +52,7 @@ pub async fn application_queues_are_read_in_order(factory: &dyn Factory) {
 }
 
 /// APP-2, SHR-4: after a clean restart and after a crash, a queue contains only the unacknowledged
-/// messages. It remembers their packet ids, and for which of them the client has sent PUBREC.
+/// messages. It remembers their packet IDs, and for which of them the client has sent PUBREC.
 pub async fn application_queues_survive_restarts(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     for key in queue_keys() {

@@ -230,7 +230,7 @@ pub async fn messages_with_a_pubrec_are_never_dropped(factory: &dyn Factory) {
 }
 
 /// DEV-5: a message that was sent stays until it is acknowledged. It does not count towards the
-/// limit. The client knows its packet id, and continues the exchange on its next connection.
+/// limit. The client knows its packet ID, and continues the exchange on its next connection.
 pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
     let options = Options { queue_limit: 3, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
@@ -286,7 +286,7 @@ pub async fn a_pubrec_marks_its_message_as_received(factory: &dyn Factory) {
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 3]);
 }
 
-/// A range of packet ids (docs/decisions/016) is reported by `open` as long as it covers an
+/// A range of packet IDs (docs/decisions/016) is reported by `open` as long as it covers an
 /// unacknowledged message, or a sequence number that has not been used yet.
 pub async fn packet_id_ranges_are_kept_until_acknowledged(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
@@ -308,7 +308,7 @@ pub async fn packet_id_ranges_are_kept_until_acknowledged(factory: &dyn Factory)
 }
 
 /// `ack` reports how far the queue has been sent (`sent_below`). Later messages are not marked as
-/// duplicates, even if they have reserved packet ids.
+/// duplicates, even if they have reserved packet IDs.
 pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");

@@ -1,4 +1,4 @@
-//! Random sequences of appends, acknowledgements, PUBRECs, packet id reservations, commits, crashes
+//! Random sequences of appends, acknowledgements, PUBRECs, packet ID reservations, commits, crashes
 //! and restarts, compared with a simple model. Each failure names its seed.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,7 +117,7 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
             harness.mark_received(queue, 1, &seqs).await;
             model.received.extend(&seqs);
         }
-        // Reserve packet ids.
+        // Reserve packet IDs.
         8 => {
             let first =
                 model.id_ranges.last().map_or(1, |range| range.first_seq + u64::from(range.count));
@@ -143,7 +143,7 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
 }
 
 /// DEV-8, INV-2: messages are neither lost nor duplicated, and keep their sequence numbers, PUBRECs
-/// and packet ids.
+/// and packet IDs.
 pub async fn queues_survive_random_crashes(factory: &dyn Factory) {
     for seed in 1..=factory.seeds() {
         let options = Options { seed, ..Options::default() };

@@ -63,7 +63,7 @@ pub async fn the_replay_restores_a_queue_lost_in_a_crash(factory: &dyn Factory) 
     assert_eq!(harness.stores.queues.depth(&queue), 120);
 }
 
-/// MQTT-4.3.3, docs/decisions/016: a PUBREC and a range of packet ids are durable once their writes
+/// MQTT-4.3.3, docs/decisions/016: a PUBREC and a range of packet IDs are durable once their writes
 /// have completed, even if the message itself must be restored by the replay.
 pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;

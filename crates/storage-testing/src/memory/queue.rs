@@ -65,7 +65,7 @@ impl MemoryQueue {
     }
 
     /// Stops treating `sent_below` as exact, because a connection may send any entry with a
-    /// reserved packet id without reporting it.
+    /// reserved packet ID without reporting it.
     pub(crate) fn mark_sent_below_inexact(&mut self) {
         self.sent_below_exact = false;
     }
@@ -80,7 +80,7 @@ impl MemoryQueue {
         dropped(DropReason::SessionEnded, Direction::Outbound, lost as u64);
     }
 
-    /// Called after a crash or a failover: all entries with reserved packet ids now count as sent.
+    /// Called after a crash or a failover: all entries with reserved packet IDs now count as sent.
     pub(crate) fn after_recovery(&mut self) {
         self.sent_below_exact = false;
         self.maybe_sent_below = self.id_ranges.values().map(end_seq).max().unwrap_or(0);

@@ -3,7 +3,7 @@
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// Hashes a client id or group name to a key for [`rendezvous`].
+/// Hashes a client ID or group name to a key for [`rendezvous`].
 pub fn hash_name(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
 }

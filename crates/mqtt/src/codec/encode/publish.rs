@@ -20,7 +20,7 @@ pub struct PublishHeader<'a> {
     pub retain: bool,
     /// Can be empty only in v5 with an alias.
     pub topic: &'a str,
-    /// Ignored at QoS 0. At QoS 1 and 2, `None` leaves space for an id that is set later.
+    /// Ignored at QoS 0. At QoS 1 and 2, `None` leaves space for an ID that is set later.
     pub packet_id: Option<PacketId>,
     pub alias: Option<u16>,
     /// The remaining Message Expiry Interval.

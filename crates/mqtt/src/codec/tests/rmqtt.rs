@@ -48,7 +48,7 @@ where
 /// Whether `rmqtt-codec` 0.3 rejects this valid packet.
 fn is_unsupported(packet: &Packet<'_>) -> bool {
     match packet {
-        // It rejects an expiry of 0 seconds, and an empty client id without Clean Start.
+        // It rejects an expiry of 0 seconds, and an empty client ID without Clean Start.
         Packet::Publish(publish) => publish.expiry_s == Some(0),
         Packet::Connect(connect) => {
             let expired = connect.will.as_ref().is_some_and(|will| will.expiry_s == Some(0));

@@ -160,7 +160,7 @@ impl AckWindow {
                 ready.iter().for_each(|ack| self.update_exchange(inner, *ack));
             } else {
                 // A duplicate must not be rejected, because its first copy is in the log.
-                // Otherwise, the client would reuse the packet id without a PUBREL, and the
+                // Otherwise, the client would reuse the packet ID without a PUBREL, and the
                 // dispatcher would drop the new message as a duplicate.
                 let failed = match failed {
                     Some(_) if append.has_duplicates => Some(AppendOutcome::InDoubt),

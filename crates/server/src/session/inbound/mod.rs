@@ -64,7 +64,7 @@ pub(super) struct Inbound {
     limiter: PublishLimiter,
     /// The client has sent a PUBLISH on this connection.
     has_published: bool,
-    /// Whether each new QoS 2 message is preceded in the log by a PUBREL for its packet id. Set for
+    /// Whether each new QoS 2 message is preceded in the log by a PUBREL for its packet ID. Set for
     /// resumed sessions in a cluster, because another node may still store a PUBLISH with the same
     /// id from an earlier connection.
     prepends_pubrel: bool,
@@ -301,7 +301,7 @@ impl Inbound {
         if let Some(id) = qos2_id
             && exchange.is_some_and(|state| state != ExchangeState::InDoubt)
         {
-            // The first copy was accepted. After an error, the client would reuse the packet id
+            // The first copy was accepted. After an error, the client would reuse the packet ID
             // without a PUBREL, and its next message would be dropped as a duplicate.
             self.acknowledge_duplicate(id);
             return Ok(PublishResult::Done);
@@ -339,8 +339,8 @@ impl Inbound {
         });
         let is_new = publish.qos == QoS::ExactlyOnce && !publish.dup && !repeated;
         if let Some(id) = publish.packet_id.filter(|_| self.prepends_pubrel && is_new) {
-            // A PUBLISH of an earlier connection may have reached the log late and marked this id
-            // as in use. Release the id, so that the new message is not dropped as a duplicate.
+            // A PUBLISH of an earlier connection may have reached the log late and marked this ID
+            // as in use. Release the ID, so that the new message is not dropped as a duplicate.
             batch.push_release(id);
         }
         if publish.retain {
@@ -389,7 +389,7 @@ impl Inbound {
         self.current().acks.push(OutgoingAck { kind: AckKind::Pubcomp, id, reason });
     }
 
-    /// Adds a PUBREL record, after which the dispatcher accepts a new message with this packet id.
+    /// Adds a PUBREL record, after which the dispatcher accepts a new message with this packet ID.
     fn add_release_to_batch(&mut self, id: PacketId) {
         let current = self.current.get_or_insert_default();
         let batch = current.batch.get_or_insert_with(|| {

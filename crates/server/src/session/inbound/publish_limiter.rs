@@ -63,7 +63,7 @@ impl PublishLimiter {
         Self { key, waiting: None, fan_outs: None, exempt_resends: resends }
     }
 
-    /// Checks the current packet. `is_repeated` means that its packet id belongs to an open QoS 2
+    /// Checks the current packet. `is_repeated` means that its packet ID belongs to an open QoS 2
     /// exchange, so the log may already contain the message.
     pub fn check(
         &mut self,

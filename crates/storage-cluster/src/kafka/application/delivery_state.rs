@@ -35,7 +35,7 @@ pub(super) struct DeliveryState {
     acked: SeqSet,
     /// Sequence numbers whose PUBREC has arrived.
     received: BTreeSet<u64>,
-    /// The packet ids that are reserved for messages from `acked_below` on.
+    /// The packet IDs that are reserved for messages from `acked_below` on.
     id_ranges: VecDeque<PacketIdRange>,
     /// The send position: the connection has sent the messages below this sequence number. For an
     /// integration, this is the position that [`Self::move_to`] last set.
@@ -208,7 +208,7 @@ impl DeliveryState {
         self.remove_old_marks();
     }
 
-    /// Removes the acknowledgements, packet id ranges and PUBREC marks below `acked_below`.
+    /// Removes the acknowledgements, packet ID ranges and PUBREC marks below `acked_below`.
     fn remove_old_marks(&mut self) {
         let acked_below = self.acked_below;
         self.acked.remove_below(acked_below);

@@ -1,7 +1,7 @@
 //! The log of one APPLICATION client or shared group: a Kafka topic with its messages.
 //!
 //! The log keeps the client's delivery state in memory and saves it in Redis. Acknowledgements are
-//! collected, and saved once per `SAVE_INTERVAL`. Received PUBRECs, reserved packet ids and
+//! collected, and saved once per `SAVE_INTERVAL`. Received PUBRECs, reserved packet IDs and
 //! removals are saved at once, because the caller waits for them.
 
 use std::collections::VecDeque;

@@ -58,7 +58,7 @@ const APPLICATION_SHARD: usize = usize::MAX;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 // Parts of topic names. Kafka allows at most 249 characters for the whole name.
-/// Longer client ids are hashed.
+/// Longer client IDs are hashed.
 const MAX_PLAIN_CLIENT_ID_LEN: usize = 128;
 const CLIENT_DIGEST_BYTES: usize = 32;
 const MAX_READABLE_FILTER_LEN: usize = 64;
@@ -345,7 +345,7 @@ impl Inner {
     }
 }
 
-/// The part of a topic's name that identifies a client. As in TBMQ (another MQTT broker), an id
+/// The part of a topic's name that identifies a client. As in TBMQ (another MQTT broker), an ID
 /// with characters other than letters and digits is hashed.
 fn client_topic_part(client_id: &str) -> String {
     let has_valid_length = (1..=MAX_PLAIN_CLIENT_ID_LEN).contains(&client_id.len());

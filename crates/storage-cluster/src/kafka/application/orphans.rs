@@ -43,7 +43,7 @@ impl TopicPrefixes {
         let (owner, incarnation) = split_name(topic, &self.clients)?;
         // TBMQ, another MQTT broker with the same topic prefixes, names the topic of a shared group
         // `<prefix>.shared.<filter>`. If the filter is a number, this looks like Sluice's topic for
-        // a client with the id "shared".
+        // a client with the ID "shared".
         let is_client = owner != "shared" && owner.bytes().all(|byte| byte.is_ascii_alphanumeric());
         is_client.then_some(ParsedTopic::Client(owner, incarnation))
     }
@@ -114,7 +114,7 @@ impl KafkaApplicationTopics {
     /// Deletes an orphaned topic, and the delivery state of its client.
     async fn delete_topic(&self, topic: String) -> Result<(), StorageError> {
         if let Some(ParsedTopic::Client(owner, incarnation)) = self.prefixes().parse(&topic) {
-            // If the topic name contains a hash instead of the client id, the delivery state cannot
+            // If the topic name contains a hash instead of the client ID, the delivery state cannot
             // be found. It then stays in Redis, where it takes about a hundred bytes.
             let queue = QueueKey::Application(ClientId::new(owner));
             // Redis refuses a change with an outdated epoch, so use the highest one.
