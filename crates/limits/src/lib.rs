@@ -29,7 +29,7 @@
 //!
 //! *Delayed messages* are QoS 1 and 2 messages that wait in memory for a client without a durable
 //! queue. They may exceed the high-water mark, by up to [`DEFAULT_DELAYED_BYTES`] per client and
-//! [`DEFAULT_DELAYED_TOTAL_BYTES`] in total.
+//! [`DEFAULT_DELAYED_TOTAL_BYTES`] in total. The worst case above does not include this excess.
 //!
 //! # Rates
 //!

@@ -404,8 +404,8 @@ impl Dispatcher {
         self.session_handles.by_client(queue.client()?.as_str())
     }
 
-    /// Whether `copy` is still the retained message of its topic. A copy can have a later time of
-    /// receipt than its original.
+    /// Whether `copy` is still the retained message of its topic. The times of receipt are not
+    /// compared, because that of a copy can be later than that of its original.
     fn is_newest_retained(&self, copy: &MessageRef) -> bool {
         let view = copy.view();
         self.retained.get(view.topic).is_some_and(|newest| {

@@ -27,10 +27,10 @@ use super::unacknowledged_without_queue::UnacknowledgedWithoutQueue;
 
 /// The value of [`BacklogState::end`] while an append is in progress.
 const APPENDING: u64 = u64::MAX;
-/// The first byte of a [`StoredDispatcherState`]. Earlier releases stored only the state of the
+/// The first byte of a [`StoredDispatcherState`]. Earlier builds stored only the state of the
 /// deduplicator, which begins with a different byte.
 const STATE: u8 = 0x80;
-/// The first byte of a [`StateWithMessages`] without [`Sources`]. Only earlier releases store this.
+/// The first byte of a [`StateWithMessages`] without [`Sources`]. Only earlier builds store this.
 const STATE_WITH_MESSAGES: u8 = 0x81;
 /// The first byte of a [`StateWithMessages`] that is followed by [`Sources`].
 const STATE_WITH_SOURCES: u8 = 0x82;

@@ -268,7 +268,7 @@ impl Dispatcher {
     }
 
     /// The number of messages that a member has not acknowledged, including those that it gets from
-    /// this batch. Returns `None` if it is connected to another node.
+    /// this batch. Returns `None` if it is offline or connected to another node.
     fn member_load(&self, member: HandleId, matches: &MatchedCopies) -> Option<u64> {
         let handle = self.session_handles.by_id(member)?;
         let session = handle.snapshot();

@@ -502,8 +502,8 @@ impl Queues {
         self.apply_delta(key, delta);
     }
 
-    /// Marks all messages below `position` as sent. Returns whether the next checkpoint must start
-    /// early, as in [`Self::ack`].
+    /// Marks all messages below the sequence number `position` as sent. Returns whether the next
+    /// checkpoint must start early, as in [`Self::ack`].
     pub(super) fn set_position(
         &self,
         key: &QueueKey,

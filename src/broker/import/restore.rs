@@ -85,7 +85,7 @@ pub fn restore_cluster(
             ensure_empty(&stores)?;
         }
         let mut writer = ImportWriter::new(config, stores.clone());
-        // Cluster backups of earlier releases contain no sessions and no queues.
+        // Cluster backups of earlier builds contain no sessions and no queues.
         if !has_sessions {
             writer.process_log().await?;
             return replace_tables(&mut writer, &stores, &NON_SESSION_TABLES, loaded.rows).await;

@@ -67,12 +67,12 @@ pub(super) struct SessionRow {
     /// In a cluster: a command that an administrator has sent from another node.
     pub(super) command: Option<SessionCommand>,
     /// The authenticated identity, such as a user name, that owns the session. This field must stay
-    /// the last one, because rows written by earlier releases do not have it.
+    /// the last one, because rows written by earlier builds do not have it.
     #[serde(deserialize_with = "missing_as_none")]
     pub(super) owner: Option<Arc<str>>,
 }
 
-/// Reads the last field, which is missing in rows of earlier releases.
+/// Reads the last field, which is missing in rows of earlier builds.
 fn missing_as_none<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Arc<str>>, D::Error> {
     Ok(Option::deserialize(from).unwrap_or_default())
 }
@@ -235,7 +235,7 @@ impl SessionRow {
     }
 
     /// Makes the claim conditional: it takes effect only if the session has no claim newer than
-    /// `epoch`. `None` means that this node knows of no session. Claims written by earlier releases
+    /// `epoch`. `None` means that this node knows of no session. Claims written by earlier builds
     /// are unconditional.
     pub(super) fn expecting(mut self, epoch: Option<u64>) -> Self {
         self.epoch = epoch.unwrap_or(NO_SESSION);
@@ -746,7 +746,7 @@ mod tests {
         let stored = row.row(&ClientId::new("c")).value.expect("not a tombstone");
         assert_eq!(SessionRow::decode(&stored).expect("the row is valid"), row);
         assert_eq!(row.version(), version);
-        // Rows of earlier releases end before the field `owner`.
+        // Rows of earlier builds end before the field `owner`.
         let earlier = SessionRow::decode(&stored[..stored.len() - 1]);
         assert_eq!(earlier.expect("the row is valid"), row);
         let owned = row.owned_by(Some("user:u".into()));

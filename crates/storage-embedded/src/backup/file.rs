@@ -21,7 +21,7 @@ use bytes::BufMut;
 use sluice_storage::{DataFormat, FieldReader, StorageError};
 
 const MAGIC: [u8; 8] = *b"SluiceBk";
-/// The version that single nodes write. Earlier releases also used it for cluster backups, which
+/// The version that single nodes write. Earlier builds also used it for cluster backups, which
 /// contained no sessions.
 pub(super) const FIRST_VERSION: u32 = 1;
 /// The version that clusters write. It adds their sessions and queues.

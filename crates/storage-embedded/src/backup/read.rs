@@ -71,7 +71,7 @@ impl<R: Read> BackupReader<R> {
         &self.info
     }
 
-    /// Whether this is a cluster backup that includes sessions. Earlier releases omitted them.
+    /// Whether this is a cluster backup that includes sessions. Earlier builds omitted them.
     pub fn has_cluster_sessions(&self) -> bool {
         self.blocks.version > FIRST_VERSION
     }
