@@ -173,14 +173,15 @@ impl Decisions {
         self.moves.is_first(hash ^ received_at_ms, moved_from.seq)
     }
 
-    /// Like [`Self::is_first_move`], for a [return](MovedFrom::returned) at `position`.
+    /// Like [`Self::is_first_move`], for the record at `position`, in which a member without a
+    /// durable queue [returns](MovedFrom::returned) a message to its group.
     pub(super) fn is_first_return(&mut self, source: &GroupDecision, position: Position) -> bool {
-        // Called only for its side effect: a recovered duplicate is no longer expected.
+        // Called only for its side effect: it updates `possible_duplicates`.
         self.is_first(source, position);
         self.moves.is_first(return_hash(source), u64::from(source.index))
     }
 
-    /// Whether the dispatcher has recently read a return of this message.
+    /// Whether the dispatcher has recently read a record that returns this message to its group.
     pub(super) fn was_returned(&self, source: &GroupDecision) -> bool {
         self.moves.contains(return_hash(source), u64::from(source.index))
     }

@@ -302,7 +302,8 @@ async fn a_returning_node_replaces_its_outdated_commit() {
     fixture.stop().await;
 }
 
-/// The table writer deletes the commit of a former member, possibly just as that node returns.
+/// The node that writes the table topics also deletes the commits of former members. If such a
+/// member is just joining again, this can delete the commit that it wrote at startup.
 #[tokio::test]
 async fn a_deleted_start_commit_is_written_again() {
     let fixture = Fixture::new().await;
