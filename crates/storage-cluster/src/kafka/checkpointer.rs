@@ -272,15 +272,8 @@ impl KafkaCheckpointer {
         loop {
             let _writing = tables.write_lock.lock();
             let unwritten = tables.unwritten.lock();
-            let immediate: Vec<_> =
-                unwritten.immediate.iter().take(ROWS_PER_WRITE).cloned().collect();
-            let after_commit: Vec<_> = unwritten
-                .after_commit
-                .iter()
-                .take_while(|(position, _)| *position < oldest_commit)
-                .take(ROWS_PER_WRITE)
-                .cloned()
-                .collect();
+            let immediate = next_rows(&unwritten.immediate, u64::MAX);
+            let after_commit = next_rows(&unwritten.after_commit, oldest_commit);
             drop(unwritten);
             if immediate.is_empty() && after_commit.is_empty() {
                 return Ok(());
@@ -419,6 +412,12 @@ impl KafkaCheckpointer {
             tracing::info!(topic = self.log_topic, %error, "cannot delete old records, will retry");
         }
     }
+}
+
+/// The rows for the next write: the oldest ones whose positions are less than `below`.
+fn next_rows(rows: &VecDeque<(u64, Row)>, below: u64) -> Vec<(u64, Row)> {
+    let ready = rows.iter().take_while(|(position, _)| *position < below);
+    ready.take(ROWS_PER_WRITE).cloned().collect()
 }
 
 /// The key of a node's commit in the state topic.
