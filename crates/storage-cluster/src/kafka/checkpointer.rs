@@ -429,3 +429,29 @@ fn commit_key(settings: &KafkaSettings, node: &str) -> Bytes {
 pub(super) fn commit_key_prefix(settings: &KafkaSettings) -> String {
     format!("commit/{}/{}/0/", settings.consumer_name, settings.config.topics.log.name)
 }
+
+#[cfg(test)]
+mod tests {
+    use sluice_storage::Table;
+
+    use super::*;
+
+    /// How many of 5000 rows with values of this size go into the first write.
+    fn rows_in_write(value_bytes: usize, below: u64) -> usize {
+        let value = Some(Bytes::from(vec![0_u8; value_bytes]));
+        let row = Row { table: Table::Retained, key: Bytes::from("key"), value };
+        let rows: VecDeque<_> = (0..5000).map(|position| (position, row.clone())).collect();
+        let next = next_rows(&rows, below);
+        assert!(next.iter().map(|(position, _)| *position).eq(0..next.len() as u64));
+        next.len()
+    }
+
+    /// INV-5.
+    #[test]
+    fn large_rows_make_table_writes_shorter() {
+        assert_eq!(rows_in_write(100, u64::MAX), ROWS_PER_WRITE);
+        assert_eq!(rows_in_write(100, 7), 7);
+        assert_eq!(rows_in_write(1 << 20, u64::MAX), 16);
+        assert_eq!(rows_in_write(20 << 20, u64::MAX), 1);
+    }
+}
