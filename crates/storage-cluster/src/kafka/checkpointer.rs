@@ -27,7 +27,10 @@ use super::{KafkaSettings, position};
 /// `LARGE_STATE_INTERVAL`.
 const LARGE_STATE_BYTES: usize = 4096;
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(200);
+/// A write takes rows from each of the two queues until it reaches either of these limits. It must
+/// complete within the row producer's timeout.
 const ROWS_PER_WRITE: usize = 4096;
+const BYTES_PER_WRITE: usize = 16 << 20;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a new table writer checks whether it has caught up with the log.
@@ -416,8 +419,16 @@ impl KafkaCheckpointer {
 
 /// The rows for the next write: the oldest ones whose positions are less than `below`.
 fn next_rows(rows: &VecDeque<(u64, Row)>, below: u64) -> Vec<(u64, Row)> {
-    let ready = rows.iter().take_while(|(position, _)| *position < below);
-    ready.take(ROWS_PER_WRITE).cloned().collect()
+    let mut next = Vec::new();
+    let mut bytes = 0;
+    for (position, row) in rows.iter().take(ROWS_PER_WRITE) {
+        if *position >= below || bytes >= BYTES_PER_WRITE {
+            break;
+        }
+        bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
+        next.push((*position, row.clone()));
+    }
+    next
 }
 
 /// The key of a node's commit in the state topic.
