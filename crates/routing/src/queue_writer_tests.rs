@@ -141,6 +141,18 @@ fn copy_for(queue: QueueKey, offset: u64, incarnation: u64) -> QueueWrite {
     QueueWrite { append, handle: None, live: true, removals: Removals::new() }
 }
 
+/// A write of one message of 1 MiB for each of these log offsets.
+fn large_write(queue: &QueueKey, offsets: impl IntoIterator<Item = u64>) -> QueueWrite {
+    let message = MessageRef::new(batch(&"m".repeat(1 << 20)), 0);
+    let entry = |offset| {
+        let small = copy_for(queue.clone(), offset, 1).append.entries.remove(0);
+        QueueEntry { message: message.clone(), ..small }
+    };
+    let mut write = copy_for(queue.clone(), 0, 1);
+    write.append.entries = offsets.into_iter().map(entry).collect();
+    write
+}
+
 async fn writer(memory: &Memory) -> (Arc<QueueWriter>, Dispatcher, Arc<SlowQueues>) {
     let stores = memory.stores();
     for name in ["a", "b", "c"] {
@@ -184,6 +196,51 @@ async fn messages_are_batched_while_a_write_is_in_progress() {
     assert_eq!(writer.age(), Duration::ZERO);
     let page = slow.read(&client("b"), 1, 0, 99, 1 << 20).await.unwrap();
     assert_eq!(page.messages.len(), 9);
+}
+
+/// INV-5: after a take-over, one write contains all the copies that were kept for a queue.
+#[tokio::test(start_paused = true)]
+async fn a_large_write_is_stored_in_parts() {
+    let memory = Memory::new(MemoryConfig::default());
+    let (writer, dispatcher, slow) = writer(&memory).await;
+    slow.permits[1].add_permits(99);
+    let queue = client("b");
+    // The second round is a replay, which must add nothing.
+    for _ in 0..2 {
+        writer.push(&dispatcher, vec![large_write(&queue, 1..=10)]).await;
+        writer.wait_stored(&queue).await;
+        assert_eq!(std::mem::take(&mut *slow.writes.lock()), [4, 4, 2]);
+        assert_eq!(slow.depth(&queue), 10);
+    }
+}
+
+/// The queue would skip the copies in the second part as duplicates.
+#[tokio::test(start_paused = true)]
+async fn copies_of_one_message_stay_in_one_part() {
+    let memory = Memory::new(MemoryConfig::default());
+    let (writer, dispatcher, slow) = writer(&memory).await;
+    slow.permits[1].add_permits(99);
+    writer.push(&dispatcher, vec![large_write(&client("b"), [1, 2, 3, 4, 4, 5])]).await;
+    writer.wait_stored(&client("b")).await;
+    assert_eq!(*slow.writes.lock(), [5, 1]);
+}
+
+/// INV-5: one large message for many APPLICATION clients must fit into the producer's buffer.
+#[tokio::test(start_paused = true)]
+async fn large_messages_make_requests_shorter() {
+    let memory = Memory::new(MemoryConfig::default());
+    let (writer, dispatcher, slow) = writer(&memory).await;
+    slow.permits[1].add_permits(99);
+    let mut writes = Vec::new();
+    for number in 0..20 {
+        let queue = QueueKey::Application(ClientId::new(&format!("q{number}")));
+        slow.queues.open(&queue, 1).await.unwrap();
+        writes.push(large_write(&queue, [1]));
+    }
+    writer.push(&dispatcher, writes).await;
+    writer.mark_routed(&dispatcher.progress, 2);
+    dispatcher.progress.wait_stored(2).await;
+    assert_eq!(*slow.writes.lock(), [16, 4]);
 }
 
 #[tokio::test(start_paused = true)]
