@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_limits::QUEUE_WRITER_BYTES;
-use sluice_storage::{Batch, QueueEntry, QueueKey, StorageError};
+use sluice_storage::{Batch, QueueAppend, QueueEntry, QueueKey, StorageError};
 use sluice_telemetry::{Throttle, metrics, task};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -27,15 +27,19 @@ use super::deliver::QueueWrite;
 use super::dispatcher::Dispatcher;
 use super::progress::Progress;
 
-/// A request is full once it reaches either of these two limits. They keep the duration of a
-/// request to a few milliseconds. A *copy* is one message for one queue.
+/// A request is full once it reaches one of these limits. They keep it short, and within the buffer
+/// of the Kafka producer. A *copy* is one message for one queue.
 const MAX_QUEUES_PER_REQUEST: usize = 512;
 const MAX_COPIES_PER_REQUEST: usize = 4096;
+const MAX_BYTES_PER_REQUEST: usize = 16 << 20;
 /// Writes to one queue are merged up to this many copies, because Redis runs nothing else during an
-/// append. A single larger write is not split.
+/// append.
 const MAX_COPIES_PER_QUEUE: usize = 512;
 /// A request to Kafka takes several times as long as one to Redis, so more copies are merged.
 const MAX_COPIES_PER_APPLICATION_QUEUE: usize = 2048;
+/// Writes to one queue are merged up to this size, and larger ones are split. An append must
+/// complete within one read timeout of Redis.
+const MAX_BYTES_PER_QUEUE: usize = 4 << 20;
 /// The buffer limit while the store is available. It is enough to keep the store busy, and more
 /// would only add latency.
 const NORMAL_BUFFER_BYTES: usize = 4 << 20;
@@ -101,6 +105,7 @@ struct ShardRequest {
     /// For each write, the numbers of the batches that it contains.
     batches: Vec<Vec<u64>>,
     copies: usize,
+    bytes: usize,
 }
 
 impl QueueWriter {
@@ -123,6 +128,7 @@ impl QueueWriter {
             }
             space_available.await;
         }
+        let writes = split_large(writes);
         let bytes = memory_used(writes.iter().flat_map(|write| &write.append.entries));
         let mut state = self.state.lock();
         let number = state.first_number + state.batches.len() as u64;
@@ -273,11 +279,13 @@ impl WriterState {
         let queues = self.shards.get_mut(&shard)?;
         while request.writes.len() < MAX_QUEUES_PER_REQUEST
             && request.copies < MAX_COPIES_PER_REQUEST
+            && request.bytes < MAX_BYTES_PER_REQUEST
         {
             let Some(queue) = queues.pop_front() else { break };
             let Some(pending) = self.queues.get_mut(&queue) else { continue };
             if let Some((write, batches)) = pending.take_merged() {
                 request.copies += write.append.entries.len();
+                request.bytes += write_bytes(&write.append.entries);
                 request.writes.push(write);
                 request.batches.push(batches);
             }
@@ -331,9 +339,11 @@ impl PendingWrites {
             true => MAX_COPIES_PER_APPLICATION_QUEUE,
             false => MAX_COPIES_PER_QUEUE,
         };
-        let fits = |write: &QueueWrite, next: &QueueWrite| {
+        let mut bytes = write_bytes(&write.append.entries);
+        let mut fits = |write: &QueueWrite, next: &QueueWrite| {
+            bytes += write_bytes(&next.append.entries);
             let copies = write.append.entries.len() + next.append.entries.len();
-            copies <= max_copies && write.can_merge(next)
+            copies <= max_copies && bytes <= MAX_BYTES_PER_QUEUE && write.can_merge(next)
         };
         while let Some((number, next)) = self.writes.pop_front_if(|next| fits(&write, &next.1)) {
             write.append.entries.extend(next.append.entries);
@@ -343,6 +353,40 @@ impl PendingWrites {
         self.write_in_progress = true;
         Some((write, batches))
     }
+}
+
+/// Splits writes into parts of about [`MAX_BYTES_PER_QUEUE`]. The last part keeps the removals,
+/// because they must wait until all copies are stored.
+fn split_large(writes: Vec<QueueWrite>) -> Vec<QueueWrite> {
+    let mut parts = Vec::with_capacity(writes.len());
+    for mut write in writes {
+        if write_bytes(&write.append.entries) > MAX_BYTES_PER_QUEUE {
+            let all = std::mem::take(&mut write.append.entries);
+            let mut bytes = 0;
+            // Copies of one message stay together, or the queue would skip some as duplicates.
+            for copies in all.chunk_by(|a, b| a.source == b.source) {
+                if bytes >= MAX_BYTES_PER_QUEUE {
+                    let entries = std::mem::take(&mut write.append.entries);
+                    let append = QueueAppend { entries, ..write.append.clone() };
+                    let handle = write.handle.clone();
+                    let live = write.live;
+                    parts.push(QueueWrite { append, handle, live, removals: Vec::new() });
+                    bytes = 0;
+                }
+                bytes += write_bytes(copies);
+                write.append.entries.extend_from_slice(copies);
+            }
+        }
+        parts.push(write);
+    }
+    parts
+}
+
+/// The estimated size of these copies in a request, where each contains its message.
+fn write_bytes(copies: &[QueueEntry]) -> usize {
+    let message_bytes =
+        |copy: &QueueEntry| copy.message.batch().message_bytes(copy.message.index());
+    copies.iter().map(|copy| message_bytes(copy) + COPY_OVERHEAD_BYTES).sum()
 }
 
 /// Memory used by these copies. A copy keeps its whole batch in memory; copies of one batch share
