@@ -18,7 +18,7 @@ use sluice_storage::{
     Kind, LogBatch, LogItem, MessageRef, MessageView, Peers, Position, Publisher, QueueKey, Row,
     Stores, Table, TableObserver, retained_row,
 };
-use sluice_storage_testing::{Memory, MemoryConfig};
+use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
 use super::decisions::Decisions;
 use super::dispatcher::ranges_by_kind;
@@ -152,6 +152,33 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     let found: Vec<String> =
         page.messages.iter().map(|entry| text(entry.message.view().payload)).collect();
     assert_eq!(found, payloads);
+}
+
+/// Under load, the records that name a group's members alternate with new messages in the log. If
+/// the dispatcher waited for the log after each of them, it would fall further and further behind.
+#[tokio::test(start_paused = true)]
+async fn the_picks_of_a_batch_are_appended_together() {
+    let memory = Memory::new(MemoryConfig::default());
+    let stores = memory.stores();
+    let dispatcher = Dispatcher::for_test(&stores);
+    let member = ClientId::new("member");
+    let session =
+        SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+    dispatcher.session_handles.ensure(&member).set(session);
+    subscribe(&dispatcher.subscriptions, &member, "$share/g/t", QoS::AtLeastOnce);
+    for _ in 0..500 {
+        append(&stores, "for the group");
+        append_addressed(&stores, &QueueKey::Device(ClientId::new("other")), "addressed");
+    }
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    memory.set_faults(Faults { delay: Duration::from_millis(20), ..Faults::default() });
+
+    let (end, progress) = (stores.log.end(0), Arc::clone(&dispatcher.progress));
+    let task = dispatcher.start(stores.log.consumer(0).1, Vec::new());
+    let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
+    routed.await.expect("500 appends of 10 ms on average are not made one after another");
+    assert!(stores.log.end(0).offset >= end.offset + 500, "every pick is in the log");
+    task.abort();
 }
 
 /// A socket that accepts everything, and counts the bytes.
