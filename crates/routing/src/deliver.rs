@@ -47,6 +47,15 @@ impl QueueWrite {
     }
 }
 
+/// Log records that say which member or backlog gets each message of a shared group. The picks take
+/// effect when the dispatcher reads these records.
+#[derive(Default)]
+pub(super) struct Picks {
+    appends: Vec<AddressedAppend>,
+    /// The backlogs that some of the records are addressed to.
+    backlogs: Vec<QueueKey>,
+}
+
 /// A recipient whose copies are delivered by a parallel job. It has no shared-group copies.
 struct ParallelRecipient {
     /// Its index in the matched copies.
@@ -64,20 +73,22 @@ impl Dispatcher {
     ///
     /// Copies for a durable queue go through `queue_writes` and `enqueue`, and all others through
     /// `offer_unqueued`. For a large fan-out, `deliver_in_parallel` does both. The rest of this
-    /// function is for rate limits and shared groups.
+    /// function is for rate limits and shared groups. The caller must pass `picks` to
+    /// [`Self::append_picks`] before it reports the batch as routed.
     pub(super) async fn deliver(
         &self,
         batch: &Arc<LogBatch>,
         range: Range<usize>,
         matches: &Arc<MatchedCopies>,
         decisions: &mut Decisions,
+        picks: &mut Picks,
     ) {
         let started = Instant::now();
         let mut admission = self.admit_to_queues(batch, &range, matches).await;
         let mut tokens = self.reserve_tokens(matches).await;
         let AddressedWork { mut writes, mut returned } =
             self.addressed_copies(batch, range, decisions);
-        let mut appends = self.backlog_appends(batch, &matches.backlogged);
+        self.add_backlog_picks(batch, &matches.backlogged, picks);
         // Shared-group copies whose recipient has disconnected, or whose session has ended.
         let mut undelivered = Vec::new();
         // Throughput tokens cannot be shared between threads, so a quota rules out parallel
@@ -111,7 +122,7 @@ impl Dispatcher {
             if session.persistent && !session.application && !self.is_remote(&handle) {
                 copies = admission.filter(batch, &handle, &recipient.copies, decisions);
             }
-            appends.extend(self.member_appends(batch, &handle, &session, &copies));
+            picks.appends.extend(self.member_appends(batch, &handle, &session, &copies));
             writes.extend(self.queue_writes(batch, &handle, &session, &copies));
             if recipient.has_group_copies
                 && !session.persistent
@@ -155,13 +166,15 @@ impl Dispatcher {
             returned.extend(self.enqueue(writes).await);
         }
         self.return_to_groups(&returned).await;
-        let undelivered = self.to_backlogs(undelivered);
-        appends.extend(self.backlog_appends(batch, &undelivered));
-        if !appends.is_empty() {
-            let last = append_all(&*self.log, &appends, Some(decisions)).await;
-            for message in matches.backlogged.iter().chain(&undelivered) {
-                self.backlogs.append_finished(message.backlog.name(), last.offset + 1);
-            }
+        self.add_backlog_picks(batch, &self.to_backlogs(undelivered), picks);
+    }
+
+    /// Appends the picks to the log, and waits until they are stored. This takes a disk sync or a
+    /// round trip to Kafka, so the dispatcher does it only once per batch.
+    pub(super) async fn append_picks(&self, picks: Picks, decisions: &mut Decisions) {
+        let last = append_all(&*self.log, &picks.appends, Some(decisions)).await;
+        for backlog in &picks.backlogs {
+            self.backlogs.append_finished(backlog.name(), last.offset + 1);
         }
     }
 
@@ -564,31 +577,31 @@ impl Dispatcher {
         entries
     }
 
-    /// Creates the log appends that add these messages to their groups' backlogs, one for each
+    /// Creates the log records that add these messages to their groups' backlogs, one for each
     /// group and item of the batch.
-    fn backlog_appends(
+    fn add_backlog_picks(
         &self,
         batch: &LogBatch,
         messages: &[BackloggedMessage],
-    ) -> Vec<AddressedAppend> {
+        picks: &mut Picks,
+    ) {
         let mut messages: Vec<&BackloggedMessage> = messages.iter().collect();
         messages.sort_by_key(|message| (message.group, message.item));
-        let by_item = messages.chunk_by(|a, b| (a.group, a.item) == (b.group, b.item));
-        by_item
-            .map(|messages| {
-                let (position, publishes) = publishes_at(batch, messages[0].item);
-                let indices: Vec<usize> = messages.iter().map(|message| message.index).collect();
-                let copies = messages.iter().map(|message| {
-                    let source = MessageRef::new(Arc::clone(publishes), message.index);
-                    let group = message.group;
-                    let index = message.index as u32;
-                    let decision = GroupDecision { position, index, group };
-                    self.backlog_copy(&source, CopyOrigin::Decided(decision))
-                });
-                let to = Destination::backlog(messages[0].backlog.clone());
-                AddressedAppend::new(to, publishes, &indices, copies.collect())
-            })
-            .collect()
+        for messages in messages.chunk_by(|a, b| (a.group, a.item) == (b.group, b.item)) {
+            let (position, publishes) = publishes_at(batch, messages[0].item);
+            let indices: Vec<usize> = messages.iter().map(|message| message.index).collect();
+            let copies = messages.iter().map(|message| {
+                let source = MessageRef::new(Arc::clone(publishes), message.index);
+                let group = message.group;
+                let index = message.index as u32;
+                let decision = GroupDecision { position, index, group };
+                self.backlog_copy(&source, CopyOrigin::Decided(decision))
+            });
+            let backlog = &messages[0].backlog;
+            let to = Destination::backlog(backlog.clone());
+            picks.appends.push(AddressedAppend::new(to, publishes, &indices, copies.collect()));
+            picks.backlogs.push(backlog.clone());
+        }
     }
 
     /// Creates appends for the copies that this recipient gets as a member of shared groups. In a

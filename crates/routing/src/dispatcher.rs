@@ -19,6 +19,7 @@ use super::cluster::ClusterRouting;
 use super::commits::PendingCommits;
 use super::decisions::Decisions;
 use super::dedup::Deduplicator;
+use super::deliver::Picks;
 use super::group_backlogs::GroupBacklogs;
 use super::live_messages::LiveMessages;
 use super::matched_copies::{MatchedCopies, MessageCopy};
@@ -119,6 +120,7 @@ impl Dispatcher {
             };
             let started = Instant::now();
             let mut messages = 0;
+            let mut picks = Picks::default();
             // In a cluster, this node may have taken over sessions from other nodes, or messages
             // for which a shared group member has yet to be picked.
             if let Some(cluster) = &self.cluster {
@@ -131,7 +133,8 @@ impl Dispatcher {
                     let picked =
                         self.take_over_picks(taken_over.picks, incarnation, found, &decisions);
                     let all = 0..picked.items.len();
-                    self.deliver(&Arc::new(picked), all, &matches, &mut decisions).await;
+                    self.deliver(&Arc::new(picked), all, &matches, &mut decisions, &mut picks)
+                        .await;
                 }
             }
             for range in ranges_by_kind(&batch) {
@@ -140,8 +143,9 @@ impl Dispatcher {
                 let found = Arc::make_mut(&mut matches);
                 messages += self.match_batch(&batch, items, found, &decisions, &mut matching).await;
                 metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
-                self.deliver(&batch, range, &matches, &mut decisions).await;
+                self.deliver(&batch, range, &matches, &mut decisions, &mut picks).await;
             }
+            self.append_picks(picks, &mut decisions).await;
             fail_point::hit("batch.dispatched");
             routed_end = Some(batch.end);
             consumer.routed(batch.end);

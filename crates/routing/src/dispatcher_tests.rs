@@ -21,6 +21,7 @@ use sluice_storage::{
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
 use super::decisions::Decisions;
+use super::deliver::Picks;
 use super::dispatcher::ranges_by_kind;
 use super::matched_copies::{MatchedCopies, MessageCopy};
 use super::parallel_matching::MatchingState;
@@ -245,7 +246,7 @@ async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
     connect(&dispatcher, &new, &socket);
     let reused = dispatcher.session_handles.by_client("new").expect("the client is connected");
     assert_eq!(reused.id(), handle.id());
-    dispatcher.deliver(&log, 0..1, &matches, &mut decisions).await;
+    dispatcher.deliver(&log, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
     assert_eq!(socket.0.load(Ordering::Relaxed), 0, "bytes sent to the new session");
 }
 
@@ -321,7 +322,7 @@ async fn steady_qos0_delivery_allocates_nothing() {
     let mut route = async |rounds| {
         for range in (0..rounds).flat_map(|_| ranges_by_kind(&log)) {
             dispatcher.match_messages(&log, range.clone(), Arc::make_mut(&mut matches), &decisions);
-            dispatcher.deliver(&log, range, &matches, &mut decisions).await;
+            dispatcher.deliver(&log, range, &matches, &mut decisions, &mut Picks::default()).await;
         }
     };
     route(10).await;
@@ -405,7 +406,9 @@ async fn copies_of_a_large_message_for_two_groups_get_separate_records() {
     let end = Position::default();
     let items = vec![(end, LogItem::Publishes(message))];
     let read = Arc::new(LogBatch { incarnation: 1, changes: Vec::new(), items, end });
-    dispatcher.deliver(&read, 0..1, &Arc::new(matches), &mut Decisions::default()).await;
+    let (mut decisions, mut picks) = (Decisions::default(), Picks::default());
+    dispatcher.deliver(&read, 0..1, &Arc::new(matches), &mut decisions, &mut picks).await;
+    dispatcher.append_picks(picks, &mut decisions).await;
 
     let mut copies_per_record = Vec::new();
     while copies_per_record.iter().sum::<usize>() < 2 {

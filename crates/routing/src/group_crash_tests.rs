@@ -15,6 +15,7 @@ use sluice_storage_testing::{Memory, MemoryConfig};
 use super::addressed_append::{AddressedAppend, Destination};
 use super::addressed_copies::NO_QUEUE;
 use super::decisions::Decisions;
+use super::deliver::Picks;
 use super::dispatcher::ranges_by_kind;
 use super::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
 use super::matched_copies::MatchedCopies;
@@ -63,11 +64,15 @@ impl Node {
         let mut matches = Arc::<MatchedCopies>::default();
         while self.routed < self.dispatcher.log.end(0) {
             let read = Arc::new(self.consumer.next().await.expect("the log is readable"));
+            let mut picks = Picks::default();
             for range in ranges_by_kind(&read) {
                 let found = Arc::make_mut(&mut matches);
                 self.dispatcher.match_messages(&read, range.clone(), found, &self.decisions);
-                self.dispatcher.deliver(&read, range, &matches, &mut self.decisions).await;
+                self.dispatcher
+                    .deliver(&read, range, &matches, &mut self.decisions, &mut picks)
+                    .await;
             }
+            self.dispatcher.append_picks(picks, &mut self.decisions).await;
             self.decisions.routed_below(read.end);
             self.routed = read.end;
         }

@@ -15,6 +15,7 @@ use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
 use super::addressed_append::{AddressedAppend, Destination};
 use super::decisions::Decisions;
+use super::deliver::Picks;
 use super::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
 use super::matched_copies::MatchedCopies;
 use super::{Dispatcher, GroupBacklogs, GroupRedelivery, MemberQueue};
@@ -154,7 +155,7 @@ async fn a_move_repeated_after_the_commit_is_ignored_after_a_restart() {
     let repeated = dispatcher.backlogs.move_appends.append(&*stores.log, &moves).await;
     let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
     dispatcher.match_messages(&first, 0..1, Arc::make_mut(&mut matches), &decisions);
-    dispatcher.deliver(&first, 0..1, &matches, &mut decisions).await;
+    dispatcher.deliver(&first, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
     decisions.routed_below(first.end);
     consumer.commit(first.end, &mut || dispatcher.backlogs.encode(&dispatcher.dedup, &decisions));
     assert_eq!(stores.queues.depth(&member), 1, "the first record moves the message");
