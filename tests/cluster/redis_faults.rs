@@ -6,8 +6,9 @@ use std::time::Duration;
 use sluice_storage::{Appended, QueueKey, StorageError, Window};
 use sluice_storage_cluster::{Redis, RedisAddress, RedisKind, RedisSettings, RedisTls};
 use sluice_storage_testing::contract::AppendOutcomes;
+use tokio::task::JoinSet;
 
-use crate::redis_helpers::{all, client, copy, id_range, retry, texts, wait_until};
+use crate::redis_helpers::{TIMEOUT, all, client, copy, id_range, retry, texts, wait_until};
 use crate::redis_server::RedisServer;
 
 fn with_short_timeout(server: &RedisServer) -> RedisSettings {
@@ -381,4 +382,38 @@ async fn tls_verifies_both_certificates() {
     let refused = RedisSettings { tls: Some(untrusted), ..settings };
     assert!(Redis::connect(refused).await.is_err(), "a server with an untrusted certificate");
     std::fs::remove_dir_all(folder).unwrap();
+}
+
+/// Reads a message of 2 MiB 100 times at once, and returns Redis's command statistics. Redis closes
+/// a connection whose replies exceed `buffer_limit`. This has the same effect as a timeout, but
+/// does not depend on the speed of the machine.
+async fn read_large_pages(buffer_limit: &str) -> String {
+    let server = RedisServer::start();
+    let settings = RedisSettings { read_timeout: TIMEOUT, ..server.settings() };
+    let redis = Redis::connect(settings).await.unwrap();
+    let (queue, queues) = (client("c"), redis.queues());
+    queues.open(&queue, 1).await.unwrap();
+    queues.append(vec![copy(&queue, 0, &"m".repeat(2 << 20))]).await.unwrap();
+    let limit = format!("normal {buffer_limit} 0 0");
+    assert_eq!(server.command(&["CONFIG", "SET", "client-output-buffer-limit", &limit]), "OK");
+    server.command(&["CONFIG", "RESETSTAT"]);
+    let mut reads = JoinSet::new();
+    for _ in 0..100 {
+        let (queue, queues) = (queue.clone(), Arc::clone(&queues));
+        reads.spawn(async move { queues.read(&queue, 1, 0, 9, 99).await.unwrap().messages.len() });
+    }
+    assert_eq!(reads.join_all().await, [1; 100]);
+    server.command(&["INFO", "commandstats"])
+}
+
+/// One large message for many subscribers must not make Redis unavailable.
+#[tokio::test]
+async fn large_reads_are_spread_over_pipelines() {
+    let stats = read_large_pages("32mb").await;
+    assert!(stats.contains("cmdstat_evalsha:calls=100,"), "reads were repeated: {stats}");
+}
+
+#[tokio::test]
+async fn a_failed_pipeline_is_repeated_with_fewer_reads() {
+    read_large_pages("12mb").await;
 }
