@@ -1,6 +1,6 @@
 //! The calls from sessions to one Redis master.
 //!
-//! All waiting calls are sent in one pipeline. Calls that arrive meanwhile wait for the next one.
+//! Waiting calls are sent in one pipeline. Calls that arrive meanwhile wait for the next one.
 //! A call that acknowledges messages, records a PUBREC, reserves packet IDs or removes a queue must
 //! not be lost, so it is retried until a master has executed it. Such calls are idempotent. If a
 //! task is waiting for the reply, however, the call fails at its deadline.
@@ -28,6 +28,11 @@ use super::sentinel;
 use super::shards::{ConnectionPurpose, Shard, Shards};
 
 const CALLS_PER_PIPELINE: usize = 256;
+/// The limit on reads in the first pipeline of a burst, when the size of their replies is unknown.
+const INITIAL_READS: usize = 8;
+/// The target size of the pages that one pipeline reads. The timeout applies to a whole pipeline,
+/// and Redis serves no other client while it builds the replies.
+const READ_BYTES_PER_PIPELINE: usize = 8 << 20;
 /// The size of a sequence number in the arguments and replies of the scripts.
 pub(super) const SEQ_BYTES: usize = 6;
 /// While a master is unavailable, the delay between retries doubles from this to the maximum.
@@ -150,6 +155,14 @@ impl WaitingCalls {
         self.calls.drain(..count).collect()
     }
 
+    /// Takes the calls for one pipeline, which ends before the read that would exceed `max_reads`.
+    fn take_pipeline(&mut self, max_reads: usize) -> Vec<Call> {
+        let calls = self.calls.iter().take(CALLS_PER_PIPELINE).enumerate();
+        let excess_read = calls.filter(|(_, call)| call.is_read()).nth(max_reads);
+        let count = excess_read.map_or(CALLS_PER_PIPELINE, |(index, _)| index);
+        self.take(count)
+    }
+
     /// Puts calls that were not executed back at the front.
     fn put_back(&mut self, calls: Vec<Call>) {
         self.last_acks.clear();
@@ -192,6 +205,10 @@ impl Call {
             return earlier.iter().any(|call| call.keys.tag == self.keys.tag);
         }
         matches!(self.operation, QueueOperation::BarrierAll) && !earlier.is_empty()
+    }
+
+    fn is_read(&self) -> bool {
+        matches!(self.operation, QueueOperation::Read { .. })
     }
 
     fn deadline(&self) -> Option<Instant> {
@@ -450,13 +467,15 @@ pub(super) async fn run_pipeline(
 ) {
     let pipeline = shard.pipeline(purpose);
     let mut retry_delay = MIN_RETRY_DELAY;
+    let mut max_reads = INITIAL_READS;
     loop {
-        let calls = pipeline.waiting.lock().take(CALLS_PER_PIPELINE);
+        let calls = pipeline.waiting.lock().take_pipeline(max_reads);
         if calls.is_empty() {
+            max_reads = max_reads.min(INITIAL_READS);
             pipeline.has_calls.notified().await;
             continue;
         }
-        match send(&shards, &shard, pipeline, calls).await {
+        match send(&shards, &shard, pipeline, calls, &mut max_reads).await {
             Ok(()) => retry_delay = MIN_RETRY_DELAY,
             Err(error) => {
                 tracing::debug!(%error, "cannot send calls to Redis, will retry");
@@ -468,11 +487,30 @@ pub(super) async fn run_pipeline(
     }
 }
 
+/// Returns the limit on reads for the pipeline that follows these calls. It grows by doubling, but
+/// only as far as replies of the same size fit into [`READ_BYTES_PER_PIPELINE`].
+fn next_max_reads(calls: &[Call], replies: &[Value]) -> usize {
+    let (mut reads, mut bytes) = (0_usize, 0_usize);
+    for (_, reply) in calls.iter().zip(replies).filter(|(call, _)| call.is_read()) {
+        reads += 1;
+        let Value::Array(fields) = reply else { continue };
+        for field in fields {
+            if let Value::BulkString(entry) = field {
+                bytes += entry.len();
+            }
+        }
+    }
+    let fitting = (reads * READ_BYTES_PER_PIPELINE).checked_div(bytes).unwrap_or(usize::MAX);
+    fitting.clamp(1, INITIAL_READS.max(2 * reads))
+}
+
+/// Sends one pipeline, and sets `max_reads` for the next one.
 async fn send(
     shards: &Arc<Shards>,
     shard: &Arc<Shard>,
     pipeline: &CallPipeline,
     mut calls: Vec<Call>,
+    max_reads: &mut usize,
 ) -> Result<(), StorageError> {
     let purpose = pipeline.purpose;
     let connection = match shards.connection(shard, purpose).await {
@@ -484,10 +522,13 @@ async fn send(
     };
     match execute(shards, shard, &connection, purpose, &mut calls).await {
         Ok(replies) => {
+            *max_reads = next_max_reads(&calls, &replies);
             let answered = calls.into_iter().zip(replies);
             handle_replies(shards, shard, pipeline, &connection, answered).await
         }
         Err(error) => {
+            // If the replies were too large for the timeout, the same pipeline would fail again.
+            *max_reads = 1;
             // Some calls may have been executed. Sending them again is safe.
             shard.drop_connection(purpose, &connection);
             redistribute(shards, shard, pipeline, calls).await;
