@@ -443,6 +443,34 @@ mod tests {
         assert_eq!(nodes.routing.pending_pick_bytes() >> 20, 1);
     }
 
+    #[test]
+    fn copies_for_other_nodes_count_their_batch_once() {
+        use sluice_mqtt::{Delivery, QoS};
+
+        let routing = TwoNodes::new().routing;
+        let position = Position { partition: 0, offset: 10 };
+        let entry = QueueEntry {
+            source: sluice_storage::SourceId { incarnation: 1, position, index: 0 },
+            message: MessageRef::new(batch(&"m".repeat(6 << 20)), 0),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: None,
+        };
+        let client = |number: u32| ClientId::new(&format!("c{number}"));
+        for number in 0..200 {
+            let (queue, entries) = (QueueKey::Device(client(number)), vec![entry.clone()]);
+            assert!(routing.keep(QueueAppend { queue, incarnation: 1, entries }).is_empty());
+        }
+        routing.copy_refused("c0", &GroupDecision { position, index: 0, group: 0 });
+        let mut state = routing.state.lock();
+        let copies = &mut state.remote_copies;
+        assert_eq!(copies.take_client(&client(1)).len(), 1);
+        assert!((6..12).contains(&(copies.bytes >> 20)));
+        copies.remove_stored(&Members::default(), &SessionHandles::default());
+        assert_eq!(copies.bytes, 0);
+    }
+
     /// A log that consists of these batches.
     struct FixedLog(std::vec::IntoIter<LogBatch>);
 
