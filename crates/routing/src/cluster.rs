@@ -51,7 +51,15 @@ struct ClusterState {
 #[derive(Debug, Default)]
 struct RemoteCopies {
     by_queue: HashMap<QueueKey, Vec<(u64, QueueEntry)>, ahash::RandomState>,
+    memory: CopyMemory,
+}
+
+/// Estimated memory of the [`RemoteCopies`]. A batch counts once, however many copies share it.
+#[derive(Debug, Default)]
+struct CopyMemory {
     bytes: usize,
+    /// The number of copies, by the address of their batch. The copies keep the batch allocated.
+    copies_by_batch: HashMap<usize, usize, ahash::RandomState>,
 }
 
 /// A message for which another node picks the group member.
@@ -109,10 +117,28 @@ pub(super) struct TakenOver {
     pub(super) decided_below: Option<u64>,
 }
 
-/// Estimated memory of a copy, including its share of the batch.
-fn memory_of(entry: &QueueEntry) -> usize {
-    let batch = entry.message.batch();
-    size_of::<(u64, QueueEntry)>() + batch.memory() / batch.len().max(1)
+impl CopyMemory {
+    fn add(&mut self, entry: &QueueEntry) {
+        let batch: &Batch = entry.message.batch();
+        let copies = self.copies_by_batch.entry(std::ptr::from_ref(batch).addr()).or_default();
+        if *copies == 0 {
+            self.bytes += batch.memory();
+        }
+        *copies += 1;
+        self.bytes += size_of::<(u64, QueueEntry)>();
+    }
+
+    fn remove(&mut self, entry: &QueueEntry) {
+        let batch: &Batch = entry.message.batch();
+        let address = std::ptr::from_ref(batch).addr();
+        let Some(copies) = self.copies_by_batch.get_mut(&address) else { return };
+        *copies -= 1;
+        if *copies == 0 {
+            self.copies_by_batch.remove(&address);
+            self.bytes -= batch.memory();
+        }
+        self.bytes -= size_of::<(u64, QueueEntry)>();
+    }
 }
 
 impl ClusterRouting {
@@ -183,10 +209,10 @@ impl ClusterRouting {
             return Vec::new();
         }
         let copies = &mut state.remote_copies;
-        copies.bytes += append.entries.iter().map(memory_of).sum::<usize>();
+        append.entries.iter().for_each(|entry| copies.memory.add(entry));
         let entries = append.entries.into_iter().map(|entry| (append.incarnation, entry));
         copies.by_queue.entry(append.queue).or_default().extend(entries);
-        if copies.bytes < REMOTE_MESSAGES_BYTES {
+        if copies.memory.bytes < REMOTE_MESSAGES_BYTES {
             return Vec::new();
         }
         let queues: Vec<QueueKey> = copies.by_queue.keys().cloned().collect();
@@ -201,14 +227,14 @@ impl ClusterRouting {
     /// found by the `position` and `index` of `decision`; its `group` is ignored.
     pub(super) fn copy_refused(&self, client_id: &str, decision: &GroupDecision) {
         let mut state = self.state.lock();
-        let RemoteCopies { by_queue, bytes } = &mut state.remote_copies;
+        let RemoteCopies { by_queue, memory } = &mut state.remote_copies;
         let queue = QueueKey::Device(ClientId::new(client_id));
         let Some(entries) = by_queue.get_mut(&queue) else { return };
         entries.retain(|(_, entry)| {
             let source = &entry.source;
             let refused = (source.position, source.index) == (decision.position, decision.index);
             if refused {
-                *bytes -= memory_of(entry);
+                memory.remove(entry);
             }
             !refused
         });
@@ -336,7 +362,7 @@ impl RemoteCopies {
     fn take(&mut self, queue: QueueKey) -> Vec<QueueAppend> {
         let mut appends: Vec<QueueAppend> = Vec::new();
         for (incarnation, entry) in self.by_queue.remove(&queue).unwrap_or_default() {
-            self.bytes -= memory_of(&entry);
+            self.memory.remove(&entry);
             match appends.last_mut().filter(|last| last.incarnation == incarnation) {
                 Some(last) => last.entries.push(entry),
                 None => appends.push(QueueAppend {
@@ -351,13 +377,13 @@ impl RemoteCopies {
 
     /// Removes the copies that their owners have stored, and those of sessions that have ended.
     fn remove_stored(&mut self, members: &Members, session_handles: &SessionHandles) {
-        let bytes = &mut self.bytes;
+        let memory = &mut self.memory;
         self.by_queue.retain(|queue, entries| {
             let client_id = queue.name();
             let claim = session_handles.by_client(client_id).and_then(|handle| handle.claim());
             let Some((node, claimed_at)) = claim else {
                 // The session has ended.
-                *bytes -= entries.iter().map(|(_, entry)| memory_of(entry)).sum::<usize>();
+                entries.iter().for_each(|(_, entry)| memory.remove(entry));
                 return false;
             };
             let owner = members.owner(hash_name(client_id), &node, claimed_at);
@@ -367,8 +393,7 @@ impl RemoteCopies {
                 // Entries are sorted by log position.
                 let count = entries
                     .partition_point(|(_, entry)| entry.source.position.offset < stored_below);
-                let stored = entries.drain(..count);
-                *bytes -= stored.map(|(_, entry)| memory_of(&entry)).sum::<usize>();
+                entries.drain(..count).for_each(|(_, entry)| memory.remove(&entry));
             }
             !entries.is_empty()
         });
@@ -466,9 +491,9 @@ mod tests {
         let mut state = routing.state.lock();
         let copies = &mut state.remote_copies;
         assert_eq!(copies.take_client(&client(1)).len(), 1);
-        assert!((6..12).contains(&(copies.bytes >> 20)));
+        assert!((6..12).contains(&(copies.memory.bytes >> 20)));
         copies.remove_stored(&Members::default(), &SessionHandles::default());
-        assert_eq!(copies.bytes, 0);
+        assert_eq!(copies.memory.bytes, 0);
     }
 
     /// A log that consists of these batches.
