@@ -86,6 +86,18 @@ pub(crate) const UPGRADE: Case = Case {
     )
 };
 
+/// Each subscriber is the only member of its own group, so every node picks members for some
+/// groups. The node stays down until the others have taken over its groups.
+///
+/// This case runs on its own cluster, at a third of the rate, because each message passes through
+/// Kafka at least twice. Order is checked only before the fault: a take-over can change it
+/// (decision 010).
+pub(crate) const SHARED_GROUPS: Case = case(
+    "shared_groups",
+    "all subscriptions are shared; a node is killed, and restarted after 10 s",
+    &[Do(Kill, Node(0)), Wait(10_000), Do(Start, Node(0))],
+);
+
 pub(crate) const CASES: &[Case] = &[
     short(
         "node_kill",
@@ -312,4 +324,5 @@ pub(crate) const CASES: &[Case] = &[
             &[WildcardOffline(10)],
         )
     },
+    SHARED_GROUPS,
 ];

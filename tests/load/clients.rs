@@ -243,6 +243,7 @@ impl Publisher {
 pub(crate) struct Subscriber {
     shared: Arc<Shared>,
     number: usize,
+    filter: String,
     subscribed: bool,
     /// When this client last came back online. Latency is not recorded for messages sent before
     /// that, because they were waiting for the client, not for the broker.
@@ -252,10 +253,20 @@ pub(crate) struct Subscriber {
 }
 
 impl Subscriber {
-    pub(crate) fn new(shared: &Arc<Shared>, number: usize) -> Subscriber {
+    pub(crate) fn new(shared: &Arc<Shared>, number: usize, in_group: bool) -> Subscriber {
+        let prefix = if in_group { "$share/group/" } else { "" };
+        let filter = format!("{prefix}{}", topic(number));
         let (acks, latencies) = (Vec::new(), Vec::new());
         let (subscribed, online_since) = (false, 0);
-        Subscriber { shared: Arc::clone(shared), number, subscribed, online_since, acks, latencies }
+        Subscriber {
+            shared: Arc::clone(shared),
+            number,
+            filter,
+            subscribed,
+            online_since,
+            acks,
+            latencies,
+        }
     }
 
     pub(crate) async fn run(mut self) {
@@ -285,7 +296,7 @@ impl Subscriber {
             if self.subscribed {
                 self.shared.session_lost();
             }
-            subscribe(connection, &topic(self.number)).await?;
+            subscribe(connection, &self.filter).await?;
             self.subscribed = true;
         }
         self.shared.subscriber_nodes[self.number].store(failover.node, Ordering::Relaxed);

@@ -8,7 +8,8 @@
 //!   skipped, because `cargo test` only builds the debug binary, which is too slow.
 //! * `SLUICE_BIN`: another binary instead of `target/release/sluice`.
 //! * `SLUICE_OTHER_BIN`: the binary of another release, for the case `upgrade`.
-//! * `SLUICE_LOAD_RATE`: messages per second, instead of 70 % of the highest steady rate.
+//! * `SLUICE_LOAD_RATE`: messages per second, instead of 70 % of the highest steady rate. The case
+//!   `shared_groups` runs at a third of either rate.
 //! * `SLUICE_LOAD_TRACE`: prints latency and connections every second.
 
 #![allow(clippy::unwrap_used, reason = "in a test, unwrap is an assertion")]
@@ -40,7 +41,7 @@ mod test_bed;
 
 use std::path::PathBuf;
 
-use cases::{CASES, Case, UPGRADE};
+use cases::{CASES, Case, SHARED_GROUPS, UPGRADE};
 use test_bed::TestBed;
 
 fn selected(names: &str) -> Vec<&'static Case> {
@@ -82,12 +83,19 @@ fn the_cluster_survives_failures_at_full_load() {
     let (mut running, mut table, mut failures) = (None, Vec::new(), Vec::new());
     for case in cases {
         eprintln!("== {}: {}", case.name, case.what);
-        if !case.settings.is_empty() {
+        let shared_groups = case.name == SHARED_GROUPS.name;
+        let has_own_cluster = shared_groups || !case.settings.is_empty();
+        if has_own_cluster {
             running = None;
         }
-        let test_bed = running.get_or_insert_with(|| TestBed::start(&program, case.settings));
+        if shared_groups && rate.is_none() {
+            // The rates that `find_rate` tries are too high for shared subscriptions.
+            rate = Some(TestBed::start(&program, &[], false).find_rate());
+        }
+        let test_bed =
+            running.get_or_insert_with(|| TestBed::start(&program, case.settings, shared_groups));
         let rate = *rate.get_or_insert_with(|| test_bed.find_rate());
-        let report = test_bed.run_case(case, rate);
+        let report = test_bed.run_case(case, if shared_groups { rate / 3 } else { rate });
         eprintln!("{}\n{report}", report::HEADER);
         report.all_remarks().iter().for_each(|remark| eprintln!("   {remark}"));
         table.push(report.to_string());
@@ -101,7 +109,7 @@ fn the_cluster_survives_failures_at_full_load() {
             eprintln!("   logs of the nodes: {}", test_bed.cluster.keep_logs().display());
         }
         // The next case needs a cluster that this one has not affected.
-        if !found.is_empty() || !case.settings.is_empty() {
+        if !found.is_empty() || has_own_cluster {
             running = None;
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::cases::UPGRADE;
+use crate::cases::{SHARED_GROUPS, UPGRADE};
 use crate::connection::Failure;
 use crate::health::NodeHealth;
 use crate::latency::{Latency, seconds};
@@ -12,6 +12,8 @@ use crate::shared::{NODES, Refusal};
 
 /// A node that reports UP for longer than this while it does not serve its clients is a failure.
 const MAX_FALSE_UP: Ticks = 15 * TICKS_PER_SECOND;
+/// The highest lag of shared subscriptions before the fault.
+const MAX_GROUP_LAG: Ticks = 2 * TICKS_PER_SECOND;
 
 pub(crate) const HEADER: &str = "\
     case                   rate    sent    lost order repeat  dup refused | \
@@ -30,6 +32,8 @@ pub(crate) struct Report {
     /// clients.
     pub(crate) recovery: Option<Ticks>,
     pub(crate) counts: Counts,
+    /// Messages that were out of order before the fault.
+    pub(crate) reordered_before: usize,
     pub(crate) skipped: usize,
     pub(crate) sessions_lost: usize,
     /// Clients without a connection at the end.
@@ -90,10 +94,16 @@ impl Report {
     /// Describes the failed checks. These checks must pass even on a busy machine.
     pub(crate) fn failures(&self) -> Vec<String> {
         let Counts { lost, reordered, .. } = self.counts;
+        let shared_groups = self.name == SHARED_GROUPS.name;
+        let reordered = if shared_groups { self.reordered_before } else { reordered };
         let false_up = self.false_up();
         let failures = [
             (lost > 0, format!("{lost} acknowledged messages were lost")),
             (reordered > 0, format!("{reordered} messages were out of order")),
+            (
+                shared_groups && self.before.max > MAX_GROUP_LAG,
+                format!("a group was {:.1} s behind before the fault", seconds(self.before.max)),
+            ),
             (self.missing > 0, format!("the wildcard subscriber missed {} messages", self.missing)),
             (self.sessions_lost > 0, format!("{} sessions were lost", self.sessions_lost)),
             (self.recovery.is_none(), "latency did not return to normal".to_owned()),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cases::{Case, Step};
+use crate::cases::{Case, SHARED_GROUPS, Step};
 use crate::clients::{Publisher, Subscriber, probe};
 use crate::cluster::{Action, Cluster, Target};
 use crate::extra::{ExtraClients, WildcardSubscriber};
@@ -48,14 +48,14 @@ pub(crate) struct TestBed {
 }
 
 impl TestBed {
-    pub(crate) fn start(program: &Path, settings: &[(&str, &str)]) -> TestBed {
+    pub(crate) fn start(program: &Path, settings: &[(&str, &str)], shared_groups: bool) -> TestBed {
         let cluster = Cluster::start(program, settings);
         let shared = Arc::new(Shared::new(cluster.addresses()));
         let (health, threads) = HealthWatch::start(&shared, cluster.http_addresses());
         let runtime = || Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtimes = [runtime().unwrap(), runtime().unwrap()];
         for pair in 0..PAIRS {
-            runtimes[0].spawn(Subscriber::new(&shared, pair).run());
+            runtimes[0].spawn(Subscriber::new(&shared, pair, shared_groups).run());
             runtimes[0].spawn(Publisher::new(&shared, pair).run());
         }
         for node in 0..NODES {
@@ -138,8 +138,11 @@ impl TestBed {
         self.shared.begin();
         self.health.begin();
         self.shared.set_rate(rate);
-        std::thread::sleep(Duration::from_secs(1));
+        // A group that cannot keep up needs some time to fall clearly behind.
+        let warm_up = if case.name == SHARED_GROUPS.name { 15 } else { 1 };
+        std::thread::sleep(Duration::from_secs(warm_up));
         report.before = self.measure(STEADY_PERIOD);
+        report.reordered_before = self.shared.counts().reordered;
         // Subscribers must not go offline earlier: if Redis restarts empty, the nodes replay only
         // the writes of the last `redis.replica-lag-ms`.
         self.shared.set_offline(OFFLINE_SUBSCRIBERS);
