@@ -17,10 +17,11 @@ use rustix::time::{ClockId, clock_gettime};
 use sluice_allocator as _;
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    BatchBuilder, DurableQueues, Kind, MessageRef, MessageView, Position, Publisher, QueueAppend,
-    QueueEntry, QueueKey, SourceId,
+    BatchBuilder, DurableQueues, Kind, MessageRef, MessageView, PacketIdRange, Position, Publisher,
+    QueueAppend, QueueEntry, QueueKey, SourceId,
 };
 use sluice_storage_cluster::{Redis, RedisAddress, RedisKind, RedisSettings};
+use sluice_storage_testing::contract::AppendOutcomes;
 use tokio::time::Instant;
 
 const PAYLOAD: usize = 256;
@@ -106,28 +107,7 @@ fn append(number: usize, offset: u64, message: &MessageRef, batch: u32) -> Queue
     QueueAppend { queue: key(number), incarnation: 1, entries }
 }
 
-struct Phase {
-    wall: f64,
-    own: f64,
-    redis: f64,
-}
-
-async fn phase(server: &Server, work: impl Future<Output = ()>) -> Phase {
-    let (wall, own, redis) = (Instant::now(), own_cpu(), server.cpu());
-    work.await;
-    Phase { wall: wall.elapsed().as_secs_f64(), own: own_cpu() - own, redis: server.cpu() - redis }
-}
-
-async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
-    let at = RedisAddress { host: "127.0.0.1".into(), port: server.port };
-    let prefix = format!("{clients}.{batch}.").into();
-    let settings =
-        RedisSettings { kind: RedisKind::Standalone(at), prefix, ..RedisSettings::default() };
-    let redis = Redis::connect(settings).await.expect("a running Redis");
-    let queues = redis.queues();
-    for number in 0..clients {
-        queues.open(&key(number), 1).await.expect("opens");
-    }
+fn message() -> MessageRef {
     let client_id = ClientId::new("publisher-1");
     let publisher = Arc::new(Publisher { client_id, incarnation: 1, epoch: 1 });
     let mut builder = BatchBuilder::new(publisher, 1_700_000_000_000);
@@ -141,7 +121,36 @@ async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
         properties: &[],
         payload: &[7; PAYLOAD],
     });
-    let message = MessageRef::new(builder.finish(), 0);
+    MessageRef::new(builder.finish(), 0)
+}
+
+struct Phase {
+    wall: f64,
+    own: f64,
+    redis: f64,
+}
+
+async fn phase(server: &Server, work: impl Future<Output = ()>) -> Phase {
+    let (wall, own, redis) = (Instant::now(), own_cpu(), server.cpu());
+    work.await;
+    Phase { wall: wall.elapsed().as_secs_f64(), own: own_cpu() - own, redis: server.cpu() - redis }
+}
+
+async fn connect(server: &Server, prefix: &str) -> Redis {
+    let at = RedisAddress { host: "127.0.0.1".into(), port: server.port };
+    let prefix = prefix.into();
+    let settings =
+        RedisSettings { kind: RedisKind::Standalone(at), prefix, ..RedisSettings::default() };
+    Redis::connect(settings).await.expect("a running Redis")
+}
+
+async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
+    let redis = connect(server, &format!("{clients}.{batch}.")).await;
+    let queues = redis.queues();
+    for number in 0..clients {
+        queues.open(&key(number), 1).await.expect("opens");
+    }
+    let message = message();
     let mut sums = [0.0_f64; 9];
     for round in 0..rounds {
         let first = round * u64::from(batch) + 1;
@@ -180,6 +189,37 @@ async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
     }
 }
 
+/// The full queue of a connected client: every appended message displaces one with a packet ID.
+async fn measure_full_queue(server: &Server) {
+    const BATCH: u32 = 500;
+    const ROUNDS: u64 = 80;
+    let redis = connect(server, "full.").await;
+    let (queues, queue, message) = (redis.queues(), key(0), message());
+    queues.open(&queue, 1).await.expect("opens");
+    let limit = RedisSettings::default().queue_limit as u32;
+    queues.append(vec![append(0, 0, &message, limit)]).await.expect("appends");
+    let outcomes = Arc::new(AppendOutcomes::default());
+    let range = PacketIdRange { first_seq: 1, first_id: PacketId::MIN, count: u16::MAX };
+    queues.reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 1);
+    while outcomes.all().is_empty() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let work = phase(server, async {
+        for round in 1..=ROUNDS {
+            queues.append(vec![append(0, round, &message, BATCH)]).await.expect("appends");
+            // The client acknowledges a few of the displaced messages.
+            let last = round * u64::from(BATCH);
+            queues.ack(&queue, 1, &(last - 20..last).collect::<Vec<_>>(), 0);
+            queues.read(&queue, 1, last, 20, 1 << 20).await.expect("reads");
+        }
+    });
+    let Phase { wall, own, redis } = work.await;
+    let messages = f64::from(BATCH) * ROUNDS as f64;
+    let [wall, own, redis] = [wall, own, redis].map(|sum| sum * 1e6 / messages);
+    println!("full queue of a connected client");
+    println!("      1 {BATCH:>6}     all {wall:>9.2} {own:>9.2} {redis:>9.2} {:>9.2}", own + redis);
+}
+
 async fn read_all(queues: &Arc<dyn DurableQueues>, clients: usize, after: u64, batch: u32) {
     let mut readers = tokio::task::JoinSet::new();
     for reader in 0..READERS.min(clients) {
@@ -215,5 +255,6 @@ fn main() {
         ] {
             measure(&server, clients, batch, rounds).await;
         }
+        measure_full_queue(&server).await;
     });
 }

@@ -1,4 +1,4 @@
-//! A full queue in Redis drops expired messages first (DEV-5).
+//! A full queue in Redis drops expired messages first (DEV-5), and stays cheap to use.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -112,4 +112,32 @@ async fn appends_to_a_full_queue_do_not_search_all_of_it() {
         append(&redis, seq..seq + 1, seq, NEVER).await;
     }
     assert!(reads() < 1000, "{}", reads());
+}
+
+/// A full queue moves its sent messages to a hash. Listing that hash blocks Redis (INV-5).
+#[tokio::test]
+async fn late_acknowledgements_do_not_list_all_sent_messages() {
+    let server = RedisServer::start();
+    let redis = open(&server, 100).await;
+    let (queues, queue) = (redis.queues(), client("c"));
+    append(&redis, 1..101, 1000, NEVER).await;
+    let outcomes = Arc::new(AppendOutcomes::default());
+    queues.reserve_ids(&queue, 1, id_range(1, 1, 100), Arc::clone(&outcomes) as _, 1);
+    wait_until("the reservation", async || !outcomes.all().is_empty()).await;
+    queues.mark_sent(&queue, 1, 101);
+    assert_eq!(seqs(&redis).await.len(), 100);
+    append(&redis, 101..102, 1000, NEVER).await;
+    for seq in 1..50 {
+        queues.ack(&queue, 1, &[seq], 101);
+        let page = queues.read(&queue, 1, seq, 1, 1 << 20).await.unwrap();
+        assert_eq!(page.messages[0].seq, seq + 1);
+    }
+    let stats = server.command(&["INFO", "commandstats"]);
+    assert!(stats.contains("cmdstat_hdel") && !stats.contains("cmdstat_hkeys"), "{stats}");
+
+    // Messages between large gaps are still found, and keep their packet IDs.
+    let acked: Vec<u64> = (50..101).filter(|seq| ![60, 90].contains(seq)).collect();
+    queues.ack(&queue, 1, &acked, 101);
+    assert_eq!(seqs(&redis).await, [60, 90, 101]);
+    assert_eq!(queues.open(&queue, 1).await.unwrap().id_ranges, [id_range(1, 1, 100)]);
 }
