@@ -17,11 +17,13 @@ if m.parked == 0 and m.depth == m.next - m.base and count <= m.depth and #m.trim
     call('LTRIM', KEYS[2], count, -1)
     m.base, m.depth = m.base + count, m.depth - count
   end
-  while #m.id_ranges > 0 do
-    local start, _, length = unpack_at('<I6HH', m.id_ranges)
+  local at = 1
+  while at <= #m.id_ranges do
+    local start, _, length = unpack_at('<I6HH', m.id_ranges, at)
     if start + length > m.base then break end
-    m.id_ranges = sub(m.id_ranges, 11)
+    at = at + 10
   end
+  m.id_ranges = sub(m.id_ranges, at)
   save(m)
   return m.depth
 end

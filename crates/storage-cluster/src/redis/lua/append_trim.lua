@@ -1,14 +1,11 @@
 -- The slow path of an append, taken if the queue is over its limit, after a failover, or for a
 -- large batch. If PUBREC arrived for an entry before a failover, the entry gets its mark back.
-if #m.early_pubrecs > 0 then
-  for at = 7 + skipped, #ARGV do
-    local known = find(m.early_pubrecs, first + at - 7 - skipped)
-    if known then
-      ARGV[at] = with_received_bit(ARGV[at])
-      m.early_pubrecs = without(m.early_pubrecs, known, 6)
-    end
-  end
-end
+m.early_pubrecs = without_seqs(m.early_pubrecs, function(seq)
+  if seq < first or seq >= m.next then return false end
+  local at = 7 + skipped + seq - first
+  ARGV[at] = with_received_bit(ARGV[at])
+  return true
+end)
 local stored
 for at = 7 + skipped, #ARGV, 1000 do
   stored = call('RPUSH', KEYS[2], unpack(ARGV, at, math.min(at + 999, #ARGV)))
@@ -23,20 +20,14 @@ if stored < m.next - m.base then
 end
 local dropped, expired = 0, 0
 -- An entry that may be in flight counts as dropped only if it is never acknowledged.
+local has_id, in_flight = id_lookup(m), {}
 local function trimmed(seq)
   m.depth = m.depth - 1
-  for at = 1, #m.id_ranges, 10 do
-    local start, _, length = unpack_at('<I6HH', m.id_ranges, at)
-    if seq >= start and seq < start + length then
-      m.trimmed = m.trimmed .. pack('<I6', seq)
-      if #m.trimmed > 6 * 4096 then
-        m.trimmed = sub(m.trimmed, 7)
-        dropped = dropped + 1
-      end
-      return
-    end
+  if has_id(seq) then
+    in_flight[#in_flight + 1] = pack('<I6', seq)
+  else
+    dropped = dropped + 1
   end
-  dropped = dropped + 1
 end
 if m.depth > limit then
   -- Entries that were sent stay, because their delivery resumes on the next connection. They are
@@ -53,16 +44,14 @@ if m.depth > limit then
     m.base = m.base + sent
   end
   expired = remove_expired(m, limit, tonumber(ARGV[6]))
-  -- Entries that were sent do not count towards the limit. In the sorted list of parked entries,
-  -- they come before all others.
-  if m.sent_below >= m.base then
-    limit = limit + m.parked
-  elseif m.depth > limit then
-    for _, seq in ipairs(parked(m)) do
+  -- Entries that were sent do not count towards the limit.
+  if m.depth > limit then
+    local unsent = {}
+    for seq in parked(m, m.sent_below) do unsent[#unsent + 1] = seq end
+    limit = limit + m.parked - #unsent
+    for _, seq in ipairs(unsent) do
       if m.depth <= limit then break end
-      if seq < m.sent_below then
-        limit = limit + 1
-      elseif not is_received(call('HGET', KEYS[3], seq)) then
+      if not is_received(call('HGET', KEYS[3], seq)) then
         call('HDEL', KEYS[3], seq)
         m.parked = m.parked - 1
         trimmed(seq)
@@ -93,6 +82,11 @@ if m.depth > limit then
     m.sent_below = math.max(m.sent_below, m.base)
   end
   trim_start(m)
+end
+if #in_flight > 0 then
+  local all = m.trimmed .. table.concat(in_flight)
+  m.trimmed = sub(all, -6 * 4096)
+  dropped = dropped + (#all - #m.trimmed) / 6
 end
 save(m)
 return { first, skipped, m.depth, dropped, expired }

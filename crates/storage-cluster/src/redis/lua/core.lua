@@ -23,7 +23,8 @@
 -- publish log. An entry is trimmed if it is removed because the queue is over its limit.
 -- ARGV[1] is the identity, ARGV[2] the incarnation.
 -- Functions that are rarely needed are defined after the common case: defining one costs time in
--- every call.
+-- every call. A script blocks all other Redis clients, so it must not search or copy a part of the
+-- meta string once per entry.
 local pack, unpack_at, sub = struct.pack, struct.unpack, string.sub
 local FORM = '<Bc8c8c8I6I6I6I4I4HHHHH'
 local ZERO = '\0\0\0\0\0\0\0\0'
@@ -36,7 +37,7 @@ local only_saves = false
 local function call(command, ...)
   if not has_written then
     has_written = command ~= 'GET' and command ~= 'LRANGE' and command ~= 'LINDEX' and
-      command ~= 'HGET' and command ~= 'HKEYS'
+      command ~= 'HGET' and command ~= 'HEXISTS' and command ~= 'HKEYS'
     -- Refuse the first write if an ACL denies a command that may follow it. The node retries the
     -- call (`REFUSALS` in `pipeline.rs`). Redis 6 cannot check this.
     if has_written and redis.acl_check_cmd then
@@ -57,6 +58,7 @@ local function call(command, ...)
         check('HSET', hash, '', '')
         check('HDEL', hash, '')
         check('HGET', hash, '')
+        check('HEXISTS', hash, '')
         check('HKEYS', hash)
       end
     end

@@ -12,7 +12,7 @@ local function remove_expired(m, limit, now)
   for at = 1, #m.last_sources, 24 do
     if sub(m.last_sources, at, at + 11) == key then
       seq, due = unpack_at('<I6I6', m.last_sources, at + 12)
-      m.last_sources = without(m.last_sources, at, 24)
+      m.last_sources = sub(m.last_sources, 1, at - 1) .. sub(m.last_sources, at + 24)
       break
     end
   end
@@ -20,15 +20,12 @@ local function remove_expired(m, limit, now)
 
   -- Until a connection reports its final send position, it may send any entry with a packet id.
   -- A failover can make that report outdated, which is harmful only at QoS 2.
+  local has_id = id_lookup(m)
   local function may_be_sent(entry)
     if seq < m.sent_below or is_received(entry) then return true end
     local qos = math.floor(string.byte(entry) / 2) % 4
     if m.final_term ~= ZERO and qos < 2 then return false end
-    for at = 1, #m.id_ranges, 10 do
-      local start, _, length = unpack_at('<I6HH', m.id_ranges, at)
-      if seq >= start and seq < start + length then return true end
-    end
-    return false
+    return has_id(seq)
   end
 
   -- A script blocks all other Redis clients. So a call reads about 512 KiB at most, and the next

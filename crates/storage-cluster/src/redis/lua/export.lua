@@ -12,8 +12,8 @@ local function add(seq, entry)
   space = space - #entry
   return space <= 0
 end
-for _, seq in ipairs(parked(m)) do
-  if seq > after and add(seq, call('HGET', KEYS[3], seq)) then return reply end
+for seq in parked(m, after + 1) do
+  if add(seq, call('HGET', KEYS[3], seq)) then return reply end
 end
 for at = math.max(after + 1 - m.base, 0), m.next - m.base - 1, 16 do
   local entries = call('LRANGE', KEYS[2], at, at + 15)

@@ -3,13 +3,32 @@ local function count_empty(m)
   return m.next - m.base - m.depth + m.parked
 end
 
--- The sequence numbers of parked entries, in ascending order.
-local function parked(m)
-  if m.parked == 0 then return {} end
+-- The sequence numbers of parked entries from `from` on, in ascending order. Reads all keys.
+local function sorted_parked(m, from)
   local seqs = {}
-  for at, field in ipairs(call('HKEYS', KEYS[3])) do seqs[at] = tonumber(field) end
+  if m.parked == 0 then return seqs end
+  for _, field in ipairs(call('HKEYS', KEYS[3])) do
+    local seq = tonumber(field)
+    if seq >= from then seqs[#seqs + 1] = seq end
+  end
   table.sort(seqs)
   return seqs
+end
+
+-- Iterates over the same numbers. It tries one number after the other, until the misses have cost
+-- about as much as reading all keys.
+local function parked(m, from)
+  local misses_left, rest, at = m.parked / 4, nil, 0
+  return function()
+    while from < m.base and misses_left > 0 do
+      from = from + 1
+      if call('HEXISTS', KEYS[3], from - 1) == 1 then return from - 1 end
+      misses_left = misses_left - 1
+    end
+    if from >= m.base then return nil end
+    rest, at = rest or sorted_parked(m, from), at + 1
+    return rest[at]
+  end
 end
 
 -- Removes empty strings from the start of the list.
@@ -18,33 +37,70 @@ local function trim_start(m)
     if m.next > m.base then call('DEL', KEYS[2]) end
     m.base = m.next
   end
+  -- Start with one element, because an entry may be large.
+  local step = 1
   while count_empty(m) > 0 do
-    local head, gone = call('LRANGE', KEYS[2], 0, 31), 0
+    local head, gone = call('LRANGE', KEYS[2], 0, step - 1), 0
     for _, entry in ipairs(head) do
       if entry ~= '' then break end
       gone = gone + 1
     end
     if gone > 0 then call('LTRIM', KEYS[2], gone, -1) end
     m.base = m.base + gone
-    if gone < 32 then break end
+    if gone < step then break end
+    step = math.min(2 * step, 32)
   end
 end
 
--- The lowest sequence number that is not acknowledged, or `m.next` if the queue is empty.
+-- The lowest sequence number that is not acknowledged, or `m.next` if the queue is empty. Reads all
+-- keys of the hash.
 local function lowest_unacked(m)
-  return parked(m)[1] or m.base
-end
-
--- Returns the position of `seq` in a string of 6-byte sequence numbers, or nil.
-local function find(list, seq)
-  for at = 1, #list, 6 do
-    if unpack_at('<I6', list, at) == seq then return at end
+  local lowest = m.base
+  if m.parked == 0 then return lowest end
+  for _, field in ipairs(call('HKEYS', KEYS[3])) do
+    local seq = tonumber(field)
+    if seq < lowest then lowest = seq end
   end
-  return nil
+  return lowest
 end
 
-local function without(list, at, size)
-  return sub(list, 1, at - 1) .. sub(list, at + size)
+-- A quick check whether a range of packet ids is still needed. If it fails, `lowest_unacked`
+-- decides. It starts at the end of the range, which is normally acknowledged last.
+local function is_clearly_needed(m, start, count)
+  local stop = start + count
+  if stop > m.base then return true end
+  for back = 1, math.min(count, m.parked / 4) do
+    if call('HEXISTS', KEYS[3], stop - back) == 1 then return true end
+  end
+  return false
+end
+
+-- Returns a function that tells whether a sequence number has a reserved packet id. For ascending
+-- numbers, it passes over the sorted ranges only once.
+local function id_lookup(m)
+  local at, start, stop, previous = 1, 0, 0, 0
+  return function(seq)
+    if seq < previous then at, stop = 1, 0 end
+    previous = seq
+    while seq >= stop and at <= #m.id_ranges do
+      local first, _, count = unpack_at('<I6HH', m.id_ranges, at)
+      at, start, stop = at + 10, first, first + count
+    end
+    return seq >= start and seq < stop
+  end
+end
+
+-- Returns a string of 6-byte sequence numbers without those for which `matches` returns true.
+local function without_seqs(list, matches)
+  local kept, from = {}, 1
+  for at = 1, #list, 6 do
+    if matches((unpack_at('<I6', list, at))) then
+      if at > from then kept[#kept + 1] = sub(list, from, at - 1) end
+      from = at + 6
+    end
+  end
+  if from == 1 then return list end
+  return table.concat(kept) .. sub(list, from)
 end
 
 local function with_received_bit(entry)

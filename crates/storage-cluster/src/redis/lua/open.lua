@@ -21,15 +21,13 @@ end
 local lost = #m.trimmed / 6
 local is_final = m.final_term == term
 -- Keep the ranges needed by unacknowledged or future entries.
-local id_ranges, reserved, parked_seqs = '', 0, m.parked > 0 and parked(m) or {}
+local needed, reserved, parked_seqs, index = {}, 0, sorted_parked(m, 0), 1
 for at = 1, #m.id_ranges, 10 do
   local start, _, count = unpack_at('<I6HH', m.id_ranges, at)
   local stop = start + count
   reserved = math.max(reserved, stop)
-  local is_needed = stop > m.next
-  for _, seq in ipairs(parked_seqs) do
-    is_needed = is_needed or (seq >= start and seq < stop)
-  end
+  while (parked_seqs[index] or start) < start do index = index + 1 end
+  local is_needed = stop > m.next or (parked_seqs[index] or stop) < stop
   local from, to = math.max(start, m.base), math.min(stop, m.next)
   if not is_needed and from < to then
     is_needed = count_empty(m) == 0
@@ -39,8 +37,9 @@ for at = 1, #m.id_ranges, 10 do
       end
     end
   end
-  if is_needed then id_ranges = id_ranges .. sub(m.id_ranges, at, at + 9) end
+  if is_needed then needed[#needed + 1] = sub(m.id_ranges, at, at + 9) end
 end
+local id_ranges = table.concat(needed)
 -- Entries lost in a failover may be replayed. They may have been sent before.
 if ARGV[6] ~= '1' then reserved = math.min(reserved, m.next) end
 local sent = m.sent_below

@@ -17,9 +17,10 @@ end
 local function read_list()
   local at = math.max(after + 1 - m.base, 0)
   reply[#reply + 1] = m.base + at
-  local length, step = m.next - m.base, math.min(max_messages, 32)
-  while at < length do
-    local out = #reply
+  -- An entry may be large. So fetch one first, and then as many as are likely to fit.
+  local length, step = m.next - m.base, 1
+  while at < length and (n == 0 or (n < max_messages and size < max_bytes)) do
+    local out, before = #reply, n
     for _, entry in ipairs(call('LRANGE', KEYS[2], at, at + step - 1)) do
       if entry ~= '' then
         if full(entry) then return reply end
@@ -29,6 +30,7 @@ local function read_list()
       reply[out] = entry
     end
     at = at + step
+    step = math.min(n > before and math.ceil((max_bytes - size) * n / size) or 2 * step, 32)
   end
   return reply
 end

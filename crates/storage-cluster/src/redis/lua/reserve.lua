@@ -3,7 +3,8 @@
 local m = load(false)
 if not m or fenced(m, ARGV[3]) then return 0 end
 local first, _, count = unpack_at('<I6HH', ARGV[4])
-if count == 0 or first + count <= lowest_unacked(m) then return 0 end
+if count == 0 then return 0 end
+if not is_clearly_needed(m, first, count) and first + count <= lowest_unacked(m) then return 0 end
 local insert_at = 1
 for at = 1, #m.id_ranges, 10 do
   local start = unpack_at('<I6HH', m.id_ranges, at)

@@ -5,7 +5,7 @@ if not m then return 0 end
 if m.depth == 0 then return { 0, 0 } end
 local oldest
 if m.parked > 0 then
-  oldest = call('HGET', KEYS[3], parked(m)[1])
+  oldest = call('HGET', KEYS[3], lowest_unacked(m))
 else
   oldest = call('LINDEX', KEYS[2], 0)
 end
