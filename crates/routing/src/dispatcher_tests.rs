@@ -15,8 +15,8 @@ use sluice_mqtt::{
 use sluice_storage::cluster::Members;
 use sluice_storage::{
     AddressedCopy, AppendCallback, AppendOutcome, Batch, BatchBuilder, CopyOrigin, Durability,
-    Kind, LogBatch, LogItem, MessageRef, MessageView, Peers, Position, Publisher, QueueKey, Row,
-    Stores, Table, TableObserver, retained_row,
+    GroupDecision, Kind, LogBatch, LogItem, MessageRef, MessageView, Peers, Position, Publisher,
+    QueueKey, Row, Stores, Table, TableObserver, retained_row,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
@@ -179,6 +179,42 @@ async fn the_picks_of_a_batch_are_appended_together() {
     let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
     routed.await.expect("500 appends of 10 ms on average are not made one after another");
     assert!(stores.log.end(0).offset >= end.offset + 500, "every pick is in the log");
+    task.abort();
+}
+
+/// The same applies to the messages of a member that cannot take them, which return to the group.
+#[tokio::test(start_paused = true)]
+async fn the_returns_of_a_batch_are_appended_together() {
+    const FILTER: &str = "$share/g/other";
+    let memory = Memory::new(MemoryConfig::default());
+    let stores = memory.stores();
+    let dispatcher = Dispatcher::for_test(&stores);
+    // The member has neither a queue nor a connection.
+    let member = ClientId::new("member");
+    let session = SessionSnapshot { incarnation: 1, ..SessionSnapshot::default() };
+    dispatcher.session_handles.ensure(&member).set(session);
+    subscribe(&dispatcher.subscriptions, &member, FILTER, QoS::AtLeastOnce);
+    dispatcher.subscriptions.advance(1);
+    let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
+    for index in 0..500 {
+        append(&stores, "for nobody");
+        let decision = GroupDecision { position: Position::default(), index, group };
+        let copies = Arc::from([AddressedCopy {
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            origin: CopyOrigin::Decided(decision),
+        }]);
+        let (to, callback) = (QueueKey::Device(member.clone()), Arc::new(IgnoreOutcome));
+        stores.log.append_addressed(to, 1, batch("picked"), copies, callback, 0);
+    }
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    memory.set_faults(Faults { delay: Duration::from_millis(20), ..Faults::default() });
+
+    let (end, progress) = (stores.log.end(0), Arc::clone(&dispatcher.progress));
+    let task = dispatcher.start(stores.log.consumer(0).1, Vec::new());
+    let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
+    routed.await.expect("500 appends of 10 ms on average are not made one after another");
+    assert!(stores.log.end(0).offset >= end.offset + 500, "every return is in the log");
     task.abort();
 }
 
