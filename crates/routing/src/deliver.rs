@@ -54,6 +54,8 @@ pub(super) struct Picks {
     appends: Vec<AddressedAppend>,
     /// The backlogs that some of the records are addressed to.
     backlogs: Vec<QueueKey>,
+    /// Copies that go back to their backlogs, because the picked member could not take them.
+    returned: Vec<AddressedAppend>,
 }
 
 /// A recipient whose copies are delivered by a parallel job. It has no shared-group copies.
@@ -165,13 +167,15 @@ impl Dispatcher {
         if !writes.is_empty() {
             returned.extend(self.enqueue(writes).await);
         }
-        self.return_to_groups(&returned).await;
+        picks.returned.extend(returned);
         self.add_backlog_picks(batch, &self.to_backlogs(undelivered), picks);
     }
 
     /// Appends the picks to the log, and waits until they are stored. This takes a disk sync or a
     /// round trip to Kafka, so the dispatcher does it only once per batch.
     pub(super) async fn append_picks(&self, picks: Picks, decisions: &mut Decisions) {
+        // Returned messages are older, so they go first.
+        self.return_to_groups(&picks.returned).await;
         let last = append_all(&*self.log, &picks.appends, Some(decisions)).await;
         for backlog in &picks.backlogs {
             self.backlogs.append_finished(backlog.name(), last.offset + 1);
