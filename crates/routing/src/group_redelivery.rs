@@ -837,6 +837,51 @@ mod tests {
         task.abort();
     }
 
+    /// Each pass waits for the log, and new messages queue behind the backlog. So the size of a
+    /// pass limits the rate of the whole group.
+    #[tokio::test(start_paused = true)]
+    async fn one_pass_moves_as_many_messages_as_the_members_can_take() {
+        const FILTER: &str = "$share/g/t";
+        // The test messages are old, and must not expire.
+        let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
+        let memory = Memory::new(config);
+        let stores = memory.stores();
+        let (dispatcher, queues) = (Dispatcher::for_test(&stores), &stores.queues);
+        for name in ["a", "b", "c", "d", "e"] {
+            let client_id = ClientId::new(name);
+            queues.open(&QueueKey::Device(client_id.clone()), 1).await.expect("the queue opens");
+            let settings = outbox_settings(&client_id);
+            let outbox = Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(queues));
+            let handle = dispatcher.session_handles.ensure(&client_id);
+            let session =
+                SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+            handle.set(session);
+            handle.attach(1, outbox);
+            subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+        }
+        let (filter, backlog) = (Arc::<str>::from(FILTER), QueueKey::DeviceGroup(FILTER.into()));
+        dispatcher.backlogs.add_record(&filter, &backlog, Position::default());
+        dispatcher.open_backlog(&backlog, 1).await.expect("the backlog opens");
+        let entry = |index| QueueEntry {
+            source: SourceId { incarnation: 1, position: Position::default(), index },
+            message: MessageRef::new(batch("waiting"), 0),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: Some(xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes())),
+        };
+        let entries = (0..600).map(entry).collect();
+        let append = QueueAppend { queue: backlog.clone(), incarnation: 1, entries };
+        queues.append(vec![append]).await.expect("the messages are stored");
+        assert_eq!(queues.depth(&backlog), 600);
+
+        let task = dispatcher.clone().start(stores.log.consumer(0).1, Vec::new());
+        let moved = GroupRedelivery::new(dispatcher).deliver_backlogs().await;
+        assert_eq!(moved.expect("the backlog is readable"), Some(true));
+        assert_eq!(queues.depth(&backlog), 100, "each member takes 100 messages");
+        task.abort();
+    }
+
     /// SHR-1: the permissions of an offline member are unknown. If it got a message that it is not
     /// allowed to receive, it would drop the message when it reconnects.
     #[tokio::test(start_paused = true)]
