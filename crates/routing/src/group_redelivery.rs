@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_delivery::{HandleId, ReturnedMessage, SessionSnapshot};
-use sluice_limits::BATCH_BYTES;
+use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::{ClientId, Delivery, QoS, TopicFilter};
 use sluice_storage::{
     AddressedCopy, BatchBuilder, CopyOrigin, DurableQueues, MessageRef, MovedFrom, Position,
@@ -31,6 +31,9 @@ use super::{Eligible, Group, MemberState, Pick, Policy};
 /// How many messages and bytes are read and moved at a time.
 const PAGE_MESSAGES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
+/// A page of a backlog grows up to this size if the members' queues have enough space. It must
+/// stay below the number of moves that a commit stores, so that a repeated page is recognized.
+const MAX_BACKLOG_PAGE_MESSAGES: usize = 2048;
 /// How often, and for how long, [`GroupRedelivery::wait_for_commit`] checks for the commit.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_COMMIT_WAIT: Duration = Duration::from_secs(3);
@@ -400,21 +403,14 @@ impl Dispatcher {
     ) -> Result<Option<bool>, StorageError> {
         let Some(incarnation) = backlog.incarnation else { return Ok(None) };
         let is_all_stored = self.progress.stored_offset() >= backlog.end;
-        let is_any_connected = {
-            let subscriptions = self.subscriptions.read();
-            let group = subscriptions.index.groups().by_filter(&backlog.filter);
-            group.is_some_and(|group| self.has_connected_member(group))
-        };
-        if !is_any_connected {
-            return Ok(None);
-        }
+        let Some(page_size) = self.backlog_page_size(&backlog.filter) else { return Ok(None) };
         let queue = backlog.queue.clone();
         self.open_backlog(&queue, incarnation).await?;
         let from = Arc::new(SourceQueue { queue, incarnation, epoch: None });
         let mut after = backlog.last_denied_seq;
         loop {
             let page =
-                self.queues.read(&from.queue, incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await;
+                self.queues.read(&from.queue, incarnation, after, page_size, PAGE_BYTES).await;
             let page = match page {
                 Ok(page) => page,
                 Err(StorageError::Fenced) => return Ok(None),
@@ -436,6 +432,21 @@ impl Dispatcher {
             // No connected member is allowed to receive any of these messages.
             after = last.seq;
         }
+    }
+
+    /// How many messages to read from a group's backlog, or `None` if no member is connected. Each
+    /// page waits for the log, so its size limits the group's rate until the backlog is empty.
+    fn backlog_page_size(&self, filter: &str) -> Option<usize> {
+        let subscriptions = self.subscriptions.read();
+        let group = subscriptions.index.groups().by_filter(filter)?;
+        // A larger page could overfill the socket of a member without a queue.
+        let has_queue = |member: &HandleId| {
+            self.session_handles.by_id(*member).is_some_and(|handle| handle.is_persistent())
+        };
+        let members = group.members().map(|member| member.key).filter(has_queue);
+        let capacity: usize = members.map(|member| self.capacity(member)).sum();
+        let size = capacity.clamp(PAGE_MESSAGES, MAX_BACKLOG_PAGE_MESSAGES);
+        self.has_connected_member(group).then_some(size)
     }
 
     /// Asks Redis how many messages wait for members that are connected to other nodes.
@@ -757,7 +768,8 @@ impl MovePlan {
                     }
                     can_share
                 };
-            for copies in copies.chunk_by(can_share_batch) {
+            let batches = copies.chunk_by(can_share_batch);
+            for copies in batches.flat_map(|copies| copies.chunks(BATCH_MESSAGES)) {
                 appends.extend(AddressedAppend::moved(to.clone(), copies.iter().cloned()));
             }
         }
