@@ -141,3 +141,27 @@ async fn late_acknowledgements_do_not_list_all_sent_messages() {
     assert_eq!(seqs(&redis).await, [60, 90, 101]);
     assert_eq!(queues.open(&queue, 1).await.unwrap().id_ranges, [id_range(1, 1, 100)]);
 }
+
+/// Every script reads all ranges, and their count has only 16 bits.
+#[tokio::test]
+async fn an_unacknowledged_message_does_not_keep_later_id_ranges() {
+    let server = RedisServer::start();
+    let redis = open(&server, 1000).await;
+    let (queues, queue) = (redis.queues(), client("c"));
+    let sum_of_strings = "local sum = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
+        sum = sum + (tonumber(redis.pcall('STRLEN', key)) or 0) end return sum";
+    let mut sizes: Vec<u64> = Vec::new();
+    for first in (1..3000).step_by(300) {
+        let outcomes = Arc::new(AppendOutcomes::default());
+        queues.reserve_ids(&queue, 1, id_range(first, 1, 300), Arc::clone(&outcomes) as _, 1);
+        wait_until("the reservation", async || !outcomes.all().is_empty()).await;
+        append(&redis, first..first + 300, 1000, NEVER).await;
+        let acked: Vec<u64> = (first.max(2)..first + 300).collect();
+        queues.ack(&queue, 1, &acked, first + 300);
+        assert_eq!(seqs(&redis).await, [1]);
+        let reply = server.command(&["EVAL", sum_of_strings, "0"]);
+        sizes.push(reply.trim_matches(|c: char| !c.is_ascii_digit()).parse().unwrap());
+    }
+    assert_eq!(sizes[9], sizes[2], "{sizes:?}");
+    assert_eq!(queues.open(&queue, 1).await.unwrap().id_ranges, [id_range(1, 1, 300)]);
+}

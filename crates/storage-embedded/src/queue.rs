@@ -832,3 +832,23 @@ fn location_of(entry: &QueueEntry, log_range: &LogRange) -> MessageLocation {
         false => MessageLocation::Inline(entry.message.detached().batch().body().clone()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use sluice_mqtt::PacketId;
+
+    use super::{PacketIdRange, Queue};
+
+    #[test]
+    fn an_unacknowledged_entry_does_not_keep_later_id_ranges() {
+        let mut queue = Queue::new(1, 1);
+        queue.meta.unacked.extend(10, 1);
+        queue.meta.unacked.extend(41, 1);
+        queue.meta.next_seq = 85;
+        for first_seq in (1..100).step_by(10) {
+            queue.reserve(PacketIdRange { first_seq, first_id: PacketId::MIN, count: 10 });
+        }
+        let kept: Vec<u64> = queue.meta.id_ranges.iter().map(|range| range.first_seq).collect();
+        assert_eq!(kept, [1, 41, 81, 91]);
+    }
+}

@@ -419,4 +419,16 @@ mod tests {
         assert_eq!((queue_state.sent_below, queue_state.next_seq), (4, 21));
         assert_eq!(queue_state.id_ranges.len(), 1);
     }
+
+    #[test]
+    fn an_unacknowledged_message_does_not_keep_later_id_ranges() {
+        let mut state = DeliveryState::new();
+        let acked: Vec<u64> = (1..85).filter(|seq| ![10, 41].contains(seq)).collect();
+        state.ack(&acked, 85);
+        for first_seq in (1..100).step_by(10) {
+            state.reserve_ids(PacketIdRange { first_seq, first_id: PacketId::MIN, count: 10 });
+        }
+        let kept: Vec<u64> = state.id_ranges.iter().map(|range| range.first_seq).collect();
+        assert_eq!(kept, [1, 41, 81, 91]);
+    }
 }
