@@ -592,6 +592,12 @@ impl Queue {
         if range.count == 0 || is_known || range_end(&range) <= self.floor() {
             return;
         }
+        // An entry that is never acknowledged must not keep all later ranges.
+        let QueueMeta { next_seq, unacked, id_ranges, .. } = &mut self.meta;
+        id_ranges.retain(|known| {
+            let oldest = unacked.above(known.first_seq.saturating_sub(1)).next();
+            known.first_seq > range.first_seq || oldest.unwrap_or(*next_seq) < range_end(known)
+        });
         let at = self.meta.id_ranges.partition_point(|known| known.first_seq < range.first_seq);
         self.meta.id_ranges.insert(at, range);
         self.meta.sent_below_exact = false;

@@ -15,7 +15,22 @@ for at = 1, #m.id_ranges, 10 do
   end
   if start < first then insert_at = at + 10 end
 end
-m.id_ranges = sub(m.id_ranges, 1, insert_at - 1) .. ARGV[4] .. sub(m.id_ranges, insert_at)
+-- Acknowledgements remove only the oldest ranges, so a parked entry would keep all later ones.
+-- Remove the finished ones, unless listing the parked entries costs much more than the loop above.
+local earlier = sub(m.id_ranges, 1, insert_at - 1)
+if m.parked > 0 and m.parked <= 16 * #earlier / 10 then
+  local needed, parked_seqs, index = {}, sorted_parked(m, 0), 1
+  for at = 1, #earlier, 10 do
+    local start, _, length = unpack_at('<I6HH', earlier, at)
+    local stop = start + length
+    while (parked_seqs[index] or start) < start do index = index + 1 end
+    if stop > m.base or (parked_seqs[index] or stop) < stop then
+      needed[#needed + 1] = sub(earlier, at, at + 9)
+    end
+  end
+  earlier = table.concat(needed)
+end
+m.id_ranges = earlier .. ARGV[4] .. sub(m.id_ranges, insert_at)
 m.final_term = ZERO
 save(m)
 return 1
