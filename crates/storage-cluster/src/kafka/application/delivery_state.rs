@@ -410,6 +410,68 @@ mod tests {
         assert!(format!("{loaded:?}").len() < 1000);
     }
 
+    #[test]
+    fn acknowledged_messages_keep_no_pubrec_marks() {
+        let mut state = DeliveryState::new();
+        for seq in 1..1000 {
+            state.register_record(seq, source(seq));
+            state.mark_received(&[seq]);
+            if seq > 1 {
+                state.ack(&[seq], seq + 1);
+            }
+        }
+        // A mark can arrive after the acknowledgement.
+        state.mark_received(&[2]);
+        let mut loaded = DeliveryState::decode(&state.encode()).expect("decodes");
+        assert_eq!(loaded.received, BTreeSet::from([1]));
+        assert_eq!(loaded.register_record(1, source(1)), Some(true));
+    }
+
+    #[test]
+    fn records_behind_an_unacknowledged_message_do_not_fill_the_window() {
+        const LAST: u64 = 10_000;
+        let mut state = DeliveryState::new();
+        for seq in 1..=LAST {
+            assert_eq!(state.register_record(seq, source(seq)), Some(false));
+            if seq > 1 {
+                state.ack(&[seq], seq + 1);
+            }
+        }
+        // After a reconnect, the records are read again, but not acknowledged again.
+        let mut loaded = DeliveryState::decode(&state.encode()).expect("decodes");
+        for seq in 1..=LAST {
+            assert_eq!(loaded.register_record(seq, source(seq)).is_some(), seq == 1);
+        }
+        for mut state in [state, loaded] {
+            assert!(state.window.len() < 2000, "{} records", state.window.len());
+            assert_eq!(state.depth(LAST + 1), 1);
+            assert_eq!(state.register_record(2, source(2)), None);
+            assert_eq!(state.register_record(1, source(1)), Some(false));
+            state.ack(&[1], LAST + 1);
+            assert_eq!((state.acked_below(), state.depth(LAST + 2)), (LAST + 1, 1));
+            assert_eq!(state.register_record(LAST + 1, source(LAST)), None, "a duplicate");
+        }
+    }
+
+    /// APP-2: record 100 is a duplicate of record 99.
+    #[test]
+    fn a_duplicate_among_many_acknowledged_records_is_recognized_after_a_discard() {
+        let source_of = |seq: u64| source(if seq == 100 { 99 } else { seq });
+        let mut state = DeliveryState::new();
+        for seq in 1..3000 {
+            if state.register_record(seq, source_of(seq)).is_some() && seq > 1 {
+                state.remove_entries(&[seq]);
+            }
+        }
+        assert_eq!(state.depth(3000), 1);
+        for from in [50, 100, 101] {
+            let mut state = state.clone();
+            assert_eq!((state.discard_below(from), state.depth(3000)), (1, 0));
+            let mut loaded = DeliveryState::decode(&state.encode()).expect("decodes");
+            assert!((from..3000).all(|seq| loaded.register_record(seq, source_of(seq)).is_none()));
+        }
+    }
+
     /// Messages with a reserved id may have been sent, unless the connection has reported
     /// otherwise.
     #[test]
