@@ -18,6 +18,9 @@ use sluice_storage::{PacketIdRange, QueueState, SourceId, StorageError};
 use super::seq_set::SeqSet;
 use crate::kafka::format::{damaged, decode_state, encode_state};
 
+/// The window is not compacted while it has fewer records than this.
+const MIN_RECORDS_TO_COMPACT: usize = 1024;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DeliveryState {
     /// Nothing below this sequence number has to be delivered any more.
@@ -29,11 +32,15 @@ pub(super) struct DeliveryState {
     /// The records from `acked_below` to `read_below`, in order. Duplicates and offsets without a
     /// record have no entry, because there can be millions of them in a row.
     window: VecDeque<ReadRecord>,
+    /// The acknowledged records that [`Self::compact_window`] has removed from `window`.
+    compacted: SeqSet,
+    /// The smallest length of `window` since it was last compacted.
+    min_window_len: usize,
     /// Acknowledged sequence numbers from `acked_below` on. There can be millions: `acked_below`
     /// stops at a message that no member of a group may receive, and on nodes that do not read the
     /// log.
     acked: SeqSet,
-    /// Sequence numbers whose PUBREC has arrived.
+    /// Unacknowledged sequence numbers whose PUBREC has arrived.
     received: BTreeSet<u64>,
     /// The packet IDs that are reserved for messages from `acked_below` on.
     id_ranges: VecDeque<PacketIdRange>,
@@ -90,7 +97,8 @@ impl DeliveryState {
     /// The number of records below `end` that are not acknowledged. Duplicates are included until
     /// they have been read.
     pub(super) fn depth(&self, end: u64) -> u64 {
-        let skipped = self.read_below - self.acked_below - self.window.len() as u64;
+        let records = self.window.len() as u64 + self.compacted.len();
+        let skipped = self.read_below - self.acked_below - records;
         end.saturating_sub(self.acked_below).saturating_sub(self.acked.len() + skipped)
     }
 
@@ -108,11 +116,31 @@ impl DeliveryState {
                 self.window.push_back(ReadRecord { seq, source });
             }
         }
-        let is_duplicate = self.window.binary_search_by_key(&seq, |record| record.seq).is_err();
-        let must_deliver = !is_duplicate && !self.acked.contains(seq);
+        let is_in_window = self.window.binary_search_by_key(&seq, |record| record.seq).is_ok();
+        let must_deliver = is_in_window && !self.acked.contains(seq);
         let has_pubrec = self.received.contains(&seq);
         self.advance();
+        // Waiting until the window has doubled keeps the average cost per record low.
+        if self.window.len() >= MIN_RECORDS_TO_COMPACT.max(2 * self.min_window_len) {
+            self.compact_window();
+        }
         must_deliver.then_some(has_pubrec)
+    }
+
+    /// Keeps only the last of each run of consecutive acknowledged records. Its source is needed to
+    /// recognize the duplicates that follow it.
+    fn compact_window(&mut self) {
+        for record in std::mem::take(&mut self.window) {
+            if let Some(previous) = self.window.back().copied()
+                && self.acked.next_missing(previous.seq) > record.seq
+                && self.compacted.next_missing(previous.seq + 1) == record.seq
+            {
+                self.window.pop_back();
+                self.compacted.insert(previous.seq);
+            }
+            self.window.push_back(record);
+        }
+        self.min_window_len = self.window.len();
     }
 
     /// Skips everything below `seq`. Returns the number of records that were not acknowledged,
@@ -145,6 +173,7 @@ impl DeliveryState {
         for record in self.window.range(first..).take_while(|record| record.seq < seqs.end) {
             removed += u64::from(!self.acked.contains(record.seq));
             self.acked.insert(record.seq);
+            self.received.remove(&record.seq);
         }
         self.advance();
         removed
@@ -181,14 +210,18 @@ impl DeliveryState {
     pub(super) fn remove_entries(&mut self, seqs: &[u64]) {
         for seq in seqs {
             self.acked.insert(*seq);
+            self.received.remove(seq);
         }
         self.advance();
     }
 
     /// Records that PUBREC has arrived for these messages.
     pub(super) fn mark_received(&mut self, seqs: &[u64]) {
-        let acked_below = self.acked_below;
-        self.received.extend(seqs.iter().filter(|seq| **seq >= acked_below));
+        for seq in seqs {
+            if !self.is_acked(*seq) {
+                self.received.insert(*seq);
+            }
+        }
     }
 
     pub(super) fn reserve_ids(&mut self, range: PacketIdRange) {
@@ -217,6 +250,8 @@ impl DeliveryState {
     fn remove_old_marks(&mut self) {
         let acked_below = self.acked_below;
         self.acked.remove_below(acked_below);
+        self.compacted.remove_below(acked_below);
+        self.min_window_len = self.min_window_len.min(self.window.len());
         while self.id_ranges.pop_front_if(|range| end_of(range) <= acked_below).is_some() {}
         self.received = self.received.split_off(&acked_below);
     }
@@ -259,6 +294,8 @@ impl DeliveryState {
             last_source: stored.last_source,
             read_below: stored.acked_below,
             window: VecDeque::new(),
+            compacted: SeqSet::default(),
+            min_window_len: 0,
             acked: SeqSet::from_ranges(stored.acked),
             received: stored.received.into_iter().collect(),
             id_ranges: stored
