@@ -42,7 +42,7 @@ impl Load {
         };
         let runtime = load.runtime.as_ref().unwrap();
         for pair in 0..PAIRS {
-            runtime.spawn(Subscriber::new(&load.shared, pair).run());
+            runtime.spawn(Subscriber::new(&load.shared, pair, false).run());
             runtime.spawn(Publisher::new(&load.shared, pair).run());
         }
         for number in 0..idle {
