@@ -94,8 +94,8 @@ impl PendingPicks {
     }
 
     /// Removes the messages whose members are in the log, without waiting for the coordinator's
-    /// commit, which is seconds behind. Messages that were taken over stay: they keep their
-    /// decisions from being forgotten, which the successor's commit does not.
+    /// commit, which is seconds behind. Messages that were taken over stay, so that their decisions
+    /// are kept even if the successor has already committed a later position.
     fn remove_decided(&mut self, decisions: &Decisions) {
         for pick in std::mem::take(self).in_log_order {
             if pick.took_over_at != 0 || !decisions.is_decided(&pick.decision) {

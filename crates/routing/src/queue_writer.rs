@@ -27,8 +27,8 @@ use super::deliver::QueueWrite;
 use super::dispatcher::Dispatcher;
 use super::progress::Progress;
 
-/// A request is full once it reaches one of these limits. They keep it short, and within the buffer
-/// of the Kafka producer. A *copy* is one message for one queue.
+/// A request is full once it reaches one of these limits. They bound its duration, and make it fit
+/// into the buffer of the Kafka producer. A *copy* is one message for one queue.
 const MAX_QUEUES_PER_REQUEST: usize = 512;
 const MAX_COPIES_PER_REQUEST: usize = 4096;
 const MAX_BYTES_PER_REQUEST: usize = 16 << 20;

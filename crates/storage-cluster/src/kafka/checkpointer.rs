@@ -27,8 +27,8 @@ use super::{KafkaSettings, position};
 /// `LARGE_STATE_INTERVAL`.
 const LARGE_STATE_BYTES: usize = 4096;
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(200);
-/// A write takes rows from each of the two queues until it reaches either of these limits. It must
-/// complete within the row producer's timeout.
+/// A write to the table topics must complete within the row producer's timeout. These limits apply
+/// separately to its `immediate` rows and to its `after_commit` rows.
 const ROWS_PER_WRITE: usize = 4096;
 const BYTES_PER_WRITE: usize = 16 << 20;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);

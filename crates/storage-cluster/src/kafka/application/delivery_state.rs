@@ -30,7 +30,8 @@ pub(super) struct DeliveryState {
     /// The sequence number after the last record that was read. At least `acked_below`.
     read_below: u64,
     /// The records from `acked_below` to `read_below`, in order. Duplicates and offsets without a
-    /// record have no entry, because there can be millions of them in a row.
+    /// record have no entry, because there can be millions of them in a row. Neither do the records
+    /// in `compacted`.
     window: VecDeque<ReadRecord>,
     /// The acknowledged records that [`Self::compact_window`] has removed from `window`.
     compacted: SeqSet,
@@ -127,8 +128,8 @@ impl DeliveryState {
         must_deliver.then_some(has_pubrec)
     }
 
-    /// Keeps only the last of each run of consecutive acknowledged records. Its source is needed to
-    /// recognize the duplicates that follow it.
+    /// Keeps only the last of each run of consecutive acknowledged records, because its source is
+    /// needed to recognize the duplicates that follow it. Unacknowledged records stay.
     fn compact_window(&mut self) {
         for record in std::mem::take(&mut self.window) {
             if let Some(previous) = self.window.back().copied()

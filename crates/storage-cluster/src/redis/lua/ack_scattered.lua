@@ -1,5 +1,6 @@
 -- The slow path of an acknowledgement: with gaps, or out of order.
 local head, has_gaps = 0, count_empty(m) > 0
+-- `missing` collects the acknowledged numbers that have no entry: they may have been trimmed.
 local base, stop, missing = m.base, m.next, {}
 for at = 1, #seqs, 6 do
   local seq = unpack_at('<I6', seqs, at)

@@ -15,8 +15,8 @@ local function sorted_parked(m, from)
   return seqs
 end
 
--- Iterates over the same numbers. It tries one number after the other, until the misses have cost
--- about as much as reading all keys.
+-- Returns an iterator over the numbers that `sorted_parked` returns. It looks up one number at a
+-- time, and switches to `sorted_parked` once the misses have cost about as much as that function.
 local function parked(m, from)
   local misses_left, rest, at = m.parked / 4, nil, 0
   return function()
@@ -64,8 +64,9 @@ local function lowest_unacked(m)
   return lowest
 end
 
--- A quick check whether a range of packet ids is still needed. If it fails, `lowest_unacked`
--- decides. It starts at the end of the range, which is normally acknowledged last.
+-- A quick check whether a range of packet IDs is still needed. False means unknown, so the caller
+-- must then use `lowest_unacked`. The check starts at the end of the range, which is normally
+-- acknowledged last.
 local function is_clearly_needed(m, start, count)
   local stop = start + count
   if stop > m.base then return true end

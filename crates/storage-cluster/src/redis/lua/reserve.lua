@@ -16,7 +16,8 @@ for at = 1, #m.id_ranges, 10 do
   if start < first then insert_at = at + 10 end
 end
 -- Acknowledgements remove only the oldest ranges, so a parked entry would keep all later ones.
--- Remove the finished ones, unless listing the parked entries costs much more than the loop above.
+-- Remove the ranges whose entries are all acknowledged. This lists the parked entries, so skip it
+-- if there are more than 16 of them per range. A range has 10 bytes.
 local earlier = sub(m.id_ranges, 1, insert_at - 1)
 if m.parked > 0 and m.parked <= 16 * #earlier / 10 then
   local needed, parked_seqs, index = {}, sorted_parked(m, 0), 1
