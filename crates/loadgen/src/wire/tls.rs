@@ -191,4 +191,20 @@ mod tests {
         assert_eq!(client.read(&socket, &mut out, &mut drained).unwrap(), 40);
         assert!(!client.has_unread());
     }
+
+    /// The event for the new bytes may already have been consumed, and epoll does not repeat it.
+    #[test]
+    fn bytes_that_arrive_while_others_are_buffered_are_not_left_in_the_socket() {
+        let (mut client, socket, mut server) = connect();
+        server.write_all(&[7; 100]).unwrap();
+        server.flush().unwrap();
+        let (mut out, mut drained) = ([0; 60], false);
+        let mut received = client.read(&socket, &mut out, &mut drained).unwrap();
+        server.write_all(&[8; 10]).unwrap();
+        server.flush().unwrap();
+        while !drained || client.has_unread() {
+            received += client.read(&socket, &mut out, &mut drained).unwrap();
+        }
+        assert_eq!(received, 110);
+    }
 }
