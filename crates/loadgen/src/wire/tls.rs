@@ -74,8 +74,8 @@ impl TlsLayer {
         Ok(())
     }
 
-    /// Decrypts buffered bytes, and then bytes from the socket, until `out` is full. Sets `drained`
-    /// to whether the last read emptied the socket's receive buffer.
+    /// Decrypts buffered bytes or, if they yield nothing, bytes from the socket until `out` is
+    /// full. Sets `drained` to whether this call emptied the socket's receive buffer.
     pub(super) fn read(
         &mut self,
         socket: &TcpStream,
@@ -84,6 +84,11 @@ impl TlsLayer {
     ) -> io::Result<usize> {
         let encrypted = std::mem::take(&mut self.encrypted);
         let mut filled = self.decrypt(&encrypted, out)?;
+        if filled > 0 {
+            // More may have arrived since the socket was read, and its event is not repeated.
+            *drained = false;
+            return Ok(filled);
+        }
         let was_complete = self.is_handshake_complete();
         while filled < out.len() && self.encrypted.is_empty() && !self.ended {
             if filled > 0 && *drained {
