@@ -32,7 +32,9 @@ const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 pub(super) const NO_QUEUE: u64 = 1 << 63;
 
 /// For each queue that copies were moved from, the sequence numbers of the entries to remove.
-pub(super) type Removals = Vec<(Arc<SourceQueue>, Vec<u64>)>;
+pub(super) type Removals = Vec<Removal>;
+/// A queue, and the sequence numbers of its entries to remove.
+pub(super) type Removal = (Arc<SourceQueue>, Vec<u64>);
 
 /// The work that results from processing addressed copies.
 #[derive(Default)]
@@ -115,6 +117,9 @@ impl Dispatcher {
             }
             if entries.is_empty() {
                 continue;
+            }
+            if let Some(cluster) = self.cluster.as_ref().filter(|_| !removals.is_empty()) {
+                cluster.entries_moved(&removals, *position);
             }
             // If the record is from before the restart and the member had no durable queue, its
             // session no longer exists.

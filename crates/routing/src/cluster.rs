@@ -23,7 +23,9 @@ use sluice_storage::{
     QueueKey,
 };
 
+use super::addressed_copies::Removal;
 use super::decisions::Decisions;
+use super::deliver::QueueWrite;
 
 /// This node's cluster routing state.
 #[derive(Debug)]
@@ -51,6 +53,10 @@ struct ClusterState {
 #[derive(Debug, Default)]
 struct RemoteCopies {
     by_queue: HashMap<QueueKey, Vec<(u64, QueueEntry)>, ahash::RandomState>,
+    /// Entries that were moved out of these queues after the oldest kept copy, by the log offset of
+    /// the move. If Redis has lost such an entry, storing the copies brings it back, so it must be
+    /// removed again. Leaving out its copy would change the sequence numbers of later ones.
+    removals: HashMap<QueueKey, Vec<(u64, Removal)>, ahash::RandomState>,
     memory: CopyMemory,
 }
 
@@ -106,10 +112,10 @@ impl PendingPicks {
 }
 
 /// Work that this node has taken over from others.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct TakenOver {
     /// Copies to store in queues of sessions that this node owns now.
-    pub(super) appends: Vec<QueueAppend>,
+    pub(super) writes: Vec<QueueWrite>,
     /// Messages for which this node has to pick group members now.
     pub(super) picks: Vec<PendingPick>,
     /// No node will pick a member for a message below this log offset any more, so the decisions
@@ -203,7 +209,7 @@ impl ClusterRouting {
 
     /// Keeps copies for a session of another node. If the copies for all such sessions reach the
     /// memory limit, returns all of them, and the caller must store them.
-    pub(super) fn keep(&self, append: QueueAppend) -> Vec<QueueAppend> {
+    pub(super) fn keep(&self, append: QueueAppend) -> Vec<QueueWrite> {
         let mut state = self.state.lock();
         if append.queue.client().is_none() {
             return Vec::new();
@@ -223,11 +229,24 @@ impl ClusterRouting {
         queues.into_iter().flat_map(|queue| copies.take(queue)).collect()
     }
 
+    /// Records that the log record at `position` moves entries out of their queues, in case this
+    /// node keeps copies of them.
+    pub(super) fn entries_moved(&self, removals: &[Removal], position: Position) {
+        let mut state = self.state.lock();
+        let copies = &mut state.remote_copies;
+        for removal @ (from, _) in removals {
+            if copies.by_queue.contains_key(&from.queue) {
+                let moves = copies.removals.entry(from.queue.clone()).or_default();
+                moves.push((position.offset, removal.clone()));
+            }
+        }
+    }
+
     /// Discards a copy that the session's node has refused because of a rate limit. The copy is
     /// found by the `position` and `index` of `decision`; its `group` is ignored.
     pub(super) fn copy_refused(&self, client_id: &str, decision: &GroupDecision) {
         let mut state = self.state.lock();
-        let RemoteCopies { by_queue, memory } = &mut state.remote_copies;
+        let RemoteCopies { by_queue, memory, .. } = &mut state.remote_copies;
         let queue = QueueKey::Device(ClientId::new(client_id));
         let Some(entries) = by_queue.get_mut(&queue) else { return };
         entries.retain(|(_, entry)| {
@@ -256,9 +275,9 @@ impl ClusterRouting {
                     self.members_changed(&mut state, members, session_handles, &mut taken_over);
                 }
                 ClusterChange::Claimed { client, by, .. } => {
-                    let appends =
+                    let writes =
                         self.session_claimed(&mut state, session_handles, client, by, *position);
-                    taken_over.appends.extend(appends);
+                    taken_over.writes.extend(writes);
                 }
             }
         }
@@ -293,7 +312,7 @@ impl ClusterRouting {
                 let is_remote = owner.is_some_and(|owner| !self.is_this_node(owner));
                 handle.set_remote(is_remote);
                 if !is_remote {
-                    taken_over.appends.extend(state.remote_copies.take_client(handle.client_id()));
+                    taken_over.writes.extend(state.remote_copies.take_client(handle.client_id()));
                 }
             });
         }
@@ -343,7 +362,7 @@ impl ClusterRouting {
         client: &ClientId,
         node: &Arc<str>,
         position: Position,
-    ) -> Vec<QueueAppend> {
+    ) -> Vec<QueueWrite> {
         let Some(handle) = session_handles.by_client(client.as_str()) else { return Vec::new() };
         handle.set_claim(node, position.offset);
         let is_remote = !self.is_this_node(node);
@@ -353,13 +372,13 @@ impl ClusterRouting {
 }
 
 impl RemoteCopies {
-    fn take_client(&mut self, client_id: &ClientId) -> Vec<QueueAppend> {
+    fn take_client(&mut self, client_id: &ClientId) -> Vec<QueueWrite> {
         let queues =
             [QueueKey::Device(client_id.clone()), QueueKey::Application(client_id.clone())];
         queues.into_iter().flat_map(|queue| self.take(queue)).collect()
     }
 
-    fn take(&mut self, queue: QueueKey) -> Vec<QueueAppend> {
+    fn take(&mut self, queue: QueueKey) -> Vec<QueueWrite> {
         let mut appends: Vec<QueueAppend> = Vec::new();
         for (incarnation, entry) in self.by_queue.remove(&queue).unwrap_or_default() {
             self.memory.remove(&entry);
@@ -372,7 +391,14 @@ impl RemoteCopies {
                 }),
             }
         }
-        appends
+        let moves = self.removals.remove(&queue).unwrap_or_default();
+        let write = |append: QueueAppend| {
+            let all = moves.iter().map(|(_, removal)| removal);
+            let removals = all.filter(|(from, _)| from.incarnation == append.incarnation);
+            let removals = removals.cloned().collect();
+            QueueWrite { append, handle: None, live: true, removals }
+        };
+        appends.into_iter().map(write).collect()
     }
 
     /// Removes the copies that their owners have stored, and those of sessions that have ended.
@@ -397,13 +423,23 @@ impl RemoteCopies {
             }
             !entries.is_empty()
         });
+        self.removals.retain(|queue, moves| {
+            let oldest = self.by_queue.get(queue).and_then(|entries| entries.first());
+            let Some((_, oldest)) = oldest else { return false };
+            moves.retain(|(offset, _)| *offset > oldest.source.position.offset);
+            !moves.is_empty()
+        });
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use sluice_mqtt::{Delivery, QoS};
     use sluice_storage::cluster::MembershipRecord;
-    use sluice_storage::{BoxFuture, CopyOrigin, LogConsumer, LogItem, MessageRef, StorageError};
+    use sluice_storage::{
+        BoxFuture, CopyOrigin, LogConsumer, LogItem, MessageRef, SourceId, SourceQueue,
+        StorageError,
+    };
     use sluice_storage_testing::{Memory, MemoryConfig};
 
     use super::*;
@@ -470,12 +506,10 @@ mod tests {
 
     #[test]
     fn copies_for_other_nodes_count_their_batch_once() {
-        use sluice_mqtt::{Delivery, QoS};
-
         let routing = TwoNodes::new().routing;
         let position = Position { partition: 0, offset: 10 };
         let entry = QueueEntry {
-            source: sluice_storage::SourceId { incarnation: 1, position, index: 0 },
+            source: SourceId { incarnation: 1, position, index: 0 },
             message: MessageRef::new(batch(&"m".repeat(6 << 20)), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -494,6 +528,31 @@ mod tests {
         assert!((6..12).contains(&(copies.memory.bytes >> 20)));
         copies.remove_stored(&Members::default(), &SessionHandles::default());
         assert_eq!(copies.memory.bytes, 0);
+    }
+
+    /// Otherwise, a Redis failover together with a node failure would undo the move, and two members
+    /// would get the message (seed 1601 of the simulation).
+    #[test]
+    fn a_kept_copy_that_was_moved_is_removed_after_it_is_stored() {
+        let routing = TwoNodes::new().routing;
+        let at = |offset| Position { partition: 0, offset };
+        let entry = QueueEntry {
+            source: SourceId { incarnation: 1, position: at(10), index: 0 },
+            message: MessageRef::new(batch("m"), 0),
+            delivery: Delivery { qos: QoS::ExactlyOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: Some(7),
+        };
+        let member = ClientId::new("member");
+        let queue = QueueKey::Device(member.clone());
+        routing.keep(QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] });
+        let from = Arc::new(SourceQueue { queue, incarnation: 1, epoch: Some(5) });
+        let removals = vec![(from, vec![8])];
+        routing.entries_moved(&removals, at(11));
+
+        let writes = routing.state.lock().remote_copies.take_client(&member);
+        assert_eq!((writes[0].append.entries.len(), &writes[0].removals), (1, &removals));
     }
 
     /// A log that consists of these batches.

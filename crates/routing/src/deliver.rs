@@ -326,22 +326,18 @@ impl Dispatcher {
         let Some(cluster) = self.cluster.as_ref().filter(|_| !append.entries.is_empty()) else {
             return Vec::new();
         };
-        let write =
-            |append| QueueWrite { append, handle: None, live: true, removals: Removals::new() };
-        cluster.keep(append).into_iter().map(write).collect()
+        cluster.keep(append)
     }
 
     /// Stores copies for sessions that this node has taken over.
-    pub(super) async fn store_taken_over(&self, appends: Vec<QueueAppend>) {
-        if appends.is_empty() {
+    pub(super) async fn store_taken_over(&self, mut writes: Vec<QueueWrite>) {
+        if writes.is_empty() {
             return;
         }
-        let write = |append: QueueAppend| {
-            let handle = self.handle_of(&append.queue);
-            let removals = Removals::new();
-            QueueWrite { handle, append, live: true, removals }
-        };
-        let returned = self.enqueue(appends.into_iter().map(write).collect()).await;
+        for write in &mut writes {
+            write.handle = self.handle_of(&write.append.queue);
+        }
+        let returned = self.enqueue(writes).await;
         self.return_to_groups(&returned).await;
     }
 

@@ -126,7 +126,7 @@ impl Dispatcher {
             if let Some(cluster) = &self.cluster {
                 let taken_over = cluster.apply_changes(&batch, &self.session_handles, &decisions);
                 decisions.prune_seen_below(taken_over.decided_below);
-                self.store_taken_over(taken_over.appends).await;
+                self.store_taken_over(taken_over.writes).await;
                 if !taken_over.picks.is_empty() {
                     let incarnation = batch.incarnation;
                     let found = Arc::make_mut(&mut matches);
