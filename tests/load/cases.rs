@@ -91,7 +91,7 @@ pub(crate) const UPGRADE: Case = Case {
 ///
 /// This case runs on its own cluster, at a third of the rate, because each message passes through
 /// Kafka at least twice. Order is checked only before the fault: a take-over can change it
-/// (decision 010).
+/// (docs/decisions/010).
 pub(crate) const SHARED_GROUPS: Case = case(
     "shared_groups",
     "all subscriptions are shared; a node is killed, and restarted after 10 s",
