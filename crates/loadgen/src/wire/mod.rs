@@ -97,7 +97,10 @@ impl Wire {
             if read_bytes == 0 {
                 return Ok(0);
             }
+            let was_complete = ws.is_handshake_complete();
             let payload_bytes = ws.decode(&mut out[..read_bytes])?;
+            // After the handshake, the broker sends nothing until the caller has sent CONNECT.
+            let must_send = ws.is_handshake_complete() != was_complete;
             let pongs = ws.take_pongs();
             if !pongs.is_empty() {
                 layers.put(&pongs)?;
@@ -106,7 +109,7 @@ impl Wire {
             if payload_bytes > 0 {
                 return Ok(payload_bytes);
             }
-            if !self.may_have_more() {
+            if must_send || !self.may_have_more() {
                 return Err(ErrorKind::WouldBlock.into());
             }
         }
