@@ -1,8 +1,10 @@
 //! Processes the copies in the log that are addressed to one queue (see `addressed_append`).
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use futures_util::future::try_join_all;
 use sluice_delivery::{GroupCopy, HandleId, Outgoing, SendLimits, SessionHandle, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
 use sluice_storage::{
@@ -30,6 +32,9 @@ const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 /// A flag in the [`Destination::incarnation`] of a moved copy: the receiving group member has no
 /// durable queue. The flag is never set in a cluster.
 pub(super) const NO_QUEUE: u64 = 1 << 63;
+
+/// Redis runs nothing else while it removes entries, so a request must be short.
+const MAX_REMOVALS_PER_REQUEST: usize = 1024;
 
 /// For each queue that copies were moved from, the sequence numbers of the entries to remove.
 pub(super) type Removals = Vec<Removal>;
@@ -364,16 +369,18 @@ impl Dispatcher {
     /// Removes moved entries from their old queues. The copies must be stored in the new queues
     /// first.
     pub(super) async fn remove_moved(&self, writes: &[QueueWrite]) -> Result<(), StorageError> {
-        // Request all removals before awaiting any, so that an APPLICATION queue can save its
-        // removals together.
-        let removals = writes.iter().flat_map(|write| &write.removals);
-        let started: Vec<_> = removals
-            .map(|(from, seqs)| self.queues.remove_entries(&from.queue, from.incarnation, seqs))
-            .collect();
-        for removal in started {
-            removal.await?;
+        // A log record often moves only one message, so combine the removals from each queue.
+        let mut by_queue = BTreeMap::<(&QueueKey, u64), Vec<u64>>::new();
+        for (from, seqs) in writes.iter().flat_map(|write| &write.removals) {
+            by_queue.entry((&from.queue, from.incarnation)).or_default().extend(seqs);
         }
-        Ok(())
+        let mut requests = Vec::new();
+        for ((queue, incarnation), seqs) in by_queue {
+            for seqs in seqs.chunks(MAX_REMOVALS_PER_REQUEST) {
+                requests.push(self.queues.remove_entries(queue, incarnation, seqs));
+            }
+        }
+        try_join_all(requests).await.map(drop)
     }
 
     /// Opens the backlogs in which these copies will be stored.
