@@ -1,9 +1,9 @@
-//! Throttles delivery to busy shared-group members on other nodes, whose capacity this node does
-//! not know.
+//! Paces delivery to shared-group members on other nodes, whose capacity this node does not know.
 //!
 //! When a remote member without a durable queue is sent more messages than it can take, its node
 //! returns the excess to the group's backlog. Without a pause, these messages would go back and
-//! forth as fast as the log allows, until the client acknowledges earlier ones.
+//! forth as fast as the log allows, until the client acknowledges earlier ones. A member that
+//! returns nothing gets more and more messages at a time, like a TCP connection during slow start.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,46 +11,65 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How many messages a remote member normally gets at a time.
-const NORMAL_CAPACITY: usize = 16;
+/// How many messages a remote member gets at a time: at first, and at most.
+const INITIAL_CAPACITY: usize = 16;
+const MAX_CAPACITY: usize = 256;
 /// After returning a message, a member gets nothing for this long, and then one message at a time.
 const PAUSE: Duration = Duration::from_millis(100);
-/// This long after returning a message, a member is back at [`NORMAL_CAPACITY`].
+/// This long after returning a message, a member is back at [`INITIAL_CAPACITY`].
 const SINGLE_MESSAGES_UNTIL: Duration = Duration::from_millis(300);
-/// If the map reaches this size, expired entries are removed, or all if none has expired.
+/// If the map reaches this size, it keeps only the busy members, or none if all are busy.
 const MAX_ENTRIES: usize = 10_000;
+
+#[derive(Clone, Copy, Debug)]
+enum Pace {
+    /// The member returned a message at this time.
+    Busy(Instant),
+    /// The member has taken all it got, and now gets this many messages at a time.
+    KeepingUp(usize),
+}
 
 #[derive(Debug, Default)]
 pub(super) struct BusyMembers {
-    /// When a member last returned a message, by the incarnation of its session.
-    returned_at: Mutex<HashMap<u64, Instant, ahash::RandomState>>,
+    /// Keyed by the incarnation of the member's session.
+    paces: Mutex<HashMap<u64, Pace, ahash::RandomState>>,
 }
 
 impl BusyMembers {
     /// Records that this member has just returned a message.
     pub(super) fn insert(&self, incarnation: u64) {
-        let mut returned_at = self.returned_at.lock();
-        if returned_at.len() >= MAX_ENTRIES {
-            returned_at.retain(|_, at| at.elapsed() < SINGLE_MESSAGES_UNTIL);
+        self.set(incarnation, Pace::Busy(Instant::now()));
+    }
+
+    /// Records that this member was sent as many messages as its capacity allows.
+    pub(super) fn capacity_used(&self, incarnation: u64) {
+        let capacity = self.capacity(incarnation);
+        if capacity >= INITIAL_CAPACITY {
+            self.set(incarnation, Pace::KeepingUp(MAX_CAPACITY.min(2 * capacity)));
         }
-        if returned_at.len() >= MAX_ENTRIES {
-            returned_at.clear();
-        }
-        returned_at.insert(incarnation, Instant::now());
     }
 
     /// How many messages to send to this member.
     pub(super) fn capacity(&self, incarnation: u64) -> usize {
-        let mut returned_at = self.returned_at.lock();
-        match returned_at.get(&incarnation).map(Instant::elapsed) {
-            Some(elapsed) if elapsed < PAUSE => 0,
-            Some(elapsed) if elapsed < SINGLE_MESSAGES_UNTIL => 1,
-            Some(_) => {
-                returned_at.remove(&incarnation);
-                NORMAL_CAPACITY
-            }
-            None => NORMAL_CAPACITY,
+        match self.paces.lock().get(&incarnation) {
+            Some(Pace::Busy(at)) if at.elapsed() < PAUSE => 0,
+            Some(Pace::Busy(at)) if at.elapsed() < SINGLE_MESSAGES_UNTIL => 1,
+            Some(Pace::KeepingUp(capacity)) => *capacity,
+            Some(Pace::Busy(_)) | None => INITIAL_CAPACITY,
         }
+    }
+
+    fn set(&self, incarnation: u64, pace: Pace) {
+        let mut paces = self.paces.lock();
+        if paces.len() >= MAX_ENTRIES {
+            paces.retain(
+                |_, pace| matches!(pace, Pace::Busy(at) if at.elapsed() < SINGLE_MESSAGES_UNTIL),
+            );
+        }
+        if paces.len() >= MAX_ENTRIES {
+            paces.clear();
+        }
+        paces.insert(incarnation, pace);
     }
 }
 
@@ -61,14 +80,26 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_busy_member_gets_a_pause_and_then_single_messages() {
         let busy = BusyMembers::default();
-        assert_eq!(busy.capacity(1), NORMAL_CAPACITY);
+        assert_eq!(busy.capacity(1), INITIAL_CAPACITY);
         busy.insert(1);
-        assert_eq!([busy.capacity(1), busy.capacity(2)], [0, NORMAL_CAPACITY]);
+        assert_eq!([busy.capacity(1), busy.capacity(2)], [0, INITIAL_CAPACITY]);
         tokio::time::advance(PAUSE).await;
         assert_eq!(busy.capacity(1), 1);
         tokio::time::advance(SINGLE_MESSAGES_UNTIL).await;
-        assert_eq!(busy.capacity(1), NORMAL_CAPACITY);
+        assert_eq!(busy.capacity(1), INITIAL_CAPACITY);
         (0..2 * MAX_ENTRIES as u64).for_each(|member| busy.insert(member));
-        assert!(busy.returned_at.lock().len() <= MAX_ENTRIES);
+        assert!(busy.paces.lock().len() <= MAX_ENTRIES);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn capacity_grows_until_the_member_returns_a_message() {
+        let busy = BusyMembers::default();
+        busy.capacity_used(1);
+        assert_eq!(busy.capacity(1), 2 * INITIAL_CAPACITY);
+        (0..100).for_each(|_| busy.capacity_used(1));
+        assert_eq!(busy.capacity(1), MAX_CAPACITY);
+        busy.insert(1);
+        busy.capacity_used(1);
+        assert_eq!(busy.capacity(1), 0);
     }
 }

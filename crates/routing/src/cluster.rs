@@ -70,9 +70,9 @@ struct CopyMemory {
 
 /// A message for which another node picks the group member.
 #[derive(Debug)]
-pub(super) struct PendingPick {
-    pub(super) decision: GroupDecision,
-    pub(super) batch: Arc<Batch>,
+struct PendingPick {
+    decision: GroupDecision,
+    batch: Arc<Batch>,
     /// The name of the node that picks the member. Empty if no node was alive to do so.
     coordinator: Arc<str>,
     /// The run of the coordinator: a restart begins a new one.
@@ -117,7 +117,7 @@ pub(super) struct TakenOver {
     /// Copies to store in queues of sessions that this node owns now.
     pub(super) writes: Vec<QueueWrite>,
     /// Messages for which this node has to pick group members now.
-    pub(super) picks: Vec<PendingPick>,
+    pub(super) picks: Vec<(GroupDecision, Arc<Batch>)>,
     /// No node will pick a member for a message below this log offset any more, so the decisions
     /// about these messages can be forgotten. `None` if there is no update.
     pub(super) decided_below: Option<u64>,
@@ -300,8 +300,10 @@ impl ClusterRouting {
         self.update_pending_picks(state, membership_changed, taken_over);
         // Keep the decisions about messages that are still pending: without them, a new coordinator
         // would pick a member a second time.
-        for pick in state.pending_picks.in_log_order.first().into_iter().chain(&taken_over.picks) {
-            let offset = pick.decision.position.offset;
+        let oldest_pending = state.pending_picks.in_log_order.first().map(|pick| pick.decision);
+        for decision in oldest_pending.into_iter().chain(taken_over.picks.iter().map(|pick| pick.0))
+        {
+            let offset = decision.position.offset;
             taken_over.decided_below = taken_over.decided_below.min(Some(offset));
         }
         if membership_changed {
@@ -342,7 +344,7 @@ impl ClusterRouting {
             if !is_alive && (membership_changed || pick.coordinator.is_empty()) {
                 let successor = members.rendezvous(pick.decision.group).unwrap_or_default();
                 if self.is_this_node(successor) && *joined {
-                    taken_over.picks.push(pick);
+                    taken_over.picks.push((pick.decision, pick.batch));
                     continue;
                 }
                 pick.run = members.get(successor).map_or(0, |member| member.run);

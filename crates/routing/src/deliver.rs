@@ -58,6 +58,12 @@ pub(super) struct Picks {
     returned: Vec<AddressedAppend>,
 }
 
+impl Picks {
+    pub(super) fn is_empty(&self) -> bool {
+        self.appends.is_empty() && self.returned.is_empty()
+    }
+}
+
 /// A recipient whose copies are delivered by a parallel job. It has no shared-group copies.
 struct ParallelRecipient {
     /// Its index in the matched copies.
@@ -172,7 +178,7 @@ impl Dispatcher {
     }
 
     /// Appends the picks to the log, and waits until they are stored. This takes a disk sync or a
-    /// round trip to Kafka, so the dispatcher does it only once per batch.
+    /// round trip to Kafka, so the dispatcher collects as many picks as it can first.
     pub(super) async fn append_picks(&self, picks: Picks, decisions: &mut Decisions) {
         // Returned messages are older, so they go first.
         self.return_to_groups(&picks.returned).await;

@@ -5,10 +5,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use sluice_delivery::{GroupCopy, Outgoing, SessionHandle, SessionHandles};
 use sluice_mqtt::QoS;
 use sluice_storage::{
-    Batch, DurableQueues, GroupDecision, Kind, LogBatch, LogConsumer, LogItem, Position, PublishLog,
+    Batch, DurableQueues, GroupDecision, Kind, LogBatch, LogConsumer, LogItem, Position,
+    PublishLog, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason, fail_point, metrics, task};
 use tokio::task::JoinHandle;
@@ -23,6 +25,7 @@ use super::deliver::Picks;
 use super::group_backlogs::GroupBacklogs;
 use super::live_messages::LiveMessages;
 use super::matched_copies::{MatchedCopies, MessageCopy};
+use super::matching::PickDelay;
 use super::parallel_matching::MatchingState;
 use super::progress::Progress;
 use super::queue_writer::QueueWriter;
@@ -37,6 +40,21 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// becomes durable with the next checkpoint; after a crash, messages acknowledged since the last
 /// checkpoint are redelivered to other members.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
+/// An idle dispatcher checks at this interval whether it can release held messages.
+const IDLE_RELEASE_INTERVAL: Duration = Duration::from_millis(5);
+/// For how long the dispatcher routes further batches before it appends their picks to the log.
+const MAX_PICK_DELAY: Duration = Duration::from_millis(5);
+
+/// What the dispatcher's task carries from one batch to the next.
+#[derive(Default)]
+struct RoutingState {
+    /// Other threads share this only while `deliver` runs, so `make_mut` never has to copy it.
+    matches: Arc<MatchedCopies>,
+    matching: MatchingState,
+    decisions: Decisions,
+    /// Picks that are not in the log yet.
+    picks: Picks,
+}
 
 /// The components that routing uses. Clones share the same state.
 #[derive(Clone)]
@@ -87,30 +105,14 @@ impl Dispatcher {
         mut consumer: Box<dyn LogConsumer>,
         decided: Vec<(Position, GroupDecision)>,
     ) {
-        // Other threads share this only while `deliver` runs, so `make_mut` never has to copy it.
-        let mut matches = Arc::new(MatchedCopies::default());
-        let mut matching = MatchingState::default();
         let mut decisions = Decisions::recovered(decided, self.cluster.is_some());
         decisions.restore(std::mem::take(&mut *self.backlogs.stored_decisions.lock()));
+        let mut state = RoutingState { decisions, ..RoutingState::default() };
         let mut commits = self.cluster.as_ref().map(|_| PendingCommits::default());
-        // The end of the last batch that was routed.
-        let mut routed_end = None;
+        // A batch without items, which ends where the last batch ended.
+        let mut empty_batch = None;
         loop {
-            let next = consumer.next();
-            let is_idle =
-                routed_end.is_some_and(|end: Position| end >= self.log.end(end.partition));
-            let needs_commit = is_idle && self.backlogs.unacknowledged_without_queue.needs_commit();
-            let next = match routed_end.filter(|_| needs_commit) {
-                None => next.await,
-                Some(end) => match timeout(IDLE_COMMIT_INTERVAL, next).await {
-                    Ok(next) => next,
-                    Err(_) => {
-                        consumer.commit(end, &mut || self.backlogs.encode(&self.dedup, &decisions));
-                        continue;
-                    }
-                },
-            };
-            let batch = match next {
+            let mut batch = match self.next_batch(&mut *consumer, empty_batch.as_ref()).await {
                 Ok(batch) => Arc::new(batch),
                 Err(error) => {
                     tracing::error!(%error, "cannot read the publish log; will retry");
@@ -119,57 +121,125 @@ impl Dispatcher {
                 }
             };
             let started = Instant::now();
-            let mut messages = 0;
-            let mut picks = Picks::default();
-            // In a cluster, this node may have taken over sessions from other nodes, or messages
-            // for which a shared group member has yet to be picked.
-            if let Some(cluster) = &self.cluster {
-                let taken_over = cluster.apply_changes(&batch, &self.session_handles, &decisions);
-                decisions.prune_seen_below(taken_over.decided_below);
-                self.store_taken_over(taken_over.writes).await;
-                if !taken_over.picks.is_empty() {
-                    let incarnation = batch.incarnation;
-                    let found = Arc::make_mut(&mut matches);
-                    let picked =
-                        self.take_over_picks(taken_over.picks, incarnation, found, &decisions);
-                    let all = 0..picked.items.len();
-                    self.deliver(&Arc::new(picked), all, &matches, &mut decisions, &mut picks)
-                        .await;
+            loop {
+                self.route_batch(&batch, &mut state).await;
+                consumer.routed(batch.end);
+                // Batches can be tiny: each retained message ends one. So let those that are
+                // already waiting share one append of picks.
+                if state.picks.is_empty() || started.elapsed() >= MAX_PICK_DELAY {
+                    break;
                 }
+                let Some(Ok(next)) = consumer.next().now_or_never() else { break };
+                batch = Arc::new(next);
             }
-            for range in ranges_by_kind(&batch) {
-                let match_started = Instant::now();
-                let items = range.clone();
-                let found = Arc::make_mut(&mut matches);
-                messages += self.match_batch(&batch, items, found, &decisions, &mut matching).await;
-                metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
-                self.deliver(&batch, range, &matches, &mut decisions, &mut picks).await;
-            }
-            self.append_picks(picks, &mut decisions).await;
+            let LogBatch { incarnation, end, .. } = *batch;
+            empty_batch =
+                Some(LogBatch { incarnation, changes: Vec::new(), items: Vec::new(), end });
+            self.append_picks(std::mem::take(&mut state.picks), &mut state.decisions).await;
             fail_point::hit("batch.dispatched");
-            routed_end = Some(batch.end);
-            consumer.routed(batch.end);
-            decisions.routed_below(batch.end);
-            self.subscriptions.advance(batch.end.offset);
-            self.queue_writer.mark_routed(&self.progress, batch.end.offset);
+            state.decisions.routed_below(end);
+            self.subscriptions.advance(end.offset);
+            self.queue_writer.mark_routed(&self.progress, end.offset);
             if let Some(cluster) = &self.cluster {
                 self.progress.set_pending_pick_bytes(cluster.pending_pick_bytes());
             }
-            let mut encode_state = || self.backlogs.encode(&self.dedup, &decisions);
-            if let Some(commits) = &mut commits {
-                commits.routed(batch.end, encode_state);
-                let durable_before = self.queues.durable_before();
-                if let Some((position, state)) =
-                    commits.take_safe(self.progress.stored_offset(), durable_before)
-                {
-                    consumer.commit(position, &mut || state.clone());
-                }
-            } else if !decisions.expects_duplicate() {
-                consumer.commit(batch.end, &mut encode_state);
-            }
-            metrics::CONSUMED_TOTAL.add(messages);
-            metrics::CONSUMED_SUCCESSFUL.add(messages);
+            self.commit(&mut *consumer, end, &state.decisions, commits.as_mut());
+            self.backlogs.held.lock().begin_requested();
             metrics::CONSUMED_BATCH_TIME.observe(started.elapsed());
+        }
+    }
+
+    /// Waits for the next batch. If none arrives although the dispatcher has work to finish,
+    /// returns `empty_batch` after a while.
+    async fn next_batch(
+        &self,
+        consumer: &mut dyn LogConsumer,
+        empty_batch: Option<&LogBatch>,
+    ) -> Result<LogBatch, StorageError> {
+        let Some(empty_batch @ LogBatch { end, .. }) = empty_batch else {
+            return consumer.next().await;
+        };
+        let is_idle = *end >= self.log.end(end.partition);
+        let interval = if !is_idle {
+            return consumer.next().await;
+        } else if !self.backlogs.held.lock().is_empty() {
+            IDLE_RELEASE_INTERVAL
+        } else if self.backlogs.unacknowledged_without_queue.needs_commit() {
+            IDLE_COMMIT_INTERVAL
+        } else {
+            return consumer.next().await;
+        };
+        timeout(interval, consumer.next()).await.unwrap_or_else(|_| Ok(empty_batch.clone()))
+    }
+
+    /// Matches the messages of a batch, and delivers their copies.
+    async fn route_batch(&self, batch: &Arc<LogBatch>, state: &mut RoutingState) {
+        // In a cluster, this node may have taken over sessions from other nodes, or messages for
+        // which a shared group member has yet to be picked.
+        if let Some(cluster) = &self.cluster {
+            let taken_over = cluster.apply_changes(batch, &self.session_handles, &state.decisions);
+            state.decisions.prune_seen_below(taken_over.decided_below);
+            self.store_taken_over(taken_over.writes).await;
+            self.route_delayed(taken_over.picks, PickDelay::TakenOver, batch, state).await;
+        }
+        let mut messages = 0;
+        for range in ranges_by_kind(batch) {
+            let RoutingState { matches, matching, decisions, picks } = state;
+            let match_started = Instant::now();
+            let found = Arc::make_mut(matches);
+            messages += self.match_batch(batch, range.clone(), found, decisions, matching).await;
+            metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
+            self.deliver(batch, range, matches, decisions, picks).await;
+        }
+        let has_backlog = |filter: &str| self.backlogs.may_have_messages(filter);
+        let released = self.backlogs.held.lock().release(has_backlog);
+        self.route_delayed(released, PickDelay::Held, batch, state).await;
+        metrics::CONSUMED_TOTAL.add(messages);
+        metrics::CONSUMED_SUCCESSFUL.add(messages);
+    }
+
+    /// Picks group members for messages that precede the end of the `current` batch.
+    async fn route_delayed(
+        &self,
+        messages: Vec<(GroupDecision, Arc<Batch>)>,
+        delay: PickDelay,
+        current: &LogBatch,
+        RoutingState { matches, decisions, picks, .. }: &mut RoutingState,
+    ) {
+        if messages.is_empty() {
+            return;
+        }
+        let found = Arc::make_mut(matches);
+        let picked = self.pick_delayed(messages, delay, current.incarnation, found, decisions);
+        let all = 0..picked.items.len();
+        self.deliver(&Arc::new(picked), all, matches, decisions, picks).await;
+    }
+
+    /// Commits as much as is safe, given that everything below `end` is routed. `delayed` is `None`
+    /// on a single node.
+    fn commit(
+        &self,
+        consumer: &mut dyn LogConsumer,
+        end: Position,
+        decisions: &Decisions,
+        delayed: Option<&mut PendingCommits>,
+    ) {
+        let mut encode_state = || self.backlogs.encode(&self.dedup, decisions);
+        let may_commit_end = self.backlogs.held.lock().is_empty() && !decisions.expects_duplicate();
+        let Some(delayed) = delayed else {
+            if may_commit_end {
+                consumer.commit(end, &mut encode_state);
+            }
+            return;
+        };
+        if may_commit_end {
+            delayed.routed(end, encode_state);
+        }
+        let durable_before = self.queues.durable_before();
+        if let Some((position, state)) =
+            delayed.take_safe(self.progress.stored_offset(), durable_before)
+        {
+            consumer.commit(position, &mut || state.clone());
         }
     }
 

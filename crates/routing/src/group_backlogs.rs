@@ -19,6 +19,7 @@ use super::busy_members::BusyMembers;
 use super::decisions::{Decisions, StoredDecisions};
 use super::dedup::Deduplicator;
 use super::denied_topics::DeniedTopics;
+use super::held_messages::HeldMessages;
 use super::queue_fences::QueueFences;
 use super::recent_moves::MoveAppends;
 use super::replaced_members::ReplacedMembers;
@@ -49,6 +50,7 @@ pub struct GroupBacklogs {
     nonempty: AtomicUsize,
     /// Some backlogs contain messages that no connected member is allowed to receive.
     has_denied: AtomicBool,
+    pub(super) held: Mutex<HeldMessages>,
     pub(super) fences: Mutex<QueueFences>,
     /// The recent routing decisions of the previous run, such as which member got a message. Held
     /// until the dispatcher starts.

@@ -6,11 +6,13 @@
 //! record, it stores the copy in the new queue and then removes the entry from the old one. So a
 //! crash at any time leaves the message in at least one of the two queues.
 
-use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use sluice_delivery::{HandleId, ReturnedMessage, SessionSnapshot};
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::{ClientId, Delivery, QoS, TopicFilter};
@@ -19,6 +21,7 @@ use sluice_storage::{
     Publisher, QueueKey, QueuedMessage, SourceQueue, StorageError, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock};
+use tokio::sync::Semaphore;
 
 use super::addressed_append::{AddressedAppend, Destination, append_all};
 use super::addressed_copies::{NO_QUEUE, NOT_DELIVERED};
@@ -31,9 +34,12 @@ use super::{Eligible, Group, MemberState, Pick, Policy};
 /// How many messages and bytes are read and moved at a time.
 const PAGE_MESSAGES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
-/// A page of a backlog grows up to this size if the members' queues have enough space. It must
-/// stay below the number of moves that a commit stores, so that a repeated page is recognized.
-const MAX_BACKLOG_PAGE_MESSAGES: usize = 2048;
+/// How many messages can be on their way out of all backlogs at once. A page grows up to this size
+/// if the members' queues have enough space. It must stay below the number of moves that a commit
+/// stores, so that a repeated page is recognized.
+const MAX_MOVES_IN_PROGRESS: usize = 2048;
+/// How many backlogs are delivered at once, and so share a round trip through the log.
+const CONCURRENT_BACKLOGS: usize = 64;
 /// How often, and for how long, [`GroupRedelivery::wait_for_commit`] checks for the commit.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_COMMIT_WAIT: Duration = Duration::from_secs(3);
@@ -57,6 +63,8 @@ pub struct MemberQueue {
 #[derive(Clone)]
 pub struct GroupRedelivery {
     dispatcher: Dispatcher,
+    /// Counts the calls of [`Self::deliver_backlogs`].
+    passes: Arc<AtomicUsize>,
 }
 
 /// Copies that return to their groups.
@@ -81,12 +89,20 @@ struct MovePlan {
     has_waiting: bool,
 }
 
-/// How many more messages each member can take. Determined once per page.
-type Capacities = RefCell<HashMap<HandleId, usize, ahash::RandomState>>;
+/// How many more messages each member can take. Looked up on first use, and then counted down.
+type Capacities = Mutex<HashMap<HandleId, usize, ahash::RandomState>>;
+
+/// What the backlogs share during one call of [`GroupRedelivery::deliver_backlogs`].
+struct BacklogPass {
+    /// A client can be a member of several groups.
+    capacities: Capacities,
+    /// One permit for each message that is being moved.
+    moves: Semaphore,
+}
 
 impl GroupRedelivery {
     pub fn new(dispatcher: Dispatcher) -> Self {
-        Self { dispatcher }
+        Self { dispatcher, passes: Arc::default() }
     }
 
     /// Prepares to return the messages of a client without a queue. Drops those whose groups have
@@ -241,18 +257,29 @@ impl GroupRedelivery {
     /// An error in one backlog must not delay the others, so this fails only instead of returning
     /// `None`. The next call tries that backlog again.
     pub async fn deliver_backlogs(&self) -> Result<Option<bool>, StorageError> {
+        let dispatcher = &self.dispatcher;
+        let mut backlogs = dispatcher.backlogs.nonempty();
+        backlogs.retain(|backlog| dispatcher.coordinates(&backlog.filter));
+        // Groups that share a member take turns at using its capacity first.
+        let first = self.passes.fetch_add(1, Ordering::Relaxed) % backlogs.len().max(1);
+        backlogs.rotate_left(first);
+        let pass = &BacklogPass {
+            capacities: Capacities::default(),
+            moves: Semaphore::new(MAX_MOVES_IN_PROGRESS),
+        };
+        let deliver = |backlog: BacklogSnapshot| async move {
+            dispatcher.deliver_backlog(&backlog, pass).await.inspect_err(|error| {
+                let group = &*backlog.filter;
+                tracing::debug!(group, %error, "cannot deliver a backlog; will retry");
+            })
+        };
+        let mut results = stream::iter(backlogs).map(deliver).buffer_unordered(CONCURRENT_BACKLOGS);
         let mut moved = None;
         let mut last_error = None;
-        for backlog in self.dispatcher.backlogs.nonempty() {
-            if self.dispatcher.coordinates(&backlog.filter) {
-                match self.dispatcher.deliver_backlog(&backlog).await {
-                    Ok(result) => moved = moved.max(result),
-                    Err(error) => {
-                        let group = &*backlog.filter;
-                        tracing::debug!(group, %error, "cannot deliver a backlog; will retry");
-                        last_error = Some(error);
-                    }
-                }
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(result) => moved = moved.max(result),
+                Err(error) => last_error = Some(error),
             }
         }
         match (moved, last_error) {
@@ -362,7 +389,8 @@ impl GroupRedelivery {
             let Some(last) = page.messages.last() else { return Ok(all_returned) };
             after = last.seq;
             let _planned = self.dispatcher.backlogs.planned_moves.read().await;
-            let plan = self.dispatcher.plan(&from, &page.messages, Some(returning));
+            let capacities = Capacities::default();
+            let plan = self.dispatcher.plan(&from, &page.messages, Some(returning), &capacities);
             all_returned &= !plan.has_waiting;
             if !plan.moves.is_empty() {
                 self.fence_as_owner(member).await?;
@@ -400,6 +428,7 @@ impl Dispatcher {
     async fn deliver_backlog(
         &self,
         backlog: &BacklogSnapshot,
+        pass: &BacklogPass,
     ) -> Result<Option<bool>, StorageError> {
         let Some(incarnation) = backlog.incarnation else { return Ok(None) };
         let is_all_stored = self.progress.stored_offset() >= backlog.end;
@@ -420,13 +449,18 @@ impl Dispatcher {
                 let is_empty = is_all_stored && self.backlogs.mark_empty(backlog, after);
                 return Ok((!is_empty).then_some(false));
             };
+            let _permits = pass.moves.acquire_many(page.messages.len() as u32).await;
             let is_first_page = after == backlog.last_denied_seq;
             if is_first_page {
                 self.update_remote_depths(&backlog.filter).await;
             }
             let _planned = self.backlogs.planned_moves.read().await;
-            let plan = self.plan(&from, &page.messages, None);
+            let plan = self.plan(&from, &page.messages, None, &pass.capacities);
             if !plan.is_empty() {
+                let remaining = page.next_seq.saturating_sub(last.seq + 1);
+                if !plan.has_waiting && remaining <= page.messages.len() as u64 {
+                    self.backlogs.held.lock().request(&backlog.filter);
+                }
                 return self.execute(&from, plan).await.map(Some);
             }
             // No connected member is allowed to receive any of these messages.
@@ -445,7 +479,7 @@ impl Dispatcher {
         };
         let members = group.members().map(|member| member.key).filter(has_queue);
         let capacity: usize = members.map(|member| self.capacity(member)).sum();
-        let size = capacity.clamp(PAGE_MESSAGES, MAX_BACKLOG_PAGE_MESSAGES);
+        let size = capacity.clamp(PAGE_MESSAGES, MAX_MOVES_IN_PROGRESS);
         self.has_connected_member(group).then_some(size)
     }
 
@@ -482,10 +516,10 @@ impl Dispatcher {
         from: &Arc<SourceQueue>,
         messages: &[QueuedMessage],
         returning: Option<ReturningMember<'_>>,
+        capacities: &Capacities,
     ) -> MovePlan {
         let mut plan = MovePlan::default();
         let mut waiting_groups = HashSet::new();
-        let capacities = Capacities::default();
         let now_ms = clock::expiry_ms();
         let subscriptions = self.subscriptions.read();
         let groups = subscriptions.index.groups();
@@ -509,7 +543,7 @@ impl Dispatcher {
             }
             let moved_from =
                 MovedFrom { from: Arc::clone(from), seq: message.seq, group: filter_hash };
-            if let Some(recipient) = self.next_recipient(group, message, &capacities)
+            if let Some(recipient) = self.next_recipient(group, message, capacities)
                 && let Some(handle) = self.session_handles.by_id(recipient.key)
             {
                 let SessionSnapshot { incarnation, application, persistent, .. } =
@@ -519,8 +553,11 @@ impl Dispatcher {
                 let incarnation = if needs_flag { incarnation | NO_QUEUE } else { incarnation };
                 let copy = self.member_copy(recipient, message, moved_from);
                 plan.add(Destination { queue, incarnation }, &message.message, copy);
-                if let Some(capacity) = capacities.borrow_mut().get_mut(&recipient.key) {
+                if let Some(capacity) = capacities.lock().get_mut(&recipient.key) {
                     *capacity = capacity.saturating_sub(1);
+                    if *capacity == 0 && !persistent && self.is_remote(&handle) {
+                        self.backlogs.busy_members.capacity_used(incarnation);
+                    }
                 }
                 continue;
             }
@@ -641,9 +678,9 @@ impl Dispatcher {
             || self.is_connected_remotely(member)
     }
 
-    /// How many more messages of this page a member can take.
+    /// How many more messages a member can take, besides those already planned for it.
     fn remaining_capacity(&self, member: HandleId, capacities: &Capacities) -> usize {
-        *capacities.borrow_mut().entry(member).or_insert_with(|| self.capacity(member))
+        *capacities.lock().entry(member).or_insert_with(|| self.capacity(member))
     }
 
     /// How many waiting messages a member can take now.
@@ -941,7 +978,7 @@ mod tests {
         let page = queues.read(&backlog, 1, 0, PAGE_MESSAGES, PAGE_BYTES).await.expect("reads");
         assert_eq!(page.messages.len(), 2);
         let from = Arc::new(SourceQueue { queue: backlog, incarnation: 1, epoch: None });
-        let plan = dispatcher.plan(&from, &page.messages, None);
+        let plan = dispatcher.plan(&from, &page.messages, None, &Capacities::default());
         assert_eq!(plan.moved_seqs(), [page.messages[0].seq]);
         assert!(plan.dropped.is_empty());
     }

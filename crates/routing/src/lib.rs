@@ -36,6 +36,7 @@ mod group_backlogs;
 #[cfg(test)]
 mod group_crash_tests;
 mod group_redelivery;
+mod held_messages;
 mod id_table;
 mod index;
 mod label;

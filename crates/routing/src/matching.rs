@@ -11,7 +11,6 @@ use sluice_storage::{
 };
 use sluice_telemetry::{Direction, DropReason};
 
-use super::cluster::PendingPick;
 use super::decisions::Decisions;
 use super::dispatcher::Dispatcher;
 use super::matched_copies::{BackloggedMessage, MatchedCopies, MessageCopy};
@@ -28,6 +27,15 @@ enum GroupRecipient {
     Backlog(QueueKey),
     /// Nobody can take the message. It was counted as dropped.
     Nobody,
+}
+
+/// Why a member is picked only after the message has been routed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PickDelay {
+    /// The node that coordinated the group has failed, and this node takes over.
+    TakenOver,
+    /// The message was held until the group's backlog was empty (see `held_messages`).
+    Held,
 }
 
 impl Dispatcher {
@@ -64,7 +72,11 @@ impl Dispatcher {
                 if self.leave_to_coordinator(&decision, batch) || decisions.is_decided(&decision) {
                     return;
                 }
-                match self.pick_recipient(group, &decision, batch, matches) {
+                if view.qos.is_acknowledged() && self.backlogs.held.lock().try_hold(decision, batch)
+                {
+                    return;
+                }
+                match self.pick_recipient(group, &decision, batch, matches, None) {
                     GroupRecipient::Member(handle_id, entry) => {
                         picked.push((handle_id, entry, decision.group))
                     }
@@ -113,6 +125,7 @@ impl Dispatcher {
         decision: &GroupDecision,
         batch: &Batch,
         matches: &MatchedCopies,
+        delay: Option<PickDelay>,
     ) -> GroupRecipient {
         let view = batch.view(decision.index as usize);
         let to_backlog = || {
@@ -138,6 +151,8 @@ impl Dispatcher {
         match self.pick_member(group, publisher, topic, self.eligible, &load, state) {
             Pick::Deliver(member) => GroupRecipient::Member(member.key, member.entry),
             Pick::Backlog(_) => to_backlog(),
+            // Without the hold, the message would be in the backlog already.
+            Pick::Nobody if delay == Some(PickDelay::Held) => to_backlog(),
             // Members that joined after the message will get it from the backlog.
             Pick::Nobody
                 if view.qos.is_acknowledged()
@@ -193,12 +208,12 @@ impl Dispatcher {
         group.pick(eligible, &selection, state)
     }
 
-    /// Picks members for messages on behalf of a failed node that coordinated their group. Like
-    /// [`Self::match_messages`], but only for shared groups. Returns the messages as a batch, to be
-    /// delivered.
-    pub(super) fn take_over_picks(
+    /// Like [`Self::match_messages`], but only picks group members for messages that were routed
+    /// earlier. Returns the messages as a batch, to be delivered.
+    pub(super) fn pick_delayed(
         &self,
-        picks: Vec<PendingPick>,
+        messages: Vec<(GroupDecision, Arc<Batch>)>,
+        delay: PickDelay,
         incarnation: u64,
         matches: &mut MatchedCopies,
         decisions: &Decisions,
@@ -206,23 +221,24 @@ impl Dispatcher {
         matches.clear(self.session_handles.id_end());
         let subscriptions = self.subscriptions.read();
         let mut items: Vec<(Position, LogItem)> = Vec::new();
-        for PendingPick { decision, batch, .. } in picks {
+        for (decision, batch) in messages {
             if decisions.is_decided(&decision) {
                 continue;
             }
+            let index = decision.index as usize;
+            let view = batch.view(index);
+            let Some(group) = subscriptions.index.groups().by_filter_hash(decision.group) else {
+                let (reason, direction) = (DropReason::NoSubscribers, Direction::Outbound);
+                let publisher = batch.publisher().client_id.as_str();
+                sluice_telemetry::record_dropped(reason, direction, publisher, view.topic, 1);
+                continue;
+            };
             // Messages of one batch share an item, so that their copies share log records.
             if items.last().is_none_or(|(position, _)| *position != decision.position) {
                 items.push((decision.position, LogItem::Publishes(Arc::clone(&batch))));
             }
             let item = items.len() - 1;
-            let index = decision.index as usize;
-            let view = batch.view(index);
-            let mut recipient = GroupRecipient::Nobody;
-            subscriptions.index.matches(view.topic, &mut |_| {}, &mut |group| {
-                if group.filter_hash() == decision.group {
-                    recipient = self.pick_recipient(group, &decision, &batch, matches);
-                }
-            });
+            let recipient = self.pick_recipient(group, &decision, &batch, matches, Some(delay));
             let group = decision.group;
             match recipient {
                 GroupRecipient::Member(handle_id, entry) => {

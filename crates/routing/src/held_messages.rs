@@ -1,0 +1,144 @@
+//! Lets the backlog of a shared group run empty while messages keep arriving (docs/decisions/010).
+//!
+//! New messages must wait behind a backlog. If they were all added to it, some would always be on
+//! their way through the log, and the backlog of a busy group would never end. So once a backlog is
+//! almost empty, the dispatcher holds the group's new messages in memory. When the backlog is empty,
+//! it picks members for them directly. It does not commit while it holds messages, so a crash
+//! cannot lose them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_storage::{Batch, GroupDecision};
+use tokio::time::Instant;
+
+/// If either limit is reached, the held messages go to the backlogs after all.
+const MAX_DURATION: Duration = Duration::from_secs(1);
+const MAX_BYTES: usize = 16 << 20;
+
+/// The filters of shared groups, by their hashes.
+type Filters = HashMap<u64, Arc<str>, ahash::RandomState>;
+
+#[derive(Debug, Default)]
+pub(super) struct HeldMessages {
+    /// The groups for the next hold.
+    requested: Filters,
+    /// The groups whose messages are held now.
+    groups: Filters,
+    /// When the current hold began.
+    since: Option<Instant>,
+    in_log_order: Vec<(GroupDecision, Arc<Batch>)>,
+    /// The memory of all batches that the current hold has kept.
+    bytes: usize,
+}
+
+impl HeldMessages {
+    /// Asks the dispatcher to hold the messages of a group whose backlog is almost empty.
+    pub(super) fn request(&mut self, filter: &Arc<str>) {
+        let group = xxhash_rust::xxh3::xxh3_64(filter.as_bytes());
+        if !self.groups.contains_key(&group) {
+            self.requested.insert(group, Arc::clone(filter));
+        }
+    }
+
+    /// Begins the next hold, unless one is in progress. Holds do not overlap, so that the dispatcher
+    /// can commit between them.
+    pub(super) fn begin_requested(&mut self) {
+        if self.groups.is_empty() && !self.requested.is_empty() {
+            self.groups = std::mem::take(&mut self.requested);
+            self.since = Some(Instant::now());
+            self.bytes = 0;
+        }
+    }
+
+    /// Keeps the message and returns `true` if the messages of its group are being held.
+    pub(super) fn try_hold(&mut self, decision: GroupDecision, batch: &Arc<Batch>) -> bool {
+        if !self.groups.contains_key(&decision.group) {
+            return false;
+        }
+        if self.in_log_order.last().is_none_or(|(_, last)| !Arc::ptr_eq(last, batch)) {
+            self.bytes += batch.memory();
+        }
+        self.bytes += size_of::<(GroupDecision, Arc<Batch>)>();
+        self.in_log_order.push((decision, Arc::clone(batch)));
+        true
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.in_log_order.is_empty()
+    }
+
+    /// Ends the hold for groups that no longer have a backlog, or for all groups if a limit is
+    /// reached. Returns their messages.
+    pub(super) fn release(
+        &mut self,
+        has_backlog: impl Fn(&str) -> bool,
+    ) -> Vec<(GroupDecision, Arc<Batch>)> {
+        if self.groups.is_empty() {
+            return Vec::new();
+        }
+        let is_overdue = self.since.is_some_and(|since| since.elapsed() >= MAX_DURATION);
+        let may_continue = !is_overdue && self.bytes < MAX_BYTES;
+        self.groups.retain(|_, filter| may_continue && has_backlog(filter));
+        let released =
+            |(decision, _): &mut (GroupDecision, _)| !self.groups.contains_key(&decision.group);
+        self.in_log_order.extract_if(.., released).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_storage::Position;
+
+    use super::*;
+    use crate::dispatcher_tests::batch;
+
+    fn holding(filters: &[&str]) -> HeldMessages {
+        let mut held = HeldMessages::default();
+        filters.iter().for_each(|filter| held.request(&Arc::from(*filter)));
+        held.begin_requested();
+        held
+    }
+
+    fn decision(filter: &str) -> GroupDecision {
+        let group = xxhash_rust::xxh3::xxh3_64(filter.as_bytes());
+        GroupDecision { position: Position::default(), index: 0, group }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_group_does_not_delay_the_others() {
+        let (mut held, message) = (holding(&["slow", "fast"]), batch("m"));
+        assert!(held.try_hold(decision("slow"), &message));
+        assert!(held.try_hold(decision("fast"), &message));
+        assert!(!held.try_hold(decision("other"), &message));
+        let released = held.release(|filter| filter == "slow");
+        assert!(released.iter().map(|(decision, _)| *decision).eq([decision("fast")]));
+        assert!(!held.try_hold(decision("fast"), &message) && !held.is_empty());
+    }
+
+    /// INV-5.
+    #[tokio::test(start_paused = true)]
+    async fn a_hold_is_limited_in_time_and_memory() {
+        let mut held = holding(&["g"]);
+        held.try_hold(decision("g"), &batch("m"));
+        assert!(held.release(|_| true).is_empty());
+        tokio::time::advance(MAX_DURATION).await;
+        assert_eq!(held.release(|_| true).len(), 1);
+
+        let mut held = holding(&["g"]);
+        held.try_hold(decision("g"), &batch(&"m".repeat(MAX_BYTES)));
+        assert_eq!(held.release(|_| true).len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_next_hold_waits_for_the_current_one() {
+        let (mut held, message) = (holding(&["first"]), batch("m"));
+        held.request(&Arc::from("second"));
+        held.begin_requested();
+        assert!(!held.try_hold(decision("second"), &message));
+        held.release(|_| false);
+        held.begin_requested();
+        assert!(held.try_hold(decision("second"), &message));
+    }
+}
