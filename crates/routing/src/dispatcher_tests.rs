@@ -50,7 +50,7 @@ pub(super) fn batch(payload: &str) -> Arc<Batch> {
     builder.finish()
 }
 
-fn append(stores: &Stores, payload: &str) {
+pub(super) fn append(stores: &Stores, payload: &str) {
     stores.log.append(batch(payload), Durability::Durable, Arc::new(IgnoreOutcome), 0);
 }
 

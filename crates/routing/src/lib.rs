@@ -89,6 +89,8 @@ pub use trie::Trie;
 #[cfg(test)]
 mod dispatcher_tests;
 #[cfg(test)]
+mod group_backlog_tests;
+#[cfg(test)]
 mod group_redelivery_tests;
 #[cfg(test)]
 mod policy_tests;

@@ -25,6 +25,8 @@ struct SlowQueues {
     permits: [Semaphore; 2],
     /// The number of messages in each write.
     writes: Mutex<Vec<usize>>,
+    /// The number of entries in each removal.
+    removals: Mutex<Vec<usize>>,
     next_removal_fails: AtomicBool,
     next_read_fails: AtomicBool,
 }
@@ -86,6 +88,7 @@ impl DurableQueues for SlowQueues {
         if self.next_removal_fails.swap(false, Ordering::Relaxed) {
             return Box::pin(async { Err(StorageError::Unavailable("no answer".into())) });
         }
+        self.removals.lock().push(seqs.len());
         self.queues.remove_entries(queue, incarnation, seqs)
     }
 
@@ -162,6 +165,7 @@ async fn writer(memory: &Memory) -> (Arc<QueueWriter>, Dispatcher, Arc<SlowQueue
         queues: Arc::clone(&stores.queues),
         permits: [Semaphore::new(0), Semaphore::new(0)],
         writes: Mutex::default(),
+        removals: Mutex::default(),
         next_removal_fails: AtomicBool::new(false),
         next_read_fails: AtomicBool::new(false),
     });
@@ -276,6 +280,24 @@ async fn a_failed_removal_does_not_repeat_the_append() {
     writer.wait_stored(&client("b")).await;
     assert_eq!(*slow.writes.lock(), [1]);
     assert_eq!(slow.depth(&client("a")), 0);
+}
+
+/// SHR-15: a log record often moves only one message, and each request is a round trip to Redis.
+#[tokio::test(start_paused = true)]
+async fn moves_out_of_one_queue_share_one_removal() {
+    let memory = Memory::new(MemoryConfig::default());
+    let (writer, dispatcher, slow) = writer(&memory).await;
+    slow.queues.append((1..=50).map(|offset| copy("a", offset).append).collect()).await.unwrap();
+    slow.permits[1].add_permits(99);
+    let from = Arc::new(SourceQueue { queue: client("a"), incarnation: 1, epoch: None });
+    let moved = |seq: u64| {
+        let to = if seq <= 25 { "b" } else { "c" };
+        QueueWrite { removals: vec![(Arc::clone(&from), vec![seq])], ..copy(to, 100 + seq) }
+    };
+    writer.push(&dispatcher, (1..=50).map(moved).collect()).await;
+    let_tasks_run().await;
+    assert_eq!(*slow.removals.lock(), [50]);
+    assert_eq!(["a", "b", "c"].map(|name| slow.depth(&client(name))), [0, 25, 25]);
 }
 
 /// SHR-15: a group's backlog does not count as empty while a message for it is still being written.

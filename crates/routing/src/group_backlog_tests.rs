@@ -1,0 +1,224 @@
+//! SHR-15: tests that shared groups keep up with their messages although the log is slow, and that
+//! the dispatcher loses no message while it holds them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_delivery::{Outbox, SessionSnapshot};
+use sluice_mqtt::{ClientId, QoS, SubscriptionOptions, TopicFilter};
+use sluice_storage::{
+    Durability, MessageRef, QueueKey, Row, Stores, Table, pending_append, retained_row,
+};
+use sluice_storage_testing::{Faults, Memory, MemoryConfig};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use super::dispatcher_tests::{append, batch, delivery_config, outbox_settings, subscribe};
+use super::{Dispatcher, GroupBacklogs, GroupRedelivery, SubscriptionRow};
+
+const MEMBER: &str = "member";
+const REFILL_LIMIT: u64 = 1000;
+/// The longest round trip through the log. The average is half of this.
+const ROUND_TRIP: Duration = Duration::from_millis(20);
+
+fn filter(group: usize) -> String {
+    format!("$share/g{group}/t")
+}
+
+/// Waits for a few round trips through the log, which is much shorter than the limit of a hold.
+async fn settle() {
+    sleep(ROUND_TRIP * 10).await;
+}
+
+/// A single node with a running dispatcher. Its clients read nothing from their queues.
+struct Node {
+    memory: Memory,
+    stores: Stores,
+    dispatcher: Dispatcher,
+    groups: GroupRedelivery,
+    task: JoinHandle<()>,
+}
+
+impl Node {
+    /// Starts at the last commit. [`MEMBER`] is an offline member of this many groups.
+    async fn start(memory: Memory, group_count: usize) -> Self {
+        let stores = memory.stores();
+        let (committed, consumer) = stores.log.consumer(0);
+        let replay_end = stores.log.end(0).offset;
+        let (_, backlogs) = GroupBacklogs::decode(&committed, replay_end).expect("decodes");
+        let dispatcher = Dispatcher {
+            backlogs: Arc::new(backlogs),
+            replay_end,
+            refill_limit: REFILL_LIMIT,
+            ..Dispatcher::for_test(&stores)
+        };
+        add_session(&dispatcher, MEMBER).await;
+        let member = ClientId::new(MEMBER);
+        for group in 0..group_count {
+            subscribe(&dispatcher.subscriptions, &member, &filter(group), QoS::AtLeastOnce);
+        }
+        let groups = GroupRedelivery::new(dispatcher.clone());
+        let task = dispatcher.clone().start(consumer, committed.decided);
+        Self { memory, stores, dispatcher, groups, task }
+    }
+
+    /// A node with a slow log. [`MEMBER`] has just connected, and the messages `0..waiting` are in
+    /// the backlog of each of its groups.
+    async fn new(group_count: usize, waiting: usize) -> Self {
+        // The test messages are old, and must not expire.
+        let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
+        let node = Self::start(Memory::new(config), group_count).await;
+        (0..waiting).for_each(|number| node.publish(number));
+        settle().await;
+        node.connect(MEMBER);
+        node.memory.set_faults(Faults { delay: ROUND_TRIP, ..Faults::default() });
+        node
+    }
+
+    /// A node with one group. [`MEMBER`] has got message 0, and the dispatcher holds message 1.
+    async fn holding() -> Self {
+        let node = Self::new(1, 1).await;
+        // The hold lasts until another pass finds the backlog empty.
+        assert!(node.deliver_backlogs().await);
+        node.publish(1);
+        settle().await;
+        let backlog = QueueKey::DeviceGroup(filter(0).into());
+        assert_eq!(node.stores.queues.depth(&backlog), 0, "message 1 is not in the backlog");
+        assert_eq!(node.received(MEMBER).await, [0]);
+        node
+    }
+
+    fn connect(&self, name: &str) {
+        let client_id = ClientId::new(name);
+        let (config, queues) = (Arc::new(delivery_config()), Arc::clone(&self.stores.queues));
+        let outbox = Outbox::new(outbox_settings(&client_id), config, queues);
+        self.dispatcher.session_handles.ensure(&client_id).attach(1, outbox);
+    }
+
+    fn publish(&self, number: usize) {
+        append(&self.stores, &number.to_string());
+    }
+
+    fn put(&self, row: Row) {
+        let (callback, _) = pending_append();
+        self.stores.tables.put(vec![row], Durability::Durable, callback, 0);
+    }
+
+    /// Makes one pass over the backlogs. Returns `true` if it has moved any message.
+    async fn deliver_backlogs(&self) -> bool {
+        self.groups.deliver_backlogs().await.expect("the queues are available") == Some(true)
+    }
+
+    /// Makes passes for two seconds. Like the server, it pauses only if a pass has moved nothing.
+    async fn keep_delivering_backlogs(&self) {
+        let deadline = Instant::now() + Duration::from_secs(2);
+        while Instant::now() < deadline {
+            if !self.deliver_backlogs().await {
+                sleep(ROUND_TRIP).await;
+            }
+        }
+    }
+
+    /// The numbers of the messages in a client's queue.
+    async fn received(&self, name: &str) -> Vec<usize> {
+        let queue = QueueKey::Device(ClientId::new(name));
+        let page = self.stores.queues.read(&queue, 1, 0, usize::MAX, usize::MAX).await;
+        let messages = page.expect("the queue exists").messages;
+        let number =
+            |payload: &[u8]| String::from_utf8_lossy(payload).parse::<usize>().expect("a number");
+        messages.iter().map(|entry| number(entry.message.view().payload)).collect()
+    }
+}
+
+/// Adds a persistent session that is offline.
+async fn add_session(dispatcher: &Dispatcher, name: &str) {
+    let client_id = ClientId::new(name);
+    let session =
+        SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+    dispatcher.session_handles.ensure(&client_id).set(session);
+    dispatcher.queues.open(&QueueKey::Device(client_id), 1).await.expect("the queue opens");
+}
+
+/// The row of a retained message ends a batch, so each message here is in a batch of its own.
+#[tokio::test(start_paused = true)]
+async fn small_batches_share_a_round_trip_through_the_log() {
+    const MESSAGES: usize = 200;
+    let node = Node::new(1, 0).await;
+    for number in 0..MESSAGES {
+        node.publish(number);
+        node.put(retained_row(&MessageRef::new(batch("retained"), 0)));
+    }
+    // One round trip stores the messages, and another one the picks.
+    sleep(ROUND_TRIP * 3).await;
+    assert_eq!(node.received(MEMBER).await, (0..MESSAGES).collect::<Vec<_>>());
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlogs_share_a_round_trip_through_the_log() {
+    const GROUPS: usize = 30;
+    let node = Node::new(GROUPS, 1).await;
+    let started = Instant::now();
+    assert!(node.deliver_backlogs().await);
+    let elapsed = started.elapsed();
+    assert!(elapsed < ROUND_TRIP * 2, "the pass took {elapsed:?}");
+    assert_eq!(node.received(MEMBER).await, [0; GROUPS]);
+}
+
+/// INV-5: backlogs that are delivered concurrently must not overfill a common member's queue.
+#[tokio::test(start_paused = true)]
+async fn the_refill_limit_applies_to_all_groups_of_a_member_together() {
+    let node = Node::new(30, 40).await;
+    node.keep_delivering_backlogs().await;
+    assert_eq!(node.received(MEMBER).await.len() as u64, REFILL_LIMIT);
+}
+
+/// New messages arrive during every round trip through the log. If they all went to the backlog,
+/// some would always be on their way to it.
+#[tokio::test(start_paused = true)]
+async fn a_backlog_ends_while_messages_keep_arriving() {
+    const WAITING: usize = 10;
+    const MESSAGES: usize = 800;
+    let node = Node::new(1, WAITING).await;
+    let publish = async {
+        for number in WAITING..MESSAGES {
+            node.publish(number);
+            sleep(Duration::from_millis(1)).await;
+            let has_backlog = node.dispatcher.backlogs.may_have_messages(&filter(0));
+            assert!(number < MESSAGES / 2 || !has_backlog, "still a backlog at message {number}");
+        }
+    };
+    tokio::join!(publish, node.keep_delivering_backlogs());
+    assert_eq!(node.received(MEMBER).await, (0..MESSAGES).collect::<Vec<_>>());
+}
+
+/// INV-2: a held message is in no queue, so the dispatcher must not commit past it.
+#[tokio::test(start_paused = true)]
+async fn a_held_message_survives_a_restart() {
+    let Node { memory, task, .. } = Node::holding().await;
+    task.abort();
+    let node = Node::start(memory.restart(), 1).await;
+    node.connect(MEMBER);
+    node.keep_delivering_backlogs().await;
+    assert_eq!(node.received(MEMBER).await, [0, 1]);
+}
+
+/// A new member cannot be picked for an older message. But without the hold, the message would be
+/// in the backlog, and the new member would get it from there.
+#[tokio::test(start_paused = true)]
+async fn a_held_message_goes_to_a_member_that_replaces_the_earlier_ones() {
+    let node = Node::holding().await;
+    add_session(&node.dispatcher, "new").await;
+    node.connect("new");
+    let subscriptions = Arc::clone(&node.dispatcher.subscriptions);
+    node.stores.tables.observe(Table::Subscriptions, subscriptions);
+    let group = TopicFilter::new(&filter(0)).expect("a valid filter");
+    let key = |name: &str| SubscriptionRow::key(&ClientId::new(name), &group);
+    let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
+    let value = Some(SubscriptionRow { options, incarnation: 1, since: None }.encode());
+    node.put(Row { table: Table::Subscriptions, key: key("new"), value });
+    node.put(Row { table: Table::Subscriptions, key: key(MEMBER), value: None });
+    settle().await;
+
+    node.keep_delivering_backlogs().await;
+    assert_eq!(node.received("new").await, [1]);
+}
