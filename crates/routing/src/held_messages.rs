@@ -2,9 +2,9 @@
 //!
 //! New messages must wait behind a backlog. If they were all added to it, some would always be on
 //! their way through the log, and the backlog of a busy group would never end. So once a backlog is
-//! almost empty, the dispatcher holds the group's new messages in memory. When the backlog is empty,
-//! it picks members for them directly. It does not commit while it holds messages, so a crash
-//! cannot lose them.
+//! almost empty, the dispatcher holds the group's new messages in memory. When the backlog is
+//! empty, it picks members for them directly. It does not commit while it holds messages, so a
+//! crash cannot lose them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,8 +42,8 @@ impl HeldMessages {
         }
     }
 
-    /// Begins the next hold, unless one is in progress. Holds do not overlap, so that the dispatcher
-    /// can commit between them.
+    /// Begins the next hold, unless one is in progress. Holds do not overlap, so that the
+    /// dispatcher can commit between them.
     pub(super) fn begin_requested(&mut self) {
         if self.groups.is_empty() && !self.requested.is_empty() {
             self.groups = std::mem::take(&mut self.requested);
