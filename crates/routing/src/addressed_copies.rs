@@ -325,7 +325,7 @@ impl Dispatcher {
             NOT_AUTHORIZED => {
                 self.backlogs.denied_topics.insert(client_id.as_str(), message.view().topic);
             }
-            NOT_DELIVERED => self.backlogs.busy_members.insert(from.incarnation),
+            NOT_DELIVERED => self.backlogs.member_pacing.message_returned(from.incarnation),
             _ => {}
         }
     }

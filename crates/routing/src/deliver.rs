@@ -82,7 +82,7 @@ impl Dispatcher {
     /// Copies for a durable queue go through `queue_writes` and `enqueue`, and all others through
     /// `offer_unqueued`. For a large fan-out, `deliver_in_parallel` does both. The rest of this
     /// function is for rate limits and shared groups. The caller must pass `picks` to
-    /// [`Self::append_picks`] before it reports the batch as routed.
+    /// [`Self::append_picks`] before it advances its `Progress` or commits.
     pub(super) async fn deliver(
         &self,
         batch: &Arc<LogBatch>,

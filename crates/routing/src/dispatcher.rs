@@ -5,16 +5,14 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use sluice_delivery::{GroupCopy, Outgoing, SessionHandle, SessionHandles};
 use sluice_mqtt::QoS;
 use sluice_storage::{
-    Batch, DurableQueues, GroupDecision, Kind, LogBatch, LogConsumer, LogItem, Position,
-    PublishLog, StorageError,
+    Batch, DurableQueues, GroupDecision, Kind, LogBatch, LogConsumer, LogItem, Position, PublishLog,
 };
 use sluice_telemetry::{Direction, DropReason, fail_point, metrics, task};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Eligible;
 use super::cluster::ClusterRouting;
@@ -25,7 +23,7 @@ use super::deliver::Picks;
 use super::group_backlogs::GroupBacklogs;
 use super::live_messages::LiveMessages;
 use super::matched_copies::{MatchedCopies, MessageCopy};
-use super::matching::PickDelay;
+use super::matching::LatePick;
 use super::parallel_matching::MatchingState;
 use super::progress::Progress;
 use super::queue_writer::QueueWriter;
@@ -38,12 +36,10 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// An idle dispatcher commits at this interval while shared group members without a queue have
 /// unacknowledged messages, because these messages are part of the committed state. A commit
 /// becomes durable with the next checkpoint; after a crash, messages acknowledged since the last
-/// checkpoint are redelivered to other members.
-const IDLE_COMMIT_INTERVAL: Duration = Duration::from_millis(100);
-/// An idle dispatcher checks at this interval whether it can release held messages.
-const IDLE_RELEASE_INTERVAL: Duration = Duration::from_millis(5);
+/// checkpoint are redelivered to other members. It also stops holding messages after this time.
+const IDLE_INTERVAL: Duration = Duration::from_millis(100);
 /// For how long the dispatcher routes further batches before it appends their picks to the log.
-const MAX_PICK_DELAY: Duration = Duration::from_millis(5);
+const PICK_COLLECTION_TIME: Duration = Duration::from_millis(5);
 
 /// What the dispatcher's task carries from one batch to the next.
 #[derive(Default)]
@@ -109,34 +105,24 @@ impl Dispatcher {
         decisions.restore(std::mem::take(&mut *self.backlogs.stored_decisions.lock()));
         let mut state = RoutingState { decisions, ..RoutingState::default() };
         let mut commits = self.cluster.as_ref().map(|_| PendingCommits::default());
-        // A batch without items, which ends where the last batch ended.
-        let mut empty_batch = None;
+        // The end of the last batch that was routed.
+        let mut end = Position::default();
         loop {
-            let mut batch = match self.next_batch(&mut *consumer, empty_batch.as_ref()).await {
-                Ok(batch) => Arc::new(batch),
-                Err(error) => {
+            let next = match self.has_work_while_idle(end) {
+                true => timeout(IDLE_INTERVAL, consumer.next()).await.ok(),
+                false => Some(consumer.next().await),
+            };
+            match next {
+                Some(Ok(batch)) => {
+                    end = self.route_batches(batch, &mut *consumer, &mut state).await
+                }
+                Some(Err(error)) => {
                     tracing::error!(%error, "cannot read the publish log; will retry");
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
-            };
-            let started = Instant::now();
-            loop {
-                self.route_batch(&batch, &mut state).await;
-                consumer.routed(batch.end);
-                // Batches can be tiny: each retained message ends one. So let those that are
-                // already waiting share one append of picks.
-                if state.picks.is_empty() || started.elapsed() >= MAX_PICK_DELAY {
-                    break;
-                }
-                let Some(Ok(next)) = consumer.next().now_or_never() else { break };
-                batch = Arc::new(next);
+                None => self.abandon_hold(&mut state).await,
             }
-            let LogBatch { incarnation, end, .. } = *batch;
-            empty_batch =
-                Some(LogBatch { incarnation, changes: Vec::new(), items: Vec::new(), end });
-            self.append_picks(std::mem::take(&mut state.picks), &mut state.decisions).await;
-            fail_point::hit("batch.dispatched");
             state.decisions.routed_below(end);
             self.subscriptions.advance(end.offset);
             self.queue_writer.mark_routed(&self.progress, end.offset);
@@ -145,31 +131,47 @@ impl Dispatcher {
             }
             self.commit(&mut *consumer, end, &state.decisions, commits.as_mut());
             self.backlogs.held.lock().begin_requested();
-            metrics::CONSUMED_BATCH_TIME.observe(started.elapsed());
         }
     }
 
-    /// Waits for the next batch. If none arrives although the dispatcher has work to finish,
-    /// returns `empty_batch` after a while.
-    async fn next_batch(
+    /// Whether the log ends at `routed_end`, and the dispatcher has work that must not wait for the
+    /// next record.
+    fn has_work_while_idle(&self, routed_end: Position) -> bool {
+        routed_end != Position::default()
+            && routed_end >= self.log.end(routed_end.partition)
+            && (self.backlogs.unacknowledged_without_queue.needs_commit()
+                || self.backlogs.held.lock().has_messages())
+    }
+
+    /// Routes a batch, and appends its picks to the log. Batches can be tiny, because each retained
+    /// message ends one. So further batches that are already in the log share that append. Returns
+    /// the end of the last one.
+    async fn route_batches(
         &self,
+        mut batch: LogBatch,
         consumer: &mut dyn LogConsumer,
-        empty_batch: Option<&LogBatch>,
-    ) -> Result<LogBatch, StorageError> {
-        let Some(empty_batch @ LogBatch { end, .. }) = empty_batch else {
-            return consumer.next().await;
+        state: &mut RoutingState,
+    ) -> Position {
+        let started = Instant::now();
+        let deadline = started + PICK_COLLECTION_TIME;
+        let end = loop {
+            let end = batch.end;
+            self.route_batch(&Arc::new(batch), state).await;
+            consumer.routed(end);
+            let is_caught_up = || end >= self.log.end(end.partition);
+            if state.picks.is_empty() || is_caught_up() || Instant::now() >= deadline {
+                break end;
+            }
+            match timeout_at(deadline, consumer.next()).await {
+                Ok(Ok(next)) => batch = next,
+                // If the log cannot be read, the next call of `next` reports that again.
+                Ok(Err(_)) | Err(_) => break end,
+            }
         };
-        let is_idle = *end >= self.log.end(end.partition);
-        let interval = if !is_idle {
-            return consumer.next().await;
-        } else if !self.backlogs.held.lock().is_empty() {
-            IDLE_RELEASE_INTERVAL
-        } else if self.backlogs.unacknowledged_without_queue.needs_commit() {
-            IDLE_COMMIT_INTERVAL
-        } else {
-            return consumer.next().await;
-        };
-        timeout(interval, consumer.next()).await.unwrap_or_else(|_| Ok(empty_batch.clone()))
+        self.append_picks(std::mem::take(&mut state.picks), &mut state.decisions).await;
+        fail_point::hit("batch.dispatched");
+        metrics::CONSUMED_BATCH_TIME.observe(started.elapsed());
+        end
     }
 
     /// Matches the messages of a batch, and delivers their copies.
@@ -180,7 +182,7 @@ impl Dispatcher {
             let taken_over = cluster.apply_changes(batch, &self.session_handles, &state.decisions);
             state.decisions.prune_seen_below(taken_over.decided_below);
             self.store_taken_over(taken_over.writes).await;
-            self.route_delayed(taken_over.picks, PickDelay::TakenOver, batch, state).await;
+            self.route_late(taken_over.picks, LatePick::TakenOver, state).await;
         }
         let mut messages = 0;
         for range in ranges_by_kind(batch) {
@@ -191,53 +193,64 @@ impl Dispatcher {
             metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
             self.deliver(batch, range, matches, decisions, picks).await;
         }
-        let has_backlog = |filter: &str| self.backlogs.may_have_messages(filter);
-        let released = self.backlogs.held.lock().release(has_backlog);
-        self.route_delayed(released, PickDelay::Held, batch, state).await;
+        // Only a group's coordinator finds out that its backlog is empty.
+        let must_wait =
+            |filter: &str| self.backlogs.may_have_messages(filter) && self.coordinates(filter);
+        let released = self.backlogs.held.lock().release(must_wait);
+        self.route_late(released, LatePick::Released, state).await;
         metrics::CONSUMED_TOTAL.add(messages);
         metrics::CONSUMED_SUCCESSFUL.add(messages);
     }
 
-    /// Picks group members for messages that precede the end of the `current` batch.
-    async fn route_delayed(
+    /// Sends all held messages to their backlogs, because the log is idle. They must not go to
+    /// members now: a session that ends sees that the whole log is routed, and would not wait for
+    /// these picks.
+    async fn abandon_hold(&self, state: &mut RoutingState) {
+        let held = self.backlogs.held.lock().release(|_| false);
+        self.route_late(held, LatePick::Abandoned, state).await;
+        self.append_picks(std::mem::take(&mut state.picks), &mut state.decisions).await;
+    }
+
+    /// Picks recipients for group messages that were read from the log earlier.
+    async fn route_late(
         &self,
         messages: Vec<(GroupDecision, Arc<Batch>)>,
-        delay: PickDelay,
-        current: &LogBatch,
+        reason: LatePick,
         RoutingState { matches, decisions, picks, .. }: &mut RoutingState,
     ) {
         if messages.is_empty() {
             return;
         }
-        let found = Arc::make_mut(matches);
-        let picked = self.pick_delayed(messages, delay, current.incarnation, found, decisions);
+        let picked = self.pick_late(messages, reason, Arc::make_mut(matches), decisions);
         let all = 0..picked.items.len();
         self.deliver(&Arc::new(picked), all, matches, decisions, picks).await;
     }
 
-    /// Commits as much as is safe, given that everything below `end` is routed. `delayed` is `None`
+    /// Commits as much as is safe, given that everything below `end` is routed. `pending` is `None`
     /// on a single node.
     fn commit(
         &self,
         consumer: &mut dyn LogConsumer,
         end: Position,
         decisions: &Decisions,
-        delayed: Option<&mut PendingCommits>,
+        pending: Option<&mut PendingCommits>,
     ) {
         let mut encode_state = || self.backlogs.encode(&self.dedup, decisions);
-        let may_commit_end = self.backlogs.held.lock().is_empty() && !decisions.expects_duplicate();
-        let Some(delayed) = delayed else {
+        // After a crash, only a replay of the log can bring back held messages.
+        let is_holding = self.backlogs.held.lock().has_messages();
+        let may_commit_end = !is_holding && !decisions.expects_duplicate();
+        let Some(pending) = pending else {
             if may_commit_end {
                 consumer.commit(end, &mut encode_state);
             }
             return;
         };
         if may_commit_end {
-            delayed.routed(end, encode_state);
+            pending.routed(end, encode_state);
         }
         let durable_before = self.queues.durable_before();
         if let Some((position, state)) =
-            delayed.take_safe(self.progress.stored_offset(), durable_before)
+            pending.take_safe(self.progress.stored_offset(), durable_before)
         {
             consumer.commit(position, &mut || state.clone());
         }

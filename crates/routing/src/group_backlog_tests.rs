@@ -25,9 +25,9 @@ fn filter(group: usize) -> String {
     format!("$share/g{group}/t")
 }
 
-/// Waits for a few round trips through the log, which is much shorter than the limit of a hold.
+/// Waits until earlier appends are routed, but not until an idle dispatcher abandons its hold.
 async fn settle() {
-    sleep(ROUND_TRIP * 10).await;
+    sleep(ROUND_TRIP * 3).await;
 }
 
 /// A single node with a running dispatcher. Its clients read nothing from their queues.
@@ -219,6 +219,20 @@ async fn a_held_message_goes_to_a_member_that_replaces_the_earlier_ones() {
     node.put(Row { table: Table::Subscriptions, key: key(MEMBER), value: None });
     settle().await;
 
+    assert!(!node.deliver_backlogs().await, "the backlog is empty");
+    // The next batch releases the message.
+    node.publish(2);
     node.keep_delivering_backlogs().await;
-    assert_eq!(node.received("new").await, [1]);
+    assert_eq!(node.received("new").await, [1, 2]);
+}
+
+/// SHR-5: a session that ends waits only until the log is routed. If the dispatcher picked a member
+/// after that, the message could arrive in a queue that is about to be deleted.
+#[tokio::test(start_paused = true)]
+async fn an_idle_dispatcher_sends_held_messages_to_the_backlog() {
+    let node = Node::holding().await;
+    assert!(!node.deliver_backlogs().await, "the backlog is empty");
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(node.stores.queues.depth(&QueueKey::DeviceGroup(filter(0).into())), 1);
+    assert_eq!(node.received(MEMBER).await, [0]);
 }

@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use sluice_storage::{Committed, GroupDecision, Position, QueueKey, StorageError};
 use tokio::sync::{Notify, RwLock};
 
-use super::busy_members::BusyMembers;
 use super::decisions::{Decisions, StoredDecisions};
 use super::dedup::Deduplicator;
 use super::denied_topics::DeniedTopics;
 use super::held_messages::HeldMessages;
+use super::member_pacing::MemberPacing;
 use super::queue_fences::QueueFences;
 use super::recent_moves::MoveAppends;
 use super::replaced_members::ReplacedMembers;
@@ -59,7 +59,7 @@ pub struct GroupBacklogs {
     /// Read-locked from planning a move until the moved messages are in their new queues.
     pub(super) planned_moves: RwLock<()>,
     pub(super) replaced_members: Mutex<ReplacedMembers>,
-    pub(super) busy_members: BusyMembers,
+    pub(super) member_pacing: MemberPacing,
     pub(super) denied_topics: DeniedTopics,
     pub(super) unacknowledged_without_queue: UnacknowledgedWithoutQueue,
     /// Notified when a backlog has received a message, or when a member may have capacity for one.

@@ -21,7 +21,6 @@ use sluice_storage::{
     Publisher, QueueKey, QueuedMessage, SourceQueue, StorageError, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock};
-use tokio::sync::Semaphore;
 
 use super::addressed_append::{AddressedAppend, Destination, append_all};
 use super::addressed_copies::{NO_QUEUE, NOT_DELIVERED};
@@ -34,10 +33,9 @@ use super::{Eligible, Group, MemberState, Pick, Policy};
 /// How many messages and bytes are read and moved at a time.
 const PAGE_MESSAGES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
-/// How many messages can be on their way out of all backlogs at once. A page grows up to this size
-/// if the members' queues have enough space. It must stay below the number of moves that a commit
-/// stores, so that a repeated page is recognized.
-const MAX_MOVES_IN_PROGRESS: usize = 2048;
+/// How many messages one pass moves out of all backlogs together. This must stay below the number
+/// of moves that a commit stores, so that a repeated page is recognized.
+const MAX_MOVES_PER_PASS: usize = 2048;
 /// How many backlogs are delivered at once, and so share a round trip through the log.
 const CONCURRENT_BACKLOGS: usize = 64;
 /// How often, and for how long, [`GroupRedelivery::wait_for_commit`] checks for the commit.
@@ -96,8 +94,9 @@ type Capacities = Mutex<HashMap<HandleId, usize, ahash::RandomState>>;
 struct BacklogPass {
     /// A client can be a member of several groups.
     capacities: Capacities,
-    /// One permit for each message that is being moved.
-    moves: Semaphore,
+    /// Each backlog's share of [`MAX_MOVES_PER_PASS`].
+    max_page_size: usize,
+    moves_left: AtomicUsize,
 }
 
 impl GroupRedelivery {
@@ -260,12 +259,19 @@ impl GroupRedelivery {
         let dispatcher = &self.dispatcher;
         let mut backlogs = dispatcher.backlogs.nonempty();
         backlogs.retain(|backlog| dispatcher.coordinates(&backlog.filter));
-        // Groups that share a member take turns at using its capacity first.
+        // The backlogs share the limits of a pass, so they take turns at going first.
         let first = self.passes.fetch_add(1, Ordering::Relaxed) % backlogs.len().max(1);
         backlogs.rotate_left(first);
+        let has_capacity = |backlog: &&BacklogSnapshot| {
+            let subscriptions = dispatcher.subscriptions.read();
+            let group = subscriptions.index.groups().by_filter(&backlog.filter);
+            group.is_some_and(|group| dispatcher.has_capacity(group))
+        };
+        let ready = backlogs.iter().filter(has_capacity).count();
         let pass = &BacklogPass {
             capacities: Capacities::default(),
-            moves: Semaphore::new(MAX_MOVES_IN_PROGRESS),
+            max_page_size: MAX_MOVES_PER_PASS / ready.clamp(1, CONCURRENT_BACKLOGS),
+            moves_left: AtomicUsize::new(MAX_MOVES_PER_PASS),
         };
         let deliver = |backlog: BacklogSnapshot| async move {
             dispatcher.deliver_backlog(&backlog, pass).await.inspect_err(|error| {
@@ -402,7 +408,7 @@ impl GroupRedelivery {
 
 impl Dispatcher {
     /// Whether this node coordinates a group. A single node coordinates all groups.
-    fn coordinates(&self, filter: &str) -> bool {
+    pub(super) fn coordinates(&self, filter: &str) -> bool {
         let group = xxhash_rust::xxh3::xxh3_64(filter.as_bytes());
         self.cluster.as_ref().is_none_or(|cluster| cluster.coordinates(group))
     }
@@ -433,6 +439,10 @@ impl Dispatcher {
         let Some(incarnation) = backlog.incarnation else { return Ok(None) };
         let is_all_stored = self.progress.stored_offset() >= backlog.end;
         let Some(page_size) = self.backlog_page_size(&backlog.filter) else { return Ok(None) };
+        let page_size = page_size.min(pass.max_page_size);
+        if pass.moves_left.load(Ordering::Relaxed) == 0 {
+            return Ok(Some(false));
+        }
         let queue = backlog.queue.clone();
         self.open_backlog(&queue, incarnation).await?;
         let from = Arc::new(SourceQueue { queue, incarnation, epoch: None });
@@ -445,20 +455,25 @@ impl Dispatcher {
                 Err(StorageError::Fenced) => return Ok(None),
                 Err(error) => return Err(error),
             };
-            let Some(last) = page.messages.last() else {
+            if page.messages.is_empty() {
                 let is_empty = is_all_stored && self.backlogs.mark_empty(backlog, after);
                 return Ok((!is_empty).then_some(false));
-            };
-            let _permits = pass.moves.acquire_many(page.messages.len() as u32).await;
+            }
             let is_first_page = after == backlog.last_denied_seq;
             if is_first_page {
                 self.update_remote_depths(&backlog.filter).await;
             }
             let _planned = self.backlogs.planned_moves.read().await;
-            let plan = self.plan(&from, &page.messages, None, &pass.capacities);
+            let count = page.messages.len().min(pass.moves_left.load(Ordering::Relaxed));
+            let messages = &page.messages[..count];
+            let Some(last) = messages.last().filter(|_| self.coordinates(&backlog.filter)) else {
+                return Ok(Some(false));
+            };
+            let plan = self.plan(&from, messages, None, &pass.capacities);
             if !plan.is_empty() {
-                let remaining = page.next_seq.saturating_sub(last.seq + 1);
-                if !plan.has_waiting && remaining <= page.messages.len() as u64 {
+                pass.moves_left.fetch_sub(plan.moved_seqs().len(), Ordering::Relaxed);
+                let is_almost_empty = page.next_seq.saturating_sub(last.seq + 1) <= count as u64;
+                if is_almost_empty && !plan.has_waiting {
                     self.backlogs.held.lock().request(&backlog.filter);
                 }
                 return self.execute(&from, plan).await.map(Some);
@@ -479,7 +494,7 @@ impl Dispatcher {
         };
         let members = group.members().map(|member| member.key).filter(has_queue);
         let capacity: usize = members.map(|member| self.capacity(member)).sum();
-        let size = capacity.clamp(PAGE_MESSAGES, MAX_MOVES_IN_PROGRESS);
+        let size = capacity.max(PAGE_MESSAGES);
         self.has_connected_member(group).then_some(size)
     }
 
@@ -556,7 +571,7 @@ impl Dispatcher {
                 if let Some(capacity) = capacities.lock().get_mut(&recipient.key) {
                     *capacity = capacity.saturating_sub(1);
                     if *capacity == 0 && !persistent && self.is_remote(&handle) {
-                        self.backlogs.busy_members.capacity_used(incarnation);
+                        self.backlogs.member_pacing.capacity_used(incarnation);
                     }
                 }
                 continue;
@@ -706,7 +721,7 @@ impl Dispatcher {
         }
         match outbox {
             Some(outbox) => usize::from(outbox.available_credit()),
-            None => self.backlogs.busy_members.capacity(incarnation),
+            None => self.backlogs.member_pacing.capacity(incarnation),
         }
     }
 

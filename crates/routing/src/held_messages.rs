@@ -13,9 +13,11 @@ use std::time::Duration;
 use sluice_storage::{Batch, GroupDecision};
 use tokio::time::Instant;
 
-/// If either limit is reached, the held messages go to the backlogs after all.
+/// If one of these limits is reached, the held messages go to the backlogs after all. Members get
+/// the released messages all at once, so there must not be many more than in one batch of the log.
 const MAX_DURATION: Duration = Duration::from_secs(1);
-const MAX_BYTES: usize = 16 << 20;
+const MAX_MESSAGES: usize = 4096;
+const MAX_BYTES: usize = 4 << 20;
 
 /// The filters of shared groups, by their hashes.
 type Filters = HashMap<u64, Arc<str>, ahash::RandomState>;
@@ -60,27 +62,31 @@ impl HeldMessages {
         if self.in_log_order.last().is_none_or(|(_, last)| !Arc::ptr_eq(last, batch)) {
             self.bytes += batch.memory();
         }
-        self.bytes += size_of::<(GroupDecision, Arc<Batch>)>();
         self.in_log_order.push((decision, Arc::clone(batch)));
         true
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.in_log_order.is_empty()
+    pub(super) fn has_messages(&self) -> bool {
+        !self.in_log_order.is_empty()
     }
 
-    /// Ends the hold for groups that no longer have a backlog, or for all groups if a limit is
+    /// Ends the hold for groups that need not wait any longer, or for all groups if a limit is
     /// reached. Returns their messages.
     pub(super) fn release(
         &mut self,
-        has_backlog: impl Fn(&str) -> bool,
+        must_wait: impl Fn(&str) -> bool,
     ) -> Vec<(GroupDecision, Arc<Batch>)> {
-        if self.groups.is_empty() {
+        let groups_before = self.groups.len();
+        if groups_before == 0 {
             return Vec::new();
         }
-        let is_overdue = self.since.is_some_and(|since| since.elapsed() >= MAX_DURATION);
-        let may_continue = !is_overdue && self.bytes < MAX_BYTES;
-        self.groups.retain(|_, filter| may_continue && has_backlog(filter));
+        let is_within_limits = self.since.is_some_and(|since| since.elapsed() < MAX_DURATION)
+            && self.in_log_order.len() < MAX_MESSAGES
+            && self.bytes < MAX_BYTES;
+        self.groups.retain(|_, filter| is_within_limits && must_wait(filter));
+        if self.groups.len() == groups_before {
+            return Vec::new();
+        }
         let released =
             |(decision, _): &mut (GroupDecision, _)| !self.groups.contains_key(&decision.group);
         self.in_log_order.extract_if(.., released).collect()
@@ -114,7 +120,7 @@ mod tests {
         assert!(!held.try_hold(decision("other"), &message));
         let released = held.release(|filter| filter == "slow");
         assert!(released.iter().map(|(decision, _)| *decision).eq([decision("fast")]));
-        assert!(!held.try_hold(decision("fast"), &message) && !held.is_empty());
+        assert!(!held.try_hold(decision("fast"), &message) && held.has_messages());
     }
 
     /// INV-5.
@@ -129,6 +135,10 @@ mod tests {
         let mut held = holding(&["g"]);
         held.try_hold(decision("g"), &batch(&"m".repeat(MAX_BYTES)));
         assert_eq!(held.release(|_| true).len(), 1);
+
+        let (mut held, message) = (holding(&["g"]), batch("m"));
+        (0..MAX_MESSAGES).for_each(|_| assert!(held.try_hold(decision("g"), &message)));
+        assert_eq!(held.release(|_| true).len(), MAX_MESSAGES);
     }
 
     #[tokio::test(start_paused = true)]

@@ -22,7 +22,6 @@
 mod addressed_append;
 mod addressed_copies;
 mod admission;
-mod busy_members;
 mod cluster;
 mod commits;
 mod config;
@@ -43,6 +42,7 @@ mod label;
 mod live_messages;
 mod matched_copies;
 mod matching;
+mod member_pacing;
 mod parallel;
 mod parallel_matching;
 mod progress;

@@ -29,13 +29,16 @@ enum GroupRecipient {
     Nobody,
 }
 
-/// Why a member is picked only after the message has been routed.
+/// Why the recipient of a group's message is picked only after the message has been routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PickDelay {
+pub(super) enum LatePick {
     /// The node that coordinated the group has failed, and this node takes over.
     TakenOver,
-    /// The message was held until the group's backlog was empty (see `held_messages`).
-    Held,
+    /// The message was held (see `held_messages`). It goes to a member if possible, and otherwise
+    /// to the backlog.
+    Released,
+    /// The message was held, and goes to the backlog.
+    Abandoned,
 }
 
 impl Dispatcher {
@@ -125,7 +128,7 @@ impl Dispatcher {
         decision: &GroupDecision,
         batch: &Batch,
         matches: &MatchedCopies,
-        delay: Option<PickDelay>,
+        late: Option<LatePick>,
     ) -> GroupRecipient {
         let view = batch.view(decision.index as usize);
         let to_backlog = || {
@@ -136,6 +139,9 @@ impl Dispatcher {
         let filter = group.filter().as_str();
         if view.qos.is_acknowledged() && self.backlogs.may_have_messages(filter) {
             // Earlier messages must be delivered first.
+            return to_backlog();
+        }
+        if late == Some(LatePick::Abandoned) {
             return to_backlog();
         }
         let denied = Cell::new(false);
@@ -151,8 +157,8 @@ impl Dispatcher {
         match self.pick_member(group, publisher, topic, self.eligible, &load, state) {
             Pick::Deliver(member) => GroupRecipient::Member(member.key, member.entry),
             Pick::Backlog(_) => to_backlog(),
-            // Without the hold, the message would be in the backlog already.
-            Pick::Nobody if delay == Some(PickDelay::Held) => to_backlog(),
+            // A held message counts as part of the backlog, so later members may receive it.
+            Pick::Nobody if late == Some(LatePick::Released) => to_backlog(),
             // Members that joined after the message will get it from the backlog.
             Pick::Nobody
                 if view.qos.is_acknowledged()
@@ -210,11 +216,10 @@ impl Dispatcher {
 
     /// Like [`Self::match_messages`], but only picks group members for messages that were routed
     /// earlier. Returns the messages as a batch, to be delivered.
-    pub(super) fn pick_delayed(
+    pub(super) fn pick_late(
         &self,
         messages: Vec<(GroupDecision, Arc<Batch>)>,
-        delay: PickDelay,
-        incarnation: u64,
+        reason: LatePick,
         matches: &mut MatchedCopies,
         decisions: &Decisions,
     ) -> LogBatch {
@@ -228,9 +233,11 @@ impl Dispatcher {
             let index = decision.index as usize;
             let view = batch.view(index);
             let Some(group) = subscriptions.index.groups().by_filter_hash(decision.group) else {
-                let (reason, direction) = (DropReason::NoSubscribers, Direction::Outbound);
-                let publisher = batch.publisher().client_id.as_str();
-                sluice_telemetry::record_dropped(reason, direction, publisher, view.topic, 1);
+                if !self.is_replay(decision.position) {
+                    let (ended, direction) = (DropReason::SessionEnded, Direction::Outbound);
+                    let publisher = batch.publisher().client_id.as_str();
+                    sluice_telemetry::record_dropped(ended, direction, publisher, view.topic, 1);
+                }
                 continue;
             };
             // Messages of one batch share an item, so that their copies share log records.
@@ -238,7 +245,7 @@ impl Dispatcher {
                 items.push((decision.position, LogItem::Publishes(Arc::clone(&batch))));
             }
             let item = items.len() - 1;
-            let recipient = self.pick_recipient(group, &decision, &batch, matches, Some(delay));
+            let recipient = self.pick_recipient(group, &decision, &batch, matches, Some(reason));
             let group = decision.group;
             match recipient {
                 GroupRecipient::Member(handle_id, entry) => {
@@ -251,7 +258,8 @@ impl Dispatcher {
                 GroupRecipient::Nobody => {}
             }
         }
-        LogBatch { incarnation, changes: Vec::new(), items, end: Position::default() }
+        // Copies for groups go through the log again, so only the items are used.
+        LogBatch { incarnation: 0, changes: Vec::new(), items, end: Position::default() }
     }
 
     pub(super) fn is_connected_remotely(&self, handle_id: HandleId) -> bool {

@@ -254,7 +254,7 @@ pub trait PublishLog: Send + Sync {
 }
 
 pub trait LogConsumer: Send {
-    /// Waits for the next batch. This call also confirms that the previous batch was processed.
+    /// Waits for the next batch. From this call on, the previous batch no longer counts as lag.
     /// Each batch has a higher `end` than the previous one. Once the consumer has caught up, `end`
     /// is the end of the log.
     ///

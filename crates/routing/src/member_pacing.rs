@@ -25,19 +25,19 @@ const MAX_ENTRIES: usize = 10_000;
 enum Pace {
     /// The member returned a message at this time.
     Busy(Instant),
-    /// The member has taken all it got, and now gets this many messages at a time.
+    /// The member has returned nothing so far, and now gets this many messages at a time.
     KeepingUp(usize),
 }
 
 #[derive(Debug, Default)]
-pub(super) struct BusyMembers {
+pub(super) struct MemberPacing {
     /// Keyed by the incarnation of the member's session.
     paces: Mutex<HashMap<u64, Pace, ahash::RandomState>>,
 }
 
-impl BusyMembers {
+impl MemberPacing {
     /// Records that this member has just returned a message.
-    pub(super) fn insert(&self, incarnation: u64) {
+    pub(super) fn message_returned(&self, incarnation: u64) {
         self.set(incarnation, Pace::Busy(Instant::now()));
     }
 
@@ -79,27 +79,27 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_busy_member_gets_a_pause_and_then_single_messages() {
-        let busy = BusyMembers::default();
-        assert_eq!(busy.capacity(1), INITIAL_CAPACITY);
-        busy.insert(1);
-        assert_eq!([busy.capacity(1), busy.capacity(2)], [0, INITIAL_CAPACITY]);
+        let pacing = MemberPacing::default();
+        assert_eq!(pacing.capacity(1), INITIAL_CAPACITY);
+        pacing.message_returned(1);
+        assert_eq!([pacing.capacity(1), pacing.capacity(2)], [0, INITIAL_CAPACITY]);
         tokio::time::advance(PAUSE).await;
-        assert_eq!(busy.capacity(1), 1);
+        assert_eq!(pacing.capacity(1), 1);
         tokio::time::advance(SINGLE_MESSAGES_UNTIL).await;
-        assert_eq!(busy.capacity(1), INITIAL_CAPACITY);
-        (0..2 * MAX_ENTRIES as u64).for_each(|member| busy.insert(member));
-        assert!(busy.paces.lock().len() <= MAX_ENTRIES);
+        assert_eq!(pacing.capacity(1), INITIAL_CAPACITY);
+        (0..2 * MAX_ENTRIES as u64).for_each(|member| pacing.message_returned(member));
+        assert!(pacing.paces.lock().len() <= MAX_ENTRIES);
     }
 
     #[tokio::test(start_paused = true)]
     async fn capacity_grows_until_the_member_returns_a_message() {
-        let busy = BusyMembers::default();
-        busy.capacity_used(1);
-        assert_eq!(busy.capacity(1), 2 * INITIAL_CAPACITY);
-        (0..100).for_each(|_| busy.capacity_used(1));
-        assert_eq!(busy.capacity(1), MAX_CAPACITY);
-        busy.insert(1);
-        busy.capacity_used(1);
-        assert_eq!(busy.capacity(1), 0);
+        let pacing = MemberPacing::default();
+        pacing.capacity_used(1);
+        assert_eq!(pacing.capacity(1), 2 * INITIAL_CAPACITY);
+        (0..100).for_each(|_| pacing.capacity_used(1));
+        assert_eq!(pacing.capacity(1), MAX_CAPACITY);
+        pacing.message_returned(1);
+        pacing.capacity_used(1);
+        assert_eq!(pacing.capacity(1), 0);
     }
 }
