@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_delivery::{Outbox, SessionSnapshot};
+use sluice_delivery::{DeliveryConfig, Outbox, OutboxSettings, SessionSnapshot};
 use sluice_mqtt::{ClientId, QoS, SubscriptionOptions, TopicFilter};
 use sluice_storage::{
     Durability, MessageRef, QueueKey, Row, Stores, Table, pending_append, retained_row,
@@ -162,6 +162,24 @@ async fn backlogs_share_a_round_trip_through_the_log() {
     let elapsed = started.elapsed();
     assert!(elapsed < ROUND_TRIP * 2, "the pass took {elapsed:?}");
     assert_eq!(node.received(MEMBER).await, [0; GROUPS]);
+}
+
+/// Each pass waits for the log, so its size limits the rate of the whole group.
+#[tokio::test(start_paused = true)]
+async fn one_pass_uses_all_credit_of_a_member_without_a_queue() {
+    let node = Node::new(1, 700).await;
+    let client_id = ClientId::new(MEMBER);
+    let settings = OutboxSettings { receive_maximum: 600, ..outbox_settings(&client_id) };
+    let config = DeliveryConfig { v3_receive_maximum: 600, ..delivery_config() };
+    let outbox = Outbox::new(settings, Arc::new(config), Arc::clone(&node.stores.queues));
+    let session = SessionSnapshot {
+        incarnation: 1,
+        outbox: Some(Arc::clone(&outbox)),
+        ..SessionSnapshot::default()
+    };
+    node.dispatcher.session_handles.ensure(&client_id).set(session);
+    assert!(node.deliver_backlogs().await);
+    assert_eq!(outbox.in_flight(), 600);
 }
 
 /// INV-5: backlogs that are delivered concurrently must not overfill a common member's queue.

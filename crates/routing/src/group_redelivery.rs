@@ -488,11 +488,13 @@ impl Dispatcher {
     fn backlog_page_size(&self, filter: &str) -> Option<usize> {
         let subscriptions = self.subscriptions.read();
         let group = subscriptions.index.groups().by_filter(filter)?;
-        // A larger page could overfill the socket of a member without a queue.
-        let has_queue = |member: &HandleId| {
-            self.session_handles.by_id(*member).is_some_and(|handle| handle.is_persistent())
+        // Without a queue, a member's capacity is its credit, which says nothing about its socket.
+        let has_space = |member: &HandleId| {
+            let session = self.session_handles.by_id(*member).map(|handle| handle.snapshot());
+            let SessionSnapshot { persistent, outbox, .. } = session.unwrap_or_default();
+            persistent || outbox.is_none_or(|outbox| outbox.status().buffered == 0)
         };
-        let members = group.members().map(|member| member.key).filter(has_queue);
+        let members = group.members().map(|member| member.key).filter(has_space);
         let capacity: usize = members.map(|member| self.capacity(member)).sum();
         let size = capacity.max(PAGE_MESSAGES);
         self.has_connected_member(group).then_some(size)

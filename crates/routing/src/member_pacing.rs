@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// How many messages a remote member gets at a time: at first, and at most.
 const INITIAL_CAPACITY: usize = 16;
-const MAX_CAPACITY: usize = 256;
+const MAX_CAPACITY: usize = 1024;
 /// After returning a message, a member gets nothing for this long, and then one message at a time.
 const PAUSE: Duration = Duration::from_millis(100);
 /// This long after returning a message, a member is back at [`INITIAL_CAPACITY`].
