@@ -162,7 +162,7 @@ fn check_tls(r: &mut Reader<'_>, section: &str, tls: &TlsConfig) {
 fn websocket(r: &mut Reader<'_>, key: &dyn Fn(&str) -> String, is_enabled: bool) -> WsConfig {
     let sub_protocols = r.names(&key("netty.sub_protocols"), &["mqtt", "mqttv3.1"]);
     if is_enabled && sub_protocols.is_empty() {
-        r.contradiction(&[&key("netty.sub_protocols")], "expected mqtt, mqttv3.1 or both");
+        r.report_error(&[&key("netty.sub_protocols")], "expected mqtt, mqttv3.1 or both");
     }
     let allowed_origins =
         r.read(&key("allowed_origins"), "https://name, https://name:port, …", |text| {
@@ -204,14 +204,14 @@ pub(super) fn check(r: &mut Reader<'_>, config: &ListenerConfig, http: SocketAdd
     if config.unix.is_none() && listeners.iter().all(|(_, listener)| listener.is_none()) {
         let keys = listeners.map(|(name, _)| format!("listener.{name}.enabled"));
         let keys = keys.each_ref().map(String::as_str);
-        return r.contradiction(&keys, "at least one listener must be enabled");
+        return r.report_error(&keys, "at least one listener must be enabled");
     }
     let mut used = vec![("server.port".to_owned(), http)];
     for (name, listener) in listeners {
         let Some(TcpListenerConfig { bind, .. }) = listener else { continue };
         let key = format!("listener.{name}.bind_port");
         if let Some((other, _)) = used.iter().find(|(_, other)| addresses_conflict(*other, *bind)) {
-            r.contradiction(&[&key, other], "the ports must be different");
+            r.report_error(&[&key, other], "the ports must be different");
         }
         used.push((key, *bind));
     }

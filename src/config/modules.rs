@@ -269,11 +269,11 @@ fn check(r: &mut Reader<'_>, config: &Config) {
     if config.delivery.write_buffer_low_bytes > config.delivery.write_buffer_high_bytes {
         let marks =
             ["listener.write_buffer_low_water_mark", "listener.write_buffer_high_water_mark"];
-        r.contradiction(&marks, "the low-water mark must not exceed the high-water mark");
+        r.report_error(&marks, "the low-water mark must not exceed the high-water mark");
     }
     if config.session.read_ahead_bytes > config.session.inbound_budget_bytes {
         let budgets = ["listener.read_ahead_bytes", "listener.inbound_budget_bytes"];
-        r.contradiction(
+        r.report_error(
             &budgets,
             "the limit of the node must not be lower than that of one connection",
         );

@@ -57,14 +57,14 @@ fn kind(r: &mut Reader<'_>) -> RedisKind {
             if master.is_empty() || sentinels.is_empty() {
                 let keys =
                     ["redis.connection.type", "redis.sentinel.master", "redis.sentinel.sentinels"];
-                r.contradiction(&keys, "expected the name of the master and at least one Sentinel");
+                r.report_error(&keys, "expected the name of the master and at least one Sentinel");
             }
             RedisKind::Sentinel { master, sentinels, password }
         }
         "cluster" => {
             if nodes.is_empty() {
                 let keys = ["redis.connection.type", "redis.cluster.nodes"];
-                r.contradiction(&keys, "expected at least one node");
+                r.report_error(&keys, "expected at least one node");
             }
             RedisKind::Cluster { nodes, max_redirects }
         }
@@ -81,7 +81,7 @@ fn tls(r: &mut Reader<'_>) -> Option<RedisTls> {
     let keys = ["redis.ssl.credentials.user_cert_file", "redis.ssl.credentials.user_key_file"];
     let [certificate, key] = keys.map(|key| r.text(key).map(PathBuf::from));
     if certificate.is_some() != key.is_some() {
-        r.contradiction(&keys, "set both or neither");
+        r.report_error(&keys, "set both or neither");
     }
     let ca = r.text("redis.ssl.credentials.cert_file").map(PathBuf::from);
     r.flag("redis.ssl.enabled").then_some(RedisTls { ca, client: certificate.zip(key) })

@@ -73,7 +73,7 @@ fn signing_key(r: &mut Reader<'_>) -> Option<Arc<[u8]>> {
     let key = STANDARD.decode(text).ok().filter(|key| key.len() >= MIN_SIGNING_KEY_BYTES);
     if key.is_none() {
         let expected = format!("expected at least {MIN_SIGNING_KEY_BYTES} bytes in base64");
-        r.contradiction(&[SETTING], &expected);
+        r.report_error(&[SETTING], &expected);
     }
     key.map(Arc::from)
 }

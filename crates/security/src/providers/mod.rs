@@ -169,7 +169,7 @@ fn check_client_certificate(
     let [has_certificate, has_key] = keys.map(|key| settings.text(key).is_some());
     let is_valid = has_certificate == has_key;
     if enabled && !is_valid {
-        settings.contradiction(&keys, "set both or neither");
+        settings.report_error(&keys, "set both or neither");
     }
     is_valid.then_some(())
 }

@@ -26,8 +26,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// add one while storage is unavailable.
 pub(super) const MAX_PENDING_WILLS: usize = 16;
 
-/// A session whose pending Wills are larger than this accepts no connection with a Will. Its row
-/// then holds at most two more Wills, and fits into a Kafka record with any packet limit.
+/// If a session's pending Wills exceed this size in total, a CONNECT with a Will is refused. The
+/// session's row can therefore exceed this size by at most two Wills: that of the replaced
+/// connection, and that of the new one. This keeps the row small enough for a Kafka record.
 const MAX_PENDING_BYTES: usize = 128 << 10;
 
 /// Whether a session with these pending Wills accepts a connection that has a Will.

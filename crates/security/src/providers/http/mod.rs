@@ -66,7 +66,7 @@ fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
     let config = read_config(r);
     if config.service.url.is_empty() {
         if enabled {
-            r.contradiction(&[ENABLED], "security.mqtt.http.url must also be set");
+            r.report_error(&[ENABLED], "security.mqtt.http.url must also be set");
         }
         return None;
     }

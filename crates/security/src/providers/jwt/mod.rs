@@ -78,7 +78,7 @@ fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
     if config.secret.is_none() && config.public_key_file.is_none() && config.key_set.is_none() {
         if enabled {
             let text = "security.mqtt.jwt.secret, public-key-file or jwks-url must also be set";
-            r.contradiction(&[ENABLED], text);
+            r.report_error(&[ENABLED], text);
         }
         return None;
     }
