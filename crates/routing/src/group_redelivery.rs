@@ -844,9 +844,12 @@ fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool
 mod tests {
     use sluice_delivery::{Outbox, OutboxSettings};
     use sluice_storage::{QueueAppend, QueueEntry, SourceId};
-    use sluice_storage_testing::{Memory, MemoryConfig};
+    use sluice_storage_testing::cluster::{Cluster, LinkFaults};
+    use sluice_storage_testing::{Faults, Memory, MemoryConfig};
+    use tokio::time::Instant;
 
     use super::*;
+    use crate::cluster::ClusterRouting;
     use crate::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
 
     /// Kafka refuses a record that exceeds `BATCH_BYTES` by more than one message.
@@ -946,6 +949,50 @@ mod tests {
         assert_eq!(moved.expect("the backlog is readable"), Some(true));
         assert_eq!(queues.depth(&backlog), 100, "each member takes 100 messages");
         task.abort();
+    }
+
+    /// Every page of a backlog waits for these requests.
+    #[tokio::test(start_paused = true)]
+    async fn the_depths_of_remote_members_are_read_concurrently() {
+        const FILTER: &str = "$share/g/t";
+        let node = Cluster::new(1).start("a").await;
+        let stores = node.stores();
+        let cluster = stores.peers.clone().map(|peers| Arc::new(ClusterRouting::new(peers)));
+        let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&stores) };
+        for number in 0..100 {
+            let client_id = ClientId::new(&format!("member{number}"));
+            let handle = dispatcher.session_handles.ensure(&client_id);
+            let session =
+                SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+            handle.set(session);
+            handle.set_connected_remotely(true);
+            subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+        }
+        let delay = Duration::from_millis(10);
+        node.set_faults(LinkFaults { delay, ..LinkFaults::default() });
+
+        let started = Instant::now();
+        dispatcher.update_remote_depths(FILTER).await;
+        assert!(started.elapsed() < delay * 20, "took {:?}", started.elapsed());
+    }
+
+    /// No backlog is delivered meanwhile.
+    #[tokio::test(start_paused = true)]
+    async fn unused_backlogs_are_removed_concurrently() {
+        let memory = Memory::new(MemoryConfig::default());
+        let dispatcher = Dispatcher::for_test(&memory.stores());
+        for number in 0..100 {
+            let filter = Arc::<str>::from(format!("$share/g{number}/t"));
+            let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
+            dispatcher.backlogs.add_record(&filter, &backlog, Position::default());
+        }
+        dispatcher.progress.set_stored(1);
+        let delay = Duration::from_millis(10);
+        memory.set_faults(Faults { delay, ..Faults::default() });
+
+        let started = Instant::now();
+        GroupRedelivery::new(dispatcher).remove_unused_backlogs().await;
+        assert!(started.elapsed() < delay * 10, "took {:?}", started.elapsed());
     }
 
     /// SHR-1: the permissions of an offline member are unknown. If it got a message that it is not
