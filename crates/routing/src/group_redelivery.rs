@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use sluice_delivery::{HandleId, ReturnedMessage, SessionSnapshot};
@@ -89,6 +90,10 @@ struct MovePlan {
 
 /// How many more messages each member can take. Looked up on first use, and then counted down.
 type Capacities = Mutex<HashMap<HandleId, usize, ahash::RandomState>>;
+
+/// Keeps concurrent returns from giving a member more messages than it can take.
+#[derive(Default)]
+pub struct SharedCapacities(Capacities);
 
 /// What the backlogs share during one call of [`GroupRedelivery::deliver_backlogs`].
 struct BacklogPass {
@@ -307,12 +312,13 @@ impl GroupRedelivery {
 
     /// Removes the backlogs of groups that have no members any more.
     pub async fn remove_unused_backlogs(&self) {
-        for backlog in self.dispatcher.backlogs.all() {
-            let Some(incarnation) = backlog.incarnation else { continue };
+        let remove_if_unused = |backlog: BacklogSnapshot| async move {
+            let Some(incarnation) = backlog.incarnation else { return };
             if self.dispatcher.coordinates(&backlog.filter) && self.dispatcher.is_unused(&backlog) {
                 self.dispatcher.delete_backlog(&backlog, incarnation).await;
             }
-        }
+        };
+        join_all(self.dispatcher.backlogs.all().into_iter().map(remove_if_unused)).await;
     }
 
     /// Whether a connected member of one of this client's groups can take messages now. Returns
@@ -353,6 +359,16 @@ impl GroupRedelivery {
     /// read the queue meanwhile. Returns `false` if some messages have to stay, because no other
     /// member can take them.
     pub async fn return_messages(&self, member: &MemberQueue) -> Result<bool, StorageError> {
+        self.return_messages_sharing(member, None).await
+    }
+
+    /// Like [`Self::return_messages`]. Concurrent calls pass the same `shared` capacities. These
+    /// are never refreshed, so such a call returns `false` for a queue of more than one page.
+    pub async fn return_messages_sharing(
+        &self,
+        member: &MemberQueue,
+        shared: Option<&SharedCapacities>,
+    ) -> Result<bool, StorageError> {
         if self.dispatcher.cluster.is_some() {
             if member.session_ended {
                 self.close_queue(member).await?;
@@ -372,13 +388,14 @@ impl GroupRedelivery {
         let queues = &self.dispatcher.queues;
         let state = queues.open_with_epoch(queue, incarnation, member.epoch).await?;
         let _opened = OpenedQueue { queues: &**queues, member, sent_below: state.sent_below };
-        self.return_pages(member, state.sent_below).await
+        self.return_pages(member, state.sent_below, shared).await
     }
 
     async fn return_pages(
         &self,
         member: &MemberQueue,
         sent_below: u64,
+        shared: Option<&SharedCapacities>,
     ) -> Result<bool, StorageError> {
         let MemberQueue { queue, incarnation, epoch, session_ended: _ } = member;
         let from = Arc::new(SourceQueue {
@@ -394,9 +411,13 @@ impl GroupRedelivery {
             let page = queues.read(queue, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
             let Some(last) = page.messages.last() else { return Ok(all_returned) };
             after = last.seq;
+            if shared.is_some() && after + 1 < page.next_seq {
+                return Ok(false);
+            }
             let _planned = self.dispatcher.backlogs.planned_moves.read().await;
-            let capacities = Capacities::default();
-            let plan = self.dispatcher.plan(&from, &page.messages, Some(returning), &capacities);
+            let fresh = Capacities::default();
+            let capacities = shared.map_or(&fresh, |shared| &shared.0);
+            let plan = self.dispatcher.plan(&from, &page.messages, Some(returning), capacities);
             all_returned &= !plan.has_waiting;
             if !plan.moves.is_empty() {
                 self.fence_as_owner(member).await?;
@@ -511,6 +532,7 @@ impl Dispatcher {
             let group = subscriptions.index.groups().by_filter(filter);
             group.into_iter().flat_map(Group::members).map(|member| member.key).collect()
         };
+        let mut reads = Vec::new();
         for member in members.into_iter().filter(|member| self.is_connected_remotely(*member)) {
             let Some(handle) = self.session_handles.by_id(member) else { continue };
             let SessionSnapshot { incarnation, persistent, application, .. } = handle.snapshot();
@@ -518,9 +540,10 @@ impl Dispatcher {
                 let queue = QueueKey::of(handle.client_id(), application);
                 // Reading beyond the end returns no messages, but updates the cached depth of the
                 // queue.
-                drop(self.queues.read(&queue, incarnation, SEQ_BEYOND_END, 1, 1).await);
+                reads.push(self.queues.read(&queue, incarnation, SEQ_BEYOND_END, 1, 1));
             }
         }
+        join_all(reads).await;
     }
 
     /// Decides where the messages of a page go. They come from the queue of `returning`, or from a
