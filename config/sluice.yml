@@ -468,8 +468,8 @@ listener:
     forwarded_enabled: "${LISTENER_WS_FORWARDED_ENABLED:false}"
     # [https://name, https://name:port, …, default empty] Allowed values of the `Origin` header,
     # which browsers send to identify the web page. Other origins are refused with 403. If empty,
-    # all origins are allowed. Pages from hosts other than localhost need credentials, unless
-    # everyone has anonymous access.
+    # all origins are allowed. A client on a web page that was not loaded from localhost counts as
+    # remote, so `allow_anonymous: loopback` does not admit it.
     allowed_origins: "${LISTENER_WS_ALLOWED_ORIGINS:}"
     # [true or false, default false] Accept clients at every path, not only at `/mqtt`.
     any_path: "${LISTENER_WS_ANY_PATH:false}"
@@ -508,8 +508,8 @@ listener:
     forwarded_enabled: "${LISTENER_WSS_FORWARDED_ENABLED:false}"
     # [https://name, https://name:port, …, default empty] Allowed values of the `Origin` header,
     # which browsers send to identify the web page. Other origins are refused with 403. If empty,
-    # all origins are allowed. Pages from hosts other than localhost need credentials, unless
-    # everyone has anonymous access.
+    # all origins are allowed. A client on a web page that was not loaded from localhost counts as
+    # remote, so `allow_anonymous: loopback` does not admit it.
     allowed_origins: "${LISTENER_WSS_ALLOWED_ORIGINS:}"
     # [true or false, default false] Accept clients at every path, not only at `/mqtt`.
     any_path: "${LISTENER_WSS_ANY_PATH:false}"

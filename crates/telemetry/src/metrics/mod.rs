@@ -227,8 +227,8 @@ catalogue! {
     "Time to save the changes to tables and queues. Only with embedded storage." =>
         Timer CHECKPOINT;
     "queueBacklogBytes",
-    "Memory used by messages that are not yet stored in Redis. Routing pauses at 4 MiB, or at \
-     64 MiB while Redis is unavailable." =>
+    "Memory used by messages that are not yet stored in their queues in Redis or Kafka. Routing \
+     pauses at 4 MiB, or at 64 MiB while queues are unavailable." =>
         Gauge QUEUE_BACKLOG_BYTES;
     "publishLogLagBytes", "Size of the messages in the publish log that are not routed yet." =>
         Gauge LOG_LAG_BYTES;

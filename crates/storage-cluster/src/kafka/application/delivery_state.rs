@@ -50,7 +50,7 @@ pub(super) struct DeliveryState {
     sent_below: u64,
     /// The send position is final: the connection reported it when it ended, so no later message
     /// was sent.
-    is_sent_below_final: bool,
+    is_send_position_final: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +70,7 @@ struct StoredState {
     /// The `first_seq`, `first_id` and `count` of each [`PacketIdRange`].
     id_ranges: Vec<(u64, u16, u16)>,
     sent_below: u64,
-    is_sent_below_final: bool,
+    is_send_position_final: bool,
 }
 
 /// One past the last sequence number of the range.
@@ -87,8 +87,8 @@ impl DeliveryState {
         self.acked_below
     }
 
-    pub(super) fn is_sent_below_final(&self) -> bool {
-        self.is_sent_below_final
+    pub(super) fn is_send_position_final(&self) -> bool {
+        self.is_send_position_final
     }
 
     pub(super) fn is_acked(&self, seq: u64) -> bool {
@@ -203,7 +203,7 @@ impl DeliveryState {
     /// empty `seqs` marks the final report of a connection that has ended.
     pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) {
         self.sent_below = self.sent_below.max(sent_below);
-        self.is_sent_below_final = seqs.is_empty();
+        self.is_send_position_final = seqs.is_empty();
         self.remove_entries(seqs);
     }
 
@@ -234,7 +234,7 @@ impl DeliveryState {
                 known.first_seq > range.first_seq || unacked < end_of(known)
             });
             self.id_ranges.push_back(range);
-            self.is_sent_below_final = false;
+            self.is_send_position_final = false;
         }
     }
 
@@ -258,7 +258,7 @@ impl DeliveryState {
     }
 
     pub(super) fn queue_state(&self, incarnation: u64, end: u64) -> QueueState {
-        let sent_below = if self.is_sent_below_final {
+        let sent_below = if self.is_send_position_final {
             self.sent_below
         } else {
             // Without the connection's final report, all reserved ids may have been used.
@@ -279,7 +279,7 @@ impl DeliveryState {
             received: self.received.iter().copied().collect(),
             id_ranges: self.id_ranges.iter().map(range_fields).collect(),
             sent_below: self.sent_below,
-            is_sent_below_final: self.is_sent_below_final,
+            is_send_position_final: self.is_send_position_final,
         })
     }
 
@@ -305,7 +305,7 @@ impl DeliveryState {
                 .map(decode_range)
                 .collect::<Result<_, StorageError>>()?,
             sent_below: stored.sent_below,
-            is_sent_below_final: stored.is_sent_below_final,
+            is_send_position_final: stored.is_send_position_final,
         })
     }
 }

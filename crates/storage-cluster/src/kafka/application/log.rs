@@ -454,7 +454,7 @@ impl ApplicationLog {
     fn commit_to_consumer_group(&self, context: &LogContext) {
         let (acked_below, has_connection_ended) = {
             let state = self.state.lock();
-            (state.acked_below(), state.is_sent_below_final())
+            (state.acked_below(), state.is_send_position_final())
         };
         let mut pending = self.pending_save.lock();
         let is_recent =
