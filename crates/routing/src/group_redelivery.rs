@@ -91,10 +91,6 @@ struct MovePlan {
 /// How many more messages each member can take. Looked up on first use, and then counted down.
 type Capacities = Mutex<HashMap<HandleId, usize, ahash::RandomState>>;
 
-/// Keeps concurrent returns from giving a member more messages than it can take.
-#[derive(Default)]
-pub struct SharedCapacities(Capacities);
-
 /// What the backlogs share during one call of [`GroupRedelivery::deliver_backlogs`].
 struct BacklogPass {
     /// A client can be a member of several groups.
@@ -359,16 +355,6 @@ impl GroupRedelivery {
     /// read the queue meanwhile. Returns `false` if some messages have to stay, because no other
     /// member can take them.
     pub async fn return_messages(&self, member: &MemberQueue) -> Result<bool, StorageError> {
-        self.return_messages_sharing(member, None).await
-    }
-
-    /// Like [`Self::return_messages`]. Concurrent calls pass the same `shared` capacities. These
-    /// are never refreshed, so such a call returns `false` for a queue of more than one page.
-    pub async fn return_messages_sharing(
-        &self,
-        member: &MemberQueue,
-        shared: Option<&SharedCapacities>,
-    ) -> Result<bool, StorageError> {
         if self.dispatcher.cluster.is_some() {
             if member.session_ended {
                 self.close_queue(member).await?;
@@ -388,14 +374,13 @@ impl GroupRedelivery {
         let queues = &self.dispatcher.queues;
         let state = queues.open_with_epoch(queue, incarnation, member.epoch).await?;
         let _opened = OpenedQueue { queues: &**queues, member, sent_below: state.sent_below };
-        self.return_pages(member, state.sent_below, shared).await
+        self.return_pages(member, state.sent_below).await
     }
 
     async fn return_pages(
         &self,
         member: &MemberQueue,
         sent_below: u64,
-        shared: Option<&SharedCapacities>,
     ) -> Result<bool, StorageError> {
         let MemberQueue { queue, incarnation, epoch, session_ended: _ } = member;
         let from = Arc::new(SourceQueue {
@@ -411,13 +396,9 @@ impl GroupRedelivery {
             let page = queues.read(queue, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
             let Some(last) = page.messages.last() else { return Ok(all_returned) };
             after = last.seq;
-            if shared.is_some() && after + 1 < page.next_seq {
-                return Ok(false);
-            }
             let _planned = self.dispatcher.backlogs.planned_moves.read().await;
-            let fresh = Capacities::default();
-            let capacities = shared.map_or(&fresh, |shared| &shared.0);
-            let plan = self.dispatcher.plan(&from, &page.messages, Some(returning), capacities);
+            let capacities = Capacities::default();
+            let plan = self.dispatcher.plan(&from, &page.messages, Some(returning), &capacities);
             all_returned &= !plan.has_waiting;
             if !plan.moves.is_empty() {
                 self.fence_as_owner(member).await?;

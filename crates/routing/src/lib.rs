@@ -68,7 +68,7 @@ pub use config::Config;
 pub use dedup::Deduplicator;
 pub use dispatcher::Dispatcher;
 pub use group_backlogs::GroupBacklogs;
-pub use group_redelivery::{GroupRedelivery, MemberQueue, ReturnedCopies, SharedCapacities};
+pub use group_redelivery::{GroupRedelivery, MemberQueue, ReturnedCopies};
 pub use index::SubscriptionIndex;
 pub use live_messages::{LiveMessages, LiveSubscription};
 pub use progress::Progress;

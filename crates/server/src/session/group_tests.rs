@@ -297,57 +297,32 @@ async fn a_busy_backlog_does_not_postpone_the_removal_of_an_unused_one() {
     assert_eq!(node.sessions.context.queues.depth(&unused), 0);
 }
 
-/// Lets a client receive `count` messages of the group, and leave without acknowledging them.
-async fn leave_with_messages(node: &Node, publisher: &mut Client, id: u8, count: u8) {
-    let mut member = join_group(node, id).await;
-    for packet_id in 1..=count {
-        publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, packet_id, 0, id]).await;
+/// Each offline member waits for the log when it returns its messages.
+#[tokio::test(start_paused = true)]
+async fn a_backlog_does_not_wait_for_all_offline_members() {
+    let node = slow_node(Duration::from_millis(100), is_move);
+    let mut publisher = node.connect(5, b'p').await;
+    let mut publish = async |payload| {
+        publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, payload]).await;
         publisher.expect(PUBACK).await;
+    };
+    for id in b'A'..=b'X' {
+        let mut member = join_group(&node, id).await;
+        publish(id).await;
         member.expect(PUBLISH_QOS1).await;
+        member.send(UNSUBSCRIBE, &[&[0, 2, 0, 0, 10][..], b"$share/g/t"].concat()).await;
+        member.expect(UNSUBACK).await;
+        member.send(DISCONNECT, &[]).await;
+        member.expect_end().await;
     }
-    member.send(UNSUBSCRIBE, &[&[0, 2, 0, 0, 10][..], b"$share/g/t"].concat()).await;
-    member.expect(UNSUBACK).await;
+    let mut member = join_group(&node, b'b').await;
     member.send(DISCONNECT, &[]).await;
     member.expect_end().await;
-}
+    publish(b'z').await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
 
-/// No backlog is delivered meanwhile, so the members must not wait for the log one after another.
-#[tokio::test(start_paused = true)]
-async fn offline_members_return_their_messages_concurrently() {
-    let delay = Duration::from_millis(100);
-    let node = slow_node(delay, is_move);
-    let mut publisher = node.connect(5, b'p').await;
-    let ids: Vec<u8> = (b'A'..=b'X').collect();
-    for id in &ids {
-        leave_with_messages(&node, &mut publisher, *id, 1).await;
-    }
-    let mut other = join_group(&node, b'b').await;
-
-    let started = Instant::now();
+    let mut member = node.connect(5, b'b').await;
     let _tasks = node.sessions.start();
-    let mut received = Vec::new();
-    for _ in &ids {
-        received.push(other.receive().await);
-    }
-    assert!(started.elapsed() < delay * 6, "took {:?}", started.elapsed());
-    received.sort_unstable();
-    assert_eq!(received, ids);
-    other.expect_silence().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn offline_members_together_do_not_overfill_a_connected_one() {
-    let delay = Duration::from_millis(100);
-    let node = slow_node(delay, is_move);
-    let mut publisher = node.connect(5, b'p').await;
-    for id in b'A'..=b'C' {
-        leave_with_messages(&node, &mut publisher, id, 50).await;
-    }
-    let _other = join_group(&node, b'b').await;
-
-    let _tasks = node.sessions.start();
-    tokio::time::sleep(delay * 10).await;
-    let context = &node.sessions.context;
-    let depth = context.queues.depth(&QueueKey::Device(ClientId::new("b")));
-    assert_eq!(depth, context.refill_limit);
+    let first = [member.receive().await, member.receive().await, member.receive().await];
+    assert!(first.contains(&b'z'), "{first:?}");
 }

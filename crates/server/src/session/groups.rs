@@ -6,9 +6,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use sluice_mqtt::ClientId;
-use sluice_routing::{MemberQueue, ReturnedCopies, SharedCapacities};
+use sluice_routing::{MemberQueue, ReturnedCopies};
 use sluice_storage::{QueueKey, StorageError};
 use sluice_telemetry::task;
 use tokio::time::Instant;
@@ -31,9 +30,9 @@ const DENIED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after a storage error, or after some of an offline member's messages could not be
 /// returned.
 const STORAGE_RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How many offline members return a page of messages at once, and so share round trips through the
-/// log. Together, these pages must stay below the number of moves that a commit stores.
-const CONCURRENT_RETURNS: usize = 12;
+/// Offline members return their messages one after another. Meanwhile, backlogs are delivered at
+/// this interval, or a busy one would overflow.
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of one pass over all waiting messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,56 +99,32 @@ async fn deliver_waiting(context: &Context) -> Result<PassResult, StorageError> 
     };
     let offline: Vec<ClientId> =
         context.group_members.offline.lock().iter().filter_map(due).collect();
-    for clients in offline.chunks(CONCURRENT_RETURNS) {
-        let mut members = Vec::new();
-        for client_id in clients {
-            members.push((client_id, context.group_members.left.lock().contains(client_id)));
+    let mut backlogs_due = now + BACKLOG_INTERVAL;
+    for client_id in offline {
+        if Instant::now() >= backlogs_due {
+            // The call at the end of this pass reports errors.
+            drop(context.groups.deliver_backlogs().await);
+            backlogs_due = Instant::now() + BACKLOG_INTERVAL;
         }
-        if members.iter().any(|(_, has_left)| *has_left) {
+        // A member that has unsubscribed returns its messages even if nobody can take them yet.
+        let has_left = context.group_members.left.lock().contains(&client_id);
+        if has_left {
             // Until the dispatcher has read the UNSUBSCRIBE, it may assign further messages.
             context.progress.wait_routed(context.log.end(0).offset).await;
             // A session that is ending may still be moving messages to this client.
             context.groups.wait_for_planned_moves().await;
         }
-        members.retain(|&(client_id, has_left)| {
-            // `None`: no member is connected. `Some(false)`: the connected members are busy.
-            let can_redeliver = context.groups.can_redeliver(client_id, &mut group_states);
-            members_busy |= can_redeliver == Some(false);
-            // A member that has unsubscribed returns its messages even if nobody can take them yet.
-            has_left || can_redeliver == Some(true)
-        });
-        if !members.is_empty() && !has_waited_for_assigned {
+        // `None`: no member is connected. `Some(false)`: the connected members are busy.
+        let can_redeliver = context.groups.can_redeliver(&client_id, &mut group_states);
+        members_busy |= can_redeliver == Some(false);
+        if !has_left && can_redeliver != Some(true) {
+            continue;
+        }
+        if !has_waited_for_assigned {
             has_waited_for_assigned = true;
             wait_for_assigned_messages(context).await;
         }
-        members_busy |= !return_messages_of_offline_members(context, &members).await;
-    }
-    Ok(match context.groups.deliver_backlogs().await? {
-        Some(true) => PassResult::Delivered,
-        Some(false) => PassResult::MembersBusy,
-        None if members_busy => PassResult::MembersBusy,
-        None => PassResult::NothingWaiting,
-    })
-}
-
-/// Returns the messages of these members, each given with its `has_left`. Short queues are handled
-/// concurrently, and the others one at a time. Returns `true` if no messages are left.
-async fn return_messages_of_offline_members(
-    context: &Context,
-    members: &[(&ClientId, bool)],
-) -> bool {
-    let capacities = SharedCapacities::default();
-    let shared = (members.len() > 1).then_some(&capacities);
-    let mut returns = Vec::new();
-    for &(client_id, has_left) in members {
-        returns.push(return_messages_of_offline_member(context, client_id, has_left, shared));
-    }
-    let results = join_all(returns).await;
-    let mut all_done = true;
-    for (&(client_id, has_left), mut returned) in members.iter().zip(results) {
-        if shared.is_some() && matches!(returned, Ok(false)) {
-            returned = return_messages_of_offline_member(context, client_id, has_left, None).await;
-        }
+        let returned = return_messages_of_offline_member(context, &client_id, has_left).await;
         // An error in one queue must not stall the other members and the backlogs.
         let is_done = returned.unwrap_or_else(|error| {
             tracing::debug!(
@@ -160,13 +135,17 @@ async fn return_messages_of_offline_members(
             false
         });
         if !is_done {
-            all_done = false;
-            if let Some(next_attempt) = context.group_members.offline.lock().get_mut(client_id) {
-                *next_attempt = Instant::now() + STORAGE_RETRY_PAUSE;
-            }
+            members_busy = true;
+            let later = Instant::now() + STORAGE_RETRY_PAUSE;
+            context.group_members.offline.lock().entry(client_id).and_modify(|at| *at = later);
         }
     }
-    all_done
+    Ok(match context.groups.deliver_backlogs().await? {
+        Some(true) => PassResult::Delivered,
+        Some(false) => PassResult::MembersBusy,
+        None if members_busy => PassResult::MembersBusy,
+        None => PassResult::NothingWaiting,
+    })
 }
 
 /// Moves messages of an offline member back to its groups. Returns `true` if none are left, if the
@@ -176,7 +155,6 @@ async fn return_messages_of_offline_member(
     context: &Context,
     client_id: &ClientId,
     has_left: bool,
-    shared: Option<&SharedCapacities>,
 ) -> Result<bool, StorageError> {
     // Update the lists while the session is locked. Otherwise, this could undo a later disconnect.
     let mut locked = context.registry.lock(client_id).await;
@@ -190,7 +168,7 @@ async fn return_messages_of_offline_member(
         }
         finish_return(session).await;
         let queue = member_queue(client_id, session);
-        is_done = match context.groups.return_messages_sharing(&queue, shared).await {
+        is_done = match context.groups.return_messages(&queue).await {
             // A newer owner of the session has taken over the queue.
             Err(StorageError::Fenced) => true,
             result => result?,
@@ -199,7 +177,7 @@ async fn return_messages_of_offline_member(
     if is_done {
         members.offline.lock().remove(client_id);
     }
-    if has_left && (is_done || shared.is_none()) {
+    if has_left {
         // Any remaining messages belong to groups of which the client is still a member.
         members.left.lock().remove(client_id);
     }
