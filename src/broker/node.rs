@@ -8,7 +8,7 @@ use sluice_delivery::SessionHandles;
 use sluice_limits::{QUEUE_REFILL_LIMIT, WILL_GRACE_MS};
 use sluice_routing::{
     ClusterRouting, Dispatcher, Eligible, GroupBacklogs, GroupRedelivery, Progress, RateLimits,
-    RetainedTable, SharedSubscriptions, Subscriptions,
+    RetainedTable, SharedSubscriptions, Subscriptions, decode_dispatcher_state,
 };
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
@@ -144,7 +144,7 @@ impl LoadedNode {
         } = self;
         let session_handles = Arc::clone(&dispatcher.session_handles);
         let progress = Arc::clone(&dispatcher.progress);
-        let backlogs = Arc::clone(&dispatcher.backlogs);
+        let backlogs = Arc::clone(&dispatcher.group_state.backlogs);
         let limits = Arc::clone(&dispatcher.limits);
         GroupRedelivery::new(dispatcher.clone()).return_after_crash(committed.position).await;
         let log_end = log.end(PARTITION).offset;
@@ -168,7 +168,7 @@ fn dispatcher(
     let session_handles = Arc::new(SessionHandles::default());
     let routing = &config.routing;
     let log_end = stores.log.end(PARTITION).offset;
-    let (dedup, backlogs) = GroupBacklogs::decode(committed, log_end)?;
+    let (dedup, group_state) = decode_dispatcher_state(committed, log_end)?;
     let shared =
         SharedSubscriptions::new(routing.shared_policy, routing.shared_skip_non_writable_apps);
     let subscriptions =
@@ -182,7 +182,7 @@ fn dispatcher(
             routing.retained_max_bytes,
         )),
         dedup: Arc::new(dedup),
-        backlogs: Arc::new(backlogs),
+        group_state: Arc::new(group_state),
         // Refills may use half of a queue, which leaves space for new messages.
         refill_limit: (config.storage.device_queue_messages as u64 / 2)
             .clamp(1, QUEUE_REFILL_LIMIT as u64),

@@ -74,7 +74,7 @@ impl Dispatcher {
             if copies.is_empty() {
                 if to.client().is_some() {
                     let fence = Fence::decode(messages);
-                    self.backlogs.fences.lock().add(*incarnation, fence, *position);
+                    self.group_state.fences.lock().add(*incarnation, fence, *position);
                 } else {
                     self.remove_backlog(to, *incarnation);
                 }
@@ -136,7 +136,7 @@ impl Dispatcher {
                 });
             }
             let (queue, incarnation) = match to.group_filter() {
-                Some(filter) => self.backlogs.add_record(filter, to, *position),
+                Some(filter) => self.group_state.backlogs.add_record(filter, to, *position),
                 None => (to.clone(), *incarnation & !NO_QUEUE),
             };
             // Take the snapshot before calling `is_replaced`. In the opposite order, both lookups
@@ -186,7 +186,7 @@ impl Dispatcher {
     /// Deletes a group's backlog after its last member has left.
     fn remove_backlog(&self, to: &QueueKey, incarnation: u64) {
         if let Some(filter) = to.group_filter()
-            && let Some(queue) = self.backlogs.remove(filter, incarnation)
+            && let Some(queue) = self.group_state.backlogs.remove(filter, incarnation)
         {
             self.queues.remove(&queue, incarnation);
         }
@@ -196,7 +196,7 @@ impl Dispatcher {
     /// queue is ignored if a newer owner has already fenced the queue.
     fn may_move_from(&self, from: &SourceQueue, position: Position) -> bool {
         let Some(epoch) = from.epoch.filter(|_| self.cluster.is_some()) else { return true };
-        self.backlogs.fences.lock().admit_move(from.incarnation, epoch, position)
+        self.group_state.fences.lock().admit_move(from.incarnation, epoch, position)
     }
 
     /// Whether the queue belongs to a session that no longer accepts shared-group messages. Always
@@ -204,13 +204,13 @@ impl Dispatcher {
     fn is_closed(&self, queue: &QueueKey, incarnation: u64) -> bool {
         self.cluster.is_some()
             && queue.client().is_some()
-            && self.backlogs.fences.lock().get(incarnation).is_some_and(|fence| fence.is_closed)
+            && self.group_state.fences.lock().get(incarnation).is_some_and(|fence| fence.is_closed)
     }
 
     /// Whether this session was a group member without a durable queue, and has been replaced by a
     /// new connection with the same client ID.
     fn is_replaced(&self, incarnation: u64) -> bool {
-        self.backlogs.replaced_members.lock().contains(incarnation)
+        self.group_state.replaced_members.lock().contains(incarnation)
     }
 
     /// Delivers addressed copies to a session. A member of a shared group may have no queue, or may
@@ -247,7 +247,7 @@ impl Dispatcher {
         });
         if let Some(outbox) = outbox.filter(|_| !unqueued.is_empty()) {
             if self.cluster.is_none() {
-                self.backlogs.unacknowledged_without_queue.add_member(incarnation, &outbox);
+                self.group_state.unacknowledged_without_queue.add_member(incarnation, &outbox);
             }
             let from_backlog = !removals.is_empty();
             let outgoing = unqueued.iter().map(|entry| Outgoing {
@@ -323,9 +323,9 @@ impl Dispatcher {
         let Some(client_id) = from.queue.client() else { return };
         match seq & NOT_AUTHORIZED {
             NOT_AUTHORIZED => {
-                self.backlogs.denied_topics.insert(client_id.as_str(), message.view().topic);
+                self.group_state.denied_topics.insert(client_id.as_str(), message.view().topic);
             }
-            NOT_DELIVERED => self.backlogs.member_pacing.message_returned(from.incarnation),
+            NOT_DELIVERED => self.group_state.member_pacing.message_returned(from.incarnation),
             _ => {}
         }
     }
@@ -349,7 +349,7 @@ impl Dispatcher {
                 .is_some_and(|handle| handle.snapshot().application)
         };
         let filter = Arc::from(group.filter().as_str());
-        self.backlogs.queue(&filter, || group.members().any(is_application))
+        self.group_state.backlogs.queue(&filter, || group.members().any(is_application))
     }
 
     /// Like [`Self::backlog`], for the group whose filter has this hash. Returns `None` if the
@@ -362,7 +362,7 @@ impl Dispatcher {
     /// Records that a message for this backlog is about to be appended to the log.
     pub(super) fn backlog_append_started(&self, backlog: &QueueKey) {
         if let Some(filter) = backlog.group_filter() {
-            self.backlogs.append_started(filter);
+            self.group_state.backlogs.append_started(filter);
         }
     }
 
@@ -399,13 +399,13 @@ impl Dispatcher {
         incarnation: u64,
     ) -> Result<(), StorageError> {
         let Some(filter) = queue.group_filter() else { return Ok(()) };
-        if self.backlogs.is_open(filter, incarnation) {
+        if self.group_state.backlogs.is_open(filter, incarnation) {
             return Ok(());
         }
         // The incarnation also serves as the epoch, so that a lagging node cannot open an earlier
         // incarnation.
         match self.queues.open_with_epoch(queue, incarnation, incarnation).await {
-            Ok(_) => self.backlogs.set_open(filter, incarnation, true),
+            Ok(_) => self.group_state.backlogs.set_open(filter, incarnation, true),
             Err(StorageError::Fenced) => {}
             Err(error) => return Err(error),
         }

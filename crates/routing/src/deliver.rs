@@ -137,7 +137,9 @@ impl Dispatcher {
                 && self.cluster.is_none()
                 && let Some(outbox) = &session.outbox
             {
-                self.backlogs.unacknowledged_without_queue.add_member(session.incarnation, outbox);
+                self.group_state
+                    .unacknowledged_without_queue
+                    .add_member(session.incarnation, outbox);
             }
             if all_are_queued(&session, &recipient.copies) {
                 continue;
@@ -184,7 +186,7 @@ impl Dispatcher {
         self.return_to_groups(&picks.returned).await;
         let last = append_all(&*self.log, &picks.appends, Some(decisions)).await;
         for backlog in &picks.backlogs {
-            self.backlogs.append_finished(backlog.name(), last.offset + 1);
+            self.group_state.backlogs.append_finished(backlog.name(), last.offset + 1);
         }
     }
 
@@ -350,7 +352,7 @@ impl Dispatcher {
     /// Returns copies to the backlogs of their shared groups, by appending them to the log.
     pub(super) async fn return_to_groups(&self, copies: &[AddressedAppend]) {
         if !copies.is_empty() {
-            self.backlogs.move_appends.append(&*self.log, copies).await;
+            self.group_state.move_appends.append(&*self.log, copies).await;
         }
     }
 
@@ -469,9 +471,9 @@ impl Dispatcher {
         for (QueueWrite { append, .. }, result) in writes.iter().zip(results) {
             if let Some(filter) = append.queue.group_filter()
                 && *result == Appended::NoQueue
-                && self.backlogs.is_open(filter, append.incarnation)
+                && self.group_state.backlogs.is_open(filter, append.incarnation)
             {
-                self.backlogs.set_open(filter, append.incarnation, false);
+                self.group_state.backlogs.set_open(filter, append.incarnation, false);
                 let reason = "the backlog of a shared group does not exist";
                 return Err(StorageError::Unavailable(reason.into()));
             }

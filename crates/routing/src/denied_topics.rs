@@ -70,7 +70,7 @@ impl Dispatcher {
         let Some(handle) = self.session_handles.by_id(member) else { return true };
         match handle.snapshot().outbox {
             Some(outbox) => outbox.may_receive(topic),
-            None => !self.backlogs.denied_topics.contains(handle.client_id().as_str(), topic),
+            None => !self.group_state.denied_topics.contains(handle.client_id().as_str(), topic),
         }
     }
 }

@@ -20,7 +20,7 @@ use super::commits::PendingCommits;
 use super::decisions::Decisions;
 use super::dedup::Deduplicator;
 use super::deliver::Picks;
-use super::group_backlogs::GroupBacklogs;
+use super::group_state::GroupState;
 use super::live_messages::LiveMessages;
 use super::matched_copies::{MatchedCopies, MessageCopy};
 use super::matching::LatePick;
@@ -29,6 +29,7 @@ use super::progress::Progress;
 use super::queue_writer::QueueWriter;
 use super::rate_limits::RateLimits;
 use super::retained_table::RetainedTable;
+use super::stored_state::encode_dispatcher_state;
 use super::subscriptions::Subscriptions;
 
 /// Delay before a failed operation is retried.
@@ -64,7 +65,7 @@ pub struct Dispatcher {
     pub progress: Arc<Progress>,
     /// In a cluster, stores the copies in their queues.
     pub queue_writer: Arc<QueueWriter>,
-    pub backlogs: Arc<GroupBacklogs>,
+    pub group_state: Arc<GroupState>,
     pub limits: Arc<RateLimits>,
     /// Lets administrators watch messages as they are routed.
     pub live_messages: Arc<LiveMessages>,
@@ -102,7 +103,7 @@ impl Dispatcher {
         decided: Vec<(Position, GroupDecision)>,
     ) {
         let mut decisions = Decisions::recovered(decided, self.cluster.is_some());
-        decisions.restore(std::mem::take(&mut *self.backlogs.stored_decisions.lock()));
+        decisions.restore(std::mem::take(&mut *self.group_state.stored_decisions.lock()));
         let mut state = RoutingState { decisions, ..RoutingState::default() };
         let mut commits = self.cluster.as_ref().map(|_| PendingCommits::default());
         // The end of the last batch that was routed.
@@ -130,7 +131,7 @@ impl Dispatcher {
                 self.progress.set_pending_pick_bytes(cluster.pending_pick_bytes());
             }
             self.commit(&mut *consumer, end, &state.decisions, commits.as_mut());
-            self.backlogs.held.lock().begin_requested();
+            self.group_state.held.lock().begin_requested();
         }
     }
 
@@ -139,8 +140,8 @@ impl Dispatcher {
     fn has_work_while_idle(&self, routed_end: Position) -> bool {
         routed_end != Position::default()
             && routed_end >= self.log.end(routed_end.partition)
-            && (self.backlogs.unacknowledged_without_queue.needs_commit()
-                || self.backlogs.held.lock().has_messages())
+            && (self.group_state.unacknowledged_without_queue.needs_commit()
+                || self.group_state.held.lock().has_messages())
     }
 
     /// Routes a batch, and appends its picks to the log. Batches can be tiny, because each retained
@@ -194,9 +195,10 @@ impl Dispatcher {
             self.deliver(batch, range, matches, decisions, picks).await;
         }
         // Only a group's coordinator finds out that its backlog is empty.
-        let must_wait =
-            |filter: &str| self.backlogs.may_have_messages(filter) && self.coordinates(filter);
-        let released = self.backlogs.held.lock().release(must_wait);
+        let must_wait = |filter: &str| {
+            self.group_state.backlogs.may_have_messages(filter) && self.coordinates(filter)
+        };
+        let released = self.group_state.held.lock().release(must_wait);
         self.route_late(released, LatePick::Released, state).await;
         metrics::CONSUMED_TOTAL.add(messages);
         metrics::CONSUMED_SUCCESSFUL.add(messages);
@@ -206,7 +208,7 @@ impl Dispatcher {
     /// members now: a session that ends sees that the whole log is routed, and would not wait for
     /// these picks.
     async fn abandon_hold(&self, state: &mut RoutingState) {
-        let held = self.backlogs.held.lock().release(|_| false);
+        let held = self.group_state.held.lock().release(|_| false);
         self.route_late(held, LatePick::Abandoned, state).await;
         self.append_picks(std::mem::take(&mut state.picks), &mut state.decisions).await;
     }
@@ -235,9 +237,10 @@ impl Dispatcher {
         decisions: &Decisions,
         pending: Option<&mut PendingCommits>,
     ) {
-        let mut encode_state = || self.backlogs.encode(&self.dedup, decisions);
+        let mut encode_state =
+            || encode_dispatcher_state(&self.dedup, &self.group_state, decisions);
         // After a crash, only a replay of the log can bring back held messages.
-        let is_holding = self.backlogs.held.lock().has_messages();
+        let is_holding = self.group_state.held.lock().has_messages();
         let may_commit_end = !is_holding && !decisions.expects_duplicate();
         let Some(pending) = pending else {
             if may_commit_end {
@@ -419,7 +422,7 @@ impl Dispatcher {
             queues: Arc::clone(&stores.queues),
             progress: Arc::default(),
             queue_writer: Arc::default(),
-            backlogs: Arc::default(),
+            group_state: Arc::default(),
             limits: Arc::default(),
             live_messages: Arc::default(),
             cluster: None,

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::dispatcher_tests::{append, batch, delivery_config, outbox_settings, subscribe};
-use super::{Dispatcher, GroupBacklogs, GroupRedelivery, SubscriptionRow};
+use super::{Dispatcher, GroupRedelivery, SubscriptionRow, decode_dispatcher_state};
 
 const MEMBER: &str = "member";
 const REFILL_LIMIT: u64 = 1000;
@@ -45,9 +45,9 @@ impl Node {
         let stores = memory.stores();
         let (committed, consumer) = stores.log.consumer(0);
         let replay_end = stores.log.end(0).offset;
-        let (_, backlogs) = GroupBacklogs::decode(&committed, replay_end).expect("decodes");
+        let (_, group_state) = decode_dispatcher_state(&committed, replay_end).expect("decodes");
         let dispatcher = Dispatcher {
-            backlogs: Arc::new(backlogs),
+            group_state: Arc::new(group_state),
             replay_end,
             refill_limit: REFILL_LIMIT,
             ..Dispatcher::for_test(&stores)
@@ -201,7 +201,7 @@ async fn a_backlog_ends_while_messages_keep_arriving() {
         for number in WAITING..MESSAGES {
             node.publish(number);
             sleep(Duration::from_millis(1)).await;
-            let has_backlog = node.dispatcher.backlogs.may_have_messages(&filter(0));
+            let has_backlog = node.dispatcher.group_state.backlogs.may_have_messages(&filter(0));
             assert!(number < MESSAGES / 2 || !has_backlog, "still a backlog at message {number}");
         }
     };

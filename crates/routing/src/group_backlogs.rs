@@ -11,36 +11,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use sluice_storage::{Committed, GroupDecision, Position, QueueKey, StorageError};
-use tokio::sync::{Notify, RwLock};
-
-use super::decisions::{Decisions, StoredDecisions};
-use super::dedup::Deduplicator;
-use super::denied_topics::DeniedTopics;
-use super::held_messages::HeldMessages;
-use super::member_pacing::MemberPacing;
-use super::queue_fences::QueueFences;
-use super::recent_moves::MoveAppends;
-use super::replaced_members::ReplacedMembers;
-use super::rows::{decode_leading_row, decode_row, encode_row};
-use super::unacknowledged_without_queue::UnacknowledgedWithoutQueue;
+use sluice_storage::{Position, QueueKey};
+use tokio::sync::Notify;
 
 /// The value of [`BacklogState::end`] while an append is in progress.
 const APPENDING: u64 = u64::MAX;
-/// The first byte of a [`StoredDispatcherState`]. Earlier builds stored only the state of the
-/// deduplicator, which begins with a different byte.
-const STATE: u8 = 0x80;
-/// The first byte of a [`StateWithMessages`] without [`Sources`]. Only earlier builds store this.
-const STATE_WITH_MESSAGES: u8 = 0x81;
-/// The first byte of a [`StateWithMessages`] that is followed by [`Sources`].
-const STATE_WITH_SOURCES: u8 = 0x82;
 
 /// The backlogs of all shared groups. There is at most one per group, and the backlog of a group
 /// without members is removed.
-///
-/// This also holds the remaining state of shared groups: queue fences, appends that move messages
-/// between queues, and members that are busy or are not allowed to read a topic.
 #[derive(Debug, Default)]
 pub struct GroupBacklogs {
     /// Keyed by the group's topic filter.
@@ -50,18 +28,6 @@ pub struct GroupBacklogs {
     nonempty: AtomicUsize,
     /// Some backlogs contain messages that no connected member is allowed to receive.
     has_denied: AtomicBool,
-    pub(super) held: Mutex<HeldMessages>,
-    pub(super) fences: Mutex<QueueFences>,
-    /// The recent routing decisions of the previous run, such as which member got a message. Held
-    /// until the dispatcher starts.
-    pub(super) stored_decisions: Mutex<StoredDecisions>,
-    pub(super) move_appends: MoveAppends,
-    /// Read-locked from planning a move until the moved messages are in their new queues.
-    pub(super) planned_moves: RwLock<()>,
-    pub(super) replaced_members: Mutex<ReplacedMembers>,
-    pub(super) member_pacing: MemberPacing,
-    pub(super) denied_topics: DeniedTopics,
-    pub(super) unacknowledged_without_queue: UnacknowledgedWithoutQueue,
     /// Notified when a backlog has received a message, or when a member may have capacity for one.
     pub(super) changed: Notify,
 }
@@ -93,39 +59,6 @@ pub(super) struct BacklogSnapshot {
     pub(super) incarnation: Option<u64>,
     pub(super) end: u64,
     pub(super) last_denied_seq: u64,
-}
-
-/// The state that the dispatcher stores with each commit.
-#[derive(Serialize, Deserialize)]
-struct StoredDispatcherState<'a> {
-    #[serde(borrow)]
-    dedup: &'a [u8],
-    /// The filter and incarnation of each backlog, and [`BacklogState::application`].
-    #[serde(borrow)]
-    backlogs: Vec<(&'a str, u64, bool)>,
-}
-
-/// The stored state, if members without a durable queue have unacknowledged messages.
-#[derive(Serialize, Deserialize)]
-struct StateWithMessages<'a> {
-    #[serde(borrow)]
-    state: StoredDispatcherState<'a>,
-    /// Each message with the hash of its group's filter.
-    #[serde(borrow)]
-    unacknowledged: Vec<(u64, &'a [u8])>,
-}
-
-/// For each message of a [`StateWithMessages`]: the offset of the log record from which the member
-/// got it, and its index in that record.
-type Sources = Vec<(u64, u32)>;
-
-/// The state that lets a node recognize late and duplicate log records after a restart. It is
-/// encoded after the [`StoredDispatcherState`]: always in a cluster, and on a single node only if
-/// the log may still contain a duplicate of a record that moves a message between queues.
-#[derive(Serialize, Deserialize)]
-struct ReplayState {
-    fences: QueueFences,
-    decisions: StoredDecisions,
 }
 
 fn queue_key(filter: &Arc<str>, application: bool) -> QueueKey {
@@ -283,7 +216,7 @@ impl GroupBacklogs {
         self.has_denied.load(Ordering::Acquire)
     }
 
-    // === backups of a cluster ===
+    // === for backups and the dispatcher's stored state ===
 
     /// The queues of all backlogs, with their incarnations.
     pub fn queues(&self) -> Vec<(QueueKey, u64)> {
@@ -291,96 +224,17 @@ impl GroupBacklogs {
         backlogs.filter_map(|backlog| Some((backlog.queue, backlog.incarnation?))).collect()
     }
 
-    /// Encodes a dispatcher state that contains only these backlogs.
-    pub fn restored_state(queues: &[(QueueKey, u64)]) -> Vec<u8> {
-        let dedup = Deduplicator::default().encode();
-        let backlogs = queues
-            .iter()
-            .map(|(key, incarnation)| (key.name(), *incarnation, key.is_application()));
-        let state = StoredDispatcherState { dedup: &dedup, backlogs: backlogs.collect() };
-        [&[STATE], &encode_row(&state)[..]].concat()
-    }
-
-    // === the dispatcher's stored state ===
-
-    /// Encodes the dispatcher's state, which includes that of the deduplicator.
-    pub(super) fn encode(&self, dedup: &Deduplicator, decisions: &Decisions) -> Vec<u8> {
-        let dedup = dedup.encode();
-        let backlogs = self.backlogs.lock();
-        let created = backlogs.iter().filter_map(|(filter, backlog)| {
-            Some((&**filter, backlog.incarnation?, backlog.application))
-        });
-        let state = StoredDispatcherState { dedup: &dedup, backlogs: created.collect() };
-        let unacknowledged = self.unacknowledged_without_queue.encode(decisions);
-        let mut encoded = if unacknowledged.is_empty() {
-            [&[STATE], &encode_row(&state)[..]].concat()
-        } else {
-            let sources: Sources = unacknowledged
-                .iter()
-                .map(|(source, _)| (source.position.offset, source.index))
-                .collect();
-            let unacknowledged =
-                unacknowledged.iter().map(|(source, body)| (source.group, &**body)).collect();
-            let state = StateWithMessages { state, unacknowledged };
-            [&[STATE_WITH_SOURCES], &encode_row(&state)[..], &encode_row(&sources)[..]].concat()
+    /// Adds a backlog from the dispatcher's stored state. `log_end` is the end of the log.
+    pub(super) fn restore(&self, filter: &str, incarnation: u64, application: bool, log_end: u64) {
+        let mut backlog = BacklogState {
+            application,
+            incarnation: Some(incarnation),
+            end: log_end,
+            ..BacklogState::default()
         };
-        if decisions.clustered || self.move_appends.may_repeat_from(decisions.routed_offset) {
-            let fences = self.fences.lock().clone();
-            let replay = ReplayState { fences, decisions: decisions.to_stored() };
-            encoded.extend_from_slice(&encode_row(&replay));
-        }
-        encoded
-    }
-
-    /// Decodes the state that an earlier run has committed. `log_end` is the end of the log.
-    pub fn decode(
-        committed: &Committed,
-        log_end: u64,
-    ) -> Result<(Deduplicator, Self), StorageError> {
-        const WHAT: &str = "dispatcher state";
-        let backlogs = Self { move_appends: MoveAppends::new(log_end), ..Self::default() };
-        let (state, rest) = match committed.state.split_first() {
-            Some((&STATE, state)) => decode_leading_row::<StoredDispatcherState<'_>>(state, WHAT)?,
-            Some((&(STATE_WITH_MESSAGES | STATE_WITH_SOURCES), state)) => {
-                let (all, rest) = decode_leading_row::<StateWithMessages<'_>>(state, WHAT)?;
-                let (sources, rest) = if committed.state[0] == STATE_WITH_SOURCES {
-                    decode_leading_row::<Sources>(rest, WHAT)?
-                } else {
-                    // Any distinct sources will do, if they are below the replayed part of the log.
-                    let offset = committed.position.offset.saturating_sub(1);
-                    let indexes = 0..all.unacknowledged.len() as u32;
-                    (indexes.map(|index| (offset, index)).collect::<Sources>(), rest)
-                };
-                let messages = all.unacknowledged.into_iter().zip(sources);
-                let messages = messages.map(|((group, body), (offset, index))| {
-                    let position = Position { partition: 0, offset };
-                    (GroupDecision { position, index, group }, body)
-                });
-                backlogs.unacknowledged_without_queue.decode(messages.collect(), committed)?;
-                (all.state, rest)
-            }
-            _ => return Ok((Deduplicator::decode(&committed.state)?, backlogs)),
-        };
-        if !rest.is_empty() {
-            let replay: ReplayState = decode_row(rest, WHAT)?;
-            *backlogs.fences.lock() = replay.fences;
-            *backlogs.stored_decisions.lock() = replay.decisions;
-        }
-        let dedup = Deduplicator::decode(state.dedup)?;
-        let mut by_filter = backlogs.backlogs.lock();
-        for (filter, incarnation, application) in state.backlogs {
-            let mut backlog = BacklogState {
-                application,
-                incarnation: Some(incarnation),
-                end: log_end,
-                ..BacklogState::default()
-            };
-            // This flag is not stored, so assume there are messages until the first read.
-            backlogs.set_may_have_messages(&mut backlog, true);
-            by_filter.insert(Arc::from(filter), backlog);
-        }
-        drop(by_filter);
-        Ok((dedup, backlogs))
+        // This flag is not stored, so assume there are messages until the first read.
+        self.set_may_have_messages(&mut backlog, true);
+        self.backlogs.lock().insert(Arc::from(filter), backlog);
     }
 }
 
@@ -398,10 +252,12 @@ impl BacklogState {
 
 #[cfg(test)]
 mod tests {
-    use sluice_mqtt::{ClientId, PacketId};
-    use sluice_storage::{BatchBuilder, Publisher};
+    use sluice_storage::Committed;
 
     use super::*;
+    use crate::decisions::Decisions;
+    use crate::stored_state::encode_dispatcher_state;
+    use crate::{Deduplicator, GroupState, decode_dispatcher_state};
 
     fn at(offset: u64) -> Position {
         Position { partition: 0, offset }
@@ -449,53 +305,19 @@ mod tests {
         assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 0);
     }
 
-    /// SHR-5.
-    #[test]
-    fn unacknowledged_messages_are_part_of_the_state() {
-        let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 2 };
-        let mut builder = BatchBuilder::new(Arc::new(publisher), 3);
-        builder.push_release(PacketId::new(4).expect("not 0"));
-        let message = builder.finish();
-        let backlogs = GroupBacklogs::default();
-        let source = GroupDecision { position: at(5), index: 6, group: 7 };
-        let encoded = vec![(source, &**message.body()); 2];
-        let unacknowledged = &backlogs.unacknowledged_without_queue;
-        unacknowledged.decode(encoded, &Committed::default()).expect("decodes");
-        let state = backlogs.encode(&Deduplicator::default(), &Decisions::default());
-        let committed = Committed { state, ..Committed::default() };
-        let (_, restored) = GroupBacklogs::decode(&committed, 30).expect("decodes");
-        let recovered = restored.unacknowledged_without_queue.recovered();
-        let bodies = recovered.iter().map(|(message, source)| (message.batch().body(), *source));
-        assert!(bodies.eq([(message.body(), source); 2]));
-        restored.unacknowledged_without_queue.forget_recovered();
-        assert_eq!(restored.encode(&Deduplicator::default(), &Decisions::default())[0], STATE);
-    }
-
-    #[test]
-    fn unacknowledged_messages_of_an_earlier_release_get_distinct_sources() {
-        let message = crate::dispatcher_tests::batch("old");
-        let dedup = Deduplicator::default().encode();
-        let state = StoredDispatcherState { dedup: &dedup, backlogs: Vec::new() };
-        let old = StateWithMessages { state, unacknowledged: vec![(7, &**message.body()); 2] };
-        let state = [&[STATE_WITH_MESSAGES], &encode_row(&old)[..]].concat();
-        let committed = Committed { position: at(20), state, decided: Vec::new() };
-        let (_, restored) = GroupBacklogs::decode(&committed, 30).expect("decodes");
-        let recovered = restored.unacknowledged_without_queue.recovered();
-        let expected = [0, 1].map(|index| GroupDecision { position: at(19), index, group: 7 });
-        assert!(recovered.iter().map(|(_, source)| *source).eq(expected));
-    }
-
     /// SHR-3.
     #[test]
     fn backlogs_survive_a_restart_and_are_removed_only_once() {
-        let backlogs = GroupBacklogs::default();
+        let group_state = GroupState::default();
         for (name, application, offset) in [("g", false, 4), ("app", true, 9)] {
             let filter = filter(name);
-            backlogs.add_record(&filter, &queue_key(&filter, application), at(offset));
+            group_state.backlogs.add_record(&filter, &queue_key(&filter, application), at(offset));
         }
-        let state = backlogs.encode(&Deduplicator::default(), &Decisions::default());
+        let state =
+            encode_dispatcher_state(&Deduplicator::default(), &group_state, &Decisions::default());
         let committed = Committed { state, ..Committed::default() };
-        let (_, restored) = GroupBacklogs::decode(&committed, 30).expect("decodes");
+        let (_, restored) = decode_dispatcher_state(&committed, 30).expect("decodes");
+        let restored = restored.backlogs;
         let found: Vec<_> = restored
             .nonempty()
             .into_iter()
@@ -509,7 +331,7 @@ mod tests {
         assert!(!restored.may_have_messages("g") && restored.may_have_messages("app"));
         let old = Committed { state: Deduplicator::default().encode(), ..Committed::default() };
         let (_, none) =
-            GroupBacklogs::decode(&old, 30).expect("decodes an earlier version's state");
-        assert!(none.all().is_empty());
+            decode_dispatcher_state(&old, 30).expect("decodes an earlier version's state");
+        assert!(none.backlogs.all().is_empty());
     }
 }

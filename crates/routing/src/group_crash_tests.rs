@@ -19,7 +19,8 @@ use super::deliver::Picks;
 use super::dispatcher::ranges_by_kind;
 use super::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
 use super::matched_copies::MatchedCopies;
-use super::{Dispatcher, GroupBacklogs, GroupRedelivery};
+use super::stored_state::encode_dispatcher_state;
+use super::{Dispatcher, GroupRedelivery, decode_dispatcher_state};
 
 const FILTER: &str = "$share/g/t";
 const MEMBER: &str = "without-queue";
@@ -79,7 +80,11 @@ impl Node {
     }
 
     fn commit(&mut self) {
-        let state = self.dispatcher.backlogs.encode(&self.dispatcher.dedup, &self.decisions);
+        let state = encode_dispatcher_state(
+            &self.dispatcher.dedup,
+            &self.dispatcher.group_state,
+            &self.decisions,
+        );
         self.consumer.commit(self.routed, &mut || state.clone());
     }
 
@@ -103,9 +108,9 @@ impl Node {
         let stores = memory.stores();
         let (committed, consumer) = stores.log.consumer(0);
         let replay_end = stores.log.end(0).offset;
-        let (_, backlogs) = GroupBacklogs::decode(&committed, replay_end).expect("decodes");
-        let backlogs = Arc::new(backlogs);
-        let dispatcher = Dispatcher { backlogs, replay_end, ..Dispatcher::for_test(&stores) };
+        let (_, group_state) = decode_dispatcher_state(&committed, replay_end).expect("decodes");
+        let group_state = Arc::new(group_state);
+        let dispatcher = Dispatcher { group_state, replay_end, ..Dispatcher::for_test(&stores) };
         join(&dispatcher, "offline", true);
         dispatcher.subscriptions.advance(1);
         GroupRedelivery::new(dispatcher.clone()).return_after_crash(committed.position).await;

@@ -142,7 +142,7 @@ impl GroupRedelivery {
     /// Moves messages back to their groups if members without a queue had not acknowledged them
     /// when the previous run ended. `committed` is the last commit of that run.
     pub async fn return_after_crash(&self, committed: Position) {
-        let unacknowledged = &self.dispatcher.backlogs.unacknowledged_without_queue;
+        let unacknowledged = &self.dispatcher.group_state.unacknowledged_without_queue;
         let messages = unacknowledged.recovered();
         if messages.is_empty() {
             return;
@@ -157,7 +157,7 @@ impl GroupRedelivery {
     /// lists their unacknowledged messages. Otherwise, those messages would return to the groups
     /// again after a restart.
     pub async fn wait_for_commit(&self) {
-        let unacknowledged = &self.dispatcher.backlogs.unacknowledged_without_queue;
+        let unacknowledged = &self.dispatcher.group_state.unacknowledged_without_queue;
         let committed = async {
             while unacknowledged.needs_commit() {
                 tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
@@ -176,24 +176,24 @@ impl GroupRedelivery {
     /// queue with a fence instead.
     pub async fn wait_for_planned_moves(&self) {
         if self.dispatcher.cluster.is_none() {
-            drop(self.dispatcher.backlogs.planned_moves.write().await);
+            drop(self.dispatcher.group_state.planned_moves.write().await);
         }
     }
 
     /// Waits for a call of [`Self::notify`] or a new message in a backlog. Cancel safe: yes.
     pub async fn changed(&self) {
-        self.dispatcher.backlogs.changed.notified().await;
+        self.dispatcher.group_state.backlogs.changed.notified().await;
     }
 
     /// Signals that a member may be able to take messages, or has to return some.
     pub fn notify(&self) {
-        self.dispatcher.backlogs.changed.notify_one();
+        self.dispatcher.group_state.backlogs.changed.notify_one();
     }
 
     /// Records that a new connection has ended the session of a local member that has no queue.
     /// Call this before the member's handle is assigned to the new session.
     pub fn member_replaced(&self, incarnation: u64) {
-        self.dispatcher.backlogs.replaced_members.lock().insert(incarnation);
+        self.dispatcher.group_state.replaced_members.lock().insert(incarnation);
     }
 
     /// Prevents the earlier owners of a resumed session from moving messages out of its queue, and
@@ -201,12 +201,12 @@ impl GroupRedelivery {
     /// call this after the dispatcher has read the session's claim, and before the session reads
     /// its queue.
     pub async fn fence_earlier_owners(&self, queue: &QueueKey, incarnation: u64, epoch: u64) {
-        let Dispatcher { backlogs, progress, .. } = &self.dispatcher;
-        if backlogs.fences.lock().get(incarnation).is_none() {
+        let Dispatcher { group_state, progress, .. } = &self.dispatcher;
+        if group_state.fences.lock().get(incarnation).is_none() {
             return;
         }
         self.append_fence(queue, incarnation, Fence { epoch, is_closed: false }).await;
-        let moves_end = backlogs.fences.lock().moves_end(incarnation);
+        let moves_end = group_state.fences.lock().moves_end(incarnation);
         progress.wait_stored(moves_end).await;
     }
 
@@ -219,7 +219,7 @@ impl GroupRedelivery {
             return Ok(());
         }
         let fence = Fence { epoch: member.epoch, is_closed: false };
-        let known = self.dispatcher.backlogs.fences.lock().get(member.incarnation);
+        let known = self.dispatcher.group_state.fences.lock().get(member.incarnation);
         if known < Some(fence) {
             self.append_fence(&member.queue, member.incarnation, fence).await;
         }
@@ -258,7 +258,7 @@ impl GroupRedelivery {
     /// `None`. The next call tries that backlog again.
     pub async fn deliver_backlogs(&self) -> Result<Option<bool>, StorageError> {
         let dispatcher = &self.dispatcher;
-        let mut backlogs = dispatcher.backlogs.nonempty();
+        let mut backlogs = dispatcher.group_state.backlogs.nonempty();
         backlogs.retain(|backlog| dispatcher.coordinates(&backlog.filter));
         // The backlogs share the limits of a pass, so they take turns at going first.
         let first = self.passes.fetch_add(1, Ordering::Relaxed) % backlogs.len().max(1);
@@ -297,13 +297,13 @@ impl GroupRedelivery {
 
     /// Whether any backlog holds messages that no connected member is allowed to receive.
     pub fn has_denied(&self) -> bool {
-        self.dispatcher.backlogs.has_denied()
+        self.dispatcher.group_state.backlogs.has_denied()
     }
 
     /// Offers denied messages again, because a member has connected, or permissions may have
     /// changed.
     pub fn retry_denied(&self) {
-        self.dispatcher.backlogs.retry_denied();
+        self.dispatcher.group_state.backlogs.retry_denied();
     }
 
     /// Removes the backlogs of groups that have no members any more.
@@ -314,7 +314,8 @@ impl GroupRedelivery {
                 self.dispatcher.delete_backlog(&backlog, incarnation).await;
             }
         };
-        join_all(self.dispatcher.backlogs.all().into_iter().map(remove_if_unused)).await;
+        join_all(self.dispatcher.group_state.backlogs.all().into_iter().map(remove_if_unused))
+            .await;
     }
 
     /// Whether a connected member of one of this client's groups can take messages now. Returns
@@ -396,7 +397,7 @@ impl GroupRedelivery {
             let page = queues.read(queue, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
             let Some(last) = page.messages.last() else { return Ok(all_returned) };
             after = last.seq;
-            let _planned = self.dispatcher.backlogs.planned_moves.read().await;
+            let _planned = self.dispatcher.group_state.planned_moves.read().await;
             let capacities = Capacities::default();
             let plan = self.dispatcher.plan(&from, &page.messages, Some(returning), &capacities);
             all_returned &= !plan.has_waiting;
@@ -458,14 +459,15 @@ impl Dispatcher {
                 Err(error) => return Err(error),
             };
             if page.messages.is_empty() {
-                let is_empty = is_all_stored && self.backlogs.mark_empty(backlog, after);
+                let is_empty =
+                    is_all_stored && self.group_state.backlogs.mark_empty(backlog, after);
                 return Ok((!is_empty).then_some(false));
             }
             let is_first_page = after == backlog.last_denied_seq;
             if is_first_page {
                 self.update_remote_depths(&backlog.filter).await;
             }
-            let _planned = self.backlogs.planned_moves.read().await;
+            let _planned = self.group_state.planned_moves.read().await;
             let count = page.messages.len().min(pass.moves_left.load(Ordering::Relaxed));
             let messages = &page.messages[..count];
             let Some(last) = messages.last().filter(|_| self.coordinates(&backlog.filter)) else {
@@ -476,7 +478,7 @@ impl Dispatcher {
                 pass.moves_left.fetch_sub(plan.moved_seqs().len(), Ordering::Relaxed);
                 let is_almost_empty = page.next_seq.saturating_sub(last.seq + 1) <= count as u64;
                 if is_almost_empty && !plan.has_waiting {
-                    self.backlogs.held.lock().request(&backlog.filter);
+                    self.group_state.held.lock().request(&backlog.filter);
                 }
                 return self.execute(&from, plan).await.map(Some);
             }
@@ -577,7 +579,7 @@ impl Dispatcher {
                 if let Some(capacity) = capacities.lock().get_mut(&recipient.key) {
                     *capacity = capacity.saturating_sub(1);
                     if *capacity == 0 && !persistent && self.is_remote(&handle) {
-                        self.backlogs.member_pacing.capacity_used(incarnation);
+                        self.group_state.member_pacing.capacity_used(incarnation);
                     }
                 }
                 continue;
@@ -727,7 +729,7 @@ impl Dispatcher {
         }
         match outbox {
             Some(outbox) => usize::from(outbox.available_credit()),
-            None => self.backlogs.member_pacing.capacity(incarnation),
+            None => self.group_state.member_pacing.capacity(incarnation),
         }
     }
 
@@ -740,7 +742,7 @@ impl Dispatcher {
         }
         if !plan.moves.is_empty() {
             let seqs = plan.moved_seqs();
-            let last = self.backlogs.move_appends.append(&*self.log, &plan.into_appends()).await;
+            let last = self.group_state.move_appends.append(&*self.log, &plan.into_appends()).await;
             self.progress.wait_stored(last.offset + 1).await;
             // All nodes save the delivery state of such a backlog, so this node may have loaded one
             // that lacks earlier removals. The dispatcher ignores a repeated move, so the entries
@@ -933,7 +935,7 @@ mod tests {
             subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
         }
         let (filter, backlog) = (Arc::<str>::from(FILTER), QueueKey::DeviceGroup(FILTER.into()));
-        dispatcher.backlogs.add_record(&filter, &backlog, Position::default());
+        dispatcher.group_state.backlogs.add_record(&filter, &backlog, Position::default());
         dispatcher.open_backlog(&backlog, 1).await.expect("the backlog opens");
         let entry = |index| QueueEntry {
             source: SourceId { incarnation: 1, position: Position::default(), index },
@@ -988,7 +990,7 @@ mod tests {
         for number in 0..100 {
             let filter = Arc::<str>::from(format!("$share/g{number}/t"));
             let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
-            dispatcher.backlogs.add_record(&filter, &backlog, Position::default());
+            dispatcher.group_state.backlogs.add_record(&filter, &backlog, Position::default());
         }
         dispatcher.progress.set_stored(1);
         let delay = Duration::from_millis(10);

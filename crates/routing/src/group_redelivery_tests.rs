@@ -18,7 +18,8 @@ use super::decisions::Decisions;
 use super::deliver::Picks;
 use super::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
 use super::matched_copies::MatchedCopies;
-use super::{Dispatcher, GroupBacklogs, GroupRedelivery, MemberQueue};
+use super::stored_state::encode_dispatcher_state;
+use super::{Dispatcher, GroupRedelivery, MemberQueue, decode_dispatcher_state};
 
 const FILTER: &str = "$share/g/t";
 
@@ -115,7 +116,7 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
 
         let filter: Arc<str> = Arc::from(FILTER);
         let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
-        dispatcher.backlogs.add_record(&filter, &backlog, Position::default());
+        dispatcher.group_state.backlogs.add_record(&filter, &backlog, Position::default());
         queue_unsent_message(&dispatcher, &backlog).await;
         let groups = GroupRedelivery::new(dispatcher.clone());
         groups.deliver_backlogs().await.expect("the queues are available");
@@ -145,19 +146,21 @@ async fn a_move_repeated_after_the_commit_is_ignored_after_a_restart() {
 
     // Run the dispatcher's steps by hand, so that the commit covers only the first record.
     let (_, mut consumer) = stores.log.consumer(0);
-    dispatcher.backlogs.move_appends.append(&*stores.log, &moves).await;
+    dispatcher.group_state.move_appends.append(&*stores.log, &moves).await;
     let first = loop {
         let read = consumer.next().await.expect("the log is readable");
         if !read.items.is_empty() {
             break Arc::new(read);
         }
     };
-    let repeated = dispatcher.backlogs.move_appends.append(&*stores.log, &moves).await;
+    let repeated = dispatcher.group_state.move_appends.append(&*stores.log, &moves).await;
     let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
     dispatcher.match_messages(&first, 0..1, Arc::make_mut(&mut matches), &decisions);
     dispatcher.deliver(&first, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
     decisions.routed_below(first.end);
-    consumer.commit(first.end, &mut || dispatcher.backlogs.encode(&dispatcher.dedup, &decisions));
+    consumer.commit(first.end, &mut || {
+        encode_dispatcher_state(&dispatcher.dedup, &dispatcher.group_state, &decisions)
+    });
     assert_eq!(stores.queues.depth(&member), 1, "the first record moves the message");
 
     let memory = memory.restart();
@@ -165,9 +168,10 @@ async fn a_move_repeated_after_the_commit_is_ignored_after_a_restart() {
     let (committed, consumer) = stores.log.consumer(0);
     assert_eq!(committed.position, repeated, "routing resumes at the second record");
     let replay_end = stores.log.end(0).offset;
-    let (_, backlogs) = GroupBacklogs::decode(&committed, replay_end).expect("the state decodes");
-    let backlogs = Arc::new(backlogs);
-    let dispatcher = Dispatcher { backlogs, replay_end, ..Dispatcher::for_test(&stores) };
+    let (_, group_state) =
+        decode_dispatcher_state(&committed, replay_end).expect("the state decodes");
+    let group_state = Arc::new(group_state);
+    let dispatcher = Dispatcher { group_state, replay_end, ..Dispatcher::for_test(&stores) };
     let progress = Arc::clone(&dispatcher.progress);
     let task = dispatcher.start(consumer, committed.decided);
     progress.wait_stored(repeated.offset + 1).await;

@@ -35,6 +35,7 @@ mod group_backlogs;
 #[cfg(test)]
 mod group_crash_tests;
 mod group_redelivery;
+mod group_state;
 mod held_messages;
 mod id_table;
 mod index;
@@ -57,6 +58,7 @@ mod rows;
 mod shared_group;
 mod shared_subscriptions;
 mod slab;
+mod stored_state;
 mod subscribers;
 mod subscriptions;
 mod trie;
@@ -69,6 +71,7 @@ pub use dedup::Deduplicator;
 pub use dispatcher::Dispatcher;
 pub use group_backlogs::GroupBacklogs;
 pub use group_redelivery::{GroupRedelivery, MemberQueue, ReturnedCopies};
+pub use group_state::GroupState;
 pub use index::SubscriptionIndex;
 pub use live_messages::{LiveMessages, LiveSubscription};
 pub use progress::Progress;
@@ -82,6 +85,7 @@ pub use shared_group::{
     Selection, rendezvous,
 };
 pub use shared_subscriptions::{SharedSubscription, SharedSubscriptions};
+pub use stored_state::{decode_dispatcher_state, dispatcher_state_with_backlogs};
 pub use subscribers::Subscriber;
 pub use subscriptions::{SubscriptionEntry, Subscriptions, subscription_bytes};
 pub use trie::Trie;

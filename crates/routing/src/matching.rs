@@ -75,7 +75,8 @@ impl Dispatcher {
                 if self.leave_to_coordinator(&decision, batch) || decisions.is_decided(&decision) {
                     return;
                 }
-                if view.qos.is_acknowledged() && self.backlogs.held.lock().try_hold(decision, batch)
+                if view.qos.is_acknowledged()
+                    && self.group_state.held.lock().try_hold(decision, batch)
                 {
                     return;
                 }
@@ -137,7 +138,7 @@ impl Dispatcher {
             GroupRecipient::Backlog(backlog)
         };
         let filter = group.filter().as_str();
-        if view.qos.is_acknowledged() && self.backlogs.may_have_messages(filter) {
+        if view.qos.is_acknowledged() && self.group_state.backlogs.may_have_messages(filter) {
             // Earlier messages must be delivered first.
             return to_backlog();
         }

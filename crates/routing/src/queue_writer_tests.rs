@@ -312,7 +312,7 @@ async fn a_group_backlog_is_not_empty_before_its_messages_are_stored() {
     let filter: Arc<str> = Arc::from(FILTER);
     let position = Position { partition: 0, offset: 1 };
     let to = QueueKey::DeviceGroup(Arc::clone(&filter));
-    let (queue, incarnation) = dispatcher.backlogs.add_record(&filter, &to, position);
+    let (queue, incarnation) = dispatcher.group_state.backlogs.add_record(&filter, &to, position);
     writer.push(&dispatcher, vec![copy_for(queue.clone(), 1, incarnation)]).await;
     writer.mark_routed(&dispatcher.progress, 2);
 
@@ -323,7 +323,7 @@ async fn a_group_backlog_is_not_empty_before_its_messages_are_stored() {
         "there is nothing to take yet"
     );
     assert!(
-        dispatcher.backlogs.may_have_messages(FILTER),
+        dispatcher.group_state.backlogs.may_have_messages(FILTER),
         "later messages must wait behind the first one"
     );
     slow.permits[1].add_permits(1);
@@ -343,12 +343,16 @@ async fn a_storage_error_in_one_backlog_does_not_end_the_pass() {
         subscribe(&dispatcher.subscriptions, &member, filter, QoS::AtLeastOnce);
         let filter: Arc<str> = Arc::from(filter);
         let to = QueueKey::DeviceGroup(Arc::clone(&filter));
-        dispatcher.backlogs.add_record(&filter, &to, Position::default());
+        dispatcher.group_state.backlogs.add_record(&filter, &to, Position::default());
     }
     writer.mark_routed(&dispatcher.progress, 1);
 
     slow.next_read_fails.store(true, Ordering::Relaxed);
     let groups = GroupRedelivery::new(dispatcher.clone());
     groups.deliver_backlogs().await.expect_err("the first backlog cannot be read");
-    assert_eq!(dispatcher.backlogs.nonempty().len(), 1, "the second one was found to be empty");
+    assert_eq!(
+        dispatcher.group_state.backlogs.nonempty().len(),
+        1,
+        "the second one was found to be empty"
+    );
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use sluice_migration::{ImportedInFlight, ImportedMessage, ImportedQueuedMessage, ImportedSession};
 use sluice_mqtt::{ClientId, Delivery, PacketId};
-use sluice_routing::{GroupBacklogs, SubscriptionRow};
+use sluice_routing::{SubscriptionRow, decode_dispatcher_state, dispatcher_state_with_backlogs};
 use sluice_server::session::OfflineSession;
 use sluice_storage::{
     AddressedCopy, AppendOutcome, Appended, Batch, BatchBuilder, Committed, CopyOrigin, Durability,
@@ -156,9 +156,9 @@ impl ImportWriter {
     /// dispatcher contains only the backlogs in `new`.
     pub(super) fn replace_backlogs(&mut self, new: &[(QueueKey, u64)]) -> Result<(), BoxError> {
         let state =
-            std::mem::replace(&mut self.dispatcher_state, GroupBacklogs::restored_state(new));
-        let (_, old) = GroupBacklogs::decode(&Committed { state, ..Committed::default() }, 0)?;
-        for (queue, incarnation) in old.queues() {
+            std::mem::replace(&mut self.dispatcher_state, dispatcher_state_with_backlogs(new));
+        let (_, old) = decode_dispatcher_state(&Committed { state, ..Committed::default() }, 0)?;
+        for (queue, incarnation) in old.backlogs.queues() {
             self.stores.queues.remove(&queue, incarnation);
         }
         Ok(())

@@ -1,0 +1,35 @@
+//! The state of shared groups, except for their members (docs/decisions/010).
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::RwLock;
+
+use super::decisions::StoredDecisions;
+use super::denied_topics::DeniedTopics;
+use super::group_backlogs::GroupBacklogs;
+use super::held_messages::HeldMessages;
+use super::member_pacing::MemberPacing;
+use super::queue_fences::QueueFences;
+use super::recent_moves::MoveAppends;
+use super::replaced_members::ReplacedMembers;
+use super::unacknowledged_without_queue::UnacknowledgedWithoutQueue;
+
+/// The state that the dispatcher and `group_redelivery` share for all groups. `stored_state`
+/// encodes the parts that must survive a restart.
+#[derive(Debug, Default)]
+pub struct GroupState {
+    pub backlogs: Arc<GroupBacklogs>,
+    pub(super) held: Mutex<HeldMessages>,
+    pub(super) fences: Mutex<QueueFences>,
+    /// The recent routing decisions of the previous run, such as which member got a message. Held
+    /// until the dispatcher starts.
+    pub(super) stored_decisions: Mutex<StoredDecisions>,
+    pub(super) move_appends: MoveAppends,
+    /// Read-locked from planning a move until the moved messages are in their new queues.
+    pub(super) planned_moves: RwLock<()>,
+    pub(super) replaced_members: Mutex<ReplacedMembers>,
+    pub(super) member_pacing: MemberPacing,
+    pub(super) denied_topics: DeniedTopics,
+    pub(super) unacknowledged_without_queue: UnacknowledgedWithoutQueue,
+}

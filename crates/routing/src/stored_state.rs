@@ -1,0 +1,194 @@
+//! Encodes and decodes the state that the dispatcher stores with each commit: the state of the
+//! deduplicator, its recent decisions, and the parts of [`GroupState`] that must survive a restart.
+
+use serde::{Deserialize, Serialize};
+use sluice_storage::{Committed, GroupDecision, Position, QueueKey, StorageError};
+
+use super::decisions::{Decisions, StoredDecisions};
+use super::dedup::Deduplicator;
+use super::group_state::GroupState;
+use super::queue_fences::QueueFences;
+use super::recent_moves::MoveAppends;
+use super::rows::{decode_leading_row, decode_row, encode_row};
+
+/// The first byte of a [`StoredDispatcherState`]. Earlier builds stored only the state of the
+/// deduplicator, which begins with a different byte.
+const STATE: u8 = 0x80;
+/// The first byte of a [`StateWithMessages`] without [`Sources`]. Only earlier builds store this.
+const STATE_WITH_MESSAGES: u8 = 0x81;
+/// The first byte of a [`StateWithMessages`] that is followed by [`Sources`].
+const STATE_WITH_SOURCES: u8 = 0x82;
+
+/// The state that the dispatcher stores with each commit.
+#[derive(Serialize, Deserialize)]
+struct StoredDispatcherState<'a> {
+    #[serde(borrow)]
+    dedup: &'a [u8],
+    /// The filter and incarnation of each backlog, and whether it is an APPLICATION queue.
+    #[serde(borrow)]
+    backlogs: Vec<(&'a str, u64, bool)>,
+}
+
+/// The stored state, if members without a durable queue have unacknowledged messages.
+#[derive(Serialize, Deserialize)]
+struct StateWithMessages<'a> {
+    #[serde(borrow)]
+    state: StoredDispatcherState<'a>,
+    /// Each message with the hash of its group's filter.
+    #[serde(borrow)]
+    unacknowledged: Vec<(u64, &'a [u8])>,
+}
+
+/// For each message of a [`StateWithMessages`]: the offset of the log record from which the member
+/// got it, and its index in that record.
+type Sources = Vec<(u64, u32)>;
+
+/// The state that lets a node recognize late and duplicate log records after a restart. It is
+/// encoded after the [`StoredDispatcherState`]: always in a cluster, and on a single node only if
+/// the log may still contain a duplicate of a record that moves a message between queues.
+#[derive(Serialize, Deserialize)]
+struct ReplayState {
+    fences: QueueFences,
+    decisions: StoredDecisions,
+}
+
+impl<'a> StoredDispatcherState<'a> {
+    fn new(dedup: &'a [u8], backlogs: &'a [(QueueKey, u64)]) -> Self {
+        let backlogs = backlogs
+            .iter()
+            .map(|(key, incarnation)| (key.name(), *incarnation, key.is_application()));
+        Self { dedup, backlogs: backlogs.collect() }
+    }
+}
+
+/// Encodes a dispatcher state that contains only these backlogs.
+pub fn dispatcher_state_with_backlogs(queues: &[(QueueKey, u64)]) -> Vec<u8> {
+    let dedup = Deduplicator::default().encode();
+    let state = StoredDispatcherState::new(&dedup, queues);
+    [&[STATE], &encode_row(&state)[..]].concat()
+}
+
+/// Encodes the state that the dispatcher stores with a commit.
+pub(super) fn encode_dispatcher_state(
+    dedup: &Deduplicator,
+    group_state: &GroupState,
+    decisions: &Decisions,
+) -> Vec<u8> {
+    let dedup = dedup.encode();
+    let backlogs = group_state.backlogs.queues();
+    let state = StoredDispatcherState::new(&dedup, &backlogs);
+    let unacknowledged = group_state.unacknowledged_without_queue.encode(decisions);
+    let mut encoded = if unacknowledged.is_empty() {
+        [&[STATE], &encode_row(&state)[..]].concat()
+    } else {
+        let sources: Sources = unacknowledged
+            .iter()
+            .map(|(source, _)| (source.position.offset, source.index))
+            .collect();
+        let unacknowledged =
+            unacknowledged.iter().map(|(source, body)| (source.group, &**body)).collect();
+        let state = StateWithMessages { state, unacknowledged };
+        [&[STATE_WITH_SOURCES], &encode_row(&state)[..], &encode_row(&sources)[..]].concat()
+    };
+    if decisions.clustered || group_state.move_appends.may_repeat_from(decisions.routed_offset) {
+        let fences = group_state.fences.lock().clone();
+        let replay = ReplayState { fences, decisions: decisions.to_stored() };
+        encoded.extend_from_slice(&encode_row(&replay));
+    }
+    encoded
+}
+
+/// Decodes the state that an earlier run has committed. `log_end` is the end of the log.
+pub fn decode_dispatcher_state(
+    committed: &Committed,
+    log_end: u64,
+) -> Result<(Deduplicator, GroupState), StorageError> {
+    const WHAT: &str = "dispatcher state";
+    let group_state =
+        GroupState { move_appends: MoveAppends::new(log_end), ..GroupState::default() };
+    let (state, rest) = match committed.state.split_first() {
+        Some((&STATE, state)) => decode_leading_row::<StoredDispatcherState<'_>>(state, WHAT)?,
+        Some((&(STATE_WITH_MESSAGES | STATE_WITH_SOURCES), state)) => {
+            let (all, rest) = decode_leading_row::<StateWithMessages<'_>>(state, WHAT)?;
+            let (sources, rest) = if committed.state[0] == STATE_WITH_SOURCES {
+                decode_leading_row::<Sources>(rest, WHAT)?
+            } else {
+                // Any distinct sources will do, if they are below the replayed part of the log.
+                let offset = committed.position.offset.saturating_sub(1);
+                let indexes = 0..all.unacknowledged.len() as u32;
+                (indexes.map(|index| (offset, index)).collect::<Sources>(), rest)
+            };
+            let messages = all.unacknowledged.into_iter().zip(sources);
+            let messages = messages.map(|((group, body), (offset, index))| {
+                let position = Position { partition: 0, offset };
+                (GroupDecision { position, index, group }, body)
+            });
+            group_state.unacknowledged_without_queue.decode(messages.collect(), committed)?;
+            (all.state, rest)
+        }
+        _ => return Ok((Deduplicator::decode(&committed.state)?, group_state)),
+    };
+    if !rest.is_empty() {
+        let replay: ReplayState = decode_row(rest, WHAT)?;
+        *group_state.fences.lock() = replay.fences;
+        *group_state.stored_decisions.lock() = replay.decisions;
+    }
+    let dedup = Deduplicator::decode(state.dedup)?;
+    for (filter, incarnation, application) in state.backlogs {
+        group_state.backlogs.restore(filter, incarnation, application, log_end);
+    }
+    Ok((dedup, group_state))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use sluice_mqtt::{ClientId, PacketId};
+    use sluice_storage::{BatchBuilder, Publisher};
+
+    use super::*;
+
+    fn at(offset: u64) -> Position {
+        Position { partition: 0, offset }
+    }
+
+    /// SHR-5.
+    #[test]
+    fn unacknowledged_messages_are_part_of_the_state() {
+        let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 2 };
+        let mut builder = BatchBuilder::new(Arc::new(publisher), 3);
+        builder.push_release(PacketId::new(4).expect("not 0"));
+        let message = builder.finish();
+        let group_state = GroupState::default();
+        let source = GroupDecision { position: at(5), index: 6, group: 7 };
+        let encoded = vec![(source, &**message.body()); 2];
+        let unacknowledged = &group_state.unacknowledged_without_queue;
+        unacknowledged.decode(encoded, &Committed::default()).expect("decodes");
+        let state =
+            encode_dispatcher_state(&Deduplicator::default(), &group_state, &Decisions::default());
+        let committed = Committed { state, ..Committed::default() };
+        let (_, restored) = decode_dispatcher_state(&committed, 30).expect("decodes");
+        let recovered = restored.unacknowledged_without_queue.recovered();
+        let bodies = recovered.iter().map(|(message, source)| (message.batch().body(), *source));
+        assert!(bodies.eq([(message.body(), source); 2]));
+        restored.unacknowledged_without_queue.forget_recovered();
+        let state =
+            encode_dispatcher_state(&Deduplicator::default(), &restored, &Decisions::default());
+        assert_eq!(state[0], STATE);
+    }
+
+    #[test]
+    fn unacknowledged_messages_of_an_earlier_release_get_distinct_sources() {
+        let message = crate::dispatcher_tests::batch("old");
+        let dedup = Deduplicator::default().encode();
+        let state = StoredDispatcherState { dedup: &dedup, backlogs: Vec::new() };
+        let old = StateWithMessages { state, unacknowledged: vec![(7, &**message.body()); 2] };
+        let state = [&[STATE_WITH_MESSAGES], &encode_row(&old)[..]].concat();
+        let committed = Committed { position: at(20), state, decided: Vec::new() };
+        let (_, restored) = decode_dispatcher_state(&committed, 30).expect("decodes");
+        let recovered = restored.unacknowledged_without_queue.recovered();
+        let expected = [0, 1].map(|index| GroupDecision { position: at(19), index, group: 7 });
+        assert!(recovered.iter().map(|(_, source)| *source).eq(expected));
+    }
+}
