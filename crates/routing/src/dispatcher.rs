@@ -37,9 +37,11 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// An idle dispatcher commits at this interval while shared group members without a queue have
 /// unacknowledged messages, because these messages are part of the committed state. A commit
 /// becomes durable with the next checkpoint; after a crash, messages acknowledged since the last
-/// checkpoint are redelivered to other members. It also stops holding messages after this time.
+/// checkpoint are redelivered to other members.
+///
+/// If the log is idle for this long, held messages (see `held_messages`) go to their backlogs.
 const IDLE_INTERVAL: Duration = Duration::from_millis(100);
-/// For how long the dispatcher routes further batches before it appends their picks to the log.
+/// How long the dispatcher may collect the [`Picks`] of several batches for one append to the log.
 const PICK_COLLECTION_TIME: Duration = Duration::from_millis(5);
 
 /// What the dispatcher's task carries from one batch to the next.
@@ -205,8 +207,8 @@ impl Dispatcher {
     }
 
     /// Sends all held messages to their backlogs, because the log is idle. They must not go to
-    /// members now: a session that ends sees that the whole log is routed, and would not wait for
-    /// these picks.
+    /// members now: `Progress` already reports the whole log as routed, so a member's session could
+    /// end without waiting for these messages to reach its queue.
     async fn abandon_hold(&self, state: &mut RoutingState) {
         let held = self.group_state.held.lock().release(|_| false);
         self.route_late(held, LatePick::Abandoned, state).await;

@@ -254,8 +254,8 @@ impl GroupRedelivery {
     /// * `Some(false)` if messages are waiting, but none could be delivered yet,
     /// * `None` if no message waits for a connected member.
     ///
-    /// An error in one backlog must not delay the others, so this fails only instead of returning
-    /// `None`. The next call tries that backlog again.
+    /// An error in one backlog must not delay the others, so this returns an error only if the
+    /// result would otherwise be `None`. The next call tries that backlog again.
     pub async fn deliver_backlogs(&self) -> Result<Option<bool>, StorageError> {
         let dispatcher = &self.dispatcher;
         let mut backlogs = dispatcher.group_state.backlogs.nonempty();
@@ -492,7 +492,8 @@ impl Dispatcher {
     fn backlog_page_size(&self, filter: &str) -> Option<usize> {
         let subscriptions = self.subscriptions.read();
         let group = subscriptions.index.groups().by_filter(filter)?;
-        // Without a queue, a member's capacity is its credit, which says nothing about its socket.
+        // A member without a queue can have credit although its socket is full, so count its
+        // capacity only if its outbox is empty.
         let has_space = |member: &HandleId| {
             let session = self.session_handles.by_id(*member).map(|handle| handle.snapshot());
             let SessionSnapshot { persistent, outbox, .. } = session.unwrap_or_default();
@@ -982,7 +983,7 @@ mod tests {
         assert!(started.elapsed() < delay * 20, "took {:?}", started.elapsed());
     }
 
-    /// No backlog is delivered meanwhile.
+    /// The same task delivers the backlogs, so a slow removal would delay all groups.
     #[tokio::test(start_paused = true)]
     async fn unused_backlogs_are_removed_concurrently() {
         let memory = Memory::new(MemoryConfig::default());

@@ -1,4 +1,4 @@
-//! Lets the backlog of a shared group become empty while messages keep arriving (docs/decisions/010).
+//! Lets a shared group's backlog become empty while messages keep arriving (docs/decisions/010).
 //!
 //! New messages must wait behind a backlog. If they were all added to it, some would always be on
 //! their way through the log, and the backlog of a busy group would never end. So once a backlog is

@@ -14,6 +14,7 @@
 //! * A *move* is an addressed copy that transfers a message between a backlog and a member.
 //! * A *decision* records in the log which member gets a message, or that a rate limit refused a
 //!   copy, so that a replay has the same result.
+//! * A *pick* is a decision that assigns a group's message to a member or to the backlog.
 //! * A `group: u64` is the hash of a shared group's filter, and identifies the group.
 //! * A group's *coordinator* is the cluster node that picks its members and delivers its backlog.
 //!

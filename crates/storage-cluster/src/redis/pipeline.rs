@@ -487,9 +487,9 @@ pub(super) async fn run_pipeline(
     }
 }
 
-/// Returns the limit on reads for the pipeline that follows these calls. As many replies of the
-/// same average size must fit into [`READ_BYTES_PER_PIPELINE`]. The limit is at least one, and at
-/// most twice the number of these reads or [`INITIAL_READS`], whichever is higher.
+/// Returns the limit on reads for the pipeline that follows these calls: the number of replies of
+/// the same average size that fit into [`READ_BYTES_PER_PIPELINE`]. The limit is at least one, and
+/// at most twice the number of these reads or [`INITIAL_READS`], whichever is higher.
 fn next_max_reads(calls: &[Call], replies: &[Value]) -> usize {
     let (mut reads, mut bytes) = (0_usize, 0_usize);
     for (_, reply) in calls.iter().zip(replies).filter(|(call, _)| call.is_read()) {
