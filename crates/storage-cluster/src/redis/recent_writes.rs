@@ -205,6 +205,18 @@ mod tests {
         assert_eq!(first_seq(&[appended(5, 0), appended(5, 4), appended(5, 0)]), Some(1));
     }
 
+    /// This node repeats entry 1 of a backlog at once, but entry 2 only after another node has
+    /// stored entry 3. If the replay started at 2, the removal of entry 1 would miss its message.
+    #[tokio::test]
+    async fn a_node_that_falls_behind_replays_entries_with_their_old_sequence_numbers() {
+        let writes = [2, 4].map(|next_seq| {
+            let queue_before = Some(QueueBefore { incarnation: 1, next_seq });
+            (Instant::now(), Arc::new(RecentWrite { queue_before, repeated: 1, ..write(1) }))
+        });
+        let starts: Vec<_> = first_seqs(&writes).into_values().collect();
+        assert_eq!(starts, [ReplayStart { seq: 1, is_estimate: true }]);
+    }
+
     /// Other nodes have stored the entries 1 to 3 of a backlog, and this node opens it afterwards.
     #[tokio::test]
     async fn opening_a_backlog_does_not_determine_where_a_replay_starts() {
