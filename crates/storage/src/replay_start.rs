@@ -29,9 +29,9 @@ impl ReplayStart {
             // numbers.
             *self = Self { seq: self.seq.min(next_seq), is_estimate: false };
         } else {
-            // Redis did not report the sequence numbers of these duplicates. They directly precede
-            // those of the next newer write, so count back from there.
-            self.seq = self.seq.saturating_sub(repeated).max(1);
+            // Redis did not report the sequence numbers of these duplicates. They precede both
+            // `next_seq` and the entries of the next newer write, so count back from the lower one.
+            self.seq = self.seq.min(next_seq).saturating_sub(repeated).max(1);
         }
     }
 }
