@@ -249,14 +249,12 @@ impl ClusterRouting {
         let RemoteCopies { by_queue, memory, .. } = &mut state.remote_copies;
         let queue = QueueKey::Device(ClientId::new(client_id));
         let Some(entries) = by_queue.get_mut(&queue) else { return };
-        entries.retain(|(_, entry)| {
-            let source = &entry.source;
-            let refused = (source.position, source.index) == (decision.position, decision.index);
-            if refused {
-                memory.remove(entry);
-            }
-            !refused
-        });
+        // Entries are sorted by log position, and there can be many.
+        let place = |(_, entry): &(u64, QueueEntry)| (entry.source.position, entry.source.index);
+        let refused = (decision.position, decision.index);
+        let start = entries.partition_point(|entry| place(entry) < refused);
+        let end = entries.partition_point(|entry| place(entry) <= refused);
+        entries.drain(start..end).for_each(|(_, entry)| memory.remove(&entry));
     }
 
     /// Applies the membership changes and session claims that precede this batch's messages.
@@ -530,6 +528,30 @@ mod tests {
         assert!((6..12).contains(&(copies.memory.bytes >> 20)));
         copies.remove_stored(&Members::default(), &SessionHandles::default());
         assert_eq!(copies.memory.bytes, 0);
+    }
+
+    #[test]
+    fn a_refusal_discards_only_the_refused_copy() {
+        let (routing, client) = (TwoNodes::new().routing, ClientId::new("c"));
+        let at = |offset| Position { partition: 0, offset };
+        let entry = |(offset, index)| QueueEntry {
+            source: SourceId { incarnation: 1, position: at(offset), index },
+            message: MessageRef::new(batch("m"), 0),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: None,
+        };
+        let entries = [(10, 0), (11, 0), (11, 1), (11, 3), (12, 1)].map(entry).into();
+        let queue = QueueKey::Device(client.clone());
+        routing.keep(QueueAppend { queue, incarnation: 1, entries });
+        for index in [1, 1, 2] {
+            routing.copy_refused("c", &GroupDecision { position: at(11), index, group: 0 });
+        }
+        let writes = routing.state.lock().remote_copies.take_client(&client);
+        let sources = writes[0].append.entries.iter().map(|entry| entry.source);
+        let kept: Vec<_> = sources.map(|source| (source.position.offset, source.index)).collect();
+        assert_eq!(kept, [(10, 0), (11, 0), (11, 3), (12, 1)]);
     }
 
     /// Otherwise, a Redis failover together with a node failure would undo the move, and two members
