@@ -318,6 +318,22 @@ impl GroupRedelivery {
             .await;
     }
 
+    /// If slow members are to be skipped, finds out which members on other nodes are slow.
+    pub async fn detect_slow_members(&self) {
+        let dispatcher = &self.dispatcher;
+        if dispatcher.cluster.is_none() || dispatcher.eligible != Eligible::Available {
+            return;
+        }
+        let filter = |group: &Group<_, _>| group.filter().clone();
+        let mut filters: Vec<TopicFilter> =
+            dispatcher.subscriptions.read().index.groups().iter().map(filter).collect();
+        filters.retain(|filter| dispatcher.coordinates(filter.as_str()));
+        for filters in filters.chunks(CONCURRENT_BACKLOGS) {
+            join_all(filters.iter().map(|filter| dispatcher.update_remote_depths(filter.as_str())))
+                .await;
+        }
+    }
+
     /// Whether a connected member of one of this client's groups can take messages now. Returns
     /// `None` if no member is connected. `cache` contains the results for groups that were already
     /// checked.
@@ -708,7 +724,7 @@ impl Dispatcher {
     }
 
     /// How many waiting messages a member can take now.
-    fn capacity(&self, member: HandleId) -> usize {
+    pub(super) fn capacity(&self, member: HandleId) -> usize {
         let Some(handle) = self.session_handles.by_id(member) else { return 0 };
         let SessionSnapshot { incarnation, persistent, application, outbox, .. } =
             handle.snapshot();
@@ -850,14 +866,17 @@ fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool
 #[cfg(test)]
 mod tests {
     use sluice_delivery::{Outbox, OutboxSettings};
-    use sluice_storage::{QueueAppend, QueueEntry, SourceId};
+    use sluice_storage::{GroupDecision, QueueAppend, QueueEntry, SourceId};
     use sluice_storage_testing::cluster::{Cluster, LinkFaults};
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
     use tokio::time::Instant;
 
     use super::*;
     use crate::cluster::ClusterRouting;
+    use crate::decisions::Decisions;
     use crate::dispatcher_tests::{batch, delivery_config, outbox_settings, subscribe};
+    use crate::matched_copies::MatchedCopies;
+    use crate::matching::LatePick;
 
     /// Kafka refuses a record that exceeds `BATCH_BYTES` by more than one message.
     #[tokio::test]
@@ -981,6 +1000,55 @@ mod tests {
         let started = Instant::now();
         dispatcher.update_remote_depths(FILTER).await;
         assert!(started.elapsed() < delay * 20, "took {:?}", started.elapsed());
+    }
+
+    /// SHR-2: otherwise, a stalled member on another node would get its share of the messages until
+    /// its queue overflows.
+    #[tokio::test(start_paused = true)]
+    async fn a_member_on_another_node_is_skipped_while_its_queue_is_long() {
+        const FILTER: &str = "$share/g/t";
+        let cluster = Cluster::new(1);
+        let (node, other) = (cluster.start("a").await, cluster.start("b").await);
+        let stores = node.stores();
+        let dispatcher = Dispatcher {
+            cluster: stores.peers.clone().map(|peers| Arc::new(ClusterRouting::new(peers))),
+            eligible: Eligible::Available,
+            refill_limit: 1,
+            ..Dispatcher::for_test(&stores)
+        };
+        let [stalled, healthy] = ["stalled", "healthy"].map(|name| {
+            let client_id = ClientId::new(name);
+            let handle = dispatcher.session_handles.ensure(&client_id);
+            let session =
+                SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+            handle.set(session);
+            handle.set_connected_remotely(true);
+            subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+            handle
+        });
+        let (queues, queue) = (other.stores().queues, QueueKey::of(stalled.client_id(), false));
+        queues.open(&queue, 1).await.expect("the queue opens");
+        let message = batch("unacknowledged");
+        let entry = QueueEntry {
+            source: SourceId { incarnation: 1, position: Position::default(), index: 0 },
+            message: MessageRef::new(Arc::clone(&message), 0),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: None,
+        };
+        let append = QueueAppend { queue, incarnation: 1, entries: vec![entry] };
+        queues.append(vec![append]).await.expect("the message is stored");
+
+        dispatcher.update_remote_depths(FILTER).await;
+        let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
+        let messages = (1..=4).map(|offset| {
+            let position = Position { partition: 0, offset };
+            (GroupDecision { position, index: 0, group }, Arc::clone(&message))
+        });
+        let (mut matches, decisions) = (MatchedCopies::default(), Decisions::default());
+        dispatcher.pick_late(messages.collect(), LatePick::TakenOver, &mut matches, &decisions);
+        assert_eq!([stalled, healthy].map(|member| matches.copies_for(member.id())), [0, 4]);
     }
 
     /// The same task delivers the backlogs, so a slow removal would delay all groups.

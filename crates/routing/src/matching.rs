@@ -343,11 +343,19 @@ impl Dispatcher {
             if !self.is_connected_remotely(member.key) {
                 return MemberState::Offline { can_queue };
             }
-            if self.may_receive(member.key, message.topic) {
-                return MemberState::Available;
+            if !self.may_receive(member.key, message.topic) {
+                denied.set(true);
+                return MemberState::EXCLUDED;
             }
-            denied.set(true);
-            return MemberState::EXCLUDED;
+            // This node cannot see the member's socket, but a long queue shows that it is slow.
+            let is_slow = self.eligible == Eligible::Available
+                && session.persistent
+                && self.capacity(member.key) == 0;
+            return if is_slow {
+                MemberState::Congested { can_queue }
+            } else {
+                MemberState::Available
+            };
         };
         if !outbox.may_receive(message.topic) {
             denied.set(true);

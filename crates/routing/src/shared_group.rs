@@ -36,9 +36,9 @@ pub struct GroupId(u32);
 /// or 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    /// Connected to this node and writable, or connected to another node.
+    /// Connected, and not known to be slow.
     Available,
-    /// Connected to this node and not writable.
+    /// Connected to this node and not writable, or known to be slow on another node.
     Congested {
         can_queue: bool,
     },

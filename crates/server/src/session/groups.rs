@@ -23,8 +23,8 @@ const MIN_RETRY_PAUSE: Duration = Duration::from_millis(20);
 const MAX_RETRY_PAUSE: Duration = Duration::from_millis(80);
 /// A short pause after a wake-up, so that one pass handles wake-ups that arrive close together.
 const WAKE_UP_DELAY: Duration = Duration::from_millis(2);
-/// How often to remove backlogs of groups that no longer exist.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
+/// How often to remove backlogs of groups that no longer exist, and to look for slow members.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to retry messages that no connected member was allowed to receive.
 const DENIED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after a storage error, or after some of an offline member's messages could not be
@@ -52,12 +52,13 @@ pub(super) async fn run(context: Arc<Context>) {
     let offline = offline.into_iter().map(|client_id| (client_id, started));
     context.group_members.offline.lock().extend(offline);
     let mut pause = MIN_RETRY_PAUSE;
-    let mut last_cleanup = started;
+    let mut last_maintenance = started;
     let mut last_retry = started;
     loop {
-        if last_cleanup.elapsed() >= CLEANUP_INTERVAL {
+        if last_maintenance.elapsed() >= MAINTENANCE_INTERVAL {
             context.groups.remove_unused_backlogs().await;
-            last_cleanup = Instant::now();
+            context.groups.detect_slow_members().await;
+            last_maintenance = Instant::now();
         }
         if last_retry.elapsed() >= DENIED_RETRY_INTERVAL {
             context.groups.retry_denied();
@@ -70,7 +71,7 @@ pub(super) async fn run(context: Arc<Context>) {
                 continue;
             }
             Ok(PassResult::MembersBusy) => pause,
-            Ok(PassResult::NothingWaiting) => CLEANUP_INTERVAL,
+            Ok(PassResult::NothingWaiting) => MAINTENANCE_INTERVAL,
             Err(error) => {
                 tracing::debug!(%error, "cannot deliver messages of shared groups; will retry");
                 STORAGE_RETRY_PAUSE
