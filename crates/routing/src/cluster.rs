@@ -24,7 +24,7 @@ use sluice_storage::{
 };
 
 use super::addressed_copies::Removal;
-use super::decisions::Decisions;
+use super::decisions::{Decisions, client_hash};
 use super::deliver::QueueWrite;
 
 /// This node's cluster routing state.
@@ -242,13 +242,17 @@ impl ClusterRouting {
         }
     }
 
-    /// Discards a copy that the session's node has refused because of a rate limit. The copy is
-    /// found by the `position` and `index` of `decision`; its `group` is ignored.
+    /// Discards a copy that the session's node has refused because of a rate limit.
     pub(super) fn copy_refused(&self, client_id: &str, decision: &GroupDecision) {
+        let client_id = ClientId::new(client_id);
+        if decision.group != client_hash(&client_id) {
+            // The copy was for a shared group, so it is not kept. A copy of the same message for
+            // another subscription may be, and must stay.
+            return;
+        }
         let mut state = self.state.lock();
         let RemoteCopies { by_queue, memory, .. } = &mut state.remote_copies;
-        let queue = QueueKey::Device(ClientId::new(client_id));
-        let Some(entries) = by_queue.get_mut(&queue) else { return };
+        let Some(entries) = by_queue.get_mut(&QueueKey::Device(client_id)) else { return };
         // Entries are sorted by log position, and there can be many.
         let place = |(_, entry): &(u64, QueueEntry)| (entry.source.position, entry.source.index);
         let refused = (decision.position, decision.index);
@@ -521,7 +525,8 @@ mod tests {
             let (queue, entries) = (QueueKey::Device(client(number)), vec![entry.clone()]);
             assert!(routing.keep(QueueAppend { queue, incarnation: 1, entries }).is_empty());
         }
-        routing.copy_refused("c0", &GroupDecision { position, index: 0, group: 0 });
+        let group = client_hash(&client(0));
+        routing.copy_refused("c0", &GroupDecision { position, index: 0, group });
         let mut state = routing.state.lock();
         let copies = &mut state.remote_copies;
         assert_eq!(copies.take_client(&client(1)).len(), 1);
@@ -545,8 +550,9 @@ mod tests {
         let entries = [(10, 0), (11, 0), (11, 1), (11, 3), (12, 1)].map(entry).into();
         let queue = QueueKey::Device(client.clone());
         routing.keep(QueueAppend { queue, incarnation: 1, entries });
-        for index in [1, 1, 2] {
-            routing.copy_refused("c", &GroupDecision { position: at(11), index, group: 0 });
+        let (plain, shared) = (client_hash(&client), 7);
+        for (index, group) in [(1, plain), (1, plain), (2, plain), (3, shared)] {
+            routing.copy_refused("c", &GroupDecision { position: at(11), index, group });
         }
         let writes = routing.state.lock().remote_copies.take_client(&client);
         let sources = writes[0].append.entries.iter().map(|entry| entry.source);
