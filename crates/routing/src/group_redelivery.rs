@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use sluice_delivery::{HandleId, ReturnedMessage, SessionSnapshot};
@@ -62,8 +62,15 @@ pub struct MemberQueue {
 #[derive(Clone)]
 pub struct GroupRedelivery {
     dispatcher: Dispatcher,
-    /// Counts the calls of [`Self::deliver_backlogs`].
-    passes: Arc<AtomicUsize>,
+    passes: Arc<Mutex<PassHistory>>,
+}
+
+/// What one call of [`GroupRedelivery::deliver_backlogs`] remembers for the next.
+#[derive(Clone, Copy, Default)]
+struct PassHistory {
+    count: usize,
+    /// How many backlogs delivered messages in the last pass, or waited only because others did.
+    active_backlogs: usize,
 }
 
 /// Copies that return to their groups.
@@ -261,17 +268,12 @@ impl GroupRedelivery {
         let mut backlogs = dispatcher.group_state.backlogs.nonempty();
         backlogs.retain(|backlog| dispatcher.coordinates(&backlog.filter));
         // The backlogs share the limits of a pass, so they take turns at going first.
-        let first = self.passes.fetch_add(1, Ordering::Relaxed) % backlogs.len().max(1);
+        let PassHistory { count, active_backlogs } = *self.passes.lock();
+        let first = count % backlogs.len().max(1);
         backlogs.rotate_left(first);
-        let has_capacity = |backlog: &&BacklogSnapshot| {
-            let subscriptions = dispatcher.subscriptions.read();
-            let group = subscriptions.index.groups().by_filter(&backlog.filter);
-            group.is_some_and(|group| dispatcher.has_capacity(group))
-        };
-        let ready = backlogs.iter().filter(has_capacity).count();
         let pass = &BacklogPass {
             capacities: Capacities::default(),
-            max_page_size: MAX_MOVES_PER_PASS / ready.clamp(1, CONCURRENT_BACKLOGS),
+            max_page_size: MAX_MOVES_PER_PASS / active_backlogs.clamp(1, CONCURRENT_BACKLOGS),
             moves_left: AtomicUsize::new(MAX_MOVES_PER_PASS),
         };
         let deliver = |backlog: BacklogSnapshot| async move {
@@ -283,12 +285,17 @@ impl GroupRedelivery {
         let mut results = stream::iter(backlogs).map(deliver).buffer_unordered(CONCURRENT_BACKLOGS);
         let mut moved = None;
         let mut last_error = None;
+        let mut active_backlogs = 0;
         while let Some(result) = results.next().await {
             match result {
-                Ok(result) => moved = moved.max(result),
+                Ok(result) => {
+                    active_backlogs += usize::from(result == Some(true));
+                    moved = moved.max(result);
+                }
                 Err(error) => last_error = Some(error),
             }
         }
+        *self.passes.lock() = PassHistory { count: count.wrapping_add(1), active_backlogs };
         match (moved, last_error) {
             (None, Some(error)) => Err(error),
             _ => Ok(moved),
@@ -449,7 +456,8 @@ impl Dispatcher {
         pending.outcome().await;
     }
 
-    /// Delivers one page. See [`GroupRedelivery::deliver_backlogs`] for the result.
+    /// Delivers one page. See [`GroupRedelivery::deliver_backlogs`] for the result. It is also
+    /// `Some(true)` if other backlogs have used up the moves of this pass.
     async fn deliver_backlog(
         &self,
         backlog: &BacklogSnapshot,
@@ -460,15 +468,17 @@ impl Dispatcher {
         let Some(page_size) = self.backlog_page_size(&backlog.filter) else { return Ok(None) };
         let page_size = page_size.min(pass.max_page_size);
         if pass.moves_left.load(Ordering::Relaxed) == 0 {
-            return Ok(Some(false));
+            return Ok(Some(true));
         }
         let queue = backlog.queue.clone();
         self.open_backlog(&queue, incarnation).await?;
         let from = Arc::new(SourceQueue { queue, incarnation, epoch: None });
         let mut after = backlog.last_denied_seq;
         loop {
-            let page =
-                self.queues.read(&from.queue, incarnation, after, page_size, PAGE_BYTES).await;
+            // Send both requests at once, so that a group with remote members is not always last to
+            // use the capacity of a member that it shares with other groups.
+            let page = self.queues.read(&from.queue, incarnation, after, page_size, PAGE_BYTES);
+            let (page, ()) = join(page, self.update_remote_depths(&backlog.filter)).await;
             let page = match page {
                 Ok(page) => page,
                 Err(StorageError::Fenced) => return Ok(None),
@@ -479,16 +489,13 @@ impl Dispatcher {
                     is_all_stored && self.group_state.backlogs.mark_empty(backlog, after);
                 return Ok((!is_empty).then_some(false));
             }
-            let is_first_page = after == backlog.last_denied_seq;
-            if is_first_page {
-                self.update_remote_depths(&backlog.filter).await;
-            }
             let _planned = self.group_state.planned_moves.read().await;
+            if !self.coordinates(&backlog.filter) {
+                return Ok(None);
+            }
             let count = page.messages.len().min(pass.moves_left.load(Ordering::Relaxed));
             let messages = &page.messages[..count];
-            let Some(last) = messages.last().filter(|_| self.coordinates(&backlog.filter)) else {
-                return Ok(Some(false));
-            };
+            let Some(last) = messages.last() else { return Ok(Some(true)) };
             let plan = self.plan(&from, messages, None, &pass.capacities);
             if !plan.is_empty() {
                 pass.moves_left.fetch_sub(plan.moved_seqs().len(), Ordering::Relaxed);

@@ -106,6 +106,7 @@ async fn deliver_waiting(context: &Context) -> Result<PassResult, StorageError> 
             // The call at the end of this pass reports errors.
             drop(context.groups.deliver_backlogs().await);
             backlogs_due = Instant::now() + BACKLOG_INTERVAL;
+            group_states.clear();
         }
         // A member that has unsubscribed returns its messages even if nobody can take them yet.
         let has_left = context.group_members.left.lock().contains(&client_id);
