@@ -872,7 +872,7 @@ fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool
 
 #[cfg(test)]
 mod tests {
-    use sluice_delivery::{Outbox, OutboxSettings};
+    use sluice_delivery::{Outbox, OutboxSettings, SessionHandle};
     use sluice_storage::{GroupDecision, QueueAppend, QueueEntry, SourceId};
     use sluice_storage_testing::cluster::{Cluster, LinkFaults};
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
@@ -984,6 +984,16 @@ mod tests {
         task.abort();
     }
 
+    /// Adds a persistent member that is connected to another node.
+    fn add_remote_member(dispatcher: &Dispatcher, name: &str, filter: &str) -> Arc<SessionHandle> {
+        let client_id = ClientId::new(name);
+        let handle = dispatcher.session_handles.ensure(&client_id);
+        handle.set(SessionSnapshot { incarnation: 1, persistent: true, ..Default::default() });
+        handle.set_connected_remotely(true);
+        subscribe(&dispatcher.subscriptions, &client_id, filter, QoS::AtLeastOnce);
+        handle
+    }
+
     /// Every page of a backlog waits for these requests.
     #[tokio::test(start_paused = true)]
     async fn the_depths_of_remote_members_are_read_concurrently() {
@@ -993,19 +1003,14 @@ mod tests {
         let cluster = stores.peers.clone().map(|peers| Arc::new(ClusterRouting::new(peers)));
         let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&stores) };
         for number in 0..100 {
-            let client_id = ClientId::new(&format!("member{number}"));
-            let handle = dispatcher.session_handles.ensure(&client_id);
-            let session =
-                SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
-            handle.set(session);
-            handle.set_connected_remotely(true);
-            subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+            add_remote_member(&dispatcher, &format!("member{number}"), FILTER);
         }
         let delay = Duration::from_millis(10);
         node.set_faults(LinkFaults { delay, ..LinkFaults::default() });
 
         let started = Instant::now();
         dispatcher.update_remote_depths(FILTER).await;
+        assert!(!started.elapsed().is_zero(), "no request was made");
         assert!(started.elapsed() < delay * 20, "took {:?}", started.elapsed());
     }
 
@@ -1023,16 +1028,8 @@ mod tests {
             refill_limit: 1,
             ..Dispatcher::for_test(&stores)
         };
-        let [stalled, healthy] = ["stalled", "healthy"].map(|name| {
-            let client_id = ClientId::new(name);
-            let handle = dispatcher.session_handles.ensure(&client_id);
-            let session =
-                SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
-            handle.set(session);
-            handle.set_connected_remotely(true);
-            subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
-            handle
-        });
+        let [stalled, healthy] =
+            ["stalled", "healthy"].map(|name| add_remote_member(&dispatcher, name, FILTER));
         let (queues, queue) = (other.stores().queues, QueueKey::of(stalled.client_id(), false));
         queues.open(&queue, 1).await.expect("the queue opens");
         let message = batch("unacknowledged");
@@ -1072,8 +1069,9 @@ mod tests {
         let delay = Duration::from_millis(10);
         memory.set_faults(Faults { delay, ..Faults::default() });
 
-        let started = Instant::now();
-        GroupRedelivery::new(dispatcher).remove_unused_backlogs().await;
+        let (started, log_end) = (Instant::now(), dispatcher.log.end(0).offset);
+        GroupRedelivery::new(dispatcher.clone()).remove_unused_backlogs().await;
+        assert_eq!(dispatcher.log.end(0).offset, log_end + 100, "one record for each backlog");
         assert!(started.elapsed() < delay * 10, "took {:?}", started.elapsed());
     }
 
