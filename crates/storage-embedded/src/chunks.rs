@@ -117,7 +117,8 @@ impl Chunks {
         &self.list
     }
 
-    /// The size of the chunks that the next checkpoint writes.
+    /// The size of the closed chunks that are not stored yet, plus the bytes added to the open
+    /// chunk since it was last stored.
     pub(super) fn unstored_bytes(&self) -> usize {
         self.closed_bytes + self.open.as_ref().map_or(0, |open| open.body.len() - open.stored_bytes)
     }
@@ -243,9 +244,10 @@ impl Chunks {
     /// a crash.
     pub(super) fn pointing_into(&self, from: u64, to: u64) -> Option<(u64, u64)> {
         let deleted = self.deleted.iter().filter(|chunk| chunk.min_offset < to);
-        // Pointers never decrease within a queue, so no entry points above the next higher
-        // `min_offset`. A chunk that begins with an inline message repeats the `min_offset` of the
-        // previous chunk, so all chunks with the last value below `from` may reach into the range.
+        // Pointers never decrease within a queue, so the next higher `min_offset` in the list is an
+        // upper bound for a chunk's pointers. A chunk that begins with an inline message repeats
+        // the `min_offset` of the previous chunk. Therefore, all chunks that share the highest
+        // `min_offset` below `from` may reach into the range.
         let last_below =
             self.list.partition_point(|chunk| chunk.min_offset < from).saturating_sub(1);
         let min_offset = self.list.get(last_below).map_or(0, |chunk| chunk.min_offset);

@@ -48,7 +48,7 @@ pub(super) struct Queues {
     settings: EmbeddedSettings,
     /// Bytes of messages in memory.
     hot_bytes: AtomicI64,
-    /// Size of the chunks that the next checkpoint writes.
+    /// The bytes in chunks that no checkpoint has stored yet.
     unstored_chunk_bytes: AtomicI64,
     /// Removed queues, with their numbers. The next checkpoint deletes their entries.
     removed: Mutex<Vec<(QueueKey, u64)>>,

@@ -1,9 +1,9 @@
-//! Compares the codec with `mqttbytes` 0.6, for packets that `mqttbytes` handles correctly. In v4
-//! (MQTT 3.1.1), these are all valid packets except those with binary passwords or empty user
-//! names. In v5, these are CONNECT without Will properties, PUBLISH with at most one Subscription
-//! Identifier, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK, UNSUBACK and pings. CONNACK and
-//! DISCONNECT are tested in one direction: `mqttbytes` encodes them with properties, and our codec
-//! decodes them.
+//! Compares the codec with `mqttbytes` 0.6, for packets that `mqttbytes` handles correctly. This
+//! excludes any CONNECT with an empty user name, or with an empty or binary password. In v4
+//! (MQTT 3.1.1), all other valid packets are tested. In v5, the tests cover CONNECT without Will
+//! properties, PUBLISH with at most one Subscription Identifier, PUBACK, PUBREC, PUBREL, PUBCOMP,
+//! SUBSCRIBE, SUBACK, UNSUBACK and pings. CONNACK and DISCONNECT are tested in one direction:
+//! `mqttbytes` encodes them with properties, and our codec decodes them.
 
 use bytes::{Bytes, BytesMut};
 use mqttbytes::{v4, v5};
