@@ -93,11 +93,11 @@ impl Connections {
             open.iter().filter(|connection| connection.source == source).count();
         let source_is_full = source_connections >= limits::ADMIN_CONNECTIONS_PER_ADDRESS;
         if source_is_full || open.len() >= limits::ADMIN_CONNECTIONS {
-            let crowded = if source_is_full { Some(source) } else { busiest_source(&open) };
+            let evict_from = if source_is_full { Some(source) } else { busiest_source(&open) };
             let candidates = open
                 .iter()
                 .enumerate()
-                .filter(|(_, connection)| Some(connection.source) == crowded);
+                .filter(|(_, connection)| Some(connection.source) == evict_from);
             let to_evict = candidates.min_by_key(|(_, connection)| {
                 let state = connection.activity.get();
                 (state.is_authenticated, state.requests, state.since)

@@ -150,8 +150,8 @@ fn clients_continue_on_the_same_ports_after_one_command() {
     publisher.publish_with("plant/state", "queued", 1 << 1 | 1, &[]);
     mosquitto.stop();
 
-    let home = TempDir::with_prefix("with space").unwrap();
-    let output = import(home.path(), &mosquitto.config_file(), &[]);
+    let working_dir = TempDir::with_prefix("with space").unwrap();
+    let output = import(working_dir.path(), &mosquitto.config_file(), &[]);
     assert!(output.status.success(), "{}", text(&output));
     let _sluice = Sluice::start(&String::from_utf8(output.stdout).unwrap());
 

@@ -16,7 +16,7 @@ const INVALID_PACKETS: [&str; 5] =
     ["20020000", "c00100", "360600016100016d", "80030001 00", "0000"];
 
 /// A client and its part of the model.
-struct Peer {
+struct ModelClient {
     client: Client,
     filters: Vec<String>,
     /// Expected messages of plain subscriptions.
@@ -28,7 +28,7 @@ struct Peer {
 struct RandomTest {
     broker: Broker,
     random: Random,
-    peers: Vec<Peer>,
+    peers: Vec<ModelClient>,
     /// For each message, the number of groups that must receive it.
     shared: BTreeMap<String, usize>,
     publisher: Client,
@@ -37,7 +37,7 @@ struct RandomTest {
 impl RandomTest {
     fn new(seed: u64) -> RandomTest {
         let broker = Broker::start();
-        let peers = (0..CLIENTS).map(|number| Peer::connect(&broker, number)).collect();
+        let peers = (0..CLIENTS).map(|number| ModelClient::connect(&broker, number)).collect();
         let publisher = Client::connect(&broker, &Connect::v5("publisher"));
         let random = Random::seeded(seed);
         RandomTest { broker, random, peers, shared: BTreeMap::new(), publisher }
@@ -110,7 +110,7 @@ impl RandomTest {
             peer.client.send(&wire::DISCONNECT);
             peer.client.expect_close();
         }
-        peer.client = Client::connect(&self.broker, &Peer::options(at));
+        peer.client = Client::connect(&self.broker, &ModelClient::options(at));
         peer.filters.clear();
     }
 
@@ -153,7 +153,7 @@ impl RandomTest {
     }
 
     fn describe(&self) -> String {
-        let line = |(number, peer): (usize, &Peer)| {
+        let line = |(number, peer): (usize, &ModelClient)| {
             format!(
                 "{number}: {:?} expected {:?} received {:?}",
                 peer.filters, peer.expected, peer.received
@@ -164,15 +164,15 @@ impl RandomTest {
     }
 }
 
-impl Peer {
+impl ModelClient {
     fn options(number: usize) -> Connect {
         let level = [Level::V5, Level::V311, Level::V31][number % 3];
         Connect::new(level, format!("peer{number}"))
     }
 
-    fn connect(broker: &Broker, number: usize) -> Peer {
-        let client = Client::connect(broker, &Peer::options(number));
-        Peer { client, filters: Vec::new(), expected: Vec::new(), received: Vec::new() }
+    fn connect(broker: &Broker, number: usize) -> ModelClient {
+        let client = Client::connect(broker, &ModelClient::options(number));
+        ModelClient { client, filters: Vec::new(), expected: Vec::new(), received: Vec::new() }
     }
 }
 

@@ -42,10 +42,10 @@ fn a_takeover_publishes_the_will_once_and_first() {
         Connect::v5("x").persistent(),
     ];
     for connect in connects {
-        for newcomer in [Level::V5, Level::V311] {
+        for new_level in [Level::V5, Level::V311] {
             let will = Will::new("w/x", "gone").qos(1);
             let mut a = Client::connect(&broker, &connect.clone().will(will));
-            let mut b = Client::connect(&broker, &Connect::new(newcomer, "x"));
+            let mut b = Client::connect(&broker, &Connect::new(new_level, "x"));
             b.publish("w/x", "here", 1);
             a.expect_disconnect(&[0x8E]);
             assert_eq!(watcher.take().payload(), "gone", "{connect:?}");

@@ -147,7 +147,7 @@ fn publish_during_fault(
 }
 
 /// STO-1: every write fails with ENOSPC. Nothing is acknowledged. MQTT 5 clients receive an error
-/// code or are disconnected, and MQTT 3 clients are disconnected. QoS 0 messages do not pile up in
+/// code or are disconnected, and MQTT 3 clients are disconnected. QoS 0 messages do not stay in
 /// memory. The health is DOWN. When there is space again, the broker recovers without a restart.
 #[test]
 fn a_full_disk_rejects_messages_and_recovers() {

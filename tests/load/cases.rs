@@ -8,7 +8,7 @@ use Step::{
 use Target::{Kafka, Node, Redis};
 
 use crate::cluster::{Action, Target};
-use crate::extra::Load as Additional;
+use crate::extra::AdditionalLoad;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
@@ -23,7 +23,7 @@ pub(crate) enum Step {
     /// All publishers and subscribers reconnect once per second, each time to another node.
     ReconnectAll(usize),
     /// Additional load, and its duration in seconds.
-    Load(Additional, u64),
+    Load(AdditionalLoad, u64),
     /// Before the load begins, this many idle persistent clients connect to the first node.
     IdleClients(u32),
     /// A persistent subscriber to all topics is offline for this many seconds.
@@ -122,7 +122,7 @@ pub(crate) const CASES: &[Case] = &[
     short(
         "resume_300",
         "300 persistent sessions per second are resumed, each on another node",
-        &[Load(Additional::Resume(300), 15)],
+        &[Load(AdditionalLoad::Resume(300), 15)],
     ),
     case("node_term", "a node is restarted", &[Do(Term, Node(1)), Do(Start, Node(1))]),
     case(
@@ -289,27 +289,27 @@ pub(crate) const CASES: &[Case] = &[
     case(
         "resume_60",
         "60 persistent sessions per second are resumed",
-        &[Load(Additional::Resume(60), 15)],
+        &[Load(AdditionalLoad::Resume(60), 15)],
     ),
     case(
         "resume_120",
         "120 persistent sessions per second are resumed",
-        &[Load(Additional::Resume(120), 15)],
+        &[Load(AdditionalLoad::Resume(120), 15)],
     ),
     case(
         "resume_500",
         "500 persistent sessions per second are resumed",
-        &[Load(Additional::Resume(500), 15)],
+        &[Load(AdditionalLoad::Resume(500), 15)],
     ),
     case(
         "connect_500",
         "500 clients per second connect with a new session",
-        &[Load(Additional::Connect(500), 15)],
+        &[Load(AdditionalLoad::Connect(500), 15)],
     ),
     case(
         "flood",
         "three clients publish at QoS 0 as fast as they can",
-        &[Load(Additional::Flood, 15)],
+        &[Load(AdditionalLoad::Flood, 15)],
     ),
     case(
         "idle_clients",

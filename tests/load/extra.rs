@@ -25,7 +25,7 @@ const SMALL_BUFFER: usize = 1024;
 const READ_BUFFER: usize = 64 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Load {
+pub(crate) enum AdditionalLoad {
     /// Resumes this many persistent sessions per second, each on the next node.
     Resume(u32),
     /// Connects this many clients per second with a new session, and disconnects them.
@@ -34,13 +34,15 @@ pub(crate) enum Load {
     Flood,
 }
 
-impl Load {
+impl AdditionalLoad {
     fn connect(self, client: u32) -> Vec<u8> {
         match self {
-            Load::Resume(_) => {
+            AdditionalLoad::Resume(_) => {
                 Connect::v5(format!("resuming-{client}")).resume().expiry(3600).bytes()
             }
-            Load::Connect(_) | Load::Flood => Connect::v5(format!("new-{client}")).bytes(),
+            AdditionalLoad::Connect(_) | AdditionalLoad::Flood => {
+                Connect::v5(format!("new-{client}")).bytes()
+            }
         }
     }
 }
@@ -64,8 +66,8 @@ impl ExtraClients {
     }
 
     /// Creates the sessions that are resumed later.
-    pub(crate) async fn prepare(shared: Arc<Shared>, load: Load) {
-        let Load::Resume(per_second) = load else { return };
+    pub(crate) async fn prepare(shared: Arc<Shared>, load: AdditionalLoad) {
+        let AdditionalLoad::Resume(per_second) = load else { return };
         for client in 0..per_second * INTERVAL {
             let (address, connect) =
                 (shared.addresses[client as usize % NODES], load.connect(client));
@@ -77,9 +79,14 @@ impl ExtraClients {
     }
 
     /// Starts the additional load, which ends with `stop`.
-    pub(crate) fn start(self: &Arc<Self>, handle: &Handle, shared: &Arc<Shared>, load: Load) {
+    pub(crate) fn start(
+        self: &Arc<Self>,
+        handle: &Handle,
+        shared: &Arc<Shared>,
+        load: AdditionalLoad,
+    ) {
         match load {
-            Load::Resume(per_second) | Load::Connect(per_second) => {
+            AdditionalLoad::Resume(per_second) | AdditionalLoad::Connect(per_second) => {
                 let begin = Instant::now();
                 for client in 0..per_second * INTERVAL {
                     let first = begin + Duration::from_secs(1) * client / per_second;
@@ -87,7 +94,7 @@ impl ExtraClients {
                     handle.spawn(extra.reconnect(shared, load, client, first));
                 }
             }
-            Load::Flood => {
+            AdditionalLoad::Flood => {
                 for node in 0..NODES {
                     handle.spawn(Arc::clone(self).flood(Arc::clone(shared), node));
                 }
@@ -99,7 +106,7 @@ impl ExtraClients {
     async fn reconnect(
         self: Arc<Self>,
         shared: Arc<Shared>,
-        load: Load,
+        load: AdditionalLoad,
         client: u32,
         first: Instant,
     ) {

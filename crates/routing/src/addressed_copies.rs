@@ -438,8 +438,8 @@ fn group_source(entry: &QueueEntry) -> Option<GroupDecision> {
 /// Its position in the log identifies it instead, so that a repeated return is recognized.
 fn return_seq(reason: u64, SourceId { position, index, .. }: SourceId) -> u64 {
     // Only recent returns are compared, so the flags can replace the offset's highest bits.
-    let place = position.offset << 16 | u64::from(index);
-    reason | (place & !NOT_AUTHORIZED)
+    let log_position = position.offset << 16 | u64::from(index);
+    reason | (log_position & !NOT_AUTHORIZED)
 }
 
 /// Adds the queue entry that a copy was moved from to `removals`, unless the copy was never queued.

@@ -254,10 +254,10 @@ impl ClusterRouting {
         let RemoteCopies { by_queue, memory, .. } = &mut state.remote_copies;
         let Some(entries) = by_queue.get_mut(&QueueKey::Device(client_id)) else { return };
         // Entries are sorted by log position, and there can be many.
-        let place = |(_, entry): &(u64, QueueEntry)| (entry.source.position, entry.source.index);
+        let sort_key = |(_, entry): &(u64, QueueEntry)| (entry.source.position, entry.source.index);
         let refused = (decision.position, decision.index);
-        let start = entries.partition_point(|entry| place(entry) < refused);
-        let end = entries.partition_point(|entry| place(entry) <= refused);
+        let start = entries.partition_point(|entry| sort_key(entry) < refused);
+        let end = entries.partition_point(|entry| sort_key(entry) <= refused);
         entries.drain(start..end).for_each(|(_, entry)| memory.remove(&entry));
     }
 

@@ -421,7 +421,7 @@ async fn a_group_keeps_unrouted_messages_when_its_members_are_replaced() {
     }
 }
 
-/// Kafka's records have room for only one large message. The dispatcher would retry a larger record
+/// A Kafka record can hold only one large message. The dispatcher would retry a larger record
 /// forever.
 #[tokio::test(start_paused = true)]
 async fn copies_of_a_large_message_for_two_groups_get_separate_records() {

@@ -22,7 +22,7 @@ const SINGLE_MESSAGES_UNTIL: Duration = Duration::from_millis(300);
 const MAX_ENTRIES: usize = 10_000;
 
 #[derive(Clone, Copy, Debug)]
-enum Pace {
+enum MemberPace {
     /// The member returned a message at this time.
     Busy(Instant),
     /// The member has returned nothing so far, and now gets this many messages at a time.
@@ -32,39 +32,39 @@ enum Pace {
 #[derive(Debug, Default)]
 pub(super) struct MemberPacing {
     /// Keyed by the incarnation of the member's session.
-    paces: Mutex<HashMap<u64, Pace, ahash::RandomState>>,
+    paces: Mutex<HashMap<u64, MemberPace, ahash::RandomState>>,
 }
 
 impl MemberPacing {
     /// Records that this member has just returned a message.
     pub(super) fn message_returned(&self, incarnation: u64) {
-        self.set(incarnation, Pace::Busy(Instant::now()));
+        self.set(incarnation, MemberPace::Busy(Instant::now()));
     }
 
     /// Records that this member was sent as many messages as its capacity allows.
     pub(super) fn capacity_used(&self, incarnation: u64) {
         let capacity = self.capacity(incarnation);
         if capacity >= INITIAL_CAPACITY {
-            self.set(incarnation, Pace::KeepingUp(MAX_CAPACITY.min(2 * capacity)));
+            self.set(incarnation, MemberPace::KeepingUp(MAX_CAPACITY.min(2 * capacity)));
         }
     }
 
     /// How many messages to send to this member.
     pub(super) fn capacity(&self, incarnation: u64) -> usize {
         match self.paces.lock().get(&incarnation) {
-            Some(Pace::Busy(at)) if at.elapsed() < PAUSE => 0,
-            Some(Pace::Busy(at)) if at.elapsed() < SINGLE_MESSAGES_UNTIL => 1,
-            Some(Pace::KeepingUp(capacity)) => *capacity,
-            Some(Pace::Busy(_)) | None => INITIAL_CAPACITY,
+            Some(MemberPace::Busy(at)) if at.elapsed() < PAUSE => 0,
+            Some(MemberPace::Busy(at)) if at.elapsed() < SINGLE_MESSAGES_UNTIL => 1,
+            Some(MemberPace::KeepingUp(capacity)) => *capacity,
+            Some(MemberPace::Busy(_)) | None => INITIAL_CAPACITY,
         }
     }
 
-    fn set(&self, incarnation: u64, pace: Pace) {
+    fn set(&self, incarnation: u64, pace: MemberPace) {
         let mut paces = self.paces.lock();
         if paces.len() >= MAX_ENTRIES {
-            paces.retain(
-                |_, pace| matches!(pace, Pace::Busy(at) if at.elapsed() < SINGLE_MESSAGES_UNTIL),
-            );
+            paces.retain(|_, pace| {
+                matches!(pace, MemberPace::Busy(at) if at.elapsed() < SINGLE_MESSAGES_UNTIL)
+            });
         }
         if paces.len() >= MAX_ENTRIES {
             paces.clear();

@@ -19,7 +19,7 @@ pub(crate) struct Property {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Properties(pub(crate) Vec<Property>);
 
-enum Kind {
+enum PropertyType {
     Byte,
     U16,
     U32,
@@ -31,32 +31,32 @@ enum Kind {
 
 /// Section 2.2.2.2, table 2-4: identifier, type, and the packet types in which a server may send
 /// it.
-const TABLE: [(u8, Kind, &[u8]); 25] = [
-    (0x01, Kind::Byte, &[3]),
-    (0x02, Kind::U32, &[3]),
-    (0x03, Kind::Text, &[3]),
-    (0x08, Kind::Text, &[3]),
-    (0x09, Kind::Binary, &[3]),
-    (0x0B, Kind::Varint, &[3]),
-    (0x11, Kind::U32, &[2]),
-    (0x12, Kind::Text, &[2]),
-    (0x13, Kind::U16, &[2]),
-    (0x15, Kind::Text, &[2, 15]),
-    (0x16, Kind::Binary, &[2, 15]),
-    (0x1A, Kind::Text, &[2]),
-    (0x1C, Kind::Text, &[2, 14]),
-    (0x1F, Kind::Text, &[2, 4, 5, 6, 7, 9, 11, 14, 15]),
-    (0x21, Kind::U16, &[2]),
-    (0x22, Kind::U16, &[2]),
-    (0x23, Kind::U16, &[3]),
-    (0x24, Kind::Byte, &[2]),
-    (0x25, Kind::Byte, &[2]),
-    (0x26, Kind::Pair, &[2, 3, 4, 5, 6, 7, 9, 11, 14, 15]),
-    (0x27, Kind::U32, &[2]),
-    (0x28, Kind::Byte, &[2]),
-    (0x29, Kind::Byte, &[2]),
-    (0x2A, Kind::Byte, &[2]),
-    (0x17, Kind::Byte, &[]),
+const TABLE: [(u8, PropertyType, &[u8]); 25] = [
+    (0x01, PropertyType::Byte, &[3]),
+    (0x02, PropertyType::U32, &[3]),
+    (0x03, PropertyType::Text, &[3]),
+    (0x08, PropertyType::Text, &[3]),
+    (0x09, PropertyType::Binary, &[3]),
+    (0x0B, PropertyType::Varint, &[3]),
+    (0x11, PropertyType::U32, &[2]),
+    (0x12, PropertyType::Text, &[2]),
+    (0x13, PropertyType::U16, &[2]),
+    (0x15, PropertyType::Text, &[2, 15]),
+    (0x16, PropertyType::Binary, &[2, 15]),
+    (0x1A, PropertyType::Text, &[2]),
+    (0x1C, PropertyType::Text, &[2, 14]),
+    (0x1F, PropertyType::Text, &[2, 4, 5, 6, 7, 9, 11, 14, 15]),
+    (0x21, PropertyType::U16, &[2]),
+    (0x22, PropertyType::U16, &[2]),
+    (0x23, PropertyType::U16, &[3]),
+    (0x24, PropertyType::Byte, &[2]),
+    (0x25, PropertyType::Byte, &[2]),
+    (0x26, PropertyType::Pair, &[2, 3, 4, 5, 6, 7, 9, 11, 14, 15]),
+    (0x27, PropertyType::U32, &[2]),
+    (0x28, PropertyType::Byte, &[2]),
+    (0x29, PropertyType::Byte, &[2]),
+    (0x2A, PropertyType::Byte, &[2]),
+    (0x17, PropertyType::Byte, &[]),
 ];
 
 impl Properties {
@@ -120,17 +120,17 @@ impl Properties {
     }
 }
 
-fn value(reader: &mut Reader<'_>, id: u8, kind: &Kind) -> Result<Value, String> {
+fn value(reader: &mut Reader<'_>, id: u8, kind: &PropertyType) -> Result<Value, String> {
     let value = match kind {
-        Kind::Byte => Value::Number(u32::from(reader.byte()?)),
-        Kind::U16 => Value::Number(u32::from(reader.u16()?)),
-        Kind::U32 => Value::Number(reader.u32()?),
-        Kind::Varint => Value::Number(reader.varint()? as u32),
-        Kind::Text => Value::Bytes(reader.text()?),
-        Kind::Binary => Value::Bytes(reader.binary()?),
-        Kind::Pair => Value::Pair(reader.text()?, reader.text()?),
+        PropertyType::Byte => Value::Number(u32::from(reader.byte()?)),
+        PropertyType::U16 => Value::Number(u32::from(reader.u16()?)),
+        PropertyType::U32 => Value::Number(reader.u32()?),
+        PropertyType::Varint => Value::Number(reader.varint()? as u32),
+        PropertyType::Text => Value::Bytes(reader.text()?),
+        PropertyType::Binary => Value::Bytes(reader.binary()?),
+        PropertyType::Pair => Value::Pair(reader.text()?, reader.text()?),
     };
-    let flag = matches!(kind, Kind::Byte);
+    let flag = matches!(kind, PropertyType::Byte);
     let not_zero = matches!(id, 0x0B | 0x21 | 0x23 | 0x27);
     match value {
         Value::Number(number) if flag && number > 1 => Err(format!("property {id:#x} is {number}")),

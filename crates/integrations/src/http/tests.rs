@@ -404,7 +404,7 @@ async fn a_json_body_is_escaped_whatever_the_case_of_its_content_type() {
 }
 
 #[tokio::test]
-async fn a_value_of_any_type_stays_in_its_place_in_a_json_body() {
+async fn a_value_of_any_type_keeps_the_structure_of_a_json_body() {
     let server = Server::start(|_| status(200)).await;
     let body = r#"{"bare": [${payload}], "quoted": ["\"${payload}\\"], "last": ${qos}}"#;
     let target = server.target(json!({ "body": body }), json!({}));

@@ -42,7 +42,7 @@ pub(super) enum BridgeError {
     Refused(String),
     #[error("the broker closed the connection: {0}")]
     Closed(String),
-    /// The reason code of the broker's DISCONNECT blames a message, but does not say which.
+    /// The broker's DISCONNECT says that a message was the cause, but not which one.
     #[error("the broker closed the connection: {0}")]
     ClosedByMessage(&'static str),
     #[error("connection failed: {0}")]

@@ -355,7 +355,7 @@ async fn bridge_to_disconnecting_broker(
 }
 
 #[tokio::test]
-async fn a_message_that_a_disconnect_blames_is_rejected() {
+async fn a_message_that_causes_a_disconnect_is_rejected() {
     const PAYLOAD_FORMAT_INVALID: &[u8] = &[0xe0, 1, 0x99];
     for qos in [0, 1] {
         let target = bridge_to_disconnecting_broker("bridge", 5, PAYLOAD_FORMAT_INVALID).await;
@@ -382,7 +382,7 @@ async fn other_disconnects_are_retried_and_the_error_names_the_topic() {
 }
 
 #[tokio::test]
-async fn an_encoding_error_is_not_blamed_on_the_broker() {
+async fn an_encoding_error_is_not_attributed_to_the_broker() {
     let target = bridge_to_disconnecting_broker(&"x".repeat(70_000), 4, &[]).await;
     let error = target.deliver(&[message("t", b"a", 1)]).await.expect_err("the ID is too long");
     assert!(error.message.starts_with("cannot encode CONNECT"), "{error:?}");

@@ -55,25 +55,25 @@ impl Quota {
             state.wanted_tokens = 0;
             return false;
         }
-        let owed = self.owed.load(Ordering::Relaxed);
-        state.wanted_tokens > 0 || owed > 0 || self.is_lease_low()
+        let deficit = self.deficit.load(Ordering::Relaxed);
+        state.wanted_tokens > 0 || deficit > 0 || self.is_lease_low()
     }
 
     async fn draw(&self) {
         let wanted = std::mem::take(&mut self.state.lock().wanted_tokens);
-        let owed = self.owed.load(Ordering::Relaxed);
+        let deficit = self.deficit.load(Ordering::Relaxed);
         // Fill the lease up to one block, or up to the number of tokens that tasks are waiting for
         // if that is more.
         let missing = wanted.max(self.settings.block).saturating_sub(self.lease.tokens());
-        let asked = (missing + owed).max(1);
+        let asked = (missing + deficit).max(1);
         let drawn = with_timeout(self.bucket.draw(asked)).await;
         let now = Instant::now();
         let mut state = self.state.lock();
         match drawn {
             Ok(drawn) => {
-                let paid = drawn.min(owed);
-                self.owed.fetch_sub(paid, Ordering::Relaxed);
-                self.lease.add(drawn - paid);
+                let covered = drawn.min(deficit);
+                self.deficit.fetch_sub(covered, Ordering::Relaxed);
+                self.lease.add(drawn - covered);
                 let is_scarce = drawn < asked || self.is_still_scarce(&state, drawn, now);
                 state.scarce_at = is_scarce.then_some(now);
                 state.back_off_until = is_scarce.then(|| now + self.settings.back_off);

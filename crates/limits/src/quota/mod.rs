@@ -161,8 +161,8 @@ pub struct Quota {
     settings: QuotaSettings,
     lease: Lease,
     state: Mutex<BucketState>,
-    /// Tokens that were spent without having been leased. The next draw pays for them first.
-    owed: AtomicU64,
+    /// Tokens that were spent without having been leased. The next draw covers them first.
+    deficit: AtomicU64,
     /// Wakes [`Self::run`] to draw tokens.
     draw_wanted: Notify,
     /// Wakes waiting tasks after a draw, whatever its result.
@@ -177,7 +177,7 @@ impl Quota {
             settings,
             lease: Lease::default(),
             state: Mutex::default(),
-            owed: AtomicU64::new(0),
+            deficit: AtomicU64::new(0),
             draw_wanted: Notify::new(),
             drawn: Notify::new(),
             alert: ThroughputAlert::default(),
@@ -256,7 +256,7 @@ impl Quota {
                     None
                 }
                 None => {
-                    self.add_owed_tokens(n);
+                    self.add_to_deficit(n);
                     Some(Charge(0))
                 }
             },
@@ -276,7 +276,7 @@ impl Quota {
         if self.lease.take(n) {
             return Charge(n);
         }
-        self.add_owed_tokens(n);
+        self.add_to_deficit(n);
         Charge(0)
     }
 
@@ -299,8 +299,8 @@ impl Quota {
         self.lease.tokens()
     }
 
-    fn add_owed_tokens(&self, n: u64) {
-        self.owed.fetch_add(n, Ordering::Relaxed);
+    fn add_to_deficit(&self, n: u64) {
+        self.deficit.fetch_add(n, Ordering::Relaxed);
         self.draw_wanted.notify_one();
     }
 

@@ -305,7 +305,7 @@ async fn the_alert_ends_after_five_minutes() {
     assert_eq!(node.quota.alert().since_ms(), None);
 }
 
-/// Messages that cannot wait are paid for by the next draw.
+/// Messages that cannot wait are deducted from the next draw.
 #[tokio::test(start_paused = true)]
 async fn messages_that_cannot_wait_are_charged_later() {
     let bucket = FaultyBucket::new(100, 3600);

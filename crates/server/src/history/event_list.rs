@@ -153,13 +153,13 @@ mod tests {
 
     /// Fails as long as `fails` is set.
     #[derive(Default)]
-    struct MemoryLog {
+    struct MemoryEventLog {
         events: Mutex<Vec<String>>,
         fails: Mutex<bool>,
         append_started: Notify,
     }
 
-    impl EventLog for MemoryLog {
+    impl EventLog for MemoryEventLog {
         fn append(&self, events: Vec<String>) -> BoxFuture<'_, Result<(), StorageError>> {
             if *self.fails.lock() {
                 return Box::pin(async { Err(StorageError::Unavailable("down".into())) });
@@ -187,7 +187,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn events_are_stored_and_returned_newest_first() {
-        let (log, list) = (Arc::new(MemoryLog::default()), Arc::new(EventList::default()));
+        let (log, list) = (Arc::new(MemoryEventLog::default()), Arc::new(EventList::default()));
         let now = clock::wall_ms();
         *log.fails.lock() = true;
         (0..9).for_each(|n| list.record(audit_entry(now + n)));
@@ -210,7 +210,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_shutdown_during_an_append_stores_every_event_once() {
-        let (log, list) = (MemoryLog::default(), EventList::default());
+        let (log, list) = (MemoryEventLog::default(), EventList::default());
         let stop = CancellationToken::new();
         list.record(audit_entry(1));
         let shut_down = async {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_limits::AUTHENTICATION_MS;
-use sluice_mqtt::codec::{self, Auth, Connect, DecodeError, Packet, Peer as Side};
+use sluice_mqtt::codec::{self, Auth, Connect, DecodeError, Packet, Peer};
 use sluice_mqtt::{ProtocolVersion, ReasonCode};
 use sluice_security::{
     AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, ScramExchange, Security,
@@ -129,7 +129,7 @@ where
         NoPacket::Closed => ReasonCode::UnspecifiedError,
         NoPacket::Malformed(error) => error.reason,
     })?;
-    let packet = codec::decode(&stream.buffer.unread()[..length], Some(v5), Side::Client);
+    let packet = codec::decode(&stream.buffer.unread()[..length], Some(v5), Peer::Client);
     let packet = packet.map_err(|error| error.reason)?;
     let Packet::Auth(response) = packet else { return Err(ReasonCode::ProtocolError) };
     if response.reason != ReasonCode::ContinueAuthentication {

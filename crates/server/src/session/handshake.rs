@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sluice_delivery::{OutboxSettings, ReceivePermissions};
 use sluice_mqtt::codec::{
     self, Connack, ConnackProperties, Connect, DecodeError, EncodeLimits, MAX_PACKET_SIZE, Packet,
-    Peer as Side, Will, connack_v3_code, encode_within,
+    Peer, Will, connack_v3_code, encode_within,
 };
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode, is_reserved};
 use sluice_security::{ClientType, ConnectAttempt, Grant, PeerIdentity};
@@ -251,7 +251,7 @@ where
         Err(NoPacket::Malformed(error)) => return Err(malformed(stream.buffer.unread(), error)),
     };
     let unread = stream.buffer.unread();
-    let packet = codec::decode(&unread[..length], None, Side::Client);
+    let packet = codec::decode(&unread[..length], None, Peer::Client);
     let packet = packet.map_err(|error| malformed(unread, error))?;
     let Packet::Connect(mut connect) = packet else {
         return Err(RejectReason::InvalidConnect.into());
@@ -292,7 +292,7 @@ fn check_early_packets(
     let mut rest = buffer.unread();
     let mut packets = 0;
     let next_frame =
-        |rest| codec::frame_length(rest, Some(connect.version), Side::Client, max_packet_bytes);
+        |rest| codec::frame_length(rest, Some(connect.version), Peer::Client, max_packet_bytes);
     // A malformed packet ends the connection later, when it is decoded.
     while let Ok(Some(frame)) = next_frame(rest)
         && let Some(following) = rest.get(frame.total..)

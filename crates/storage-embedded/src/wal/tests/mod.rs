@@ -20,14 +20,14 @@ use crate::Driver;
 
 /// A frame that was replayed or read from the log.
 #[derive(Debug)]
-struct StoredFrame {
+struct LogFrame {
     offset: u64,
     kind: FrameKind,
     metadata: Bytes,
     body: Bytes,
 }
 
-type Replayed = Vec<StoredFrame>;
+type Replayed = Vec<LogFrame>;
 
 /// Records the outcome of each append. A second outcome fails the test.
 #[derive(Default)]
@@ -129,7 +129,7 @@ fn open_at(
     let mut replayed = Vec::new();
     let wal =
         Wal::open(Arc::clone(disk), config, replay_from, &mut |offset, kind, metadata, body| {
-            replayed.push(StoredFrame { offset, kind, metadata, body });
+            replayed.push(LogFrame { offset, kind, metadata, body });
             Ok(())
         })?;
     Ok((wal, replayed))
@@ -139,9 +139,9 @@ fn open(disk: &SimDisk) -> (Wal, Replayed) {
     open_at(&disk.disk(), small_segments(), 0).expect("opens")
 }
 
-fn read_frame(wal: &Wal, offset: u64) -> StoredFrame {
+fn read_frame(wal: &Wal, offset: u64) -> LogFrame {
     let (kind, metadata, body) = wal.read(offset).expect("reads");
-    StoredFrame { offset, kind, metadata, body }
+    LogFrame { offset, kind, metadata, body }
 }
 
 /// Submits durable frames and lets the log write them.
@@ -174,7 +174,7 @@ async fn run_until_idle() {
     }
 }
 
-fn assert_same(found: &StoredFrame, append_id: u64, offset: u64, len: usize) {
+fn assert_same(found: &LogFrame, append_id: u64, offset: u64, len: usize) {
     let expected = frame(append_id, len);
     assert_eq!(found.offset, offset, "append {append_id}");
     assert_eq!(append_id_of(&found.metadata), append_id);
