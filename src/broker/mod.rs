@@ -271,7 +271,8 @@ impl Broker {
     }
 
     /// Runs until `shutdown` resolves. Then stops the listeners, the integrations, the connections,
-    /// the dispatcher, the storage engine and the admin server, in this order.
+    /// the dispatcher, the storage engine and the admin server, in this order. A cluster node
+    /// gradually disconnects its clients before it stops the integrations.
     async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), BoxError> {
         tokio::select! {
             biased;
