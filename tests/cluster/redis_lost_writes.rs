@@ -186,6 +186,55 @@ async fn packet_ids_of_an_earlier_connection_are_restored() {
     assert_eq!(state.id_ranges, [range]);
 }
 
+/// After Redis has lost a connection's epoch, it accepts a late reservation from an earlier one.
+#[tokio::test]
+async fn a_late_reservation_does_not_change_the_packet_ids_of_a_newer_connection() {
+    let mut server = RedisServer::with(&["--appendonly", "no"]);
+    // Without a replay, the earlier connection always reaches the new master first.
+    let settings = RedisSettings { replica_lag: Duration::ZERO, ..settings(&server) };
+    let earlier = Redis::connect(settings.clone()).await.unwrap();
+    let newer = Redis::connect(settings).await.unwrap();
+    let (queue, outcomes) = (client("c"), Arc::new(AppendOutcomes::default()));
+    earlier.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
+    append(&*earlier.queues(), &records(std::slice::from_ref(&queue), 0, 3)).await;
+    server.command(&["save"]);
+    newer.queues().open_with_epoch(&queue, 1, 8).await.unwrap();
+    server.kill();
+    server.run();
+
+    let (late, range) = (id_range(1, 1, 16), id_range(3, 1, 16));
+    earlier.queues().reserve_ids(&queue, 1, late, Arc::clone(&outcomes) as _, 1);
+    outcomes.stored(1).await;
+    newer.queues().reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 2);
+    outcomes.stored(2).await;
+    assert_eq!(newer.queues().open_with_epoch(&queue, 1, 9).await.unwrap().id_ranges, [range]);
+}
+
+/// FLO-10: Redis forgets a connection that has sent messages. When its predecessor reports late that
+/// it has sent none of them, they must still be resent with DUP.
+#[tokio::test]
+async fn a_send_position_is_not_final_if_redis_may_have_lost_a_newer_connection() {
+    let mut server = RedisServer::with(&["--appendonly", "no"]);
+    let earlier = Redis::connect(settings(&server)).await.unwrap();
+    let newer = Redis::connect(settings(&server)).await.unwrap();
+    let (queue, queues) = (client("c"), earlier.queues());
+    let outcomes = Arc::new(AppendOutcomes::default());
+    queues.open_with_epoch(&queue, 1, 7).await.unwrap();
+    append(&*queues, &records(std::slice::from_ref(&queue), 0, 3)).await;
+    queues.reserve_ids(&queue, 1, id_range(1, 1, 16), Arc::clone(&outcomes) as _, 1);
+    outcomes.stored(1).await;
+    newer.queues().open_with_epoch(&queue, 1, 8).await.unwrap();
+    newer.queues().mark_sent(&queue, 1, 4);
+    drop(newer);
+    server.kill();
+    server.run();
+
+    retry("the queue", async || queues.read(&queue, 1, 0, 50, 1 << 20).await).await;
+    queues.ack(&queue, 1, &[], 1);
+    let sent_below = queues.open_with_epoch(&queue, 1, 9).await.unwrap().sent_below;
+    assert!(sent_below >= 4, "only the messages below {sent_below} get DUP");
+}
+
 /// An idle queue has no recent writes to replay. It is recreated by the next append and continues
 /// its sequence numbers.
 #[tokio::test]

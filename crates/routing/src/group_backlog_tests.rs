@@ -164,6 +164,18 @@ async fn backlogs_share_a_round_trip_through_the_log() {
     assert_eq!(node.received(MEMBER).await, [0; GROUPS]);
 }
 
+/// The incarnations of sessions and of backlogs are both log offsets. If a backlog were mistaken for
+/// a replaced member, each of its messages would be returned to it again and again.
+#[tokio::test(start_paused = true)]
+async fn a_backlog_can_have_the_incarnation_of_a_replaced_member() {
+    let node = Node::new(1, 1).await;
+    let (backlog, incarnation) = node.dispatcher.group_state.backlogs.queues().remove(0);
+    node.groups.member_replaced(incarnation);
+    node.publish(1);
+    settle().await;
+    assert_eq!(node.stores.queues.depth(&backlog), 2);
+}
+
 /// Each pass waits for the log, so its size limits the rate of the whole group.
 #[tokio::test(start_paused = true)]
 async fn one_pass_uses_all_credit_of_a_member_without_a_queue() {
