@@ -145,9 +145,9 @@ impl Dispatcher {
             let session = handle.as_ref().map(|handle| handle.snapshot()).unwrap_or_default();
             // Every node returns the copies for a closed queue, because its session may have no
             // owner any more. Only the return that reaches the log first takes effect.
-            if session_has_ended
-                || live && (self.is_closed(&queue, incarnation) || self.is_replaced(incarnation))
-            {
+            let is_gone = || self.is_closed(incarnation) || self.is_replaced(incarnation);
+            // A backlog can have the same incarnation as a session.
+            if session_has_ended || live && queue.client().is_some() && is_gone() {
                 let returned = self.build_returns(&queue, incarnation, &entries, NOT_DELIVERED);
                 work.returned.extend(returned);
                 let append = QueueAppend { queue, incarnation, entries: Vec::new() };
@@ -199,11 +199,10 @@ impl Dispatcher {
         self.group_state.fences.lock().admit_move(from.incarnation, epoch, position)
     }
 
-    /// Whether the queue belongs to a session that no longer accepts shared-group messages. Always
-    /// `false` on a single node.
-    fn is_closed(&self, queue: &QueueKey, incarnation: u64) -> bool {
+    /// Whether this session no longer accepts shared-group messages. Always `false` on a single
+    /// node.
+    fn is_closed(&self, incarnation: u64) -> bool {
         self.cluster.is_some()
-            && queue.client().is_some()
             && self.group_state.fences.lock().get(incarnation).is_some_and(|fence| fence.is_closed)
     }
 
