@@ -158,7 +158,10 @@ impl MemoryQueue {
 
     pub(crate) fn reserve(&mut self, range: PacketIdRange) {
         if range.count > 0 && end_seq(&range) > self.lowest_unacked() {
-            self.id_ranges.entry(range.first_seq).or_insert(range);
+            self.id_ranges.retain(|_, known| {
+                end_seq(known) <= range.first_seq || end_seq(&range) <= known.first_seq
+            });
+            self.id_ranges.insert(range.first_seq, range);
             self.sent_below_exact = false;
         }
     }

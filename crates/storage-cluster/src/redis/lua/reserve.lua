@@ -5,20 +5,23 @@ if not m or fenced(m, ARGV[3]) then return 0 end
 local first, _, count = unpack_at('<I6HH', ARGV[4])
 if count == 0 then return 0 end
 if not is_clearly_needed(m, first, count) and first + count <= lowest_unacked(m) then return 0 end
-local insert_at = 1
+-- The new range replaces those that it overlaps. They are from an earlier connection, which can
+-- write after a failover until this one has written again.
+local earlier_end, later_at = 0, 1
 for at = 1, #m.id_ranges, 10 do
-  local start = unpack_at('<I6HH', m.id_ranges, at)
-  if start == first then
+  if sub(m.id_ranges, at, at + 9) == ARGV[4] then
     -- The range is already reserved. Write anyway, so that the caller's WAIT covers it.
     save(m)
     return 0
   end
-  if start < first then insert_at = at + 10 end
+  local start, _, length = unpack_at('<I6HH', m.id_ranges, at)
+  if start + length <= first then earlier_end = at + 9 end
+  if start < first + count then later_at = at + 10 end
 end
 -- Acknowledgements remove only the oldest ranges, so a parked entry would keep all later ones.
 -- Remove the ranges whose entries are all acknowledged. This lists the parked entries, so skip it
 -- if there are more than 16 of them per range. A range has 10 bytes.
-local earlier = sub(m.id_ranges, 1, insert_at - 1)
+local earlier = sub(m.id_ranges, 1, earlier_end)
 if m.parked > 0 and m.parked <= 16 * #earlier / 10 then
   local needed, parked_seqs, index = {}, sorted_parked(m, 0), 1
   for at = 1, #earlier, 10 do
@@ -31,7 +34,7 @@ if m.parked > 0 and m.parked <= 16 * #earlier / 10 then
   end
   earlier = table.concat(needed)
 end
-m.id_ranges = earlier .. ARGV[4] .. sub(m.id_ranges, insert_at)
+m.id_ranges = earlier .. ARGV[4] .. sub(m.id_ranges, later_at)
 m.final_term = ZERO
 save(m)
 return 1
