@@ -175,7 +175,7 @@ impl Redis {
             let operation = QueueOperation::Ack {
                 seqs: Vec::new(),
                 sent_below: position.sent_below,
-                kind: SendPositionKind::Final,
+                kind: SendPositionKind::Final(position.term),
             };
             let incarnation = position.incarnation;
             let waiter = ReplyWaiter::None;

@@ -69,8 +69,10 @@ pub(super) enum ReplyWaiter {
 pub(super) enum SendPositionKind {
     /// The connection is still open and may already have sent more.
     Provisional,
-    /// The connection has ended: it has sent nothing at or above `sent_below`.
-    Final,
+    /// The connection has ended: it has sent nothing at or above `sent_below`. It had opened the
+    /// queue in this term. The master of a later term does not rely on the position, because it may
+    /// have lost all writes of a newer connection, which has sent more.
+    Final(MasterTerm),
     /// The position is unaffected: the entries were not acknowledged, but moved to another queue or
     /// dropped.
     Unchanged,
@@ -260,10 +262,9 @@ impl Call {
                 seqs.sort_unstable();
                 seqs.dedup();
                 cmd.arg(&epoch).arg(*sent_below);
-                // The script stores the term in which the position became final (`lua/ack.lua`).
                 match kind {
                     SendPositionKind::Provisional => cmd.arg(&MasterTerm::default().0),
-                    SendPositionKind::Final => cmd.arg(&term.0),
+                    SendPositionKind::Final(opened_in) => cmd.arg(&opened_in.0),
                     SendPositionKind::Unchanged => cmd.arg(""),
                 };
                 cmd.arg(pack_seqs(seqs));
