@@ -37,10 +37,7 @@ impl SequenceChecker {
     #[cold]
     fn observe_jump(&mut self, sequence: u64) -> Observation {
         if sequence > self.next {
-            if self.gaps.len() == GAPS_MAX {
-                self.gaps.pop_front();
-            }
-            self.gaps.push_back(self.next..sequence);
+            self.insert_gap(self.gaps.len(), self.next..sequence);
             self.next = sequence + 1;
             return Observation::InOrder;
         }
@@ -57,10 +54,18 @@ impl SequenceChecker {
             (false, true) => self.gaps[at].end -= 1,
             (false, false) => {
                 self.gaps[at].end = sequence;
-                self.gaps.insert(at + 1, sequence + 1..end);
+                self.insert_gap(at + 1, sequence + 1..end);
             }
         }
         Observation::Late
+    }
+
+    /// At the limit, forgets the oldest gap.
+    fn insert_gap(&mut self, at: usize, gap: Range<u64>) {
+        self.gaps.insert(at, gap);
+        if self.gaps.len() > GAPS_MAX {
+            self.gaps.pop_front();
+        }
     }
 }
 
@@ -85,6 +90,16 @@ mod tests {
         let observed = observe(&[0, 4, 2, 2, 1, 3, 3, 0, 5]);
         let (o, l, d) = (Observation::InOrder, Observation::Late, Observation::Duplicate);
         assert_eq!(observed, [o, o, l, d, l, l, d, d, o]);
+    }
+
+    #[test]
+    fn splitting_a_gap_does_not_exceed_the_limit() {
+        let mut checker = SequenceChecker::default();
+        for number in 1..=2 * GAPS_MAX as u64 {
+            checker.observe(4 * number);
+            checker.observe(4 * number - 2);
+        }
+        assert_eq!(checker.gaps.len(), GAPS_MAX);
     }
 
     #[test]
