@@ -1,10 +1,14 @@
-//! Runs the nodes of a cluster, and injects faults: crashes, pauses, slow and failing storage, and
-//! queues that lose their newest writes.
+//! Runs the nodes of a cluster, and injects faults: crashes, stalled connections, slow and
+//! failing storage, and queues that lose their newest writes.
+//!
+//! Independent faults would rarely coincide with the events that make them dangerous. So a client
+//! can make its node stall just before a request, and a crash can trigger a second one.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage_testing::cluster::{Cluster, LinkFaults, REPLICA_LAG};
+use sluice_storage_testing::cluster::{Cluster, LinkFaults, REPLICA_LAG, Traffic};
+use sluice_telemetry::task;
 use tokio::time::{Instant, sleep};
 
 use crate::host::{Backend, Host, Running, StoppedStorage};
@@ -12,7 +16,9 @@ use crate::rng::Rng;
 use crate::run::{Phase, Simulation};
 
 /// Longer than the time after which the other nodes declare a silent node failed.
-const MAX_PAUSE_MS: u64 = 12_000;
+const MAX_STALL_MS: u64 = 12_000;
+/// Shorter than that time.
+const MAX_SHORT_STALL_MS: u64 = 3000;
 
 /// Runs a node until the end of the simulation.
 pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, cluster: Cluster, mut rng: Rng) {
@@ -25,6 +31,10 @@ pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, cluster: Clust
         tokio::select! {
             biased;
             () = fenced(&running) => running = restart(&sim, host, running, &mut rng).await,
+            () = host.restart_now.notified() => {
+                running = restart(&sim, host, running, &mut rng).await;
+            }
+            () = host.stall_now.notified() => stall(&sim, host, &running, &mut rng).await,
             () = quiet => running = inject_fault(&sim, host, running, &mut rng).await,
         }
     }
@@ -55,6 +65,7 @@ fn set_faults(running: &Running, faults: LinkFaults) {
 /// Restarts a node after a power failure or a clean shutdown.
 async fn restart(sim: &Simulation, host: &Host, running: Running, rng: &mut Rng) -> Running {
     sim.record_outage();
+    set_faults(&running, LinkFaults::default());
     let stopped_storage = if rng.chance(300) {
         sim.trace.note(&host.name, "stops");
         host.stop(running).await
@@ -71,28 +82,58 @@ async fn restart(sim: &Simulation, host: &Host, running: Running, rng: &mut Rng)
 }
 
 /// Injects a fault that the plan allows.
-async fn inject_fault(sim: &Simulation, host: &Host, running: Running, rng: &mut Rng) -> Running {
+async fn inject_fault(
+    sim: &Arc<Simulation>,
+    host: &Host,
+    running: Running,
+    rng: &mut Rng,
+) -> Running {
     let faults = sim.plan.faults;
     if faults.crashes && rng.chance(200) {
-        set_faults(&running, LinkFaults::default());
+        if rng.chance(500) {
+            task::spawn("second crash", restart_during_failover(Arc::clone(sim), rng.fork()));
+        }
         return restart(sim, host, running, rng).await;
     }
     let delay = Duration::from_millis(*rng.pick(&[0, 1, 20, 60]));
     let in_doubt_per_mille = if faults.storage_errors { *rng.pick(&[0, 0, 10, 100]) } else { 0 };
-    let injected = LinkFaults { delay, in_doubt_per_mille, is_partitioned: false };
-    if faults.storage_errors && rng.chance(150) {
-        let pause = rng.ms(100, MAX_PAUSE_MS);
-        sim.trace.note(&host.name, format_args!("is cut off from storage for {pause:?}"));
-        set_faults(&running, LinkFaults { is_partitioned: true, ..injected });
-        let until = Instant::now() + pause;
-        while Instant::now() < until {
-            sim.record_outage();
-            sleep(Duration::from_millis(500)).await;
-        }
+    if faults.storage_errors && rng.chance(200) {
+        stall(sim, host, &running, rng).await;
     }
+    let injected = LinkFaults { delay, in_doubt_per_mille, blocked: &[] };
     sim.trace.note(&host.name, format_args!("{injected:?}"));
     set_faults(&running, injected);
     running
+}
+
+/// Restarts a node at about the time when it takes over the work of one that has just crashed.
+async fn restart_during_failover(sim: Arc<Simulation>, mut rng: Rng) {
+    sleep(rng.ms(5000, 7000)).await;
+    sim.pick_host(&mut rng).await.restart_now.notify_waiters();
+}
+
+/// Blocks all traffic between a node and storage for a while, or only one kind of it.
+async fn stall(sim: &Simulation, host: &Host, running: &Running, rng: &mut Rng) {
+    let blocked = *rng.pick(&[
+        Traffic::ALL,
+        Traffic::ALL,
+        &[Traffic::LogWrites],
+        &[Traffic::LogWrites],
+        &[Traffic::LogReads],
+        &[Traffic::Queues],
+    ]);
+    let max_ms = *rng.pick(&[MAX_SHORT_STALL_MS, MAX_STALL_MS]);
+    let duration = rng.ms(100, max_ms);
+    sim.trace.note(&host.name, format_args!("{blocked:?} are blocked for {duration:?}"));
+    set_faults(running, LinkFaults { blocked, ..LinkFaults::default() });
+    let until = Instant::now() + duration;
+    while Instant::now() < until {
+        sim.record_outage();
+        sim.record_activity();
+        sleep(Duration::from_millis(500)).await;
+    }
+    sim.trace.note(&host.name, "reaches storage again");
+    set_faults(running, LinkFaults::default());
 }
 
 /// Makes the queues lose their newest writes, as happens when a lagging replica replaces a Redis
@@ -100,7 +141,8 @@ async fn inject_fault(sim: &Simulation, host: &Host, running: Running, rng: &mut
 pub(crate) async fn run_redis_failovers(sim: Arc<Simulation>, cluster: Cluster, mut rng: Rng) {
     sim.subscribed().await;
     while sim.phase() == Phase::Run && sim.plan.faults.storage_errors {
-        sleep(rng.ms(100, 15_000)).await;
+        let max_ms = *rng.pick(&[200, 5000, 15_000]);
+        sleep(rng.ms(0, max_ms)).await;
         cluster.stop_replication();
         sleep(rng.ms(0, REPLICA_LAG.as_millis() as u64 - 1000)).await;
         if rng.chance(700) {

@@ -27,6 +27,8 @@ pub(crate) struct Connection {
     read: ReadHalf<DuplexStream>,
     write: WriteHalf<DuplexStream>,
     power: Arc<Power>,
+    /// The name of the node.
+    pub(crate) node: Arc<str>,
     level: Level,
     unread: Vec<u8>,
     unsent: Vec<u8>,
@@ -137,11 +139,13 @@ pub(crate) async fn try_open(
     buffer_bytes: usize,
     rng: &mut Rng,
 ) -> Option<Accepted> {
-    let (stream, power) = sim.pick_host(rng).await.connect(buffer_bytes).await;
+    let host = sim.pick_host(rng).await;
+    let (stream, power) = host.connect(buffer_bytes).await;
     let (read, write) = tokio::io::split(stream);
     let (unread, unsent, level) = (Vec::new(), Vec::new(), connect.level);
+    let node = Arc::clone(&host.name);
     let mut connection =
-        Connection { read, write, power, level, unread, unsent, disconnect_code: None };
+        Connection { read, write, power, node, level, unread, unsent, disconnect_code: None };
     connection.send(&connect.bytes());
     let response = timeout(TIMEOUT, connection.recv(sim, name)).await;
     match response {

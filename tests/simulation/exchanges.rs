@@ -18,6 +18,8 @@ struct Exchange {
 pub(crate) struct Exchanges {
     /// Messages that are not completely acknowledged. They outlive the connection.
     open: BTreeMap<u16, Exchange>,
+    /// The last QoS 1 message that was acknowledged with each packet ID.
+    acknowledged: BTreeMap<u16, Exchange>,
     /// QoS 2 packet IDs between PUBREC and PUBREL. They outlive the connection.
     unreleased: BTreeSet<u16>,
     /// Messages that count towards the Receive Maximum on this connection.
@@ -36,6 +38,8 @@ pub(crate) enum Arrival {
 impl Exchanges {
     pub(crate) fn start_connection(&mut self) {
         self.in_flight.clear();
+        // The first PUBACK for a resent message may still take effect.
+        self.open.retain(|id, open| self.acknowledged.get(id) != Some(open));
         self.connections += 1;
     }
 
@@ -84,7 +88,7 @@ impl Exchanges {
 
     /// Records that the subscriber has sent PUBACK.
     pub(crate) fn puback(&mut self, id: u16) {
-        self.open.remove(&id);
+        self.acknowledged.extend(self.open.remove_entry(&id));
         self.in_flight.remove(&id);
     }
 

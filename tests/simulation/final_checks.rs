@@ -77,11 +77,12 @@ fn check_received(sim: &Simulation) {
     }
 }
 
-/// Whether a subscription that still exists was made before the message was sent.
+/// Whether a subscription existed from before the message was sent until it was acknowledged.
 fn expects(session: &Session, message: &Message) -> bool {
     let is_earlier = |from: u64| message.attempts.first().is_some_and(|sent| from < *sent);
+    let is_later = |until: u64| message.acknowledged.is_some_and(|at| at < until);
     session.subscriptions.iter().any(|subscription| {
-        subscription.until.is_none()
+        subscription.until.is_none_or(is_later)
             && subscription.qos.min(message.qos) > 0
             && is_earlier(subscription.from)
             && matches(&subscription.filter, &message.topic)

@@ -37,7 +37,7 @@ pub(crate) struct Message {
     /// The connections on which it was sent first and last.
     connections: (u32, u32),
     /// The logical time of the acknowledgement.
-    acknowledged: Option<u64>,
+    pub(crate) acknowledged: Option<u64>,
     pub(crate) outcome: Outcome,
 }
 

@@ -56,12 +56,22 @@ pub(crate) struct Host {
     pub(crate) name: Arc<str>,
     endpoint: Mutex<Option<Endpoint>>,
     changed: Notify,
+    /// In a cluster, cuts the node off from storage now, unless it is busy with another fault.
+    pub(crate) stall_now: Notify,
+    /// Like `stall_now`, but restarts the node.
+    pub(crate) restart_now: Notify,
 }
 
 impl Host {
     pub(crate) fn new(number: usize) -> Self {
         let name = Arc::from(format!("node{number}"));
-        Self { name, endpoint: Mutex::default(), changed: Notify::new() }
+        Self {
+            name,
+            endpoint: Mutex::default(),
+            changed: Notify::new(),
+            stall_now: Notify::new(),
+            restart_now: Notify::new(),
+        }
     }
 
     pub(crate) fn is_running(&self) -> bool {

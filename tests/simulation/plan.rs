@@ -43,6 +43,8 @@ pub(crate) struct Plan {
     pub(crate) temporary_members: u32,
     /// The maximum number of messages per publisher.
     pub(crate) messages: u32,
+    /// The longest pause of a subscriber between two actions, such as disconnecting.
+    pub(crate) max_client_pause_ms: u64,
     /// The high-water mark of each connection's write buffer.
     pub(crate) high_bytes: usize,
     pub(crate) config: Config,
@@ -56,6 +58,10 @@ impl Plan {
     pub(crate) fn cluster(rng: &mut Rng) -> Plan {
         let nodes = *rng.pick(&[3, 3, 3, 4, 5]);
         let mut plan = Plan { storage_kind: StorageKind::Cluster, nodes, ..Plan::new(rng) };
+        if plan.faults.unreliable_clients {
+            // Most bugs in a cluster need several faults at once.
+            plan.faults.storage_errors |= rng.chance(600);
+        }
         if plan.faults.storage_errors {
             // With this short timeout, a paused node refuses a CONNECT long before it is declared
             // failed.
@@ -91,6 +97,7 @@ impl Plan {
             members: rng.between(2, 3) as u32,
             temporary_members: u32::from(rng.chance(300)),
             messages: rng.between(20, 60) as u32,
+            max_client_pause_ms: *rng.pick(&[400, 2000]),
             high_bytes,
             config: settings(rng, high_bytes),
         }

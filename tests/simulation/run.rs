@@ -117,6 +117,13 @@ impl Simulation {
         }
     }
 
+    /// Makes a node of a cluster stall, if the plan allows storage errors. Returns whether it does.
+    pub(crate) fn stall(&self, node: &str) -> bool {
+        let is_allowed = self.plan.nodes > 1 && self.plan.faults.storage_errors;
+        let host = self.hosts.iter().find(|host| is_allowed && &*host.name == node);
+        host.inspect(|host| host.stall_now.notify_waiters()).is_some()
+    }
+
     /// Whether the node may close a connection without a client error.
     pub(crate) fn may_fail(&self) -> bool {
         self.plan.faults.crashes || self.plan.faults.storage_errors

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use tokio::time::{Duration, Instant, sleep, sleep_until};
+use tokio::time::{Duration, Instant, sleep, sleep_until, timeout_at};
 
 use crate::connection::{Connection, ConnectionEnd, open};
 use crate::exchanges::{Arrival, Exchanges};
@@ -192,9 +192,9 @@ impl Subscriber {
             if !self.persistent {
                 sim.history.lock().end_session(self.session);
             }
-            if sim.phase() == Phase::Run {
-                sleep(self.rng.ms(0, 3000)).await;
-            }
+            let max_offline_ms =
+                if sim.phase() == Phase::Run { sim.plan.max_client_pause_ms * 3 / 2 } else { 1 };
+            sleep(self.rng.ms(1, max_offline_ms)).await;
         }
     }
 
@@ -228,7 +228,7 @@ impl Subscriber {
 
     async fn serve(&mut self, connection: &mut Connection) -> DisconnectMode {
         let sim = Arc::clone(&self.sim);
-        let mut next_action_at = Instant::now() + self.rng.ms(50, 2000);
+        let mut next_action_at = Instant::now() + self.random_pause();
         if !self.subscribed {
             self.subscribe(connection, self.filters.clone());
         }
@@ -251,7 +251,7 @@ impl Subscriber {
                     if let Some(leave) = self.random_action(connection).await {
                         return leave;
                     }
-                    next_action_at = Instant::now() + self.rng.ms(50, 2000);
+                    next_action_at = Instant::now() + self.random_pause();
                 }
                 () = sleep(Duration::from_millis(200)) => {}
             }
@@ -261,9 +261,21 @@ impl Subscriber {
         }
     }
 
+    fn random_pause(&mut self) -> Duration {
+        self.rng.ms(50, self.sim.plan.max_client_pause_ms)
+    }
+
+    /// Sends the queued bytes, and handles what arrives in this time.
+    async fn handle_packets_for(&mut self, connection: &mut Connection, time: Duration) {
+        let (sim, until) = (Arc::clone(&self.sim), Instant::now() + time);
+        while let Ok(Ok(packet)) = timeout_at(until, connection.recv(&sim, &self.name)).await {
+            self.handle(packet);
+        }
+    }
+
     /// Takes a random action, such as stalling, disconnecting or changing a subscription.
     async fn random_action(&mut self, connection: &mut Connection) -> Option<DisconnectMode> {
-        let stall = self.rng.ms(200, 4000);
+        let stall = self.random_pause() * 2;
         match self.rng.below(10) {
             // Stops reading for a while.
             0 | 1 => sleep(stall).await,
@@ -271,7 +283,13 @@ impl Subscriber {
             3 if self.is_unreliable => return Some(DisconnectMode::KeepOpen),
             4 if self.is_unreliable => return Some(DisconnectMode::Disconnect),
             5 | 6 if self.is_unreliable && self.request.is_none() && self.subscribed => {
-                self.change_subscription(connection)
+                let is_stalled = self.rng.chance(150) && self.sim.stall(&connection.node);
+                self.change_subscription(connection);
+                // The client gives up on its node, which stores the request late.
+                if is_stalled {
+                    self.handle_packets_for(connection, Duration::from_millis(50)).await;
+                    return Some(DisconnectMode::TakeOver);
+                }
             }
             // Ends the session, and starts a new one on the next connection.
             8 if self.is_unreliable && self.may_restart_session() && self.rng.chance(500) => {

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::LinkFaults;
+use super::{LinkFaults, Traffic};
 use crate::memory::Rng;
 
 pub(super) struct Link {
@@ -44,14 +44,14 @@ impl Link {
         self.state.lock().is_closed
     }
 
-    fn is_partitioned(&self) -> bool {
+    fn is_blocked(&self, traffic: Traffic) -> bool {
         let state = self.state.lock();
-        state.faults.is_partitioned || state.is_closed
+        state.faults.blocked.contains(&traffic) || state.is_closed
     }
 
     /// Simulates the transfer of a request or a response: waits for a random delay, and then for as
-    /// long as the link is partitioned.
-    pub(super) async fn transfer(&self) {
+    /// long as this traffic is blocked.
+    pub(super) async fn transfer(&self, traffic: Traffic) {
         let delay = self.state.lock().faults.delay;
         let delay = self.random_delay(delay);
         if !delay.is_zero() {
@@ -61,7 +61,7 @@ impl Link {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if !self.is_partitioned() {
+            if !self.is_blocked(traffic) {
                 return;
             }
             changed.await;
@@ -69,8 +69,12 @@ impl Link {
     }
 
     /// Like [`Self::transfer`], but gives up at the deadline.
-    pub(super) async fn transfer_until(&self, deadline: Instant) -> Result<(), Unreachable> {
-        timeout_at(deadline, self.transfer()).await.map_err(|_| Unreachable)
+    pub(super) async fn transfer_until(
+        &self,
+        traffic: Traffic,
+        deadline: Instant,
+    ) -> Result<(), Unreachable> {
+        timeout_at(deadline, self.transfer(traffic)).await.map_err(|_| Unreachable)
     }
 
     /// Returns a random delay below `max`.

@@ -57,8 +57,23 @@ pub struct LinkFaults {
     pub delay: Duration,
     /// How many requests to the log per thousand get no response. Half of these are stored.
     pub in_doubt_per_mille: u32,
-    /// The node reaches neither the log nor the queues, as if it were suspended.
-    pub is_partitioned: bool,
+    /// This traffic waits until the fault is removed.
+    pub blocked: &'static [Traffic],
+}
+
+/// A node has a separate connection for each kind of traffic, so one can stall while the others
+/// continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Traffic {
+    /// Appends, heartbeats and commits.
+    LogWrites,
+    LogReads,
+    Queues,
+}
+
+impl Traffic {
+    /// With all traffic blocked, a node behaves as if it were suspended.
+    pub const ALL: &[Self] = &[Self::LogWrites, Self::LogReads, Self::Queues];
 }
 
 /// The simulated log and queues. Clones share the same state.

@@ -16,6 +16,7 @@ use sluice_telemetry::clock::wall_ms;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::Traffic;
 use super::consumer::{BatchBoundary, NodeConsumer, Unrouted};
 use super::link::Link;
 use super::pending::NodeAppends;
@@ -165,7 +166,7 @@ impl NodeLog {
             sleep(Duration::from_millis(2)).await;
         }
         self.store_commit();
-        self.link.transfer().await;
+        self.link.transfer(Traffic::LogWrites).await;
         if !self.peers.is_fenced() {
             let left = MembershipRecord::Left { node: self.peers.node().to_string() };
             self.shared.append(
@@ -268,7 +269,7 @@ pub(super) async fn write(node: Arc<NodeLog>) {
     loop {
         node.has_unsent.notified().await;
         while !node.unsent.lock().records.is_empty() {
-            node.link.transfer().await;
+            node.link.transfer(Traffic::LogWrites).await;
             if let Some(is_stored) = node.link.random_in_doubt() {
                 let request = node.take_request();
                 if is_stored {
@@ -284,7 +285,7 @@ pub(super) async fn write(node: Arc<NodeLog>) {
             let message_numbers: Vec<_> =
                 request.iter().map(|append| is_message(append).then_some(append.0)).collect();
             let first = node.shared.append(node.peers.run(), node.peers.node(), request);
-            node.link.transfer().await;
+            node.link.transfer(Traffic::LogWrites).await;
             for (position, number) in (first..).zip(message_numbers) {
                 if let Some(number) = number {
                     node.known_end.fetch_max(position + 1, Ordering::Relaxed);
@@ -300,7 +301,7 @@ pub(super) async fn read(node: Arc<NodeLog>) {
     let mut next = node.committed.position;
     loop {
         node.shared.wait_for(next).await;
-        node.link.transfer().await;
+        node.link.transfer(Traffic::LogReads).await;
         while let Some(logged) = node.shared.get(next) {
             node.read(next, &logged);
             next += 1;
@@ -316,10 +317,10 @@ pub(super) async fn send_heartbeats(node: Arc<NodeLog>) {
     };
     while !node.peers.is_fenced() {
         let heartbeat = node.peers.heartbeat();
-        node.link.transfer().await;
+        node.link.transfer(Traffic::LogWrites).await;
         send(heartbeat);
         for (name, run) in node.peers.failed_nodes() {
-            node.link.transfer().await;
+            node.link.transfer(Traffic::LogWrites).await;
             send(MembershipRecord::Failed { node: name, run });
         }
         sleep(HEARTBEAT_INTERVAL).await;
@@ -329,7 +330,7 @@ pub(super) async fn send_heartbeats(node: Arc<NodeLog>) {
 pub(super) async fn write_commits(node: Arc<NodeLog>) {
     loop {
         node.has_commit.notified().await;
-        node.link.transfer().await;
+        node.link.transfer(Traffic::LogWrites).await;
         node.store_commit();
         sleep(COMMIT_INTERVAL).await;
     }

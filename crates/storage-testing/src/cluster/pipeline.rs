@@ -13,6 +13,7 @@ use sluice_storage::{QueueKey, StorageError};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::Traffic;
 use super::queue_server::{QueueRead, ServerReply, ServerWrite};
 use super::queues::NodeQueues;
 
@@ -88,7 +89,7 @@ pub(super) async fn run(node: Arc<NodeQueues>, pipeline: Arc<Pipeline>, waits_fo
             pipeline.has_calls.notified().await;
             continue;
         }
-        if node.link.transfer_until(Instant::now() + TIMEOUT).await.is_err() {
+        if node.link.transfer_until(Traffic::Queues, Instant::now() + TIMEOUT).await.is_err() {
             pipeline.put_back(pipeline.take());
             continue;
         }
@@ -99,7 +100,7 @@ pub(super) async fn run(node: Arc<NodeQueues>, pipeline: Arc<Pipeline>, waits_fo
         if waits_for_replica {
             node.server.wait_for_replica().await;
         }
-        let answered = node.link.transfer_until(Instant::now() + TIMEOUT).await;
+        let answered = node.link.transfer_until(Traffic::Queues, Instant::now() + TIMEOUT).await;
         // Repeat the calls if the replies were lost, or if a new master may lack the writes.
         if answered.is_err() || node.server.term() != term {
             pipeline.put_back(calls);

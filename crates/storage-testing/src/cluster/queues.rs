@@ -15,13 +15,13 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::REPLICA_LAG;
 use super::link::Link;
 use super::pipeline::{OnReply, Pipeline, ServerRequest, SimulatedCall, TIMEOUT, run};
 use super::queue_server::{
     NO_EPOCH, QUEUE_LIMIT, QueueChange, QueueRead, QueueServer, ServerReply, ServerWrite,
 };
 use super::tracer::{self, Tracer};
+use super::{REPLICA_LAG, Traffic};
 
 /// The default time to live of queued messages: seven days (DEV-6).
 const TTL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
@@ -31,7 +31,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Cached state of a queue that this node has opened.
 #[derive(Clone, Copy, Debug, Default)]
 struct CachedQueue {
+    /// [`NO_EPOCH`] by default.
     epoch: u64,
+    /// The master's term when the queue was opened.
+    opened_in: u64,
     next_seq: u64,
 }
 
@@ -194,7 +197,8 @@ impl NodeQueues {
         let (next_seq, repeated) = match (&write.change, reply) {
             (QueueChange::Open, ServerReply::Opened { state, .. }) => {
                 let (epoch, next_seq) = (write.epoch, state.next_seq);
-                open.insert(write.queue.clone(), CachedQueue { epoch, next_seq });
+                let opened_in = self.server.term();
+                open.insert(write.queue.clone(), CachedQueue { epoch, opened_in, next_seq });
                 // As in the cluster engine, opening the queue of a shared group does not determine
                 // where a replay starts.
                 (write.queue.client().map(|_| next_seq), 0)
@@ -229,8 +233,12 @@ impl NodeQueues {
 
     // === calls ===
 
+    fn cached(&self, queue: &QueueKey) -> CachedQueue {
+        self.open.lock().get(queue).copied().unwrap_or_default()
+    }
+
     fn epoch(&self, queue: &QueueKey) -> u64 {
-        self.open.lock().get(queue).map_or(NO_EPOCH, |open| open.epoch)
+        self.cached(queue).epoch
     }
 
     fn write_request(
@@ -287,7 +295,7 @@ impl NodeQueues {
 
 async fn monitor_master(node: Arc<NodeQueues>) {
     loop {
-        node.link.transfer().await;
+        node.link.transfer(Traffic::Queues).await;
         node.replay_if_new_master();
         node.master.lock().last_reply = Instant::now();
         sleep(CHECK_INTERVAL).await;
@@ -396,13 +404,12 @@ impl DurableQueues for NodeQueues {
     }
 
     fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64) {
-        let epoch = self.epoch(queue);
+        let CachedQueue { epoch, opened_in, .. } = self.cached(queue);
         if seqs.is_empty() {
             // An empty acknowledgement means that the connection has ended.
             self.open.lock().remove(queue);
         }
-        let term_when_sent = self.master.lock().term;
-        let ack = QueueChange::Ack { seqs: seqs.to_vec(), sent_below, term_when_sent };
+        let ack = QueueChange::Ack { seqs: seqs.to_vec(), sent_below, opened_in };
         self.send(self.write_request(queue, incarnation, epoch, ack));
     }
 
