@@ -31,8 +31,9 @@ struct Inner {
     unread_bytes: u64,
 }
 
-/// Pending appends, numbered in order. The list needs no limit of its own, because the settings
-/// `listener.read_ahead` and `listener.inbound_budget_bytes` limit what publishers have pending.
+/// Pending appends, numbered in order. The list has no limit of its own. The settings
+/// `listener.read_ahead` and `listener.inbound_budget_bytes` limit the pending messages of
+/// publishers. Pending table rows have no limit (an exception to INV-5).
 #[derive(Default)]
 pub(super) struct PendingAppends {
     inner: Mutex<Inner>,

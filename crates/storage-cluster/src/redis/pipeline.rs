@@ -6,7 +6,8 @@
 //! task is waiting for the reply, however, the call fails at its deadline.
 //!
 //! The callers limit the number of waiting calls: a queue's acknowledgements are merged and cannot
-//! outnumber its messages in flight, and every other call has a caller waiting for it.
+//! outnumber its messages in flight, and every other call has a caller waiting for it, except for
+//! the removal of a queue.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -69,9 +70,9 @@ pub(super) enum ReplyWaiter {
 pub(super) enum SendPositionKind {
     /// The connection is still open and may already have sent more.
     Provisional,
-    /// The connection has ended: it has sent nothing at or above `sent_below`. It had opened the
-    /// queue in this term. The master of a later term does not rely on the position, because it may
-    /// have lost all writes of a newer connection, which has sent more.
+    /// The connection has ended: it has sent nothing at or above `sent_below`. The field identifies
+    /// the master on which it opened the queue. After a failover, the new master does not rely on
+    /// the position, because it may have lost all writes of a newer connection that has sent more.
     Final(MasterTerm),
     /// The position is unaffected: the entries were not acknowledged, but moved to another queue or
     /// dropped.
