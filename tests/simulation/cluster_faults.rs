@@ -2,7 +2,7 @@
 //! failing storage, and queues that lose their newest writes.
 //!
 //! Independent faults would rarely coincide with the events that make them dangerous. So a client
-//! can make its node stall just before a request, and a crash can trigger a second one.
+//! can make its node stall just before a request, and a crash can trigger further ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,8 @@ pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, cluster: Clust
             biased;
             () = fenced(&running) => running = restart(&sim, host, running, &mut rng).await,
             () = host.restart_now.notified() => {
-                running = restart(&sim, host, running, &mut rng).await;
+                let downtime = rng.ms(0, 500);
+                running = restart_after(downtime, &sim, host, running, &mut rng).await;
             }
             () = host.stall_now.notified() => stall(&sim, host, &running, &mut rng).await,
             () = quiet => running = inject_fault(&sim, host, running, &mut rng).await,
@@ -62,8 +63,19 @@ fn set_faults(running: &Running, faults: LinkFaults) {
     }
 }
 
-/// Restarts a node after a power failure or a clean shutdown.
 async fn restart(sim: &Simulation, host: &Host, running: Running, rng: &mut Rng) -> Running {
+    let (min, max) = *rng.pick(&[(0, 500), (0, 5000), (5000, 15_000)]);
+    restart_after(rng.ms(min, max), sim, host, running, rng).await
+}
+
+/// Ends a node with a power failure or a clean shutdown, and starts it again after `downtime`.
+async fn restart_after(
+    downtime: Duration,
+    sim: &Simulation,
+    host: &Host,
+    running: Running,
+    rng: &mut Rng,
+) -> Running {
     sim.record_outage();
     set_faults(&running, LinkFaults::default());
     let stopped_storage = if rng.chance(300) {
@@ -73,8 +85,7 @@ async fn restart(sim: &Simulation, host: &Host, running: Running, rng: &mut Rng)
         sim.trace.note(&host.name, "loses power");
         host.crash(running)
     };
-    let (min, max) = *rng.pick(&[(0, 500), (0, 5000), (5000, 15_000)]);
-    sleep(rng.ms(min, max)).await;
+    sleep(downtime).await;
     let running = host.start(&sim.plan, stopped_storage, rng).await;
     sim.record_outage();
     sim.trace.note(&host.name, "runs again");
@@ -90,8 +101,9 @@ async fn inject_fault(
 ) -> Running {
     let faults = sim.plan.faults;
     if faults.crashes && rng.chance(200) {
-        if rng.chance(500) {
-            task::spawn("second crash", restart_during_failover(Arc::clone(sim), rng.fork()));
+        if rng.chance(400) {
+            task::spawn("further crashes", restart_during_takeover(Arc::clone(sim), rng.fork()));
+            return restart_after(rng.ms(7000, 12_000), sim, host, running, rng).await;
         }
         return restart(sim, host, running, rng).await;
     }
@@ -106,10 +118,12 @@ async fn inject_fault(
     running
 }
 
-/// Restarts a node at about the time when it takes over the work of one that has just crashed.
-async fn restart_during_failover(sim: Arc<Simulation>, mut rng: Rng) {
-    sleep(rng.ms(5000, 7000)).await;
-    sim.pick_host(&mut rng).await.restart_now.notify_waiters();
+/// Restarts some nodes at about the time when they take over the work of one that has just crashed.
+async fn restart_during_takeover(sim: Arc<Simulation>, mut rng: Rng) {
+    sleep(rng.ms(5300, 6300)).await;
+    for host in sim.hosts.iter().filter(|_| rng.chance(700)) {
+        host.restart_now.notify_waiters();
+    }
 }
 
 /// Blocks all traffic between a node and storage for a while, or only one kind of it.

@@ -48,6 +48,8 @@ pub(crate) struct Subscriber {
     retry_at: Instant,
     /// The next connection starts a new session.
     clean_start: bool,
+    /// The next connection subscribes to [`CHANGING`] at once.
+    subscribes_next: bool,
 }
 
 struct Request {
@@ -100,6 +102,7 @@ impl Subscriber {
             was_outside_group: false,
             retry_at: Instant::now(),
             clean_start: false,
+            subscribes_next: false,
         }
     }
 
@@ -231,6 +234,8 @@ impl Subscriber {
         let mut next_action_at = Instant::now() + self.random_pause();
         if !self.subscribed {
             self.subscribe(connection, self.filters.clone());
+        } else if std::mem::take(&mut self.subscribes_next) {
+            self.subscribe(connection, vec![(CHANGING, 1)]);
         }
         loop {
             if sim.phase() == Phase::End && self.acks.is_empty() {
@@ -287,6 +292,7 @@ impl Subscriber {
                 self.change_subscription(connection);
                 // The client gives up on its node, which stores the request late.
                 if is_stalled {
+                    self.subscribes_next = true;
                     self.handle_packets_for(connection, Duration::from_millis(50)).await;
                     return Some(DisconnectMode::TakeOver);
                 }
