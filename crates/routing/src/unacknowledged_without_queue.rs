@@ -43,8 +43,9 @@ impl UnacknowledgedWithoutQueue {
         !self.0.lock().outboxes.is_empty()
     }
 
-    /// Encodes the unacknowledged messages, up to [`MAX_STORED_BYTES`], each with its source.
-    /// Stops tracking connections that have none.
+    /// Encodes the unacknowledged messages, up to [`MAX_STORED_BYTES`]. Each comes with its
+    /// *source*, which identifies its group and its position in the log. Stops tracking connections
+    /// that have no such messages.
     pub(super) fn encode(&self, decisions: &Decisions) -> Vec<(GroupDecision, Bytes)> {
         let mut inner = self.0.lock();
         let mut messages = inner.recovered.clone();
@@ -57,7 +58,8 @@ impl UnacknowledgedWithoutQueue {
             !found.is_empty() || byte_budget == 0
         });
         drop(inner);
-        // An outbox lists its messages until it learns that all their returns are stored.
+        // Skip messages that are already back in their groups. A closed outbox still lists them
+        // until all of its messages have been returned.
         messages.retain(|(_, source)| !decisions.was_returned(source));
         let encoded = messages.into_iter().map(|(message, source)| {
             // Store each message as a batch of its own.

@@ -127,7 +127,8 @@ struct Running {
 
 impl Running {
     /// Starts `run` when `previous` has ended. Two workers must never overlap, because the old one
-    /// would undo a rewind. The timeout therefore excludes the wait for `previous`.
+    /// would advance the queue position again after [`Integrations::rewind`] has moved it back.
+    /// [`STOP_TIMEOUT`] therefore limits only `run`, not the wait for `previous`.
     fn start(
         revision: Position,
         stop: CancellationToken,

@@ -82,8 +82,8 @@ where
     W: AsyncWrite + Unpin,
 {
     let Some(method) = connect.properties.authentication_method.as_deref() else {
-        // From here on, the client waits for the broker. If it kept its handshake permit, slow
-        // password checks would keep other clients from connecting.
+        // Dropping `displaced` releases the handshake permit (`listener.max_handshakes`).
+        // Otherwise, slow password checks would keep other clients from connecting.
         drop(displaced);
         let grant = security.admit(attempt).await?;
         return Ok(Authenticated { grant, ..Authenticated::default() });
