@@ -32,7 +32,7 @@ pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, cluster: Clust
             biased;
             () = fenced(&running) => running = restart(&sim, host, running, &mut rng).await,
             () = host.restart_now.notified() => {
-                let downtime = rng.ms(0, 500);
+                let downtime = rng.ms(0, 4000);
                 running = restart_after(downtime, &sim, host, running, &mut rng).await;
             }
             () = host.stall_now.notified() => stall(&sim, host, &running, &mut rng).await,
@@ -102,6 +102,10 @@ async fn inject_fault(
     let faults = sim.plan.faults;
     if faults.crashes && rng.chance(200) {
         if rng.chance(400) {
+            // A node that stalls first leaves more work to the others.
+            if faults.storage_errors {
+                stall(sim, host, &running, rng).await;
+            }
             task::spawn("further crashes", restart_during_takeover(Arc::clone(sim), rng.fork()));
             return restart_after(rng.ms(7000, 12_000), sim, host, running, rng).await;
         }
@@ -118,10 +122,10 @@ async fn inject_fault(
     running
 }
 
-/// Restarts some nodes at about the time when they take over the work of one that has just crashed.
+/// Restarts some nodes just before they take over the work of one that has just crashed.
 async fn restart_during_takeover(sim: Arc<Simulation>, mut rng: Rng) {
-    sleep(rng.ms(5300, 6300)).await;
-    for host in sim.hosts.iter().filter(|_| rng.chance(700)) {
+    sleep(rng.ms(3500, 6000)).await;
+    for host in sim.hosts.iter().filter(|_| rng.chance(500)) {
         host.restart_now.notify_waiters();
     }
 }
