@@ -11,7 +11,7 @@ pub enum QoS {
 }
 
 impl QoS {
-    /// `None` if `bits` is above 2, which is malformed in all packets (MQTT-3.3.1-4).
+    /// `None` if `bits` is above 2, which no packet allows.
     pub fn from_bits(bits: u8) -> Option<Self> {
         match bits {
             0 => Some(QoS::AtMostOnce),

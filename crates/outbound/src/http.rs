@@ -22,7 +22,7 @@ type RequestSender = SendRequest<Full<Bytes>>;
 /// How to reach the service.
 #[derive(Default)]
 pub struct HttpClientConfig {
-    /// `http://…` or `https://…`.
+    /// `http://…` or `https://…`. Its path is ignored, because each request has its own.
     pub url: String,
     /// User name and password for HTTP basic authentication.
     pub basic: Option<(String, String)>,

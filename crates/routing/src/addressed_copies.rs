@@ -146,7 +146,8 @@ impl Dispatcher {
             // Every node returns the copies for a closed queue, because its session may have no
             // owner any more. Only the return that reaches the log first takes effect.
             let is_gone = || self.is_closed(incarnation) || self.is_replaced(incarnation);
-            // A backlog can have the same incarnation as a session.
+            // Ask `is_gone` only about a client's queue: a backlog can have the same incarnation as
+            // a session, and would be mistaken for it.
             if session_has_ended || live && queue.client().is_some() && is_gone() {
                 let returned = self.build_returns(&queue, incarnation, &entries, NOT_DELIVERED);
                 work.returned.extend(returned);
@@ -416,7 +417,7 @@ impl Dispatcher {
     }
 
     /// Whether `copy` is still the retained message of its topic. The times of receipt are not
-    /// compared, because that of a copy can be later than that of its original.
+    /// compared, because a copy can have a later one than its original.
     fn is_newest_retained(&self, copy: &MessageRef) -> bool {
         let view = copy.view();
         self.retained.get(view.topic).is_some_and(|newest| {

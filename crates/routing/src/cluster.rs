@@ -99,9 +99,9 @@ impl PendingPicks {
         self.in_log_order.push(pick);
     }
 
-    /// Removes the messages whose members are in the log, without waiting for the coordinator's
-    /// commit, which is seconds behind. Messages that were taken over stay, so that their decisions
-    /// are kept even if the successor has already committed a later position.
+    /// Removes the messages for which the log already names a recipient, without waiting for the
+    /// coordinator's commit, which is seconds behind. Messages that a new coordinator has taken
+    /// over stay, so that their decisions are kept even if it has committed a later position.
     fn remove_decided(&mut self, decisions: &Decisions) {
         for pick in std::mem::take(self).in_log_order {
             if pick.took_over_at != 0 || !decisions.is_decided(&pick.decision) {
@@ -599,7 +599,8 @@ mod tests {
         fn commit(&mut self, _position: Position, _state: &mut dyn FnMut() -> Vec<u8>) {}
     }
 
-    /// A commit follows at least five seconds later, and not at all while Redis is unavailable.
+    /// Waiting for the coordinator's commit would take too long: by default, it follows at least
+    /// five seconds later, and not at all while Redis is unavailable.
     #[tokio::test(start_paused = true)]
     async fn a_message_uses_no_memory_once_its_member_is_in_the_log() {
         let (nodes, message) = (TwoNodes::new(), batch(&"m".repeat(1 << 20)));

@@ -1,7 +1,7 @@
 //! Decisions that must not be made twice: which member of a shared group gets a message, and which
-//! copies the DEVICE queue rate limit refuses. Such a decision is stored in the log before it takes
-//! effect. Otherwise, a replay could decide differently, and change the sequence numbers in a queue
-//! (INV-2).
+//! copies the DEVICE queue rate limit refuses. A decision that affects a durable queue is stored
+//! in the log before it takes effect. Otherwise, a replay could decide differently, and change the
+//! sequence numbers in the queue (INV-2).
 //!
 //! A [`GroupDecision`] identifies a decision: the message, and the shared group. If the limit
 //! refuses a copy that belongs to no group, the decision contains the hash of the client ID in
@@ -112,12 +112,14 @@ impl Decisions {
         }
     }
 
-    /// Whether the log already contains this decision.
+    /// Whether an earlier run has stored this decision in the log or, in a cluster, the dispatcher
+    /// has read it there.
     pub(super) fn is_decided(&self, decision: &GroupDecision) -> bool {
         (!self.recovered.is_empty() && self.recovered.contains(decision))
             || (!self.seen.is_empty() && self.seen.contains(decision))
     }
 
+    /// Whether [`Self::is_decided`] is `false` for all decisions.
     pub(super) fn is_empty(&self) -> bool {
         self.recovered.is_empty() && self.seen.is_empty()
     }

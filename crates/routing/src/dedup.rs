@@ -1,5 +1,5 @@
-//! Detects duplicate QoS 2 PUBLISHes (docs/decisions/015) and Wills. The dispatcher passes every
-//! record of the log to the deduplicator, in order.
+//! Detects duplicate QoS 2 PUBLISHes (docs/decisions/015) and Wills. The dispatcher passes each
+//! QoS 2 PUBLISH, PUBREL and Will to the deduplicator in log order.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -55,7 +55,7 @@ struct StoredDeduplicator<'a> {
 }
 
 /// Identifies the Will of a connection. A long client ID is replaced by its hash, because every
-/// commit stores all keys, and [`MAX_WILLS`] ids of the maximum length would take 655 MB.
+/// commit stores all keys, and [`MAX_WILLS`] IDs of the maximum length would take 655 MB.
 fn will_key(client_id: &ClientId, epoch: u64) -> (ClientId, u64) {
     let id = client_id.as_str();
     if id.len() <= MAX_ID_BYTES {
@@ -67,8 +67,8 @@ fn will_key(client_id: &ClientId, epoch: u64) -> (ClientId, u64) {
 }
 
 /// Identifies the exchanges of a session. Like [`will_key`], it replaces a long client ID by its
-/// hash. It adds the incarnation, because a client could choose an ID with the hash of another
-/// client's id, and would then suppress that client's messages.
+/// hash. The incarnation is appended to the hash: otherwise, a client could choose an ID with the
+/// same hash as another client's, and suppress that client's messages.
 fn session_key(client_id: &ClientId, incarnation: u64) -> ClientId {
     let id = client_id.as_str();
     if id.len() <= MAX_ID_BYTES {

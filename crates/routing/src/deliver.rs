@@ -190,8 +190,9 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the write that stores these copies in the session's queue. Copies for a session of
-    /// another node go to [`Self::keep_for_other_node`] instead, which usually returns no writes.
+    /// Returns the write that stores the QoS 1 and 2 copies in the session's queue, except for
+    /// shared-group copies (see [`Self::member_appends`]). Copies for a session of another node go
+    /// to [`Self::keep_for_other_node`] instead, which usually returns no writes.
     fn queue_writes(
         &self,
         batch: &LogBatch,
@@ -241,7 +242,7 @@ impl Dispatcher {
     }
 
     /// Sends unqueued copies to a connection. Returns the shared-group copies that another member
-    /// must get, because the client has disconnected.
+    /// must get, because this client cannot take them.
     pub(super) fn offer_unqueued<'a>(
         &self,
         batch: &LogBatch,
@@ -524,7 +525,7 @@ impl Dispatcher {
             {
                 let new = &append.entries[skipped..];
                 if new.is_empty() {
-                    // Another node has already stored them.
+                    // The queue already contains them, for example from another node.
                     outbox.queue_extended(append.incarnation, first_seq);
                     continue;
                 }

@@ -3,7 +3,7 @@
 //! A node checks the permissions of its own clients before it picks one of them. A member that is
 //! connected to another node is picked without a check. If it is not allowed to receive the topic,
 //! its node returns the message to the group's backlog. The log record that returns the message
-//! tells all nodes not to pick this member for this topic again.
+//! tells all nodes not to pick this member for this topic for a while.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -196,7 +196,8 @@ impl Dispatcher {
             metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
             self.deliver(batch, range, matches, decisions, picks).await;
         }
-        // Only a group's coordinator finds out that its backlog is empty.
+        // Only the node that coordinates a group (see `cluster`) finds out when the backlog is
+        // empty, so the other nodes must not wait for that.
         let must_wait = |filter: &str| {
             self.group_state.backlogs.may_have_messages(filter) && self.coordinates(filter)
         };

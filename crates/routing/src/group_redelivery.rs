@@ -31,11 +31,13 @@ use super::queue_fences::Fence;
 use super::subscriptions::{GroupMember, SubscriptionEntry};
 use super::{Eligible, Group, MemberState, Pick, Policy};
 
-/// How many messages and bytes are read and moved at a time.
+/// How many messages and bytes are read and moved at a time. For a backlog, the number of messages
+/// varies (see [`Dispatcher::backlog_page_size`]).
 const PAGE_MESSAGES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
-/// How many messages one pass moves out of all backlogs together. This must stay below the number
-/// of moves that a commit stores, so that a repeated page is recognized.
+/// How many messages one *pass* (a call of [`GroupRedelivery::deliver_backlogs`]) moves out of all
+/// backlogs together. This must stay below the number of moves that a commit stores
+/// (`decisions::MAX_STORED`), so that a repeated page is recognized.
 const MAX_MOVES_PER_PASS: usize = 2048;
 /// How many backlogs are delivered at once, and so share a round trip through the log.
 const CONCURRENT_BACKLOGS: usize = 64;
@@ -68,6 +70,7 @@ pub struct GroupRedelivery {
 /// What one call of [`GroupRedelivery::deliver_backlogs`] remembers for the next.
 #[derive(Clone, Copy, Default)]
 struct PassHistory {
+    /// The number of passes so far.
     count: usize,
     /// How many backlogs delivered messages in the last pass, or waited only because others did.
     active_backlogs: usize,
@@ -121,8 +124,9 @@ impl GroupRedelivery {
         messages: &[ReturnedMessage],
     ) -> ReturnedCopies {
         // The client has no queue. In a cluster, this key identifies the moves, to detect
-        // duplicates. A single node names the source of each message instead, because it also
-        // recovers the messages after a crash, and must know which ones have already returned.
+        // duplicates. A single node instead names the log record from which the client got each
+        // message, because it also recovers the messages after a crash, and must know which ones
+        // have already returned.
         let queue = QueueKey::Device(client_id.clone());
         let from = Arc::new(SourceQueue { queue, incarnation: epoch, epoch: None });
         let mut plan = MovePlan::default();
@@ -161,8 +165,8 @@ impl GroupRedelivery {
     }
 
     /// Must be called after all connections have ended. Waits until the committed state no longer
-    /// lists their unacknowledged messages. Otherwise, those messages would return to the groups
-    /// again after a restart.
+    /// lists their unacknowledged messages, for at most `MAX_COMMIT_WAIT`. Otherwise, those
+    /// messages would return to the groups again after a restart.
     pub async fn wait_for_commit(&self) {
         let unacknowledged = &self.dispatcher.group_state.unacknowledged_without_queue;
         let committed = async {
@@ -363,7 +367,7 @@ impl GroupRedelivery {
         results.max().flatten()
     }
 
-    /// Offline members of groups. They may have messages to return.
+    /// Persistent members that are not connected to this node. They may have messages to return.
     pub fn offline_members(&self) -> Vec<ClientId> {
         let subscriptions = self.dispatcher.subscriptions.read();
         let members = subscriptions.index.groups().iter().flat_map(Group::members);
