@@ -87,6 +87,7 @@ fn the_trie_behaves_like_a_map() {
     let mut model: BTreeMap<(&str, u32), u64> = BTreeMap::new();
     let mut seed = 42_u64;
     for round in 0..100_000_u64 {
+        // Knuth's linear congruential generator. Only its high bits are random enough.
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let random = (seed >> 33) as usize;
         let (filter, key) = (filters[random % filters.len()].as_str(), (random / 512 % 60) as u32);

@@ -1,10 +1,10 @@
 //! Tracks the unacknowledged messages of shared group members that have no durable queue.
 //!
-//! When such a member disconnects, its messages go back to their groups. To make this also work
-//! after a crash, a broker in single-node mode stores them in the dispatcher's state, which is
-//! committed together with a log position. After a crash, messages beyond this position are routed
-//! again anyway. A cluster does not store the unacknowledged messages, because its dispatcher state
-//! is one Kafka record, which is too small for them.
+//! When such a member disconnects, its messages are *returned*: they go back to their groups. To
+//! make this also work after a crash, a broker in single-node mode stores them in the dispatcher's
+//! state, which is committed together with a log position. After a crash, messages beyond this
+//! position are routed again anyway. A cluster does not store the unacknowledged messages, because
+//! its dispatcher state is one Kafka record, which is too small for them.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -33,7 +33,8 @@ struct Inner {
 }
 
 impl UnacknowledgedWithoutQueue {
-    /// Must be called before a member without a queue gets messages.
+    /// Must be called each time before a member without a queue gets messages, because
+    /// [`Self::encode`] forgets members that have none.
     pub(super) fn add_member(&self, incarnation: u64, outbox: &Arc<Outbox>) {
         self.0.lock().outboxes.entry(incarnation).or_insert_with(|| Arc::downgrade(outbox));
     }

@@ -51,8 +51,8 @@ impl Security {
                 return decide(false, "Topics that start with `$` are reserved for the broker.");
             }
         }
-        // Remove the `$share/{group}/` prefix of a shared subscription. A topic for publishing has
-        // no such prefix, because it is reserved.
+        // Remove the `$share/{group}/` prefix of a shared subscription. A topic for publishing with
+        // this prefix is reserved, and was denied above.
         let filter = TopicFilter::new(query.topic).map_err(invalid)?;
         let query = &AccessQuery { topic: filter.plain(), ..*query };
         let without_rules = |explanation: &str| match is_client_event(query.topic) {

@@ -113,6 +113,7 @@ impl LoginSource {
     fn both(username: &str, address: Option<IpAddr>) -> [LoginSource; 2] {
         // No account has a longer name. Count all such names as one, so that they use no memory.
         let username = if username.len() > limits::RULE_BYTES { "" } else { username };
+        // All addresses of an IPv6 /64 network count as one.
         let source = address.map(limits::source_of);
         [LoginSource::AccountAndAddress(username.to_owned(), source), LoginSource::Address(source)]
     }

@@ -29,6 +29,7 @@ impl Security {
         let Some(first) = data.and_then(ClientFirst::parse) else {
             return Err(self.reject_scram(attempt, "SCRAM: invalid first message"));
         };
+        // The SCRAM user name can differ from the one in CONNECT, which was checked above.
         if self.is_blocked(attempt.client_id, Some(&first.username), attempt.peer.address) {
             return Err(AuthError::new(ReasonCode::Banned, "the client is blocked"));
         }

@@ -32,7 +32,8 @@ const NICENESS: i32 = 5;
 pub struct Busy;
 
 type Job = Box<dyn FnOnce() + Send>;
-/// The client's IP address. All clients without one count as a single source.
+/// The client's IP address. All addresses of an IPv6 /64 network count as a single source, and so
+/// do all clients without an address.
 type JobSource = Option<IpAddr>;
 
 pub(super) struct HashingPool {

@@ -255,8 +255,8 @@ impl Grant {
         self.revoked.store(true, Ordering::Release);
     }
 
-    /// Whether the connection has to end, because its credential was deleted or changed, or its
-    /// authentication has expired.
+    /// Whether the connection has to end, because its authentication has expired or its grant was
+    /// revoked, for example after its credential was deleted or got a new password.
     pub fn has_ended(&self, now_ms: u64) -> bool {
         let has_expired = self.expires_at_ms != 0 && self.expires_at_ms <= now_ms;
         self.revoked.load(Ordering::Acquire) || has_expired

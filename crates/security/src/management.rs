@@ -1,5 +1,6 @@
 //! Administrative operations on credentials, blocked clients and administrator accounts. When a
-//! change is reported as complete, it is stored durably and applies to existing connections.
+//! change is reported as complete, it is stored durably and applies to existing connections. The
+//! exception is the list of unauthorized clients, which is only kept in memory.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -229,8 +230,8 @@ impl Security {
         Ok(())
     }
 
-    /// Changes the password of an `MQTT_BASIC` credential. The caller must know the current
-    /// password.
+    /// Changes the password of an `MQTT_BASIC` credential. If it already has a password, `current`
+    /// must match it.
     pub async fn change_credential_password(
         &self,
         source: Option<IpAddr>,

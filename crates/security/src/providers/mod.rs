@@ -59,8 +59,8 @@ pub(super) enum AuthOutcome {
     Failure(String),
     /// The provider does not handle this client. The next provider is tried.
     Skipped(String),
-    /// Like `Skipped`, because a service that the provider needs is unavailable. If no other
-    /// provider accepts the client, it is told to try again later.
+    /// A service that the provider needs is unavailable. The next provider is tried. If none
+    /// accepts or rejects the client, the client is told to try again later.
     Unavailable(String),
 }
 

@@ -1,5 +1,5 @@
 //! Authenticates clients with an external HTTP service. A slow or unavailable service delays only
-//! the clients that it authenticates, and only for a limited time.
+//! the clients that reach this provider, and only for a limited time.
 
 mod request;
 
@@ -58,7 +58,7 @@ struct HttpConfig {
     content_type: String,
     /// Maximum number of simultaneous requests. Others wait.
     max_parallel: usize,
-    /// How long a response is cached for the same client with the same credentials.
+    /// How long a success or a rejection is cached for the same client with the same credentials.
     cache_ttl: Duration,
 }
 
@@ -230,7 +230,7 @@ impl HttpAuthenticator {
         let waiting_client = self.enqueue(attempt.peer.address).ok_or(Busy)?;
         let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);
         let permit = timeout(max_wait, self.permits.acquire()).await;
-        // The semaphore is never closed.
+        // The semaphore is never closed, so only the timeout can fail.
         let Ok(Ok(_permit)) = permit else { return Err(Busy) };
         let Ok(probe_permit) = self.pass_circuit_breaker() else {
             return Ok(AuthOutcome::Unavailable("the service is unavailable".into()));
@@ -262,8 +262,8 @@ impl HttpAuthenticator {
             // failure, any client could open the circuit breaker.
             return Err("the URL is too long or invalid".into());
         }
-        // A closed connection or an invalid response does not count either: a client can cause them
-        // with values that the service cannot handle.
+        // A closed connection or an invalid response counts as a sign that the service is up,
+        // because a client can cause either with values that the service cannot handle.
         let is_down = matches!(result, Err(RequestError::Connect(_) | RequestError::Timeout(_)));
         let result = result.map_err(|error| error.to_string());
         if let Err(error) = &result
@@ -305,6 +305,7 @@ impl HttpAuthenticator {
         let from_address = waiting.by_address.get(&address).copied().unwrap_or(0);
         let is_full = waiting.total >= limits::SERVICE_QUEUE;
         // One address may fill only half of the queue, so that it cannot lock out all others.
+        // Clients without an address are local, and may fill all of it.
         if is_full || (address.is_some() && from_address >= limits::SERVICE_QUEUE / 2) {
             return None;
         }

@@ -174,7 +174,8 @@ impl KeySet {
         }
     }
 
-    /// Replaces the keys. After a failure, the previous keys remain, unless the set is empty.
+    /// Replaces the keys. After a failure, the previous keys remain, unless the server has sent an
+    /// empty set.
     async fn load(&self) -> Result<(), String> {
         let response = self
             .client

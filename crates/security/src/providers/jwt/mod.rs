@@ -253,7 +253,7 @@ impl TokenVerifier {
             return Err("JWT: issued for another user name".into());
         }
         let expires_at_s = claims.get("exp").and_then(Value::as_f64);
-        // At least 1, because a connection stores 0 for "never expires".
+        // At least 1, because a `Grant` stores 0 for "never expires".
         let expires_at_ms = expires_at_s.map(|seconds| (seconds * 1000.0).max(1.0) as u64);
         if expires_at_ms.is_some_and(|end_ms| end_ms <= clock::wall_ms()) {
             // The library only compares whole seconds.
@@ -426,7 +426,8 @@ mod tests {
         }
     }
 
-    /// Any client could take over a session without an owner.
+    /// If a subject that is not a string were ignored, the session would have no owner, and any
+    /// client could take it over.
     #[test]
     fn a_subject_becomes_the_owner_or_is_rejected() {
         let verifier = verifier(JwtConfig::default());
