@@ -206,6 +206,18 @@ mod tests {
         }
     }
 
+    /// A user that was imported into EMQX can have a salt although salting is disabled.
+    #[test]
+    fn a_disabled_emqx_salt_is_ignored() {
+        let digest = "1ec1c26b50d5d3c58d9583181af8076655fe00756bf7285940ba3670f99fcba0";
+        for salt in ["", "unused"] {
+            let text = format!("$emqx-sha256$disable${salt}${digest}");
+            let hash = OtherHash::parse(&text).expect("the format is known");
+            assert!(hash.matches(b"s3cret"), "{text}");
+            assert!(!hash.matches(b"s3cre"), "{text}");
+        }
+    }
+
     #[test]
     fn invalid_and_expensive_hashes_are_refused() {
         let argon2 = "$argon2id$v=19$m=64,t=1,p=1$c2FsdHNhbHQ$aGFzaA";
