@@ -11,7 +11,7 @@
 //!
 //! Mosquitto encodes salt and hash in Base64. EMQX stores the salt as it is, and the hash in
 //! hexadecimal. `POSITION` says where EMQX adds the salt to the password: `prefix`, `suffix` or
-//! `disable` (no salt).
+//! `disable` (the salt is ignored).
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -56,6 +56,7 @@ impl OtherHash {
         let sha512 = ScramHash::Sha512;
         let digest = |function, position, salt, hash| {
             let salt_is_first = position == "prefix";
+            let salt = if position == "disable" { "" } else { salt };
             Some(Self::Digest {
                 function,
                 salt_is_first,
