@@ -147,8 +147,8 @@ const PRIVATE_OBJECTS: [&str; 3] = [
 ];
 const PUBLIC_HEADERS: [&str; 3] = ["accept", "content-type", "user-agent"];
 
-/// Hides every setting that could contain a secret, for users with read-only access. This includes
-/// the URL and the request body, because some services expect secrets there.
+/// Hides more settings in addition to [`hide_secrets`], for users with read-only access. They
+/// include the URL's path and the request body, because some services expect secrets there.
 pub fn hide_private_settings(configuration: &mut Value) {
     for path in PRIVATE_OBJECTS {
         if let Some(Value::Object(settings)) = configuration.pointer_mut(path) {
@@ -174,8 +174,8 @@ fn redact_url(url: &str) -> String {
 }
 
 /// Secrets that are `null` or missing in the new configuration keep their previous values. This
-/// fails if the destination has changed: otherwise, an administrator could read a secret by sending
-/// it to their own server.
+/// fails if such a secret would go to a new destination: otherwise, an administrator could read it
+/// by sending it to their own server.
 pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), Vec<FieldError>> {
     // This URL is hidden like a secret, so it is `null` unless it was entered again.
     let new_token_url = configuration.pointer(TOKEN_URL).filter(|url| !url.is_null());

@@ -123,7 +123,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl FileWriter {
-    /// Stores the lines durably. Returns the path of the file if it is a new one.
+    /// Stores the lines durably. If this creates a file, returns its path.
     fn append(&mut self, lines: &[u8]) -> io::Result<Option<PathBuf>> {
         let new_bytes = lines.len() as u64;
         // Writing to a deleted file would succeed, and the messages would be lost.

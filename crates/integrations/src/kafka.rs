@@ -74,7 +74,7 @@ struct Results {
     outcomes: Vec<Option<Outcome>>,
     /// The first temporary error.
     error: Option<KafkaError>,
-    /// Whether Kafka has refused a batch as too large that may have had several messages.
+    /// Whether a Kafka batch was refused as too large, and may have contained several messages.
     needs_smaller_batches: bool,
     missing_reports: usize,
     /// Notified when the last report arrives.
@@ -294,11 +294,11 @@ impl KafkaTarget {
                 reports.add(index, Err(error));
             }
         }
-        // This cannot fail, because the reports own the sender.
+        // This cannot fail, because `reports` keeps the channel's sender alive.
         finished.await.ok();
         let mut results = reports.results.lock();
         if results.needs_smaller_batches {
-            // Take large steps, because each one costs a retry.
+            // Shrink the batches to a quarter at once, because each step costs a retry.
             self.batch_bytes.fetch_min(batch_bytes / 4, Ordering::Relaxed);
         }
         (std::mem::take(&mut results.outcomes), results.error.take())

@@ -12,11 +12,11 @@ use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties};
 /// `INCARNATION-SEQ-TIME`, for example `7-123456-1766264158123`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MessageId {
-    /// The incarnation of the integration's session.
+    /// Distinguishes the integration's session, and thus its queue, from earlier ones.
     pub incarnation: u64,
     pub seq: u64,
-    /// The receive time that is stored with the message. A restore or a power failure can remove
-    /// the end of the queue, so two messages can have the same sequence number.
+    /// When Sluice received the message. It distinguishes messages with the same sequence number:
+    /// if a restore or a power failure removes the end of the queue, its numbers are used again.
     pub received_ms: u64,
 }
 

@@ -79,7 +79,8 @@ pub const DEFAULT_DELAYED_MESSAGES: usize = 10_000;
 pub const DEFAULT_DELAYED_BYTES: usize = 16 * KB * KB;
 /// Memory for delayed messages in excess of the high-water marks, summed over all sessions.
 pub const DEFAULT_DELAYED_TOTAL_BYTES: usize = 256 * KB * KB;
-/// Packets that a client may send before its CONNACK. With more, it is refused (MET-3).
+/// Packets that may follow a CONNECT in the same read, without waiting for CONNACK. With more, the
+/// client is refused (MET-3).
 pub const DEFAULT_PRE_CONNECT_PACKETS: usize = 1000;
 /// The broker's Receive Maximum (RM-1). If a client exceeds it, it gets DISCONNECT 0x93.
 pub const DEFAULT_RECEIVE_MAXIMUM: usize = 1000;
@@ -168,7 +169,7 @@ pub const UPGRADE_HEADERS: usize = 64;
 /// A WebSocket frame from a client gets close code 1009 if it exceeds both this size and the
 /// maximum packet size. Frames are not buffered, so this is not a memory limit.
 pub const WS_FRAME_BYTES: usize = 1024 * KB;
-/// Size of a WebSocket frame that the broker sends.
+/// Payload of a WebSocket frame that the broker sends. More data is split into several frames.
 pub const WS_FRAME_OUT_BYTES: usize = 64 * KB;
 /// Open files that are reserved for storage, HTTP, and connections to other services. If the
 /// process's limit on open files is too low for these and `listener.max_connections`, that setting
@@ -219,8 +220,8 @@ pub const EXPRESSION_NESTING: u32 = 32;
 /// Password checks, signature checks and other CPU-intensive jobs that wait for a thread. Above
 /// this, the newest job from the address with the most waiting jobs is refused with 0x89 (v3: 3).
 pub const HASHING_QUEUE: usize = 4096;
-/// Timeout for each wait during authentication. If no hashing thread or permit for the HTTP
-/// authentication service is available in time, the client is refused with 0x89 (v3: 3).
+/// Timeout for each wait during authentication. A client is refused with 0x89 (v3: 3) if it waits
+/// longer for its password check, or for its turn to call the HTTP authentication service.
 pub const AUTHENTICATION_MS: u64 = 10_000;
 /// Clients that wait for the HTTP authentication service; at most half of them from one address.
 /// Further ones are refused with 0x89 (v3: 3).
@@ -235,9 +236,10 @@ pub const SERVICE_PAUSE_MS: u64 = 1000;
 pub const JWKS_KEYS: usize = 64;
 /// Shortest interval between two requests for a JSON Web Key Set.
 pub const JWKS_REFRESH_MIN_MS: u64 = 5000;
-/// Cached results of password checks. When the cache is full, it is cleared.
+/// Entries in the cache of successful password checks, and in the cache of responses from the HTTP
+/// authentication service. A full cache is cleared.
 pub const PASSWORD_CACHE_ENTRIES: usize = 10_000;
-/// How long the result of a password check is cached, as in TBMQ.
+/// How long a successful password check is cached, as in TBMQ.
 pub const PASSWORD_CACHE_MS: u64 = 60_000;
 /// Length of a password. A longer one is treated as wrong.
 pub const PASSWORD_BYTES: usize = 4096;
@@ -274,15 +276,15 @@ pub const UNAUTHORIZED_MS: u64 = 3 * 24 * 3600 * 1000;
 
 /// Accounts of administrators and viewers. Further ones are refused.
 pub const ACCOUNTS: usize = 1000;
-/// Failed logins to one account from one address in [`LOGIN_WINDOW_MS`]. With more, logins get
-/// status 429 until the window ends.
+/// Failed logins to one account from one address in [`LOGIN_WINDOW_MS`]. After that many, logins
+/// get status 429 until the window ends.
 pub const LOGIN_FAILURES: u32 = 10;
 /// Failed logins to all accounts from one address. Enforced like [`LOGIN_FAILURES`].
 pub const LOGIN_FAILURES_PER_ADDRESS: u32 = 50;
 /// See [`LOGIN_FAILURES`].
 pub const LOGIN_WINDOW_MS: u64 = 60_000;
-/// Addresses whose failed logins are counted. Above this, expired entries are removed, or all of
-/// them if none has expired.
+/// Counters of failed logins: one per address, and one per pair of account and address. Above this,
+/// expired counters are removed, or all of them if that is not enough.
 pub const LOGIN_SOURCES: usize = 10_000;
 /// Entries in one page of a REST list. A request for more gets status 400.
 pub const PAGE_ENTRIES: usize = 1000;

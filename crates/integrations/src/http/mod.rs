@@ -34,7 +34,7 @@ const MAX_IDLE_CONNECTIONS: usize = 64;
 pub(crate) struct HttpTarget {
     client: HttpClient,
     method: Method,
-    /// Scheme and host.
+    /// Scheme, host and port.
     server: String,
     path: Template,
     headers: Vec<(HeaderName, Template)>,
@@ -255,7 +255,7 @@ impl HttpTarget {
             // Bad Request, Conflict, Content Too Large, URI Too Long, Unsupported Media Type,
             // Unprocessable Content, Request Header Fields Too Large.
             400 | 409 | 413 | 414 | 415 | 422 | 431 => true,
-            // Not Found, Gone: the message is at fault only if the path depends on it.
+            // Not Found, Gone: the message is at fault only if the URL depends on it.
             404 | 410 => self.path.has_expressions(),
             _ => false,
         }

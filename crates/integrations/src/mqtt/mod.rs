@@ -43,7 +43,7 @@ pub(crate) struct MqttTarget {
     format: Format,
     receiver: Option<Receiver>,
     /// One connection for all batches. It is taken out of the `Option` while a batch is sent, so
-    /// that cancelling the call drops it, which closes the connection.
+    /// that a cancelled delivery closes it instead of leaving it in an unknown state.
     session: Arc<Mutex<Option<BridgeSession>>>,
     keep_alive_started: Once,
 }
@@ -169,7 +169,7 @@ impl MqttTarget {
         if !matches!(last_error, Some(BridgeError::ClosedByMessage(_))) {
             return (outcomes, last_error);
         }
-        // Send the unconfirmed messages one at a time, to find the cause.
+        // Send the unconfirmed messages one at a time, to find those that cause the DISCONNECT.
         for (message, outcome) in messages.iter().zip(&mut outcomes) {
             if outcome.is_some() || is_stopped() {
                 continue;

@@ -139,8 +139,9 @@ impl Receiver {
                 acks.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
             }
             *saved_ids = unreleased;
-            // Acknowledge even after an error. Otherwise, the same messages would use up the
-            // throughput quota on every connection, and the later ones would never be stored.
+            // Acknowledge even after an error. Otherwise, the other broker would repeat the stored
+            // messages on every connection. They would use up Sluice's throughput quota each time,
+            // so the later ones would never be stored.
             let written = session.write(&acks).await;
             result.and(written)?;
             session.read_or_ping().await?;
@@ -211,9 +212,9 @@ impl Receiver {
         Ok(PendingAck { storing, ack })
     }
 
-    /// Converts a PUBLISH into a message for the inbox. Returns `None` for messages that have
-    /// already crossed this bridge, and for those that match only stale subscriptions, which the
-    /// other broker has kept from an earlier configuration.
+    /// Converts a PUBLISH into a message for the inbox. Returns `None` if the message has already
+    /// crossed this bridge, has no valid local topic, or matches only stale subscriptions, which
+    /// the other broker has kept from an earlier configuration.
     fn message(&self, publish: &Publish<'_>, broker: &RemoteBroker) -> Option<ReceivedMessage> {
         let client_id = broker.connect.client_id.as_str();
         let origin_marker = ForwardedProperty::User(ORIGIN, &broker.origin_id);

@@ -332,8 +332,8 @@ impl BridgeSession {
         with_timeout(self.read_next()).await?
     }
 
-    /// Waits for data, and sends a PINGREQ when it is due. Incoming data does not postpone it,
-    /// because only packets from the client reset the Keep Alive timer (MQTT-3.1.2-20).
+    /// Waits for data, and sends a PINGREQ when one is due. Incoming data does not postpone the
+    /// PINGREQ, because only packets from the client reset the Keep Alive timer (MQTT-3.1.2-20).
     pub(super) async fn read_or_ping(&mut self) -> Result<(), BridgeError> {
         let due = self.last_write + self.ping_interval;
         if Instant::now() < due

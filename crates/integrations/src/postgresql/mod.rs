@@ -204,7 +204,8 @@ impl PostgresqlTarget {
     }
 
     /// Arrays and types such as `tsvector` and `ltree` report invalid values with codes that also
-    /// have other causes. The values are at fault if converting them is enough to cause the error.
+    /// have other causes. The values are at fault if converting them is enough to cause the error,
+    /// while converting zero rows succeeds.
     async fn is_conversion_error(&self, error: &tokio_postgres::Error, rows: &str) -> bool {
         let codes =
             [SqlState::SYNTAX_ERROR, SqlState::PROGRAM_LIMIT_EXCEEDED, SqlState::INTERNAL_ERROR];
@@ -217,7 +218,7 @@ impl PostgresqlTarget {
     }
 }
 
-/// Rows that already exist are skipped, because messages can be sent twice.
+/// Rows that violate a unique constraint are skipped, because messages can be sent twice.
 fn insert_statement<'a>(table: &str, columns: impl Iterator<Item = &'a str>) -> String {
     let rows = converted_rows(table);
     let table = quote_table(table);

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::{BucketState, PROBE_INTERVAL, Quota, RESPONSE_TIMEOUT};
 
 impl Quota {
-    /// Draws and returns tokens until the task is aborted.
+    /// Draws tokens from the bucket and gives unused ones back, until the task is aborted.
     pub async fn run(&self) {
         let period = self.settings.lease_return;
         let mut next_return = period.map(|period| Instant::now() + period);
@@ -109,8 +109,8 @@ impl Quota {
         }
     }
 
-    /// Returns unused tokens (QUO-7). A node that has drawn since the last return keeps them if
-    /// they amount to half a block or less.
+    /// Gives unused tokens back to the bucket (QUO-7). A node that has drawn since the previous
+    /// call keeps them if they amount to half a block or less.
     async fn return_unused(&self, has_drawn: bool) {
         if self.is_unavailable() {
             return;

@@ -1,10 +1,10 @@
 //! The tokens that a node has leased. One atomic value holds the token count and its minimum since
-//! the last return of unused tokens.
+//! the last call of [`Lease::take_unused`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The token count, and the lowest count since tokens were last returned to the bucket. The lowest
-/// count is the number of tokens that were never needed, and can therefore be returned (QUO-7).
+/// The token count in the upper 32 bits, and the lowest count in the lower 32 bits. The lowest
+/// count is the number of tokens that were not needed, and can go back to the bucket (QUO-7).
 #[derive(Debug, Default)]
 pub(super) struct Lease(AtomicU64);
 

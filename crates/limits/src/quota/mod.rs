@@ -58,7 +58,7 @@ pub enum Purpose {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaSettings {
     pub purpose: Purpose,
-    /// Tokens per draw (QUO-6).
+    /// The number of tokens up to which a draw normally fills the lease (QUO-6).
     pub block: u64,
     /// The pause after a draw that found the bucket empty: the time that the bucket needs to refill
     /// one block, but at least `MIN_BACK_OFF` and at most `MAX_BACK_OFF`.
@@ -112,7 +112,7 @@ pub enum Attempt {
 }
 
 /// Tokens that were taken in advance for the copies of messages that are sent to subscribers.
-/// [`Quota::release`] returns the unused ones.
+/// [`Quota::release`] puts the unused ones back into the lease.
 #[derive(Debug)]
 #[must_use]
 pub struct TokenReservation {
@@ -141,8 +141,7 @@ impl TokenReservation {
     }
 }
 
-/// What this node knows about the bucket from its recent draws. Only needed when the lease is used
-/// up.
+/// What this node knows about the bucket from its recent draws.
 #[derive(Debug, Default)]
 struct BucketState {
     /// The last draw found the bucket empty: do not draw again before this time.
@@ -239,9 +238,9 @@ impl Quota {
         }
     }
 
-    /// Takes `n` tokens without waiting, for messages that cannot wait. If the lease has too few
-    /// and the bucket is in Redis, the message is admitted, and its tokens are deducted from the
-    /// next draw. Returns `None` if the message is refused.
+    /// Takes `n` tokens, for messages that cannot wait. Where [`Self::take`] would wait for a
+    /// bucket in Redis, this admits the message, and deducts its tokens from the next draw. Returns
+    /// `None` if the message is refused.
     pub fn take_now(&self, n: u64) -> Option<Charge> {
         match self.attempt(n) {
             Attempt::Admitted(charge) => Some(charge),
@@ -280,12 +279,12 @@ impl Quota {
         Charge(0)
     }
 
-    /// Returns the tokens of a message that was not stored.
+    /// Puts the tokens of a message that was not stored back into the lease.
     pub fn give_back(&self, charge: Charge) {
         self.lease.add(charge.0);
     }
 
-    /// Returns the unused tokens of a reservation.
+    /// Puts the unused tokens of a reservation back into the lease.
     pub fn release(&self, reservation: TokenReservation) {
         self.lease.add(reservation.leased);
     }
