@@ -91,6 +91,7 @@ impl Client {
     ) -> Result<(), CtlError> {
         let body = json!({ "username": username, "password": password });
         self.fetch_tokens(LOGIN_PATH, &body)?;
+        // With a refresh token, `request` would renew the login and store it.
         self.context.refresh_token.clear();
         Ok(())
     }

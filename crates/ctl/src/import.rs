@@ -23,7 +23,7 @@ const MAX_SHOWN_ERRORS: usize = 100;
 const FIRST_DATA_LINE: usize = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ImportPhase {
+enum ImportPass {
     Check,
     Import,
 }
@@ -47,7 +47,7 @@ pub(crate) fn import_credentials(
     let last_line = parts.last().map_or(0, |part| part.first_line + part.lines.len() - 1);
     let mut errors: Vec<String> = Vec::new();
     for part in &parts {
-        errors.extend(errors_of(&send(client, part, &mapping, ImportPhase::Check)?));
+        errors.extend(errors_of(&send(client, part, &mapping, ImportPass::Check)?));
     }
     if !errors.is_empty() {
         let count = errors.len();
@@ -67,7 +67,7 @@ pub(crate) fn import_credentials(
                  continue, add --from-line {first_line}"
             ))
         };
-        let result = send(client, part, &mapping, ImportPhase::Import)
+        let result = send(client, part, &mapping, ImportPass::Import)
             .map_err(|e| interrupted(&e.to_string()))?;
         let errors = errors_of(&result);
         if !errors.is_empty() {
@@ -142,13 +142,13 @@ fn send(
     client: &mut Client,
     part: &FilePart<'_>,
     mapping: &Value,
-    pass: ImportPhase,
+    pass: ImportPass,
 ) -> Result<Value, CtlError> {
     let body = json!({
         "file": part.lines.join("\n"),
         "mapping": mapping,
         "firstLine": part.first_line,
-        "checkOnly": pass == ImportPhase::Check,
+        "checkOnly": pass == ImportPass::Check,
     });
     client.post(PATH, &body)
 }

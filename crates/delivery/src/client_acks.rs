@@ -157,7 +157,8 @@ impl Outbox {
             (AckKind::Pubrec, Some(Stage::Pubcomp)) if !is_rejected => {
                 send_pubrel(state, ack.id, ReasonCode::Success);
             }
-            // After a PUBREL, the client would take the repeated PUBLISH for a new message.
+            // This PUBREC answers an earlier connection's PUBLISH, which may still be sent again.
+            // Ignore it: after a PUBREL, the client would take that PUBLISH for a new message.
             (AckKind::Pubrec, None)
                 if state.queue.as_deref().is_some_and(|queue| queue.may_resend(ack.id)) => {}
             // Answer an unknown PUBREC, so that the client can end the exchange.

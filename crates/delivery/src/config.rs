@@ -32,6 +32,6 @@ pub struct DeliveryConfig {
     pub topic_alias_max: u16,
     /// Topics shorter than this get no alias.
     pub topic_alias_min_bytes: usize,
-    /// Rate limit for QoS 0 messages per subscriber (OUT-5).
+    /// Rate limit per subscriber for messages that were published at QoS 0 (OUT-5).
     pub outgoing_rate: Option<RateWindows>,
 }

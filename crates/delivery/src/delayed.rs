@@ -28,7 +28,8 @@ impl DelayedMemory {
         Self { max, used: Arc::default() }
     }
 
-    /// Returns `None` if the memory is used up. The last reservation may exceed the maximum.
+    /// Returns `None` if the memory is used up, unless `bytes` is 0. The last reservation may
+    /// exceed the maximum.
     fn reserve(&self, bytes: usize) -> Option<ReservedMemory> {
         if bytes > 0 {
             let add = |used| (used < self.max).then_some(used + bytes);

@@ -96,7 +96,8 @@ impl OutBuffer {
     }
 
     /// Puts the buffer into this thread's pool for reuse. An idle connection thus holds no buffer,
-    /// and a busy one does not have to allocate one.
+    /// and a busy one does not have to allocate one. The buffer is freed instead if the pool is
+    /// full, or if its last chunk is a shared payload or has grown too large.
     pub(super) fn recycle(mut self: Box<Self>) {
         debug_assert!(self.is_empty(), "everything was written");
         self.chunks.truncate(1);

@@ -130,7 +130,7 @@ impl Outbox {
     }
 
     /// Attaches a socket that the outbox can write to without a writer task. The outbox starts such
-    /// a task when the socket is full.
+    /// a task when it needs one, for example because the socket is full.
     pub fn attach_socket(&self, socket: Arc<dyn Socket>, owner: Weak<dyn Owner>) {
         let mut state = self.state.lock();
         state.socket = Some(DirectSocket { socket, owner });
@@ -209,8 +209,8 @@ impl Outbox {
         }
     }
 
-    /// Sends, delays or drops copies that are not stored in a queue. Returns the indices of the
-    /// copies that must go back to their shared groups instead; usually there are none.
+    /// Sends, delays or drops copies that are not stored in a queue. Returns the positions in
+    /// `copies` of those that must go back to their shared groups instead; usually there are none.
     pub fn offer<'a>(
         &self,
         copies: impl Iterator<Item = Outgoing<'a>>,
@@ -269,7 +269,8 @@ impl Outbox {
     }
 
     /// Sends a control packet. If it is larger than the client's Maximum Packet Size, its Reason
-    /// String and User Properties are left out (MQTT-3.2.2-19, PRP-3).
+    /// String and User Properties are left out (MQTT-3.2.2-19, PRP-3). If it is still too large,
+    /// the outbox is closed.
     pub fn control(&self, packet: &Packet<'_>) {
         let mut state = self.state.lock();
         if state.closing {

@@ -48,7 +48,7 @@ pub(super) struct QueueCursor {
     pub pause: Pause,
     pub ack_timer: AckTimer,
     /// The queue must be read even without packet IDs: at first to find its first message, and
-    /// later to replace a reservation that was skipped.
+    /// later to trigger a new reservation if the last one does not cover the next message.
     must_read: bool,
 }
 
@@ -116,6 +116,7 @@ impl QueueCursor {
     /// Whether `id` belongs to a message that an earlier connection may have sent, and that this
     /// connection has not reached yet.
     pub(super) fn may_resend(&self, id: PacketId) -> bool {
+        // `steps` is the distance from a range's first ID to `id`. IDs wrap around.
         let ids = u64::from(u16::MAX);
         self.id_ranges.iter().any(|range| {
             let steps = (ids + u64::from(id.get()) - u64::from(range.first_id.get())) % ids;

@@ -62,7 +62,7 @@ impl Outbox {
         self.store_reservation(reservation);
     }
 
-    /// Encodes the queue's newest message, number `seq`, as a PUBLISH. The caller then writes it to
+    /// Encodes a newly queued message, number `seq`, as a PUBLISH. The caller then writes it to
     /// the socket. If the message cannot be sent yet, the writer task sends it later.
     fn send_if_possible(&self, state: &mut WriteState, seq: u64, entry: &QueueEntry) {
         let client_is_ready = state.can_send_queued();
@@ -134,7 +134,7 @@ impl Outbox {
         if state.can_send_delayed() {
             state.send_delayed(&self.config);
             state.update_metrics();
-            // If all were dropped, no write follows that would wake a retained replay.
+            // If all delayed messages were dropped, no write follows to wake a retained replay.
             if state.has_capacity() && std::mem::take(&mut state.has_waiters) {
                 self.changed.notify_waiters();
             }

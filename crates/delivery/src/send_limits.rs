@@ -11,7 +11,7 @@ use super::Outgoing;
 /// The limits for a batch of copies to one subscriber.
 #[derive(Debug)]
 pub struct SendLimits<'a> {
-    /// The subscriber's rate limit for QoS 0 messages, if there is one.
+    /// The subscriber's rate limit for messages that were published at QoS 0, if there is one.
     pub subscriber: Option<(&'a RateTable, RateKey)>,
     /// Throughput tokens for the copies of all subscribers.
     pub tokens: &'a mut TokenReservation,

@@ -1,6 +1,6 @@
 //! Writes to the socket without a writer task. Most messages fit into the kernel's send buffer, so
-//! whoever adds them to the outbox can write them at once. The outbox starts a writer task only for
-//! the rest.
+//! whoever adds them to the outbox can write them at once. The outbox starts a writer task for the
+//! rest, and for other work such as reading the queue or closing the connection.
 
 use std::io::{self, IoSlice};
 use std::sync::{Arc, Weak};

@@ -445,8 +445,8 @@ impl WriteState {
         }
     }
 
-    /// Updates the gauges of in-flight and delayed messages. Call this once before releasing the
-    /// lock, rather than after each change.
+    /// Updates the metrics of sent, in-flight and delayed messages. Call this once before releasing
+    /// the lock, rather than after each change.
     pub(super) fn update_metrics(&mut self) {
         if !self.closing {
             let delayed = self.delayed_count();
@@ -454,7 +454,8 @@ impl WriteState {
         }
     }
 
-    /// Whether the next QoS 1 or 2 message could be sent now.
+    /// Whether there is buffer space and credit for a QoS 1 or 2 message, and no delayed message
+    /// has to be sent first.
     pub(super) fn has_capacity(&self) -> bool {
         self.watermark.is_writable() && self.credit.left() > 0 && self.delayed_count() == 0
     }

@@ -100,8 +100,9 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
     }
 }
 
-/// Waits for `write`, and keeps polling `reading` meanwhile. Otherwise, the page read would keep
-/// its disk permit, and a client with a full socket would block the page reads of others (INV-4).
+/// Waits for `write`, and keeps polling `reading` meanwhile. Embedded storage reads only a few
+/// pages from disk at a time, each with a semaphore permit. A read that is not polled would keep
+/// its permit, so a client with a full socket would block the page reads of others (INV-4).
 async fn read_during(
     mut write: impl Future<Output = io::Result<()>> + Unpin,
     reading: &mut Option<ReadPage>,

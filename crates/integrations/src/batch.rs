@@ -96,7 +96,8 @@ impl<'a, T> TargetBatch<'a, T> {
         Ok(())
     }
 
-    /// Like [`TargetBatch::report`], for targets that confirm each message.
+    /// Like [`TargetBatch::report`], for targets that confirm each message. `outcomes` has an entry
+    /// for each message of the part, `None` if it is unconfirmed. `error` is a temporary failure.
     pub(crate) fn report_each(
         &mut self,
         outcomes: Vec<Option<Outcome>>,
