@@ -140,4 +140,12 @@ mod tests {
         assert_eq!(output.time(&Value::Null), "");
         assert_eq!(printable("a\u{1b}[2Kb"), "a\\u{1b}[2Kb");
     }
+
+    /// The last second of the year 9999 is a common way to say that a block never expires.
+    #[test]
+    fn a_local_time_after_the_year_9999_is_left_empty() {
+        let utc_offset = UtcOffset::from_hms(1, 0, 0).expect("a valid offset");
+        let output = Output { json: false, utc_offset };
+        assert_eq!(output.time(&253_402_300_799_000_u64.into()), "");
+    }
 }
