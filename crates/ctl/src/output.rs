@@ -99,11 +99,13 @@ impl Output {
         Ok(())
     }
 
-    /// Formats milliseconds since 1970 as a local time. Returns an empty string for null.
+    /// Formats milliseconds since 1970 as a local time. Returns an empty string for null, and for
+    /// times after the year 9999.
     pub(crate) fn time(&self, ms: &Value) -> String {
         let format = format_description!("[year]-[month]-[day] [hour]:[minute]:[second]");
         let time = ms.as_i64().and_then(|ms| OffsetDateTime::from_unix_timestamp(ms / 1000).ok());
-        let time = time.and_then(|time| time.to_offset(self.utc_offset).format(&format).ok());
+        let time = time.and_then(|time| time.checked_to_offset(self.utc_offset));
+        let time = time.and_then(|time| time.format(&format).ok());
         time.unwrap_or_default()
     }
 }
