@@ -190,6 +190,14 @@ mod tests {
     }
 
     #[test]
+    fn each_known_name_is_suggested_once() {
+        let configuration = json!({ "typo": 1 });
+        let reader = ConfigReader::new(&configuration, &["client.a", "fields", "client.b"]);
+        let errors = reader.finish().expect_err("the setting is unknown");
+        assert_eq!(errors[0].reason, "unknown setting, expected one of: client, fields");
+    }
+
+    #[test]
     fn a_dotted_name_is_reported() {
         let configuration = json!({ "client.number": 7 });
         let mut reader = ConfigReader::new(&configuration, &[]);
