@@ -1,5 +1,6 @@
 //! Reads settings from JSON, and collects all errors with the name of their field.
 
+use std::collections::HashSet;
 use std::ops::RangeInclusive;
 
 use serde_json::{Map, Value};
@@ -145,9 +146,8 @@ impl<'a> ConfigReader<'a> {
 
     fn known_names_in(&self, parent: &str) -> Vec<&'static str> {
         let name = |known: &&'static str| known.strip_prefix(parent)?.split('.').next();
-        let mut names: Vec<_> = self.known.iter().filter_map(name).collect();
-        names.dedup();
-        names
+        let mut seen = HashSet::new();
+        self.known.iter().filter_map(name).filter(|name| seen.insert(*name)).collect()
     }
 }
 
