@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use crate::{ImportError, read_text};
 
-/// Boolean settings. Mosquitto reads only the first word of their value, so a comment can follow
-/// it.
+/// The boolean settings that affect the import. Mosquitto reads only the first word of their value,
+/// so a comment can follow it.
 const BOOLEANS: [&str; 8] = [
     "allow_anonymous",
     "per_listener_settings",

@@ -50,7 +50,8 @@ const DUP_MASK: u8 = 0x0F;
 /// The first byte of a PUBLISH packet with QoS 0 and no flags.
 const PUBLISH_FIRST_BYTE: u8 = 0x30;
 
-/// Adds everything that has not expired at `now_s` to `import`, and all open QoS 2 deliveries.
+/// Adds the sessions and the retained messages to `import`. Leaves out queued QoS 0 messages, and
+/// everything that has expired at `now_s`, except for messages in an open QoS 2 delivery.
 pub(super) fn read(
     path: &Path,
     now_s: u64,
@@ -267,8 +268,8 @@ impl MosquittoDatabase {
         let retain_and_dup = fields.u8()?;
         let direction = fields.u8()?;
         let client_id = fields.text(client_id_len)?;
-        let received = matches!(state, state::RESEND_PUBREL | state::WAIT_FOR_PUBCOMP);
-        let is_sent = received
+        let has_pubrec = matches!(state, state::RESEND_PUBREL | state::WAIT_FOR_PUBCOMP);
+        let is_sent = has_pubrec
             || matches!(state, state::WAIT_FOR_PUBACK | state::WAIT_FOR_PUBREC)
             || retain_and_dup & DUP_MASK != 0;
         // An open QoS 2 delivery continues even if its message has expired. Otherwise, the client
@@ -297,7 +298,7 @@ impl MosquittoDatabase {
             subscription_id: subscription_ids.first().copied(),
             in_flight: packet_id
                 .filter(|_| is_sent)
-                .map(|packet_id| ImportedInFlight { packet_id, received }),
+                .map(|packet_id| ImportedInFlight { packet_id, received: has_pubrec }),
         });
         Ok(())
     }

@@ -251,7 +251,8 @@ impl MosquittoListener {
         }
     }
 
-    /// Returns why the listener would accept more clients in Sluice than it did in Mosquitto.
+    /// Returns why the listener would give clients more access in Sluice than it did in Mosquitto,
+    /// or `None` if it would not.
     fn unsupported_reason(&self) -> Option<String> {
         if let Some(key) = &self.restriction {
             Some(format!("Sluice has no {key}, so its clients would have more access"))
@@ -330,8 +331,9 @@ fn absolute(path: String) -> String {
     std::path::absolute(&path).map_or(path, |path| path.display().to_string())
 }
 
-/// Returns the listener whose password file and ACL file are imported: the first imported listener
-/// that has both files, else the first with a password file, else the first with an ACL file.
+/// Returns the listener whose password file and ACL file are imported for password logins. It must
+/// be imported, use [`Login::Password`], and have no plugin. The first such listener with both
+/// files is preferred, then the first with a password file, then the first with an ACL file.
 pub(super) fn source_of_users(listeners: &[MosquittoListener]) -> Option<&MosquittoListener> {
     listeners
         .iter()

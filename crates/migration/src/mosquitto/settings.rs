@@ -189,7 +189,7 @@ fn set_on_listener(listener: &mut MosquittoListener, setting: &ConfigLine, impor
 }
 
 /// Returns the lower of Mosquitto's packet and payload size limits. Sluice applies it to the whole
-/// packet.
+/// packet. In both settings, 0 means unlimited.
 fn max_packet(config: &MosquittoConfig) -> Option<&str> {
     let limits = ["max_packet_size", "message_size_limit"].map(|key| config.last(key));
     let limits = limits.into_iter().flatten().filter(|bytes| *bytes != "0");
@@ -197,7 +197,7 @@ fn max_packet(config: &MosquittoConfig) -> Option<&str> {
 }
 
 /// Translates `persistent_client_expiration`. Without it, Mosquitto keeps sessions forever, which
-/// Sluice does if both settings are 0.
+/// Sluice does if `max-expiry-interval` and `ttl` are both 0.
 fn set_expiry(config: &MosquittoConfig, import: &mut Import) {
     let seconds = config.last("persistent_client_expiration").map_or(0, parse_seconds).to_string();
     for key in ["max-expiry-interval", "ttl"] {
@@ -207,6 +207,7 @@ fn set_expiry(config: &MosquittoConfig, import: &mut Import) {
 
 /// Sets a queue limit that is large enough for every queue in `import`. A Mosquitto session can
 /// hold `max_queued_messages` plus `max_inflight_messages`, so the limit is at least their sum.
+/// Keeps Sluice's default if `max_queued_messages` is not set and all queues are short.
 pub(super) fn set_queue_limit(config: &MosquittoConfig, import: &mut Import) {
     let number = |key| config.last(key).and_then(|value| value.parse::<usize>().ok());
     let longest = import.sessions.iter().map(|session| session.queue.len()).max().unwrap_or(0);

@@ -47,7 +47,8 @@ impl Users {
         let only_passwords = self.logins.iter().all(|(_, login)| *login == Login::Password);
         let login = self.logins.iter().find(|(known, _)| *known == port).map(|(_, login)| *login);
         match login.or(only_passwords.then_some(Login::Password))? {
-            // Mosquitto 2.0.11 stores an anonymous session with the user name of an earlier one.
+            // The session may be anonymous despite its user name: Mosquitto 2.0.11 stores an
+            // anonymous session with the user name of an earlier session.
             Login::Password if self.allows_anonymous => None,
             Login::Password => self.names.contains(username).then(|| owner_of_user(username)),
             Login::CommonName => (!username.is_empty()).then(|| owner_of_certificate(username)),
@@ -76,7 +77,8 @@ impl Users {
         self.has_client_id_rules |= acl.as_ref().is_some_and(Acl::has_client_id_rules);
         import.other_credentials = certificates::credentials(acl.as_ref());
         import.settings.push(("security.mqtt.ssl.enabled".into(), "true".into()));
-        // Mosquitto ignores the user name and the password of a client with a certificate.
+        // Check certificates first, because Mosquitto ignores the user name and the password in
+        // CONNECT if it takes the name from the certificate.
         import.settings.push(("security.mqtt.auth-order".into(), "x509,basic,jwt,http".into()));
         Ok(())
     }

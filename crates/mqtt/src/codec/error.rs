@@ -21,7 +21,7 @@ pub struct DecodeError {
     /// The return code for a v3.x CONNACK. If it is `None`, v3.x has no matching code, and the
     /// connection is closed without a response.
     pub connack_v3: Option<u8>,
-    /// For log output: the violated rule, and its number in the specification.
+    /// For log output: the violated rule, usually with its number in the specification.
     pub detail: &'static str,
 }
 

@@ -237,8 +237,8 @@ pub fn peek_protocol_level(buf: &[u8]) -> Option<u8> {
     rest.get(body_start + 2 + name_len).map(|level| level & !BRIDGE_BIT)
 }
 
-/// Returns the size of a packet, and the topic if it is a PUBLISH. Each is `None` if `buf` does not
-/// contain all of it. Used to log packets that are too large.
+/// Returns the size of a packet if `buf` contains its fixed header, and the topic of a PUBLISH if
+/// `buf` contains the whole topic. Used to log packets that are too large.
 pub fn peek_size_and_topic(buf: &[u8]) -> (Option<usize>, Option<&str>) {
     let Some((&first, rest)) = buf.split_first() else { return (None, None) };
     let Some(last) = rest.iter().take(4).position(|byte| byte & 0x80 == 0) else {

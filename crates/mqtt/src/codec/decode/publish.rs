@@ -1,4 +1,5 @@
-//! PUBLISH (MQTT 5 section 3.3). All fields borrow from the frame, because this is the hot path.
+//! PUBLISH (MQTT 5 section 3.3). The topic and the payload borrow from the frame, because this is
+//! the hot path.
 
 use std::borrow::Cow;
 

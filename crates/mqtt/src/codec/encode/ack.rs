@@ -6,8 +6,8 @@ use crate::codec::writer::{put_packet, put_property_list, put_u16};
 use crate::codec::{Ack, AckKind, AckProperties, Suback, Unsuback};
 use crate::{PacketId, ProtocolVersion, ReasonCode};
 
-/// Appends an acknowledgement without properties. v3.x has no reason codes, so `reason` is left
-/// out.
+/// Appends an acknowledgement without properties. `reason` is ignored in v3.x, which has no reason
+/// codes.
 #[inline]
 pub fn encode_ack(
     kind: AckKind,

@@ -59,8 +59,8 @@ impl Diagnostics {
 /// Appends `packet` to `out`. If it fails, `out` is not changed.
 ///
 /// A CONNECT is encoded in the protocol version that it contains, regardless of `version`.
-/// Acknowledgements omit the reason code and the property length where MQTT 5 allows it. DISCONNECT
-/// and CONNACK always contain a property length, because some clients misread them otherwise.
+/// In MQTT 5, acknowledgements omit the reason code and the property length where that is allowed.
+/// DISCONNECT and CONNACK always contain both, because some clients misread them otherwise.
 pub fn encode(packet: &Packet<'_>, version: ProtocolVersion, out: &mut Vec<u8>) -> Result<()> {
     encode_with(packet, version, Diagnostics::All, out)
 }

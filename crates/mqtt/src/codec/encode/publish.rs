@@ -20,7 +20,7 @@ pub struct PublishHeader<'a> {
     pub retain: bool,
     /// Can be empty only in v5 with an alias.
     pub topic: &'a str,
-    /// Ignored at QoS 0. At QoS 1 and 2, `None` leaves space for an ID that is set later.
+    /// Ignored at QoS 0. At QoS 1 and 2, `None` is encoded as 0, which is not a valid ID.
     pub packet_id: Option<PacketId>,
     pub alias: Option<u16>,
     /// The remaining Message Expiry Interval.
@@ -68,7 +68,8 @@ impl<'a> PublishHeader<'a> {
 
     /// Appends the header. The caller appends `payload_len` bytes.
     ///
-    /// If it fails, `out` is not changed. For a packet from a decoder, it never fails.
+    /// If it fails, `out` is not changed. It never fails for a decoded packet that is encoded
+    /// unchanged, in the same version.
     #[inline]
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let topic_len = u16::try_from(self.topic.len()).map_err(|_| EncodeError::FieldTooLong)?;

@@ -10,26 +10,30 @@ use super::differential::check;
 use crate::codec::Packet;
 use crate::{ProtocolVersion, QoS};
 
+/// In `rmqtt-codec`, a maximum packet size of 0 means no limit.
+const NO_SIZE_LIMIT: u32 = 0;
+const CONNECT_FIRST_BYTE: u8 = 0x10;
+
 fn reencode_v3(frame: &[u8]) -> Result<Vec<u8>, String> {
-    let mut codec = v3::Codec::new(0);
+    let mut codec = v3::Codec::new(NO_SIZE_LIMIT);
     let (packet, _) = read(&mut codec, frame)?;
     let mut out = BytesMut::new();
     codec.encode(packet, &mut out).map_err(|error| format!("{error:?}"))?;
     // `rmqtt-codec` decodes level 3, but encodes level 4 after the protocol name of v3.1.
     let v31_name = out.windows(7).position(|window| window == b"MQIsdp\x04");
-    if let (0x10, Some(at)) = (frame[0], v31_name) {
+    if let (CONNECT_FIRST_BYTE, Some(at)) = (frame[0], v31_name) {
         out[at + 6] = 3;
     }
     Ok(out.to_vec())
 }
 
 fn reencode_v5(frame: &[u8]) -> Result<Vec<u8>, String> {
-    let mut codec = v5::Codec::new(0, 0);
-    let (packet, _) = read(&mut codec, frame)?;
+    let new_codec = || v5::Codec::new(NO_SIZE_LIMIT, NO_SIZE_LIMIT);
+    let (packet, _) = read(&mut new_codec(), frame)?;
     // Use a new codec: after decoding a CONNECT, the first one would apply its Request Problem
     // Information to everything that it encodes.
     let mut out = BytesMut::new();
-    v5::Codec::new(0, 0).encode(packet, &mut out).map_err(|error| format!("{error:?}"))?;
+    new_codec().encode(packet, &mut out).map_err(|error| format!("{error:?}"))?;
     Ok(out.to_vec())
 }
 

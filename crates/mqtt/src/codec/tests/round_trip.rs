@@ -112,6 +112,7 @@ proptest! {
         let packet = sample.packet();
         let Packet::Publish(publish) = &packet else { return Ok(()) };
         let header = PublishHeader::of(publish, version);
+        // The header must also be correct if the buffer is not empty.
         let mut frame = vec![0xAA; 3];
         header.encode(&mut frame).unwrap();
         frame.drain(..3);
