@@ -85,7 +85,7 @@ pub struct BenchArgs {
     /// For idle: create one subscription for each connection.
     #[arg(long)]
     pub subscribe: bool,
-    /// Prefix of topics and client IDs. A random tag is appended for each run.
+    /// Prefix of topics and client IDs. A tag that identifies the run is appended.
     #[arg(long, default_value = "bench")]
     pub topic_prefix: String,
     /// Print the results as JSON.

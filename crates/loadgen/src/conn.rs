@@ -56,6 +56,7 @@ pub(super) struct LoadConnection {
     pub(super) ended: bool,
     /// Whether the connection is in the event loop's queue of connections to process.
     pub(super) queued: bool,
+    /// When the client started to connect. With `churn` and `--rate`: when it was due to start.
     pub(super) opened_ns: u64,
     pub(super) last_write_ns: u64,
     /// A PINGREQ is sent after this time without a write. 0: never.

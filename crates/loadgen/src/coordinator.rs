@@ -71,7 +71,7 @@ fn run_phases(run: &RunState, processes: &mut [WatchedProcess]) -> Result<(f64, 
     let mut status = StatusLine::new(args.json);
     let connect_ns = wait_for_connections(run, &mut status)?;
     if args.pattern == Pattern::Idle {
-        // The broker may still be processing the last connections.
+        // Give the broker a second to process the last connections, except with `--warm 0`.
         thread::sleep(Duration::from_secs(args.warm.min(1)));
     }
     let start_ns = run.now_ns() + START_DELAY_NS;

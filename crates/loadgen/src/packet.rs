@@ -29,6 +29,7 @@ pub(super) struct Stamp {
     pub(super) run_tag: u32,
     pub(super) publisher: u32,
     pub(super) sequence: u64,
+    /// The send time. With `--rate`, this is the scheduled time, even if the message was late.
     pub(super) sent_ns: u64,
 }
 

@@ -18,9 +18,9 @@ pub(super) const SEND_GRACE_NS: u64 = 100_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum IdState {
     Free,
-    /// Waiting for PUBACK or PUBREC. Holds the time at which the PUBLISH was sent.
+    /// Waiting for PUBACK or PUBREC. Holds the message's [`Stamp::sent_ns`].
     Published(u64),
-    /// Waiting for PUBCOMP after sending PUBREL. Holds the time at which the PUBLISH was sent.
+    /// Waiting for PUBCOMP after sending PUBREL. Holds the message's [`Stamp::sent_ns`].
     Released(u64),
 }
 

@@ -59,7 +59,7 @@ counters! {
     ready,
     /// Connections that could not be established.
     failed,
-    /// Connections that the broker closed during the benchmark.
+    /// Clients that were `ready`, and then lost their connection or received an invalid packet.
     closed,
     /// Messages sent during the whole benchmark.
     sent,
@@ -82,7 +82,7 @@ counters! {
     duplicates,
     /// Messages that arrived after a later one of the same publisher.
     out_of_order,
-    /// Received messages that this benchmark did not publish.
+    /// Received messages that this benchmark did not publish, or that were for another subscriber.
     unrelated,
     /// Full TLS handshakes.
     tls_full,
@@ -111,7 +111,7 @@ pub(super) struct Latencies {
     pub(super) delivery: Histogram<u64>,
     /// From the send time until PUBACK or PUBCOMP, for messages sent during the measurement.
     pub(super) ack: Histogram<u64>,
-    /// From connecting to CONNACK.
+    /// From connecting to CONNACK or, with `--no-mqtt`, to the end of the handshakes.
     pub(super) connect: Histogram<u64>,
 }
 

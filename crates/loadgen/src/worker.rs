@@ -1,5 +1,6 @@
 //! A thread of the load generator: an event loop for its connections. In each turn (iteration) of
-//! the loop, a connection reads and writes at most once, so that the load is distributed evenly.
+//! the loop, a connection reads once and publishes one buffer of messages at most, so that the load
+//! is distributed evenly.
 
 use std::io;
 
@@ -21,7 +22,7 @@ const READ_BYTES: usize = 256 * 1024;
 /// Space in the read buffer for the topic of a PUBLISH, and for properties that the broker adds.
 const PACKET_OVERHEAD: usize = 128 * 1024;
 const KEEP_ALIVE_CHECK_INTERVAL_NS: u64 = 1_000_000_000;
-/// A silent client sends PINGREQ after 70% of its Keep Alive.
+/// A client sends PINGREQ at the first check after it has been silent for 70% of its Keep Alive.
 const PING_AFTER_NS_PER_KEEP_ALIVE_SEC: u64 = 700_000_000;
 
 /// Buffers and results that all connections of the thread share.
@@ -241,8 +242,7 @@ impl<'a> LoadWorker<'a> {
         }
     }
 
-    /// Reads and writes once. Returns whether the connection needs another turn without a new
-    /// event.
+    /// Gives a connection its turn. Returns whether it needs another turn without a new event.
     fn serve(&mut self, id: u32, now_ns: u64) -> bool {
         let result = self.read_and_write(id, now_ns);
         let conn = &self.conns[id as usize];
@@ -492,9 +492,9 @@ impl<'a> LoadWorker<'a> {
     fn disconnect_all(&mut self) {
         let now_ns = self.run.now_ns();
         for conn in &mut self.conns {
-            if conn.stage == ConnStage::Ready && conn.write(&packet::DISCONNECT, now_ns).is_err() {
-                // The error does not matter, because the connection is closed anyway.
-                conn.ended = true;
+            if conn.stage == ConnStage::Ready {
+                // An error does not matter, because the connection is closed anyway.
+                conn.write(&packet::DISCONNECT, now_ns).ok();
             }
             conn.close();
         }

@@ -74,8 +74,9 @@ impl TlsLayer {
         Ok(())
     }
 
-    /// Decrypts buffered bytes or, if they yield nothing, bytes from the socket until `out` is
-    /// full. Sets `drained` to whether this call emptied the socket's receive buffer.
+    /// Decrypts buffered bytes or, if they yield nothing, bytes from the socket until `out` is full
+    /// or no more have arrived. Sets `drained` to whether this call emptied the socket's receive
+    /// buffer.
     pub(super) fn read(
         &mut self,
         socket: &TcpStream,

@@ -21,7 +21,7 @@ pub(super) const CLOSE: [u8; 8] = [FIN | OPCODE_CLOSE, MASKED | 2, 0, 0, 0, 0, 0
 const MAX_RESPONSE_BYTES: usize = 16 * 1024;
 
 /// Returns the header of a binary frame with a payload of `length` bytes, and the size of that
-/// header.
+/// header. Its last four bytes are the masking key.
 pub(super) fn header(length: usize) -> ([u8; 14], usize) {
     let mut header = [0; 14];
     header[0] = FIN | OPCODE_BINARY;

@@ -12,7 +12,7 @@ use crate::{Import, ImportedMessage};
 
 const TABLE: &str = "emqx_retainer_message";
 
-/// Adds all retained messages that have not expired at `now_s`.
+/// Adds the retained messages, except for `$SYS` topics and messages that have expired at `now_s`.
 pub(super) fn read(archive: &Archive, now_s: u64, import: &mut Import) -> Result<(), String> {
     if !archive.tables.contains_key(TABLE) {
         import.notes.push(

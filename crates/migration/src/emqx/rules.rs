@@ -2,6 +2,9 @@
 //!
 //! In both brokers, the first matching rule wins. EMQX has rules for client IDs, user names and
 //! everybody, while each Sluice credential has its own list.
+//!
+//! EMQX checks a list of *sources* in order: the built-in database, the file, or external systems
+//! such as MySQL. If no source has a matching rule, the setting `no_match` decides.
 
 use std::collections::BTreeMap;
 

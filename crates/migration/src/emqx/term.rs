@@ -234,7 +234,7 @@ impl<'a> BinaryTermReader<'a> {
     }
 }
 
-/// Parses dot-terminated terms, as in a file for `file:consult/1`.
+/// Parses dot-terminated terms, as in a file for `file:consult/1`. Strings become binaries.
 pub(super) fn parse(text: &str) -> Result<Vec<Term>, String> {
     let mut parser = TextTermParser(text);
     let mut terms = Vec::new();

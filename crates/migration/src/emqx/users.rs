@@ -43,7 +43,7 @@ fn is_built_in(config: &Value) -> bool {
     config["backend"] == "built_in_database" && config["mechanism"] == "password_based"
 }
 
-/// Adds a credential for each user to `import`.
+/// Adds a credential for each user that Sluice can authenticate, and notes for the others.
 pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     for other in enabled_authenticators(archive).filter(|config| !is_built_in(config)) {
         let names = ["mechanism", "backend"].iter().filter_map(|key| other[key].as_str());
@@ -98,7 +98,7 @@ fn add_if_valid(credential: ImportedCredential, import: &mut Import) {
 
 impl PasswordSettings<'_> {
     /// Translates `{emqx_authn_mnesia, {Group, Name}, Hash, Salt, IsSuperuser}`. Fails with the
-    /// name of a user whose password Sluice cannot check.
+    /// user's name if Sluice does not support the hash, or if the group is not [`GLOBAL_GROUP`].
     fn credential(&self, row: &Term, rules: &Rules) -> Result<ImportedCredential, String> {
         let text = |at: usize| row.as_tuple().get(at).and_then(Term::as_text).unwrap_or_default();
         let user = row.as_tuple().get(1).map(Term::as_tuple).unwrap_or_default();

@@ -91,7 +91,7 @@ impl Acl {
         self.users.iter().map(|(name, _)| name.as_str())
     }
 
-    /// Whether any topic is denied to clients without a user name.
+    /// Whether the `topic` lines for clients without a user name allow less than all topics.
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
         let allows_all = |entry: &AclEntry| {
             entry.filter == "#" && entry.permission == Permission::Allow(Operation::All)
@@ -111,7 +111,7 @@ impl Acl {
     pub(super) fn rules_of(&self, username: &str) -> AuthRules {
         let user_entries = self.users.iter().find(|(name, _)| name == username);
         let user_entries = user_entries.map(|(_, entries)| &entries[..]).unwrap_or_default();
-        // In a rule, Sluice would read `${` in the user name as a placeholder.
+        // Skip the patterns if `%u` would insert `${`, which Sluice would read as a placeholder.
         let patterns = if username.contains("${") { &[] } else { &self.patterns[..] };
         Self::rules(user_entries, patterns, username)
     }
