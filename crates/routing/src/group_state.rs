@@ -22,11 +22,12 @@ pub struct GroupState {
     pub backlogs: Arc<GroupBacklogs>,
     pub(super) held: Mutex<HeldMessages>,
     pub(super) fences: Mutex<QueueFences>,
-    /// The recent routing decisions of the previous run, such as which member got a message. Held
-    /// until the dispatcher starts.
+    /// The recent routing decisions of the previous run, such as which member got a message. Kept
+    /// here until the dispatcher starts.
     pub(super) stored_decisions: Mutex<StoredDecisions>,
     pub(super) move_appends: MoveAppends,
-    /// Read-locked from planning a move until the moved messages are in their new queues.
+    /// Read-locked from planning a move until the moved messages are in their new queues. Taking
+    /// the write lock waits for all such moves.
     pub(super) planned_moves: RwLock<()>,
     pub(super) replaced_members: Mutex<ReplacedMembers>,
     pub(super) member_pacing: MemberPacing,

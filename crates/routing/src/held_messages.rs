@@ -1,10 +1,10 @@
 //! Lets a shared group's backlog become empty while messages keep arriving (docs/decisions/010).
 //!
-//! New messages must wait behind a backlog. If they were all added to it, some would always be on
-//! their way through the log, and the backlog of a busy group would never end. So once a backlog is
-//! almost empty, the dispatcher holds the group's new messages in memory. When the backlog is
-//! empty, it picks members for them directly. It does not commit while it holds messages, so a
-//! crash cannot lose them.
+//! New QoS 1 and 2 messages must wait behind a backlog. If they were all added to it, some would
+//! always be on their way through the log, and the backlog of a busy group would never end. So once
+//! a backlog is almost empty, the dispatcher holds the group's new messages in memory. When the
+//! backlog is empty, it picks members for them directly. It does not commit while it holds
+//! messages, so a crash cannot lose them.
 
 use std::collections::HashMap;
 use std::sync::Arc;

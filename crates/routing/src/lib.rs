@@ -11,7 +11,8 @@
 //! * An *addressed copy* is written to the log for one specific queue, so it needs no matching.
 //! * An *item* is one record of a `LogBatch`: the messages of one publisher, or addressed copies.
 //! * A *backlog* is the queue in which the messages of a shared group wait for a member.
-//! * A *move* is an addressed copy that transfers a message between a backlog and a member.
+//! * A *move* is an addressed copy that transfers a group's message between a backlog and a member,
+//!   or from one member to another.
 //! * A *decision* records in the log which member gets a message, or that a rate limit refused a
 //!   copy, so that a replay has the same result.
 //! * A *pick* is a decision that assigns a group's message to a member or to the backlog.

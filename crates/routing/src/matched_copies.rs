@@ -97,8 +97,8 @@ impl MessageCopy {
         self
     }
 
-    /// Raises QoS 0 to 1, so that the copy is stored in the recipient's queue. Integrations need
-    /// this.
+    /// Raises QoS 0 to 1, so that the copy is stored in the recipient's queue. Integrations read
+    /// all their messages from their queues.
     #[must_use]
     pub(super) fn queued(mut self) -> Self {
         self.delivery.qos = self.delivery.qos.max(QoS::AtLeastOnce);
@@ -256,7 +256,7 @@ impl MatchedCopies {
 mod tests {
     use super::*;
 
-    /// CLI-1: adding many identifiers takes linear time, and duplicates need no extra memory.
+    /// CLI-1: adding many identifiers takes linear time, and duplicates do not accumulate.
     #[test]
     fn a_copy_can_have_many_subscription_identifiers() {
         const MANY: u32 = 100_000;

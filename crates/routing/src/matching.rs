@@ -37,7 +37,7 @@ pub(super) enum LatePick {
     /// The message was held (see `held_messages`). It goes to a member if possible, and otherwise
     /// to the backlog.
     Released,
-    /// The message was held, and goes to the backlog.
+    /// The message was held, and the log has become idle. It goes to the backlog.
     Abandoned,
 }
 
@@ -158,7 +158,8 @@ impl Dispatcher {
         match self.pick_member(group, publisher, topic, self.eligible, &load, state) {
             Pick::Deliver(member) => GroupRecipient::Member(member.key, member.entry),
             Pick::Backlog(_) => to_backlog(),
-            // A held message counts as part of the backlog, so later members may receive it.
+            // A held message counts as part of the backlog, so members that joined after it may
+            // receive it.
             Pick::Nobody if late == Some(LatePick::Released) => to_backlog(),
             // Members that joined after the message will get it from the backlog.
             Pick::Nobody
@@ -259,7 +260,8 @@ impl Dispatcher {
                 GroupRecipient::Nobody => {}
             }
         }
-        // Copies for groups go through the log again, so only the items are used.
+        // All fields except `items` are placeholders. They are not needed, because a group's copies
+        // are appended to the log again before they are queued.
         LogBatch { incarnation: 0, changes: Vec::new(), items, end: Position::default() }
     }
 
@@ -319,8 +321,9 @@ impl Dispatcher {
         !outbox.is_writable() || unsent().unwrap_or(0) > MAX_APPLICATION_UNSENT
     }
 
-    /// Sets `denied` if the member is connected and not allowed to receive the topic. The
-    /// permissions of offline members are unknown; they are checked when the member is online.
+    /// The member's state for the message at `position`. Sets `denied` if the member is connected
+    /// and not allowed to receive the topic. The permissions of offline members are unknown; they
+    /// are checked when the member is online.
     fn member_state(
         &self,
         member: &GroupMember,

@@ -25,7 +25,7 @@ const MAX_ENTRIES: usize = 10_000;
 enum MemberPace {
     /// The member returned a message at this time.
     Busy(Instant),
-    /// The member has returned nothing so far, and now gets this many messages at a time.
+    /// The member has returned nothing recently, and now gets this many messages at a time.
     KeepingUp(usize),
 }
 

@@ -30,7 +30,8 @@ impl TestGroup {
         Self { groups, states: states.to_vec(), loads }
     }
 
-    /// Returns the member that gets a message with this key, and whether it is delivered at once.
+    /// Returns the member picked for a message with this key, and `true` if the message goes to
+    /// that member rather than to the backlog.
     fn pick(&self, policy: Policy, eligible: Eligible, key: &str) -> Option<(usize, bool)> {
         let group = self.groups.get(self.groups.find(NAME)?)?;
         let hash = |member: &Member| rendezvous(&member.key.to_string(), key);
@@ -136,8 +137,8 @@ fn state() -> impl Strategy<Value = MemberState> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// SHR-1, SHR-2: with every policy, a connected member gets the message if any is available;
-    /// otherwise, one whose queue can store it.
+    /// SHR-1, SHR-2: with every policy, a connected member is picked if any is available;
+    /// otherwise, a member whose queue can store the message.
     #[test]
     fn all_policies_prefer_available_members(
         members in proptest::collection::vec((state(), proptest::option::of(0_u64..4)), 1..25),

@@ -87,7 +87,8 @@ impl QueueFences {
         self.0.get(&incarnation).map(|queue| queue.fence)
     }
 
-    /// All moves out of the queue that have taken effect are below this log offset.
+    /// All moves that have taken effect since the queue's first fence are below this log offset.
+    /// Returns 0 if the queue has no fence.
     pub(super) fn moves_end(&self, incarnation: u64) -> u64 {
         self.0.get(&incarnation).map_or(0, |queue| queue.last_move + 1)
     }

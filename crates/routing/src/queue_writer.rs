@@ -51,8 +51,9 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 
 static UNAVAILABLE: Throttle = Throttle::per_minute();
 
-/// Holds up to [`NORMAL_BUFFER_BYTES`], or [`QUEUE_WRITER_BYTES`] while the store is unavailable,
-/// plus one batch. Above that, the dispatcher waits, and eventually publishers are paused.
+/// Holds up to [`NORMAL_BUFFER_BYTES`], or [`QUEUE_WRITER_BYTES`] while a shard is unavailable,
+/// plus the writes of one call to `push`. Above that, the dispatcher waits, and eventually
+/// publishers are paused.
 #[derive(Default)]
 pub struct QueueWriter {
     state: Mutex<WriterState>,
@@ -64,9 +65,10 @@ pub struct QueueWriter {
 #[derive(Default)]
 struct WriterState {
     queues: HashMap<QueueKey, PendingWrites, ahash::RandomState>,
-    /// Queues with pending messages, by shard. A shard has an entry for as long as its task runs.
+    /// Queues that have pending messages and no write in progress, by shard. A shard has an entry
+    /// for as long as its task runs.
     shards: HashMap<usize, VecDeque<QueueKey>>,
-    /// Batches that are not completely stored, oldest first.
+    /// The oldest batch that is not completely stored, and all later ones.
     batches: VecDeque<PendingBatch>,
     /// Batches are numbered consecutively. This is the number of the oldest one in `batches`.
     first_number: u64,
@@ -174,7 +176,7 @@ impl QueueWriter {
             stored
         };
         if stored.await.is_err() {
-            // The node is shutting down, and the messages will not be stored.
+            // Unreachable: while this task waits, its sender is removed only to wake it.
             std::future::pending::<()>().await;
         }
     }
@@ -389,8 +391,8 @@ fn write_bytes(copies: &[QueueEntry]) -> usize {
     copies.iter().map(|copy| message_bytes(copy) + COPY_OVERHEAD_BYTES).sum()
 }
 
-/// Memory used by these copies. A copy keeps its whole batch in memory; copies of one batch share
-/// it.
+/// Memory used by these copies. A copy keeps its whole [`Batch`] in memory, so each `Batch` counts
+/// once.
 fn memory_used<'a>(copies: impl Iterator<Item = &'a QueueEntry>) -> usize {
     let mut batches: HashSet<*const Batch, ahash::RandomState> = HashSet::default();
     let mut last = std::ptr::null();

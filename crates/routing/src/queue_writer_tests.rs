@@ -218,7 +218,7 @@ async fn a_large_write_is_stored_in_parts() {
     }
 }
 
-/// The queue would skip the copies in the second part as duplicates.
+/// Otherwise, the queue would skip the copies in the second part as duplicates.
 #[tokio::test(start_paused = true)]
 async fn copies_of_one_message_stay_in_one_part() {
     let memory = Memory::new(MemoryConfig::default());

@@ -16,7 +16,7 @@ const MAX_ENTRIES: usize = 32_768;
 
 #[derive(Debug, Default)]
 pub(super) struct RecentMoves {
-    /// For each moved entry: the hash of its source, and its sequence number.
+    /// For each moved entry: its `source_hash` (see [`Self::is_first`]) and its `seq`.
     moved: HashSet<(u64, u64), ahash::RandomState>,
     /// The entries of `moved`, oldest first.
     order: VecDeque<(u64, u64)>,
@@ -24,7 +24,9 @@ pub(super) struct RecentMoves {
 
 impl RecentMoves {
     /// Whether this is the first move of the entry. Also records the move. `source_hash` covers the
-    /// source queue, its incarnation, and the time at which the message was received.
+    /// source queue, its incarnation, and the time at which the message was received. For a member
+    /// without a durable queue, it identifies the log record from which the member got the message,
+    /// and `seq` is the index in that record.
     pub(super) fn is_first(&mut self, source_hash: u64, seq: u64) -> bool {
         let is_first = self.moved.insert((source_hash, seq));
         if is_first {

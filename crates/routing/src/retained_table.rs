@@ -35,7 +35,8 @@ pub struct RetainedTable {
     max_bytes: Option<DataLimit>,
 }
 
-/// An encoded message. It is decoded when it is read, because a decoded one needs twice the memory.
+/// An encoded message. It is decoded when it is read, because a decoded one needs almost twice the
+/// memory.
 type EncodedMessage = Arc<[u8]>;
 
 fn decode(value: &EncodedMessage) -> Result<MessageRef, StorageError> {
@@ -440,7 +441,8 @@ mod tests {
         assert_eq!(table.publishers.lock().0.len(), 1);
     }
 
-    /// MEM-8: the rest of `RETAINED_MESSAGE_BYTES` is for storage and the allocator.
+    /// MEM-8: the table must use only part of the estimate `RETAINED_MESSAGE_BYTES`, which also
+    /// covers the storage engine and the allocator.
     #[test]
     fn a_small_message_uses_little_memory() {
         const MESSAGES: i64 = 10_000;

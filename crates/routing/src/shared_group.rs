@@ -39,12 +39,9 @@ pub enum MemberState {
     /// Connected, and not known to be slow.
     Available,
     /// Connected to this node and not writable, or known to be slow on another node.
-    Congested {
-        can_queue: bool,
-    },
-    Offline {
-        can_queue: bool,
-    },
+    Congested { can_queue: bool },
+    /// Not connected, or treated as such (see [`Self::EXCLUDED`] and SHR-4).
+    Offline { can_queue: bool },
 }
 
 impl MemberState {
@@ -56,7 +53,7 @@ impl MemberState {
 /// (`mqtt.shared-subscriptions.skip-non-writable`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Eligible {
-    /// All connected members.
+    /// All connected members. [`Policy::Sticky`] still picks only available ones.
     #[default]
     Connected,
     /// Available members only.

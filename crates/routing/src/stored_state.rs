@@ -61,7 +61,7 @@ impl<'a> StoredDispatcherState<'a> {
     }
 }
 
-/// Encodes a dispatcher state that contains only these backlogs.
+/// Encodes a dispatcher state that contains only these backlogs, each with its incarnation.
 pub fn dispatcher_state_with_backlogs(queues: &[(QueueKey, u64)]) -> Vec<u8> {
     let dedup = Deduplicator::default().encode();
     let state = StoredDispatcherState::new(&dedup, queues);

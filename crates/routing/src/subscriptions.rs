@@ -1,9 +1,10 @@
 //! The current subscriptions, kept in sync with the subscriptions table in the log.
 //!
 //! A session sees its own changes at once. The dispatcher sees the subscriptions as they were at
-//! the log position of the message that it routes: a change is pending until the dispatcher has
-//! reached it. So a replay after a crash finds the same recipients, and gives every queue the same
-//! entries with the same sequence numbers.
+//! the log position of the message that it routes: a new subscription matches only later messages,
+//! and other changes are pending until the dispatcher has reached them. Only the end of a session
+//! removes subscriptions at once. So a replay after a crash finds the same recipients, and gives
+//! every queue the same entries with the same sequence numbers.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -172,7 +173,7 @@ impl Subscriptions {
         self.state.read().filters.get(&handle).map_or(0, |filters| filters.with_plus)
     }
 
-    /// The number of shared subscriptions of all sessions.
+    /// The number of shared subscriptions of all sessions, as the dispatcher sees them.
     pub fn count_all_shared(&self) -> usize {
         self.state.read().index.shared_len()
     }

@@ -2,9 +2,9 @@
 //!
 //! Filters without wildcards are in one hash table. Wildcard filters are in a trie of levels.
 //! Chains of nodes with one child are merged into one node, so a filter adds at most two nodes,
-//! however many levels it has (TOP-9). One hash table contains the edges of all nodes, keyed by the
-//! parent node and the text of a level. There is no recursion: a topic with many levels cannot
-//! overflow the stack.
+//! however many levels it has (TOP-9). One hash table contains all edges that do not begin with a
+//! wildcard, keyed by the parent node and the text of a level. There is no recursion: a topic with
+//! many levels cannot overflow the stack.
 //!
 //! This module uses neither Tokio nor a clock, and takes no locks. A lookup allocates memory only
 //! if there are more than 16 branches to follow.
@@ -286,8 +286,8 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         upper
     }
 
-    /// Called when a node has lost its last subscriber. Removes the node, or merges it with its
-    /// only child.
+    /// Called when a node has lost its last subscriber. Removes the node if it has no children, and
+    /// merges it with its child if it has one.
     fn remove_unused(&mut self, id: u32) {
         if id == ROOT {
             return;
@@ -403,8 +403,8 @@ enum LabelMatch {
     No,
     /// The label ends with `#`, which matches the rest of the topic.
     Rest,
-    /// The label matches the topic up to this byte offset. If the offset is beyond the end, the
-    /// whole topic matches.
+    /// The label matches, and the topic's next level begins at this byte offset. If the offset is
+    /// beyond the end, the whole topic matches.
     Until(usize),
 }
 
