@@ -108,7 +108,8 @@ enum Level {
 }
 
 impl AuthRules {
-    /// Returns why the rules are invalid, or `None` if they can be compiled for any client.
+    /// Returns why the rules are invalid, or `None` if they are valid. Compiling valid rules can
+    /// still fail for a particular client (see [`Permissions::compile`]).
     pub fn invalid_reason(&self) -> Option<String> {
         let lists =
             [("pubAuthRulePatterns", &self.publish), ("subAuthRulePatterns", &self.subscribe)];

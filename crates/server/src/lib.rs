@@ -4,7 +4,7 @@
 //! [`listener`] accepts connections, and [`session`] reads the packets of one client and writes its
 //! messages to the log. The other modules are:
 //!
-//! * [`history`] records client events for operators
+//! * [`history`] records client events and the audit log, for operators
 //! * [`integrations`] sends messages to other systems
 //! * [`listing`] searches and sorts long lists, for operators
 //! * [`monitoring`] collects the state and load of all nodes, for operators

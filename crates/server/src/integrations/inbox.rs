@@ -12,7 +12,7 @@ use super::status::SharedStatus;
 use crate::session::{IntegrationQueue, PublishError, ServerMessage, Sessions};
 
 /// Publishes under the client ID of the integration's session. That session's subscriptions exclude
-/// its own messages, so they are not sent back to the target.
+/// the messages that it has published itself, so received messages are not sent back to the target.
 pub(super) struct SessionInbox {
     sessions: Sessions,
     publisher: Arc<Publisher>,
@@ -57,8 +57,9 @@ impl Inbox for SessionInbox {
         }
         let mut appended = self.sessions.append(Arc::clone(&self.publisher), &message);
         if matches!(appended, Err(PublishError::RetainedLimit)) {
-            // Like a Will, the message is sent but not retained. If it were refused, the remote
-            // broker would repeat it forever, together with the messages behind it.
+            // Publish the message without retaining it, as for a Will, and count the retained copy
+            // as dropped. If the message were refused, the remote broker would repeat it forever,
+            // together with the messages behind it.
             message.retain = false;
             appended = self.sessions.append(Arc::clone(&self.publisher), &message);
             let reason = DropReason::QuotaExceeded;

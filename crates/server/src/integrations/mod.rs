@@ -2,8 +2,8 @@
 //!
 //! An integration is a subscriber with a durable queue, like a persistent APPLICATION client
 //! (docs/decisions/025). Its [`worker`] reads the queue, and advances its position only when the
-//! target has confirmed the messages. Publishers therefore never wait for a target. A crash can
-//! repeat messages, but they are lost only if the queue exceeds its limits.
+//! target has confirmed the messages. Publishers therefore never wait for a target. After a
+//! crash, messages may be sent again. The queue drops them only if it exceeds its retention limits.
 //!
 //! In a cluster, the node that owns the session of the integration runs it.
 
@@ -46,7 +46,8 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before restarting an integration that has failed, for example because storage was
 /// unavailable.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// After each panic, the delay doubles up to this maximum. A run that lasts longer resets it.
+/// After each panic, the restart delay doubles up to this maximum. It starts again from
+/// [`RESTART_DELAY`] if the integration had been running for longer than this when it panicked.
 const PANIC_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for requests in progress when an integration stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,7 +98,7 @@ pub struct Integrations {
     /// The status of each integration that runs on this node.
     statuses: Mutex<HashMap<String, Arc<SharedStatus>>>,
     targets: Mutex<HashMap<String, OpenTarget>>,
-    /// Serializes changes.
+    /// Serializes the changes that this node makes to integrations.
     change_lock: tokio::sync::Mutex<()>,
 }
 
@@ -160,7 +161,8 @@ impl Running {
 }
 
 impl Integrations {
-    /// Loads the stored integrations. Call this at startup, before any row is written.
+    /// Loads the stored integrations. Call this at startup, before any table row is written: a row
+    /// that is written during the call could be missed.
     pub fn load(
         sessions: Sessions,
         restrictions: TargetRestrictions,
@@ -401,6 +403,7 @@ impl Integrations {
         status.set_progress(progress);
         if matches!(lag_source, LagSource::Queue) {
             let last_sent = progress.position.max(1) - 1;
+            // Read one message. A page contains at least one, even if it exceeds the byte limit.
             let oldest = queues.read(key, incarnation, last_sent, 1, 1).await?.messages.pop();
             status.set_oldest(oldest.map(|oldest| oldest.message.batch().received_at_ms()));
         }
@@ -798,7 +801,7 @@ mod tests {
                     // A long run resets the delay.
                     tokio::time::sleep(Duration::from_secs(100)).await;
                 }
-                assert_eq!(number, 9, "on purpose");
+                assert_eq!(number, 9, "the earlier attempts panic on purpose");
                 Ok(())
             }
         };

@@ -1,4 +1,4 @@
-//! The current state of an integration, and its counters since the node started.
+//! The current state of an integration, and its counters since this node began to run it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

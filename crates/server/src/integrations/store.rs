@@ -25,7 +25,8 @@ use tokio::sync::watch;
 /// oldest are deleted.
 const MAX_DEAD_LETTERS: usize = 1000;
 const MAX_DEAD_LETTER_BYTES: usize = 16 << 20;
-/// A longer reason is cut off. It can quote the payload, and must fit into one record with it.
+/// The reason for a rejection is cut off at this length, because it can quote the payload. In a
+/// cluster, the reason and the message must fit into one Kafka record.
 const MAX_REASON_CHARS: usize = 1000;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -23,8 +23,8 @@ use super::status::{IntegrationState, SharedStatus};
 use super::store::{DeadLetter, Store};
 use crate::session::IntegrationQueue;
 
-/// How many batches per send queue may be read but not yet completed. At this limit, the worker
-/// stops reading.
+/// The worker stops reading when it is this many batches per send queue ahead of the integration's
+/// position. The limit applies to all send queues together.
 const BATCHES_PER_SEND_QUEUE: usize = 2;
 /// The byte limit for messages that were read but not yet completed, across all send queues. It can
 /// be exceeded by one page.

@@ -25,7 +25,8 @@ pub struct ListenerConfig {
     pub max_connections: Option<usize>,
     /// Maximum number of connections from one address to all listeners. Further ones are closed.
     pub max_connections_per_address: Option<usize>,
-    /// Maximum rate of new connections to all listeners. Further ones are closed.
+    /// Maximum rate of new connections to all listeners. Further ones are closed. Clients without
+    /// an IP address, which use the UNIX socket, are exempt.
     pub connection_rate: ConnectionRateConfig,
     /// Maximum number of connections that have not sent a complete CONNECT, across all listeners.
     /// At the limit, a new connection displaces the oldest one if that connection is older than

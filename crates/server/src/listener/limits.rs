@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::ListenerConfig;
 use super::rate::ConnectionRate;
 
-/// A connection keeps its handshake permit for at least this long.
+/// A connection that has not sent its CONNECT cannot be displaced until it is this old.
 const GRACE: Duration = Duration::from_millis(HANDSHAKE_GRACE_MS);
 
 fn semaphore(limit: Option<usize>) -> Semaphore {
@@ -48,8 +48,8 @@ impl ConnectionLimits {
         }
     }
 
-    /// Applies the limits that depend on the client's address. Returns `None` if the client has no
-    /// IP address, or connections per address are unlimited.
+    /// Applies the connection rate limits and the limit per address, unless the client has no IP
+    /// address. Returns a permit only if the limit per address applies.
     pub(super) fn check_address(
         &self,
         address: Option<SocketAddr>,
@@ -120,7 +120,7 @@ impl Drop for ConnectionPermit {
 // === connections that have not sent a CONNECT ===
 
 /// Limits how many accepted connections may be waiting for their CONNECT. If no permit is free, a
-/// new connection displaces the oldest one.
+/// new connection displaces the oldest one, once that one has had its permit for [`GRACE`].
 #[derive(Debug, Default)]
 struct HandshakeLimit {
     limit: usize,
@@ -209,7 +209,7 @@ impl Drop for HandshakePermit {
 #[derive(Debug)]
 struct AddressLimit {
     limit: usize,
-    /// The number of connections from each source (see [`source_of`]) that has any.
+    /// The number of connections from each IPv4 address or IPv6 /64 network that has any.
     connections: Mutex<HashMap<IpAddr, usize, ahash::RandomState>>,
 }
 

@@ -34,8 +34,8 @@ mod tag {
 /// Selects a certificate by the host name that the client requests (SNI).
 #[derive(Debug)]
 pub(super) struct CertificateResolver {
-    /// The first is used if the client requests no host name, or a name that no certificate
-    /// matches.
+    /// Certificates whose key type the client does not support are skipped. The first of the others
+    /// is used if the client requests no host name, or a name that none of them matches.
     pub(super) identities: Vec<Arc<CertifiedKey>>,
 }
 

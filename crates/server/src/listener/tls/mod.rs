@@ -1,7 +1,7 @@
 //! TLS for listeners: loads certificates and keys, reloads them when their files change, and
 //! performs handshakes.
 //!
-//! The number of TLS handshakes that use a CPU at the same time is limited, so that many new
+//! The MQTT listeners limit how many TLS handshakes use a CPU at the same time, so that many new
 //! connections do not slow down the clients that are already connected.
 
 mod certificate_info;

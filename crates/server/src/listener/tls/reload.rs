@@ -1,5 +1,6 @@
 //! Reloads certificates, keys and revocation lists while the broker runs. New handshakes use the
-//! new files, open connections continue, and invalid files are ignored.
+//! new files, and open connections continue. If any file of a listener is invalid, that listener
+//! keeps its previous configuration.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -179,8 +180,9 @@ mod tests {
     use super::*;
     use crate::listener::{ClientAuth, TlsIdentity, TlsVersion};
 
-    /// A renewed key can be unreadable until a deploy hook changes its permissions. Permissions do
-    /// not stop root, so this test repairs the key without changing its size and time instead.
+    /// A renewed key can be unreadable until a script changes its permissions, which does not
+    /// change its `FileVersion`. The test may run as root, which ignores permissions, so it damages
+    /// the key instead, and repairs it without changing its size or modification time.
     #[test]
     fn a_failed_reload_is_retried() {
         let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/data/tls");
