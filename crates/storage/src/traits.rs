@@ -631,8 +631,8 @@ pub trait DurableQueues: Send + Sync {
     ///
     /// The connection has sent the messages below `sent_below`; a later connection resends them
     /// with DUP=1. A connection's last call has an empty `seqs`, and guarantees that nothing from
-    /// `sent_below` on was sent. Without such a call, and after a crash, every message with a
-    /// reserved packet ID counts as sent.
+    /// `sent_below` on was sent. Without such a call, and after a crash or a Redis failover, every
+    /// message with a reserved packet ID counts as sent.
     fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64);
 
     /// Reports that the connection has sent the messages below `sent_below`, so that the limit does

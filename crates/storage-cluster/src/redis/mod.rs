@@ -175,7 +175,7 @@ impl Redis {
             let operation = QueueOperation::Ack {
                 seqs: Vec::new(),
                 sent_below: position.sent_below,
-                kind: SendPositionKind::Final(position.term),
+                kind: SendPositionKind::Final,
             };
             let incarnation = position.incarnation;
             let waiter = ReplyWaiter::None;

@@ -5,8 +5,6 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use sluice_storage::QueueKey;
 
-use super::connection::MasterTerm;
-
 const STRIPES: usize = 16;
 
 /// Open queues by their Redis hash tag. The map uses lock striping to reduce contention.
@@ -22,8 +20,6 @@ pub(super) struct OpenQueue {
     /// The sequence number of the next entry.
     pub(super) next_seq: u64,
     pub(super) epoch: u64,
-    /// The master's term when the queue was opened.
-    pub(super) opened_in: MasterTerm,
     /// The final send position of the previous connection, until the current one sends something.
     pub(super) previous_position: Option<PreviousSendPosition>,
 }
@@ -36,8 +32,6 @@ pub(super) struct PreviousSendPosition {
     pub(super) queue: QueueKey,
     pub(super) incarnation: u64,
     pub(super) sent_below: u64,
-    /// The term in which the position is valid.
-    pub(super) term: MasterTerm,
 }
 
 impl OpenQueues {
@@ -50,8 +44,8 @@ impl OpenQueues {
         self.stripe(tag).lock().insert(tag, queue);
     }
 
-    pub(super) fn remove(&self, tag: u128) -> Option<OpenQueue> {
-        self.stripe(tag).lock().remove(&tag)
+    pub(super) fn remove(&self, tag: u128) {
+        self.stripe(tag).lock().remove(&tag);
     }
 
     pub(super) fn depth(&self, tag: u128) -> u64 {
@@ -81,7 +75,6 @@ impl OpenQueues {
             depth,
             next_seq,
             epoch: 0,
-            opened_in: MasterTerm::default(),
             previous_position: None,
         });
         queue.depth = depth;

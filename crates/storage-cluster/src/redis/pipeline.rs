@@ -70,20 +70,15 @@ pub(super) enum ReplyWaiter {
 pub(super) enum SendPositionKind {
     /// The connection is still open and may already have sent more.
     Provisional,
-    /// The connection has ended: it has sent nothing at or above `sent_below`. The field identifies
-    /// the master on which it opened the queue. After a failover, the new master does not rely on
-    /// the position, because it may have lost all writes of a newer connection that has sent more.
-    Final(MasterTerm),
+    /// The connection has ended: it has sent nothing at or above `sent_below`.
+    Final,
     /// The position is unaffected: the entries were not acknowledged, but moved to another queue or
     /// dropped.
     Unchanged,
 }
 
 pub(super) enum QueueOperation {
-    Open {
-        /// Whether other nodes may still have to replay writes after a failover.
-        is_recovering: bool,
-    },
+    Open,
     Read {
         after: u64,
         max_messages: usize,
@@ -235,9 +230,10 @@ impl Call {
         }
     }
 
-    fn encode(&mut self, term: MasterTerm) -> Cmd {
+    /// `is_recovering`: other nodes may still have to replay their writes after a failover.
+    fn encode(&mut self, term: MasterTerm, is_recovering: bool) -> Cmd {
         let script = match self.operation {
-            QueueOperation::Open { .. } => Script::Open,
+            QueueOperation::Open => Script::Open,
             QueueOperation::Read { .. } => Script::Read,
             QueueOperation::Ack { .. } => Script::Ack,
             QueueOperation::Received { .. } => Script::Received,
@@ -252,9 +248,9 @@ impl Call {
         cmd.arg(&keys.identity).arg(&self.incarnation.to_le_bytes());
         let epoch = self.epoch.to_be_bytes();
         match &mut self.operation {
-            QueueOperation::Open { is_recovering } => {
+            QueueOperation::Open => {
                 cmd.arg(&epoch).arg(&term.0).arg(keys.long_id.as_deref().unwrap_or_default());
-                cmd.arg(u8::from(*is_recovering));
+                cmd.arg(u8::from(is_recovering));
             }
             QueueOperation::Read { after, max_messages, max_bytes } => {
                 cmd.arg(&epoch).arg(*after).arg(*max_messages).arg(*max_bytes);
@@ -263,9 +259,14 @@ impl Call {
                 seqs.sort_unstable();
                 seqs.dedup();
                 cmd.arg(&epoch).arg(*sent_below);
+                // The script stores the term in which the position became final (`lua/ack.lua`).
                 match kind {
-                    SendPositionKind::Provisional => cmd.arg(&MasterTerm::default().0),
-                    SendPositionKind::Final(opened_in) => cmd.arg(&opened_in.0),
+                    // Just after a failover, Redis may not know about a newer connection that has
+                    // sent more.
+                    SendPositionKind::Final if !is_recovering => cmd.arg(&term.0),
+                    SendPositionKind::Final | SendPositionKind::Provisional => {
+                        cmd.arg(&MasterTerm::default().0)
+                    }
                     SendPositionKind::Unchanged => cmd.arg(""),
                 };
                 cmd.arg(pack_seqs(seqs));
@@ -302,12 +303,12 @@ impl Call {
             QueueOperation::Ack { seqs, .. } | QueueOperation::Received { seqs } => {
                 SEQ_BYTES * seqs.len()
             }
-            QueueOperation::Open { .. }
+            QueueOperation::Open
             | QueueOperation::Reserve { .. }
             | QueueOperation::Remove
             | QueueOperation::Restore { .. } => 0,
         };
-        let is_open = matches!(self.operation, QueueOperation::Open { .. });
+        let is_open = matches!(self.operation, QueueOperation::Open);
         Some(RecentWrite {
             keys: Arc::clone(&self.keys),
             command: command.clone(),
@@ -551,8 +552,9 @@ async fn execute(
 ) -> Result<Vec<Value>, StorageError> {
     let mut commands = Pipeline::with_capacity(calls.len());
     let mut writes = Vec::with_capacity(calls.len());
+    let is_recovering = shards.health.is_recovering();
     for call in &mut *calls {
-        let command = call.encode(connection.term);
+        let command = call.encode(connection.term, is_recovering);
         writes.push(call.as_recent_write(&command));
         commands.add_command(command);
     }

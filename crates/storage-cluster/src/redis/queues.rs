@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use super::append::Appender;
-use super::connection::{MasterTerm, unavailable};
+use super::connection::unavailable;
 use super::entry::EntryDecoder;
 use super::keys::RedisKeys;
 use super::open_queues::{OpenQueue, PreviousSendPosition};
@@ -87,8 +87,7 @@ impl RedisQueues {
         epoch: u64,
     ) -> Result<QueueState, StorageError> {
         let keys = self.keys(&queue);
-        let is_recovering = self.shards.health.is_recovering();
-        let open = QueueOperation::Open { is_recovering };
+        let open = QueueOperation::Open;
         let value = self.call_and_wait(Arc::clone(&keys), incarnation, epoch, open).await?;
         let Value::Array(fields) = value else { return Err(unexpected()) };
         // `lua/open.lua` describes the fields of the reply.
@@ -112,8 +111,6 @@ impl RedisQueues {
         };
         let has_final_position = number(6)? == 1;
         let reported_sent_below = number(8)?;
-        let Some(Value::BulkString(term)) = fields.get(9) else { return Err(unexpected()) };
-        let term = MasterTerm(term[..].try_into().map_err(|_| unexpected())?);
         // An earlier connection may have ended before its reservation of packet IDs reached a
         // replica. Repeat the reservation, and wait for a replica to confirm it.
         if let Some(range) = state.unconfirmed_range(reported_sent_below) {
@@ -126,7 +123,7 @@ impl RedisQueues {
                 // valid. Store it again, because opening the queue has marked it as provisional.
                 if has_final_position {
                     let sent_below = state.sent_below;
-                    let kind = SendPositionKind::Final(term);
+                    let kind = SendPositionKind::Final;
                     let operation = QueueOperation::Ack { seqs: Vec::new(), sent_below, kind };
                     self.push(Call {
                         keys,
@@ -141,11 +138,10 @@ impl RedisQueues {
         }
         let previous_position = has_final_position.then(|| {
             let sent_below = state.sent_below;
-            PreviousSendPosition { queue, incarnation, sent_below, term }
+            PreviousSendPosition { queue, incarnation, sent_below }
         });
         let next_seq = state.next_seq;
-        let open_queue =
-            OpenQueue { depth: number(5)?, next_seq, epoch, opened_in: term, previous_position };
+        let open_queue = OpenQueue { depth: number(5)?, next_seq, epoch, previous_position };
         self.shards.open_queues.insert(keys.tag, open_queue);
         Ok(state)
     }
@@ -290,8 +286,8 @@ impl DurableQueues for RedisQueues {
         let epoch = open_queues.epoch(keys.tag);
         let kind = if seqs.is_empty() {
             // An empty acknowledgement means that the connection has ended.
-            let opened_in = open_queues.remove(keys.tag).map(|queue| queue.opened_in);
-            opened_in.map_or(SendPositionKind::Provisional, SendPositionKind::Final)
+            open_queues.remove(keys.tag);
+            SendPositionKind::Final
         } else {
             open_queues.discard_previous_position(keys.tag);
             SendPositionKind::Provisional

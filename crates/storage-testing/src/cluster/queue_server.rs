@@ -35,8 +35,9 @@ pub(super) enum QueueChange {
         seqs: Vec<u64>,
         /// The connection has sent the messages below this sequence number.
         sent_below: u64,
-        /// The master's term (the number of failovers), when the connection opened the queue.
-        opened_in: u64,
+        /// The master's term (the number of failovers), as the node knew it when it sent this
+        /// acknowledgement. `None` shortly after a failover.
+        term_when_sent: Option<u64>,
     },
     /// The connection has sent the messages below this sequence number, and is still open.
     Sent(u64),
@@ -114,11 +115,11 @@ impl QueueServer {
                 let limit = if key.is_application() { u64::MAX } else { QUEUE_LIMIT };
                 return ServerReply::Appended(queue.append(entries, limit));
             }
-            QueueChange::Ack { seqs, sent_below, opened_in } => {
+            QueueChange::Ack { seqs, sent_below, term_when_sent } => {
                 queue.ack(&seqs, sent_below);
                 // After a failover, do not treat `sent_below` as exact: the new master may not know
                 // that a later connection sent more messages.
-                if opened_in != term {
+                if term_when_sent != Some(term) {
                     queue.mark_sent_below_inexact();
                 }
             }

@@ -31,10 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Cached state of a queue that this node has opened.
 #[derive(Clone, Copy, Debug, Default)]
 struct CachedQueue {
-    /// [`NO_EPOCH`] by default.
     epoch: u64,
-    /// The master's term when the queue was opened.
-    opened_in: u64,
     next_seq: u64,
 }
 
@@ -45,6 +42,8 @@ struct SimulatedMaster {
     term: u64,
     /// When this node started to use this master.
     since: Instant,
+    /// This node has used another master before.
+    is_after_failover: bool,
     last_reply: Instant,
 }
 
@@ -102,7 +101,12 @@ impl NodeQueues {
             server: Arc::clone(server),
             link: Arc::clone(link),
             open: Mutex::default(),
-            master: Mutex::new(SimulatedMaster { term, since, last_reply: since }),
+            master: Mutex::new(SimulatedMaster {
+                term,
+                since,
+                is_after_failover: false,
+                last_reply: since,
+            }),
             recent_writes: Mutex::default(),
             appends: Arc::default(),
             sessions: Arc::default(),
@@ -157,7 +161,8 @@ impl NodeQueues {
                     self.execute_write(write);
                 }
             }
-            *master = SimulatedMaster { term, since: now, last_reply: now };
+            *master =
+                SimulatedMaster { term, since: now, is_after_failover: true, last_reply: now };
         }
         term
     }
@@ -197,8 +202,7 @@ impl NodeQueues {
         let (next_seq, repeated) = match (&write.change, reply) {
             (QueueChange::Open, ServerReply::Opened { state, .. }) => {
                 let (epoch, next_seq) = (write.epoch, state.next_seq);
-                let opened_in = self.server.term();
-                open.insert(write.queue.clone(), CachedQueue { epoch, opened_in, next_seq });
+                open.insert(write.queue.clone(), CachedQueue { epoch, next_seq });
                 // As in the cluster engine, opening the queue of a shared group does not determine
                 // where a replay starts.
                 (write.queue.client().map(|_| next_seq), 0)
@@ -233,12 +237,8 @@ impl NodeQueues {
 
     // === calls ===
 
-    fn cached(&self, queue: &QueueKey) -> CachedQueue {
-        self.open.lock().get(queue).copied().unwrap_or_default()
-    }
-
     fn epoch(&self, queue: &QueueKey) -> u64 {
-        self.cached(queue).epoch
+        self.open.lock().get(queue).map_or(NO_EPOCH, |open| open.epoch)
     }
 
     fn write_request(
@@ -404,12 +404,15 @@ impl DurableQueues for NodeQueues {
     }
 
     fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64) {
-        let CachedQueue { epoch, opened_in, .. } = self.cached(queue);
+        let epoch = self.epoch(queue);
         if seqs.is_empty() {
             // An empty acknowledgement means that the connection has ended.
             self.open.lock().remove(queue);
         }
-        let ack = QueueChange::Ack { seqs: seqs.to_vec(), sent_below, opened_in };
+        let SimulatedMaster { term, since, is_after_failover, .. } = *self.master.lock();
+        let is_recovering = is_after_failover && since.elapsed() < REPLICA_LAG;
+        let term_when_sent = (!is_recovering).then_some(term);
+        let ack = QueueChange::Ack { seqs: seqs.to_vec(), sent_below, term_when_sent };
         self.send(self.write_request(queue, incarnation, epoch, ack));
     }
 

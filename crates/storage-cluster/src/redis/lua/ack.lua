@@ -1,6 +1,6 @@
 -- ARGV: identity, incarnation, epoch, sent below, final term, sequence numbers (I6, ascending). The
--- final term is zero while the connection is open, and empty to keep the stored value; `core.lua`
--- explains the other values. Returns the depth, or -1 if there is no queue or the caller is fenced.
+-- final term is the master's term if the connection has ended, zero if it is still open, and empty
+-- to keep the stored value. Returns the depth, or -1 if there is no queue or the caller is fenced.
 -- The slow path continues in `ack_scattered.lua`.
 local m = load(false)
 if not m or fenced(m, ARGV[3]) then return -1 end

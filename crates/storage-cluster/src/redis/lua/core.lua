@@ -18,10 +18,9 @@
 --   entries that were trimmed while in flight: I6.
 -- "Sent below" is the send position: a connection has reported that it sent the entries below this
 -- sequence number. When the connection ends, it reports its final send position. The final term is
--- the master's term (see `connection.rs`) in which that connection opened the queue. The depth is
--- the number of unacknowledged entries, including parked ones. A source is the position of a
--- message in the publish log. An entry is trimmed if it is removed because the queue is over its
--- limit.
+-- the master's term (see `connection.rs`) in which that happened. The depth is the number of
+-- unacknowledged entries, including parked ones. A source is the position of a message in the
+-- publish log. An entry is trimmed if it is removed because the queue is over its limit.
 -- ARGV[1] is the identity, ARGV[2] the incarnation.
 -- Functions that are rarely needed are defined after the common case: defining one costs time in
 -- every call. A script blocks all other Redis clients, so it must not search or copy a part of the

@@ -4,7 +4,7 @@
 --   1, how many entries of an earlier session were deleted, how many trimmed entries are lost;
 --   next, the sequence number below which entries may have been sent, depth;
 --   whether the last connection reported its final send position in this term;
---   the reserved packet ids, the send position that was last reported, and the term.
+--   the reserved packet ids, and the send position that was last reported.
 local m = load(true)
 local epoch, term, deleted = ARGV[3], ARGV[4], 0
 if m and fenced(m, epoch) then return { 0 } end
@@ -47,5 +47,4 @@ if not is_final then sent = math.max(sent, reserved) end
 -- From now on, the connection may send any entry that has a reserved packet id.
 m.id_ranges, m.trimmed, m.final_term = id_ranges, '', ZERO
 save(m)
-return { 1, deleted, lost, m.next, sent, m.depth, is_final and 1 or 0, id_ranges, m.sent_below,
-  term }
+return { 1, deleted, lost, m.next, sent, m.depth, is_final and 1 or 0, id_ranges, m.sent_below }
