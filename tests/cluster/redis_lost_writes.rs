@@ -207,7 +207,29 @@ async fn a_late_reservation_does_not_change_the_packet_ids_of_a_newer_connection
     outcomes.stored(1).await;
     newer.queues().reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 2);
     outcomes.stored(2).await;
+    // After its connection has ended, a reservation has no epoch, and cannot be fenced.
+    earlier.queues().ack(&queue, 1, &[], 1);
+    earlier.queues().reserve_ids(&queue, 1, late, Arc::clone(&outcomes) as _, 3);
+    outcomes.stored(3).await;
     assert_eq!(newer.queues().open_with_epoch(&queue, 1, 9).await.unwrap().id_ranges, [range]);
+}
+
+#[tokio::test]
+async fn a_read_restores_the_epoch_that_redis_has_lost() {
+    let mut server = RedisServer::with(&["--appendonly", "no"]);
+    let settings = RedisSettings { replica_lag: Duration::ZERO, ..settings(&server) };
+    let earlier = Redis::connect(settings.clone()).await.unwrap();
+    let newer = Redis::connect(settings).await.unwrap();
+    let (queue, earlier_queues, newer_queues) = (client("c"), earlier.queues(), newer.queues());
+    earlier_queues.open_with_epoch(&queue, 1, 7).await.unwrap();
+    server.command(&["save"]);
+    newer_queues.open_with_epoch(&queue, 1, 8).await.unwrap();
+    server.kill();
+    server.run();
+    retry("the queue", async || earlier_queues.read(&queue, 1, 0, 9, 99).await).await;
+    retry("the queue", async || newer_queues.read(&queue, 1, 0, 9, 99).await).await;
+    let read = earlier_queues.read(&queue, 1, 0, 9, 99).await;
+    assert!(matches!(read, Err(StorageError::Fenced)), "{read:?}");
 }
 
 /// FLO-10: Redis forgets a connection that has sent messages. When its predecessor reports late that

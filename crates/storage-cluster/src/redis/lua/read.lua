@@ -7,6 +7,8 @@
 -- `read_parked.lua`.
 local m = load(false)
 if not m or fenced(m, ARGV[3]) then return 0 end
+-- Redis has lost this connection's epoch in a failover. Store it again, to fence earlier ones.
+if m.has_new_epoch then save(m) end
 local after, max_messages, max_bytes = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])
 local reply, n, size = { m.next, m.depth, 0, 0 }, 0, 0
 local function full(entry)

@@ -18,6 +18,8 @@ for at = 1, #m.id_ranges, 10 do
   if start + length <= first then earlier_end = at + 9 end
   if start < first + count then later_at = at + 10 end
 end
+-- A reservation without an epoch is from a connection that has ended, so it must replace nothing.
+if ARGV[3] == ZERO and later_at > earlier_end + 1 then return 0 end
 -- Acknowledgements remove only the oldest ranges, so a parked entry would keep all later ones.
 -- Remove the ranges whose entries are all acknowledged. This lists the parked entries, so skip it
 -- if there are more than 16 of them per range. A range has 10 bytes.
