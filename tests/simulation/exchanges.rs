@@ -20,6 +20,9 @@ pub(crate) struct Exchanges {
     open: BTreeMap<u16, Exchange>,
     /// The last QoS 1 message that was acknowledged with each packet ID.
     acknowledged: BTreeMap<u16, Exchange>,
+    /// Messages that were resent after their PUBACK. The first PUBACK may still take effect, so the
+    /// broker need not send them a third time.
+    optional: BTreeMap<u16, Exchange>,
     /// QoS 2 packet IDs between PUBREC and PUBREL. They outlive the connection.
     unreleased: BTreeSet<u16>,
     /// Messages that count towards the Receive Maximum on this connection.
@@ -38,8 +41,9 @@ pub(crate) enum Arrival {
 impl Exchanges {
     pub(crate) fn start_connection(&mut self) {
         self.in_flight.clear();
-        // The first PUBACK for a resent message may still take effect.
-        self.open.retain(|id, open| self.acknowledged.get(id) != Some(open));
+        let was_acknowledged =
+            |id: &u16, open: &mut Exchange| self.acknowledged.get(id) == Some(open);
+        self.optional.extend(self.open.extract_if(.., was_acknowledged));
         self.connections += 1;
     }
 
@@ -47,6 +51,7 @@ impl Exchanges {
     /// broker may have returned them instead of resending them.
     pub(crate) fn forget_returnable(&mut self) {
         self.open.retain(|_, open| open.qos != 1 || !open.has_shared_topic);
+        self.optional.retain(|_, open| !open.has_shared_topic);
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -76,6 +81,7 @@ impl Exchanges {
         }
         let has_shared_topic = matches(SHARED_TOPICS, &publish.topic());
         let now = Exchange { key, qos, retain, has_shared_topic };
+        self.open.extend(self.optional.remove_entry(&id).filter(|(_, open)| *open == now));
         match self.open.get(&id) {
             None => {
                 self.open.insert(id, now);
