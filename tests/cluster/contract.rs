@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    BatchBuilder, BoxFuture, MessageRef, Position, QueueAppend, QueueEntry, QueueKey, SourceId,
-    Stores, Window,
+    AppendOutcome, BatchBuilder, BoxFuture, MessageRef, Position, QueueAppend, QueueEntry,
+    QueueKey, SourceId, Stores, Window, pending_append,
 };
 use sluice_storage_cluster::{
     ApplicationLogs, Kafka, KafkaConfig, KafkaSettings, Redis, RedisSettings,
 };
 use sluice_storage_testing::contract::{Backend, Factory, Options, batch_of, suite};
 
-use crate::redis_helpers::{copy, texts, wait_until};
+use crate::redis_helpers::{copy, id_range, texts, wait_until};
 use crate::redis_server::RedisServer;
 use crate::services::services;
 
@@ -183,4 +183,31 @@ async fn a_removal_from_an_application_log_returns_only_after_it_is_saved() {
     let queues = backend.stores().queues;
     queues.open(&queue, 1).await.unwrap();
     assert_eq!(texts(&*queues, &queue).await, ["0", "2"]);
+}
+
+/// APP-2: a connection that uses the packet IDs of its predecessor saves nothing when it sends
+/// messages. If its node crashes, they must still be resent with DUP.
+#[tokio::test]
+async fn the_final_send_position_of_an_application_log_is_used_only_once() {
+    if !KafkaAndRedis.is_ready() {
+        return;
+    }
+    let mut backend = KafkaAndRedis.make(Options::default()).await;
+    let queues = backend.stores().queues;
+    let queue = QueueKey::Application(ClientId::new("a"));
+    queues.open_with_epoch(&queue, 1, 7).await.unwrap();
+    queues.append((0..10).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
+    let (callback, mut reserved) = pending_append();
+    queues.reserve_ids(&queue, 1, id_range(1, 1, 1024), callback, 0);
+    assert!(matches!(reserved.outcome().await, AppendOutcome::Stored(_)));
+    queues.ack(&queue, 1, &[], 4);
+
+    assert_eq!(queues.open_with_epoch(&queue, 1, 8).await.unwrap().sent_below, 4);
+    // Assume that the second connection now sends the messages from 4 to 10.
+    drop(queues);
+    backend.crash().await;
+
+    let queues = backend.stores().queues;
+    let state = queues.open_with_epoch(&queue, 1, 9).await.unwrap();
+    assert_eq!(state.sent_below, 11, "all messages may have been sent");
 }
