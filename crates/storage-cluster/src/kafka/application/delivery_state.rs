@@ -91,6 +91,11 @@ impl DeliveryState {
         self.is_send_position_final
     }
 
+    /// Marks the send position as provisional. Returns whether it was final.
+    pub(super) fn take_send_position_final(&mut self) -> bool {
+        std::mem::take(&mut self.is_send_position_final)
+    }
+
     pub(super) fn is_acked(&self, seq: u64) -> bool {
         seq < self.acked_below || self.acked.contains(seq)
     }

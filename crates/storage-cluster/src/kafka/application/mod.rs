@@ -276,6 +276,19 @@ impl Inner {
         })
         .await?;
         let queue_state = log.state.lock().queue_state(incarnation, log.end());
+        // The connection saves nothing when it sends with inherited packet IDs, so the stored send
+        // position must not stay final. Without such IDs, its first reservation has that effect.
+        if !queue_state.id_ranges.is_empty() && log.state.lock().take_send_position_final() {
+            let queues = ApplicationQueues(Arc::clone(self));
+            let save = queues.flush_position(&log.queue, incarnation);
+            let not_saved = |_| StorageError::Unavailable("cannot save the delivery state".into());
+            let saved = tokio::time::timeout(SAVE_TIMEOUT, save).await;
+            if let Err(error) = saved.map_err(not_saved).flatten() {
+                // Nothing was sent, so the position is still final. This also closes the stream.
+                queues.ack(&log.queue, incarnation, &[], queue_state.sent_below);
+                return Err(error);
+            }
+        }
         Ok(queue_state)
     }
 
