@@ -76,7 +76,8 @@ impl Sessions {
         Ok(subscription_count > 0)
     }
 
-    /// Returns the reason if the message cannot be stored, no matter how often it is repeated.
+    /// Returns a reason if retrying the message cannot help: it is too large for the log, or it
+    /// costs more than the throughput quota allows in a whole period.
     pub(crate) fn permanent_refusal(
         &self,
         publisher: &ClientId,

@@ -76,8 +76,9 @@ async fn check_clock(context: Arc<Context>) {
         let offset_ms = clock::wall_offset_ms();
         if offset_ms.abs_diff(stored_offset_ms) < MIN_CLOCK_JUMP_MS {
             if last_jump.elapsed() > context.max_message_ttl {
-                // Messages from before the last jump have expired, unless they have a longer
-                // Message Expiry Interval, so message expiry can follow the wall clock again.
+                // Message expiry ignores a forward jump at first, so that queued messages do not
+                // expire early. By now, those from before the last jump have expired, unless they
+                // have a longer Message Expiry Interval.
                 clock::accept_forward_jump(offset_ms);
             }
             continue;
@@ -183,6 +184,7 @@ async fn monitor_log(context: Arc<Context>) {
         metrics::LOG_LAG_BYTES.set(bytes as i64);
         metrics::LOG_LAG_MS.set(age_ms as i64);
         let max_age_ms = context.config.dispatch_lag_max_age.as_millis();
+        // Messages for which another node has yet to pick a member of a shared group.
         let pending_pick_bytes = context.progress.pending_pick_bytes();
         let is_lagging = bytes > context.config.dispatch_lag_max_bytes
             || u128::from(age_ms) > max_age_ms

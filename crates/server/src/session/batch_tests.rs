@@ -31,7 +31,7 @@ const PINGREQ: u8 = 0xc0;
 const PINGRESP: u8 = 0xd0;
 
 /// Forwards to `log`, and records the number of messages and bytes of each batch. Like Kafka, it
-/// rejects a record of copies that is too large.
+/// rejects a batch that is too large, but only in `append_addressed`, which retained replays use.
 struct RecordingLog {
     log: Arc<dyn PublishLog>,
     sizes: Arc<Mutex<Vec<(usize, usize)>>>,

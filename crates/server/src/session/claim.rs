@@ -199,8 +199,8 @@ async fn start_delivery(
     Ok(conn)
 }
 
-/// Locks the session after its older connection has handled all received packets. Fails if another
-/// identity (user or certificate) owns the session.
+/// Gives the older connection time to handle the packets that it has received, and then locks the
+/// session. Fails if another identity (user or certificate) owns the session.
 async fn lock<'a>(
     context: &'a Context,
     request: &ConnectRequest,

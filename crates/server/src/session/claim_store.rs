@@ -145,7 +145,7 @@ impl<'a> ClaimStore<'a> {
     }
 
     /// Returns a claim that only moves the session to this node, so that this node can return its
-    /// messages. Returns `None` on a single node, which already owns all sessions.
+    /// messages to their shared groups. Returns `None` on a single node, which owns all sessions.
     pub(super) fn preliminary_claim(
         self,
         claim: &SessionRow,
@@ -239,9 +239,9 @@ impl<'a> ClaimStore<'a> {
         error: ClaimError,
     ) -> ClaimError {
         let Self { context, client_id, .. } = self;
-        // The session remains, so it must return its messages again when it ends. In a cluster, its
-        // queue stays closed until the next claim, but still contains the messages of groups that
-        // had no other member.
+        // The session remains, so it must again return messages to its shared groups when it ends.
+        // In a cluster, its queue stays closed until the next claim, but still contains the
+        // messages of groups that had no other member.
         if let Some(session) = locked.session() {
             session.group_messages_returned = false;
         }

@@ -1,6 +1,6 @@
-//! Handles changes of session ownership that were not caused by a CONNECT on this node. This node
-//! gives up sessions that other nodes have claimed, and takes over sessions of nodes that have left
-//! the cluster.
+//! Handles changes of session ownership that no CONNECT on this node waits for. This node gives up
+//! sessions that other nodes have claimed, takes over sessions of nodes that have left the cluster,
+//! and finishes its own abandoned claims. It also executes commands from other nodes.
 
 use std::sync::Arc;
 
@@ -88,8 +88,8 @@ async fn reconcile(context: &Arc<Context>, directory: &Directory, client_id: &Cl
     }
 }
 
-/// Takes over a session from a node that has left the cluster. If the client was still connected to
-/// that node, it counts as offline from now on.
+/// Takes over a session from a node that has left the cluster, failed or restarted. If the client
+/// was still connected to that node, it counts as offline from now on.
 fn take_over(
     context: &Arc<Context>,
     directory: &Directory,

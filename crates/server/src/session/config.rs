@@ -71,7 +71,7 @@ pub struct Config {
     /// Time after which the persistent session of an offline v3 client expires. With `None`, it
     /// never expires.
     pub v3_session_ttl_secs: Option<u32>,
-    /// Maximum length of the client ID of an MQTT 3.1 client, in characters. A longer id is refused
+    /// Maximum length of the client ID of an MQTT 3.1 client, in characters. A longer ID is refused
     /// with return code 2.
     pub v31_max_client_id_chars: usize,
     /// Response Information for v5 clients that request it. With `None`, the property is not sent.
@@ -81,7 +81,7 @@ pub struct Config {
     /// Throughput quota of the whole cluster (QUO-1).
     pub total_rate: TotalRate,
     /// Wall-clock time in milliseconds after which new sessions are refused with 0x97 (v3: 3),
-    /// because the signed plan (see `src/plan`) has expired. `None` if there is no expiry.
+    /// because the signed license file (`src/plan`) has expired. `None` if there is no expiry.
     pub new_sessions_until_ms: Option<u64>,
     /// Maximum number of log lines per minute about disconnected clients. With `None`, these events
     /// are not logged.

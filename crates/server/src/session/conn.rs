@@ -99,7 +99,7 @@ pub(super) struct Conn {
     /// The number of this connection. Later connections of a client have higher numbers.
     pub(super) epoch: u64,
     pub(super) version: ProtocolVersion,
-    /// The Session Expiry Interval in CONNECT.
+    /// The Session Expiry Interval that CONNECT has set, after the configured limit was applied.
     pub(super) expiry_s: u32,
     /// Whether the session has a queue: the client has requested a persistent session, or has
     /// resumed an existing one.

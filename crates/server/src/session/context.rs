@@ -228,7 +228,7 @@ impl Context {
         self.tables.put(vec![row], Durability::Durable, Arc::new(callback), 0);
     }
 
-    /// Stores a row. Returns its position, or `None` if it is not stored or if that is unknown.
+    /// Stores a row. Returns its position, or `None` if the append has failed or is in doubt.
     pub(super) async fn put_durably(&self, row: Row) -> Option<Position> {
         let (callback, mut pending) = pending_append();
         self.tables.put(vec![row], Durability::Durable, callback, 0);

@@ -266,7 +266,8 @@ async fn a_former_member_returns_a_message_that_was_moving_to_it() {
     assert_eq!(node.connect(5, b'b').await.receive().await, b'm');
 }
 
-/// The periodic work of the task also runs while every pass delivers messages of another group.
+/// `groups::run` removes unused backlogs even if it never pauses, because each of its passes
+/// delivers messages of another group.
 #[tokio::test(start_paused = true)]
 async fn a_busy_backlog_does_not_postpone_the_removal_of_an_unused_one() {
     let delay = Duration::from_secs(1);
@@ -297,7 +298,8 @@ async fn a_busy_backlog_does_not_postpone_the_removal_of_an_unused_one() {
     assert_eq!(node.sessions.context.queues.depth(&unused), 0);
 }
 
-/// Each offline member waits for the log when it returns its messages.
+/// Offline members return their messages one after another, and each waits for the slow log. The
+/// message `z` in the backlog must be delivered long before the last of them has finished.
 #[tokio::test(start_paused = true)]
 async fn a_backlog_does_not_wait_for_all_offline_members() {
     let node = slow_node(Duration::from_millis(100), is_move);

@@ -1,6 +1,6 @@
 //! The session side of shared subscriptions (docs/decisions/010). When a session ends or its client
-//! disconnects, its unacknowledged messages go back to their groups. A task delivers waiting
-//! messages to members that can take them.
+//! disconnects, it *returns* its unacknowledged messages: they go back to their groups. A task
+//! delivers waiting messages to members that can take them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -152,7 +152,8 @@ async fn deliver_waiting(context: &Context) -> Result<PassResult, StorageError> 
 
 /// Moves messages of an offline member back to its groups. Returns `true` if none are left, if the
 /// client has reconnected, or if the session is not on this node. The client is then no longer
-/// listed as offline. `has_left` means that the dispatcher has read the client's UNSUBSCRIBE.
+/// listed as offline. `has_left` means that the client has left a group, and that the dispatcher
+/// has read its UNSUBSCRIBE.
 async fn return_messages_of_offline_member(
     context: &Context,
     client_id: &ClientId,
@@ -290,8 +291,8 @@ pub(super) async fn return_messages(
         return_all(context, member).await;
     } else {
         // Messages are moved by appending records to the log. These appends cannot be cancelled,
-        // and a single node has no fences to invalidate them. So a separate task returns the
-        // messages, and waits for its appends even if this future is dropped.
+        // and only a cluster can invalidate them (with a fence record). So a separate task returns
+        // the messages, and waits for its appends even if this future is dropped.
         finish_return(session).await;
         let context = Arc::clone(context);
         let returned = async move { return_all(&context, member).await };

@@ -289,6 +289,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Ws<S> {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        // In the middle of a data frame, the client would take a close frame for payload.
         if this.frame.is_complete() {
             this.queue_close();
             ready!(this.poll_send_control(cx))?;

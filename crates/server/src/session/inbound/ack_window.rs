@@ -1,5 +1,5 @@
 //! Sends acknowledgements in the order of the packets (IN-2, INV-3), although appends
-//! complete in any order. No acknowledgement is sent before its message is stored durably
+//! complete in any order. No acknowledgement reports success before its message is stored durably
 //! (INV-1).
 
 use std::collections::VecDeque;
@@ -33,7 +33,7 @@ pub(in crate::session) struct AckWindow {
     retained: Arc<RetainedTable>,
     quota: Option<Arc<Quota>>,
     inner: Mutex<Inner>,
-    /// Notified when an append has completed.
+    /// Notified when the oldest append has completed.
     progress: Notify,
 }
 
@@ -62,7 +62,7 @@ struct UnackedAppend {
 /// Totals of the appends of one connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PendingTotals {
-    /// Messages that are not in the log yet.
+    /// Messages whose append is not complete, or waits for earlier ones.
     pub(super) messages: usize,
     pub(super) bytes: usize,
     /// Exchanges that count towards the broker's Receive Maximum (RM-3).
@@ -134,7 +134,7 @@ impl AckWindow {
         PendingTotals { messages: inner.messages, bytes: inner.bytes, exchanges: inner.exchanges }
     }
 
-    /// Waits until an append completes. Cancel safe: yes.
+    /// Waits until the oldest append completes. Cancel safe: yes.
     pub(in crate::session) async fn progress(&self) {
         self.progress.notified().await;
     }
