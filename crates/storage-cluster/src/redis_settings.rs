@@ -89,7 +89,7 @@ pub struct RedisSettings {
     pub replica_lag: Duration,
     /// The prefix of all keys. It must not contain braces, because they would form a hash tag.
     pub prefix: Arc<str>,
-    /// The maximum number of messages in a queue (DEV-5).
+    /// The maximum number of messages in a queue, not counting those already sent (DEV-5).
     pub queue_limit: u64,
     /// The time to live of messages without an expiry of their own (DEV-6).
     pub queue_ttl: Duration,

@@ -43,8 +43,8 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// If unsaved rows exceed this size in bytes, the next checkpoint starts early.
 pub(super) const EARLY_CHECKPOINT_BYTES: u64 = 32 << 20;
 
-/// The maximum number of entries that one expiry scan reads from a full queue (they need 24 MB of
-/// memory), or removes from all APPLICATION queues.
+/// An expiry scan stops once it has read this many entries from a full queue (they need 24 MB of
+/// memory), or has removed this many from all APPLICATION queues together.
 const MAX_SCAN_ENTRIES: usize = 1_000_000;
 /// How often expired entries are removed from APPLICATION queues.
 const APPLICATION_SCAN_INTERVAL: Duration = Duration::from_secs(60);
@@ -60,7 +60,7 @@ enum Urgency {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CheckpointKind {
     /// Stores the changes, but keeps queued messages in memory, because subscribers that are
-    /// slightly behind still need them.
+    /// slightly behind still need them. If memory is short, every kind of checkpoint evicts them.
     Early,
     /// Stores the changes, and evicts from memory the messages that the previous regular checkpoint
     /// stored.

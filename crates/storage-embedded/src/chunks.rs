@@ -2,8 +2,9 @@
 //! record in the database. Most entries are a pointer into the log and take a few bytes, so a long
 //! queue needs little memory, and storing or trimming it is cheap.
 //!
-//! The last chunk of a queue is *open*: it receives further entries, and each checkpoint rewrites
-//! it. All others are *closed*. A chunk is deleted when all its entries are acknowledged.
+//! The last chunk of a queue may be *open*: it receives further entries, and a checkpoint rewrites
+//! it if it has grown. All others are *closed*. A chunk is deleted when all its entries are
+//! acknowledged.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -99,7 +100,7 @@ pub(super) struct Chunks {
 pub(super) struct PageSources {
     /// The key and the record of each chunk that must be read from memory.
     pub(super) in_memory: Vec<(u64, Bytes)>,
-    /// The keys of the first and the last chunk in the database.
+    /// The keys of the first and the last chunk that must be read from the database.
     pub(super) stored: Option<(u64, u64)>,
 }
 
@@ -260,8 +261,8 @@ impl Chunks {
         })
     }
 
-    /// The lowest offset that any entry points to, including those in removed chunks that are still
-    /// in the database.
+    /// A lower bound for the offsets that entries point to, including the entries of removed chunks
+    /// that are still in the database.
     pub(super) fn lowest_offset(&self) -> Option<u64> {
         self.deleted.iter().chain(self.list.front()).map(|chunk| chunk.min_offset).min()
     }

@@ -172,7 +172,7 @@ impl<'a> MessageReader<'a> {
     }
 }
 
-/// Reads as many of the requested entries as fit into `max_bytes`.
+/// Reads as many of the requested entries as fit into `max_bytes`. The first may exceed it.
 pub(super) fn read_cold(
     wal: &Wal,
     database: &dyn Database,
@@ -255,8 +255,8 @@ pub(super) fn visit_stored_chunks(
     })
 }
 
-/// Reads the requested entries without their messages. If an entry cannot be decoded, this skips
-/// it, and adds the reason to `damage`.
+/// Reads the requested entries without their messages. If a stored chunk cannot be decoded, this
+/// skips the rest of it, and adds the reason to `damage`.
 pub(super) fn entries(
     database: &dyn Database,
     page: &PageRequest<'_>,

@@ -17,8 +17,8 @@ use super::settings::EmbeddedSettings;
 use super::tables::Tables;
 use super::wal::{FrameKind, Wal};
 
-/// While the dispatcher is caught up with the log, a state up to this size is encoded on every
-/// commit. A larger one is encoded less often, to limit the time spent on it.
+/// While the dispatcher is caught up with the log, its state is encoded on every commit if it has
+/// at most this size. A larger state is encoded less often, to limit the time spent on it.
 const LARGE_STATE_BYTES: usize = 4096;
 /// The minimum time between two encodings of a large state, per [`STATE_PART_BYTES`] of its size.
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(20);

@@ -189,8 +189,9 @@ impl ConsumerBuffer {
     }
 
     /// Whether the caller should encode the dispatcher's state and call [`Self::commit`].
-    /// Otherwise, the commit at `position` is skipped. `may_encode` is false if the state is large
-    /// and was encoded recently. It is then encoded only if a checkpoint has asked for it.
+    /// Otherwise, the commit at `position` is skipped. The state is wanted if a checkpoint has
+    /// asked for it, or if the consumer has caught up and `may_encode` is set. `may_encode` is
+    /// false if the state is large and was encoded recently.
     pub(super) fn wants_state(&self, position: u64, may_encode: bool) -> bool {
         let mut state = self.state.lock();
         // A checkpoint may have moved the commit to the end of the log.

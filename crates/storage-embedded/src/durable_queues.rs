@@ -29,8 +29,8 @@ const REREADS: usize = 2;
 /// The size of the pages that are read to remove messages beyond an integration's age limit.
 const AGE_PAGE_MESSAGES: usize = 4096;
 const AGE_PAGE_BYTES: usize = 1 << 20;
-/// The `sent_to` of a read that is not for a connection. Such a read must not count trimmed entries
-/// as dropped, because they may be in flight.
+/// The `sent_to` argument of [`EmbeddedQueues::page`] for a read that is not for a connection. Such
+/// a read must not count entries trimmed from a full queue as dropped: they may be in flight.
 const ALL_SENT: u64 = u64::MAX;
 
 #[derive(Debug)]

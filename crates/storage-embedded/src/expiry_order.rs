@@ -1,8 +1,8 @@
 //! Detects whether a full queue may have expired entries behind unexpired ones.
 //!
 //! If entries expire in the order of their arrival, the queue's limit drops expired entries first
-//! anyway. Otherwise, a scan must find them. A scan reads the whole queue, so it runs only after
-//! many new entries have arrived.
+//! anyway. Otherwise, a scan must find them. A scan reads the whole queue, so it is repeated only
+//! after many new entries have arrived.
 
 /// Expiry times may be out of order by this much without causing a scan. Small differences are
 /// normal, because publishers are handled in parallel.

@@ -175,8 +175,8 @@ impl OpenDatabase {
         let open_keyspace = |(space, name)| {
             let options = KeyspaceCreateOptions::default;
             let keyspace = database.keyspace(name, || match space {
-                // Only startup reads the tables. A pinned index would keep their keys in memory,
-                // and the key of a subscription or a retained message can be 64 KiB long.
+                // Only startup and backups read the tables. A pinned index would keep their keys in
+                // memory, and the key of a subscription or a retained message can be 64 KiB long.
                 Space::Table(_) => options().index_block_pinning_policy(PinningPolicy::all(false)),
                 _ => options(),
             });

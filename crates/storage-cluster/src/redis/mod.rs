@@ -1,6 +1,6 @@
 //! DEVICE queues, the delivery state of APPLICATION clients, and token buckets, stored in Redis.
 //!
-//! Every change to a queue is one script call, and calls for the same master share a pipeline.
+//! Every change to a queue is one script call, and calls for the same master are pipelined.
 //! Redis may run standalone, with Sentinel, or as a Cluster. After a failover, the new master may
 //! lack the last writes, so each node first replays its own recent writes on that master
 //! (`recent_writes.rs`).

@@ -371,7 +371,7 @@ fn pack_seqs(seqs: &[u64]) -> Vec<u8> {
     packed
 }
 
-/// `lua/core.lua` raises this error, too.
+/// The error of Redis when an ACL denies a command in a script. `lua/core.lua` raises it, too.
 const ACL_FAILURE: &str = "ACL failure in script";
 
 /// Parts of the errors with which Redis refuses a command, also inside a script, until the cluster
@@ -491,8 +491,8 @@ pub(super) async fn run_pipeline(
 }
 
 /// Returns the limit on reads for the pipeline that follows these calls: the number of replies of
-/// the same average size that fit into [`READ_BYTES_PER_PIPELINE`]. The limit is at least one, and
-/// at most twice the number of these reads or [`INITIAL_READS`], whichever is higher.
+/// the same average size that fit into [`READ_BYTES_PER_PIPELINE`]. The limit is at least one.
+/// Above [`INITIAL_READS`], it is at most twice the number of reads among `calls`.
 fn next_max_reads(calls: &[Call], replies: &[Value]) -> usize {
     let (mut reads, mut bytes) = (0_usize, 0_usize);
     for (_, reply) in calls.iter().zip(replies).filter(|(call, _)| call.is_read()) {

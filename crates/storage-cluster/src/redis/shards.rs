@@ -26,11 +26,11 @@ use super::script::Script;
 use super::sentinel;
 use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings};
 
-/// The minimum time between two requests for the slots of Redis Cluster.
+/// The minimum time from a successful request for the slots of Redis Cluster to the next request.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often every master is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The slots of Redis Cluster are refreshed with every tenth check.
+/// The slots of Redis Cluster are refreshed with every tenth check, and after each failed one.
 const CHECKS_PER_REFRESH: u32 = 10;
 /// The maximum number of attempts to run a script: allows one retry each after MOVED and NOSCRIPT.
 const SCRIPT_ATTEMPTS: usize = 3;

@@ -43,7 +43,7 @@ pub struct Backups {
     events: PathBuf,
 }
 
-/// A backup in progress. Later changes are not part of it.
+/// A backup in progress. Changes after its start are not part of it, except in the event files.
 pub struct Backup {
     info: BackupInfo,
     segments: Vec<SegmentInfo>,

@@ -1,6 +1,6 @@
 -- A token bucket. KEYS[1] contains for each window: tokens I8, time of the last refill I8. ARGV:
--- wanted tokens, returned tokens, capacity and microseconds of each window. Returns the number of
--- tokens that were taken.
+-- tokens to take, unused tokens to put back, and then the capacity and the period (in microseconds)
+-- of each window. Returns the number of tokens that were taken.
 local now = redis.call('TIME')
 now = now[1] * 1000000 + now[2]
 local stored = redis.call('GET', KEYS[1]) or ''

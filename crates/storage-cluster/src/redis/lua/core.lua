@@ -3,7 +3,8 @@
 --
 -- The list contains the sequence numbers base to next - 1. An entry that was acknowledged before an
 -- earlier one is replaced by an empty string until it reaches the head of the list. If there are
--- too many empty strings, the remaining entries are parked: they move to the hash.
+-- too many empty strings, the remaining entries are parked: they move to the hash. A queue that is
+-- over its limit also parks the entries that were sent.
 --
 -- Field types are `struct.pack` codes. The meta string contains, little endian:
 --   version B, incarnation c8, epoch c8 (big endian), final term c8, next I6, base I6,
@@ -21,7 +22,10 @@
 -- the master's term (see `connection.rs`) in which that happened. The depth is the number of
 -- unacknowledged entries, including parked ones. A source is the position of a message in the
 -- publish log. An entry is trimmed if it is removed because the queue is over its limit.
--- ARGV[1] is the identity, ARGV[2] the incarnation.
+--
+-- ARGV[1] is the identity: the kind of the queue, and the id of its client or group. A long id is
+-- replaced by its hash, and stored in full in KEYS[4]. ARGV[2] is the incarnation.
+--
 -- Functions that are rarely needed are defined after the common case: defining one costs time in
 -- every call. A script blocks all other Redis clients, so it must not search or copy a part of the
 -- meta string once per entry.
@@ -102,7 +106,7 @@ local function save(m)
 end
 
 -- Returns whether the caller's epoch is older than the queue's. If it is newer, the queue adopts
--- it.
+-- it. A caller with epoch zero is never fenced.
 local function fenced(m, epoch)
   if epoch == m.epoch or epoch == ZERO then return false end
   local high, low = unpack_at('>I4I4', epoch)

@@ -1,10 +1,10 @@
 -- Removes expired entries from the list of a full queue. Returns their number.
 --
 -- The search continues where the last call stopped, so it normally reads only the new entries. It
--- starts again at the head when an entry that it has already checked expires. The next sequence
--- number (I6) and the time of that restart (I6) are stored in `last_sources`, under a key that no
--- real partition has. Earlier versions of Sluice keep this record unchanged, and the entries that
--- they append are searched later.
+-- starts again at the head when an entry that it has already checked expires. The sequence number
+-- to continue at (I6) and the time of that restart (I6) are stored in `last_sources`, under a key
+-- that no real partition has. Earlier versions of Sluice keep this record unchanged, and the
+-- entries that they append are searched later.
 local function remove_expired(m, limit, now)
   local key = string.rep('\255', 12)
   local never = 2 ^ 48 - 1

@@ -40,7 +40,8 @@ for at = 1, #m.id_ranges, 10 do
   if is_needed then needed[#needed + 1] = sub(m.id_ranges, at, at + 9) end
 end
 local id_ranges = table.concat(needed)
--- Entries lost in a failover may be replayed. They may have been sent before.
+-- Normally, nothing from `next` on was sent. After a failover, however, a node may still replay
+-- lost entries with those numbers, and they may have been sent.
 if ARGV[6] ~= '1' then reserved = math.min(reserved, m.next) end
 local sent = m.sent_below
 if not is_final then sent = math.max(sent, reserved) end

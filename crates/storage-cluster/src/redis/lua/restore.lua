@@ -1,5 +1,5 @@
 -- Recreates a lost queue, or continues a truncated one, at the sequence number that the node
--- expects. ARGV: identity, incarnation, next sequence number, client id if the identity is a hash
+-- expects. ARGV: identity, incarnation, next sequence number, the full id if the identity is a hash
 -- (else empty), and optionally 1 if the number is an estimate, which must not change an existing
 -- queue. Returns the next sequence number, or 0 if the queue belongs to a newer session.
 local m, next = load(true), tonumber(ARGV[3])
