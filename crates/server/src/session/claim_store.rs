@@ -146,14 +146,10 @@ impl<'a> ClaimStore<'a> {
 
     /// Returns a claim that only moves the session to this node, so that this node can return its
     /// messages to their shared groups. Returns `None` on a single node, which owns all sessions.
-    pub(super) fn preliminary_claim(
-        self,
-        claim: &SessionRow,
-        current: &SessionRow,
-    ) -> Option<SessionRow> {
+    pub(super) fn preliminary_claim(self, claim: &SessionRow) -> Option<SessionRow> {
         match self.mode {
             Mode::SingleNode => None,
-            Mode::Cluster(_) => Some(claim.clone().transfer_only(current)),
+            Mode::Cluster(_) => Some(claim.clone().transfer_only()),
         }
     }
 

@@ -106,7 +106,7 @@ async fn store_claim(
             && !claim.would_resume(row)
             && store.must_return_messages(locked.session().as_ref(), row)
         {
-            if let Some(preliminary) = store.preliminary_claim(&claim, row) {
+            if let Some(preliminary) = store.preliminary_claim(&claim) {
                 match store.try_claim(locked, preliminary, current, deadline).await? {
                     ClaimOutcome::Applied(result) if result.exceeded_limit.is_some() => {
                         return Ok(result);

@@ -219,19 +219,23 @@ impl SessionRow {
 
     /// Whether this claim would resume the session `known`.
     pub(super) fn would_resume(&self, known: &SessionRow) -> bool {
-        // A session with an expiry interval of 0 cannot be resumed by a new connection. But a claim
-        // from `transfer_only` can move it to another node before it ends.
-        let moves_ending_session = self.offline_since_ms.is_some() && self.expiry_s == 0;
         let clean_start = self.claim.is_some_and(|claim| claim.clean_start);
-        !clean_start && (known.expiry_s > 0 || moves_ending_session)
+        // A session with an expiry interval of 0 cannot be resumed by a new connection, but it can
+        // move to another node before it ends.
+        !clean_start && (known.expiry_s > 0 || self.is_transfer_only())
     }
 
-    /// Turns the claim into one that only moves the existing session `known` to the claiming node,
-    /// without connecting the client.
-    pub(super) fn transfer_only(self, known: &SessionRow) -> Self {
+    /// Turns the claim into one that only moves the existing session to the claiming node, without
+    /// connecting the client. The session keeps the expiry interval that it has when the claim is
+    /// evaluated: a DISCONNECT may change it until then.
+    pub(super) fn transfer_only(self) -> Self {
         let claim = self.claim.map(|claim| ClaimFields { clean_start: false, ..claim });
         let offline_since_ms = Some(clock::wall_ms());
-        Self { claim, offline_since_ms, expiry_s: known.expiry_s, will: None, ..self }
+        Self { claim, offline_since_ms, expiry_s: 0, will: None, ..self }
+    }
+
+    fn is_transfer_only(&self) -> bool {
+        self.offline_since_ms.is_some() && self.expiry_s == 0
     }
 
     /// Makes the claim conditional: it takes effect only if the session has no claim newer than
@@ -268,6 +272,9 @@ impl SessionRow {
         let Some(before) = before else { return Some(self) };
         if resumes {
             self.incarnation = before.incarnation;
+            if self.is_transfer_only() {
+                self.expiry_s = before.expiry_s;
+            }
             // The client type determines where the messages of the session are stored.
             self = self.with_application(before.is_application());
             self = self.with_left_group(before.has_left_group());
@@ -505,6 +512,20 @@ mod tests {
 
     fn read(row: &Row) -> SessionRow {
         SessionRow::decode(row.value.as_ref().expect("not a tombstone")).expect("the row is valid")
+    }
+
+    /// SHR-5: if the transfer ended the session, its group messages would never be returned.
+    #[test]
+    fn a_transfer_keeps_a_session_whose_expiry_has_changed_meanwhile() {
+        let client_id = ClientId::new("c");
+        let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
+        let transfer = read(&claim(true, "b", 300)).transfer_only().expecting(Some(10));
+        for expiry_s in [0, 60, 90] {
+            let offline = SessionRow { offline_since_ms: Some(5), expiry_s, ..read(&first) };
+            let moved = resolved(Some(&offline.row(&client_id)), 20, transfer.row(&client_id));
+            let moved = read(&moved.expect("the claim is valid"));
+            assert_eq!((moved.incarnation, &*moved.node, moved.expiry_s), (10, "b", expiry_s));
+        }
     }
 
     /// SES-6, SES-8: a claim resumes a session that exists when it is stored, and otherwise
