@@ -188,7 +188,8 @@ impl Subscriber {
                     if self.persistent && !self.exchanges.is_idle() {
                         self.report_violation(format_args!("never finished: {:?}", self.exchanges));
                     }
-                    return;
+                    // Stay connected, or messages could still move to the other members.
+                    return sim.keep_open(connection, Duration::from_secs(60));
                 }
             }
             sim.trace.note(&self.name, "disconnected");
