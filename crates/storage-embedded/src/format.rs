@@ -22,9 +22,9 @@ const RETAIN_FLAG: u8 = 1 << 2;
 // An addressed copy is a message for one specific queue, so it is not routed. One of the following
 // bytes encodes its `CopyOrigin`.
 
-/// A retained message.
+/// A retained message, or a message that was imported from another broker.
 const RETAINED: u8 = 0;
-/// A shared group has selected the queue's client to receive the message.
+/// The copy records a `GroupDecision`, for example which member of a shared group was selected.
 const DECIDED: u8 = 1;
 /// Moved from the queue whose key is encoded next.
 const MOVED: u8 = 2;
@@ -58,8 +58,8 @@ fn read_queue(reader: &mut FieldReader<'_>) -> Result<(QueueKey, u64), StorageEr
     Ok((read_key(bytes)?, reader.u64()?))
 }
 
-/// Reads the origin of an addressed copy. `previous` is the source queue of the previous moved
-/// copy.
+/// Reads the origin of an addressed copy. `previous` is the queue that the previous moved copy
+/// came from.
 fn read_origin(
     reader: &mut FieldReader<'_>,
     previous: &mut Option<Arc<SourceQueue>>,

@@ -1,9 +1,9 @@
 //! The storage engine of a single node. It keeps everything in one folder and needs no other
 //! service.
 //!
-//! All durable writes go through one write-ahead log ([`wal`]). Checkpoints copy the resulting
-//! state into a fjall database. After a crash, the engine replays the part of the log that the last
-//! checkpoint does not cover.
+//! Messages and table rows are written to one write-ahead log ([`wal`]). Checkpoints save the
+//! tables and queues in a fjall database. After a crash, the engine replays the part of the log
+//! that the last checkpoint does not cover.
 
 mod applier;
 mod backup;

@@ -4,7 +4,7 @@
 //! block of entries, see `chunks`) contains it, usually as a pointer into the log. `meta.unacked`
 //! contains the sequence numbers of both kinds; the lowest one is the queue's *floor*. Checkpoints
 //! write chunks to the database. An entry that is acknowledged before the next checkpoint is never
-//! written.
+//! written, unless it is already in a chunk that other entries still need.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -168,7 +168,7 @@ impl Queue {
         }
     }
 
-    /// The number of entries above the limit.
+    /// The number of entries above the limit, not counting those below [`Self::exempt_below`].
     fn excess(&self, limit: u64) -> u64 {
         match self.depth().saturating_sub(limit) {
             0 => 0,
@@ -297,7 +297,7 @@ impl Queue {
         last.map_or(0, |last| entries.partition_point(|entry| entry.source <= *last))
     }
 
-    /// The source of the newest entry from the same partition.
+    /// The log position of the last message that was added from the same partition as `source`.
     fn last_source(&self, source: &SourceId) -> Option<&SourceId> {
         self.meta.last_sources.iter().find(|last| same_partition(last, source))
     }
@@ -309,9 +309,9 @@ impl Queue {
         }
     }
 
-    /// How many entries the queue may keep. Expired entries must not push out valid ones. So if
-    /// some may have expired, the queue may grow to twice its limit until a checkpoint removes
-    /// them.
+    /// How many entries the queue may keep. Expired entries must not push out valid ones. So if an
+    /// expired entry may be behind a valid one, the queue may grow to twice its limit until a
+    /// checkpoint removes the expired entries.
     fn max_depth(&mut self, now_ms: u64, limit: u64) -> u64 {
         if self.excess(limit) == 0 || !self.expiries.may_hide_expired(now_ms) {
             return limit;
@@ -331,7 +331,8 @@ impl Queue {
     /// Removes the oldest unsent entries until the queue is within its size limit.
     fn trim_to_bytes(&mut self, max_bytes: u64, delta: &mut CounterDelta) {
         loop {
-            // The floor can be far below the oldest extent, because sent entries stay.
+            // Split from the first unsent entry. Sent entries stay when their extent (see
+            // `queue_limits`) is removed, so the floor can be far below the oldest extent.
             let unsent = self.meta.unacked.above(self.exempt_below().saturating_sub(1)).next();
             self.meta.extents.split_oldest(unsent.unwrap_or(self.meta.next_seq), max_bytes);
             let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) else { return };
@@ -341,9 +342,9 @@ impl Queue {
 
     /// DEV-5: removes the oldest removable entry below `end`. Returns `false` if there is none.
     ///
-    /// Entries that are known to have been sent stay, because the client knows their packet IDs and
-    /// continues the exchange when it reconnects. Entries whose PUBREC has arrived also stay. An
-    /// entry that only has a reserved packet ID may or may not have been sent: it is removed, and
+    /// Entries below [`Self::exempt_below`] stay, because the client may know their packet IDs and
+    /// continue the exchange when it reconnects. Entries whose PUBREC has arrived also stay. Any
+    /// other entry with a reserved packet ID may or may not have been sent: it is removed, and
     /// recorded in `trimmed`.
     fn trim_oldest(&mut self, end: u64, delta: &mut CounterDelta) -> bool {
         let received = &self.meta.received;
@@ -406,8 +407,8 @@ impl Queue {
     }
 
     /// A faster [`Self::append`] for the queue of a lagging integration: adds the messages directly
-    /// to its chunks. Changes nothing and returns `None` for any other queue, or if the queue has
-    /// hot entries, or if the messages are duplicates or are not in the log.
+    /// to its chunks. Changes nothing and returns `None` for any other queue, if the queue has hot
+    /// entries or no size limit yet, or if the messages are duplicates or are not in the log.
     pub(super) fn append_pointers(
         &mut self,
         batch: &LogBatch,
@@ -592,7 +593,8 @@ impl Queue {
         if range.count == 0 || is_known || range_end(&range) <= self.floor() {
             return;
         }
-        // An entry that is never acknowledged must not keep all later ranges.
+        // Drop the earlier ranges that no entry needs. `prune_metadata` stops at the floor, so one
+        // entry that is never acknowledged would otherwise keep all ranges after it.
         let QueueMeta { next_seq, unacked, id_ranges, .. } = &mut self.meta;
         id_ranges.retain(|known| {
             let oldest = unacked.above(known.first_seq.saturating_sub(1)).next();

@@ -580,7 +580,7 @@ impl Queues {
     // === expired entries in APPLICATION queues ===
 
     /// The queues of APPLICATION clients and groups that are not empty, with their numbers.
-    /// Integrations have their own age limit.
+    /// Omits the queues of integrations, which have their own age limit.
     pub(super) fn application_backlogs(&self) -> Vec<(QueueKey, u64)> {
         let mut all = Vec::new();
         for shard in &self.shards {

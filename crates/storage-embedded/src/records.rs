@@ -220,7 +220,8 @@ pub(super) fn read_chunk_list(bytes: &[u8]) -> Result<VecDeque<Chunk>, StorageEr
 
 // === entries ===
 
-/// The key of the chunk that starts at `seq` in the queue with this `number`.
+/// The key of the chunk that starts at `seq` in the queue with this `number`. It is big endian, so
+/// that the chunks of a queue sort by sequence number.
 pub(super) fn entry_key(number: u64, seq: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(16);
     key.put_u64(number);

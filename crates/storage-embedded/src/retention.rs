@@ -3,7 +3,8 @@
 //! A segment is removed when a synced checkpoint covers it and no queue points into it. If the log
 //! exceeds its size limit, the messages that queues still need from the oldest segment are first
 //! *relocated*: copied into the database (see `relocated`). A *sweep* later deletes the copies that
-//! are no longer needed. Messages that have not been dispatched yet are never removed (IN-8).
+//! are no longer needed. Messages that have not been dispatched yet are never removed (IN-8), nor
+//! are segments that a running backup needs.
 //!
 //! Each checkpoint does only a small part of this work, so that it does not slow down writes to the
 //! log.

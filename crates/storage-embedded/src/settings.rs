@@ -29,7 +29,8 @@ pub struct EmbeddedSettings {
     /// The size limit of an APPLICATION client's queue (APP-3). Above it, the oldest messages are
     /// dropped and counted. `None`: unlimited.
     pub application_bytes: Option<u64>,
-    /// How long an APPLICATION client's queue keeps a message. `None`: forever.
+    /// How long an APPLICATION client's queue keeps a message without its own expiry time. `None`:
+    /// forever.
     pub application_ttl: Option<Duration>,
     /// The same limits for the backlog of a shared group of APPLICATION clients (SHR-4).
     pub shared_bytes: Option<u64>,
@@ -38,8 +39,8 @@ pub struct EmbeddedSettings {
     /// the limit, new messages are not kept in memory. The same limit applies separately to the
     /// encoded queue entries that are not in the database yet: above it, a checkpoint starts early.
     pub hot_bytes: u64,
-    /// Size limit for table rows that no checkpoint has stored yet. Above it, further rows are
-    /// rejected (`NotStored`) until a checkpoint succeeds.
+    /// Size limit for table rows that no checkpoint has stored yet. Above it, further durable rows
+    /// are rejected (`NotStored`) until a checkpoint succeeds.
     pub row_bytes: u64,
     /// Size limit of the log. Above it, messages that queues still need are copied out of the
     /// oldest segments, which are then removed. Messages that have not been dispatched yet always

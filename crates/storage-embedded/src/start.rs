@@ -37,7 +37,8 @@ const PAUSE_FACTOR: u32 = 9;
 /// The upper limit for the pause that results from [`PAUSE_FACTOR`]. It is short because after a
 /// crash, everything since the last checkpoint is routed again before clients can connect.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// The minimum pause before a checkpoint that stores which messages subscribers have acknowledged.
+/// The minimum pause before an early checkpoint that stores acknowledgements or removes expired
+/// messages.
 const ACK_PAUSE: Duration = Duration::from_millis(50);
 
 /// The state after recovery, before any loop runs.

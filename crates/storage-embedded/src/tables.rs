@@ -1,5 +1,5 @@
 //! Implements `TableStore`: rows are written to the log and then applied. They stay in memory until
-//! the next checkpoint has stored them in the [`Database`].
+//! a checkpoint has stored them in the [`Database`].
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
@@ -62,8 +62,9 @@ fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> u64 {
     (key.len() + value.map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES) as u64
 }
 
-/// Whether the row may be late. On a single node, only a Will can reach the log after messages from
-/// the client's next connection: when it is retried, or published again after a crash.
+/// A retained Will can reach the log after messages from the client's next connection, and must not
+/// replace them. This happens if it is retried, or published again after a crash. On a single node,
+/// no other retained message can be late.
 fn is_retained_will(row: &Row) -> bool {
     let is_will = |value: &Bytes| {
         retained_message(value).is_ok_and(|message| message.view().kind == Kind::Will)
@@ -114,6 +115,7 @@ impl Tables {
         }
     }
 
+    /// Passes the row to its table's observer. Discards a late Will that the observer rejects.
     pub(super) fn notify_observer(&self, offset: u64, row: &Row) {
         let observer = self.tables[table_index(row.table)].lock().observer.clone();
         let Some(observer) = observer else { return };
