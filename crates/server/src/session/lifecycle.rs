@@ -98,7 +98,8 @@ pub(super) fn handle_offline_session(
         return;
     }
     if row_changed && !session.pending_wills.is_empty() {
-        // Do not wait for the earlier Wills: a crash would restore a Will that has been cancelled.
+        // Store the row without waiting for the pending Wills of earlier connections. Otherwise, a
+        // crash in the meantime would restore a Will that a DISCONNECT has cancelled.
         store(context, client_id, session);
     }
     if session.will_due_ms().is_some_and(|due_ms| due_ms <= clock::steady_ms()) {
@@ -209,7 +210,7 @@ pub(super) fn disconnect(session: &Session) -> bool {
 }
 
 /// Ends the session at an administrator's request. If the client is connected, this disconnects it,
-/// and the session ends with the connection. Otherwise, the session ends at once.
+/// and the session ends with the connection. Otherwise, the session expires at once.
 pub(super) fn remove(context: &Arc<Context>, client_id: &ClientId, locked: &mut Locked<'_>) {
     let Some(session) = locked.session() else { return };
     if !is_integration(client_id.as_str()) {

@@ -48,7 +48,7 @@ impl Sessions {
         let directory = self.context.directory.as_ref().ok_or_else(unavailable)?;
         let listed = topics.list().await?;
         // To catch up with the log, store a row that has no effect. When this node has read it
-        // back, it has also read all earlier rows.
+        // back, it has also read all earlier rows. No shared subscription has the ID "none".
         let no_op = SharedSubscription::tombstone("none");
         self.context.put_durably(no_op).await.ok_or_else(unavailable)?;
         let session_topic = |client_id| {

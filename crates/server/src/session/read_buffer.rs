@@ -34,8 +34,9 @@ pub(crate) fn return_to_pool(buffer: Vec<u8>) {
     }
 }
 
-/// The undecoded bytes are `bytes[start..end]`. The buffer grows at most to the size of the current
-/// packet, which the caller has already checked against the maximum packet size.
+/// The undecoded bytes are `bytes[start..end]`. The buffer grows beyond [`READ_CHUNK_BYTES`] only
+/// up to the size of the current packet, which the caller has already checked against the maximum
+/// packet size.
 #[derive(Debug, Default)]
 pub(super) struct ReadBuffer {
     bytes: Vec<u8>,

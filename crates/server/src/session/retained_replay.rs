@@ -289,7 +289,7 @@ impl ReplayTask {
         space: &mut QueueSpace,
     ) -> usize {
         let now_ms = clock::wall_ms();
-        // Kafka rejects a record that is too large. A message above this size gets a batch of its
+        // Kafka rejects a record that is too large. A message above `max_bytes` gets a batch of its
         // own, so that no other message is dropped with it.
         let max_bytes = BATCH_BYTES.min(self.context.log.max_message_bytes());
         let mut rest = copies;
@@ -371,8 +371,9 @@ impl ReplayTask {
         }
     }
 
-    /// Counts a refused message as dropped if a retry cannot help, because the packet limit has
-    /// been lowered since it was published. Such a message is alone in its batch.
+    /// Counts a message as dropped, and returns `true`, if it is too large for the log. This
+    /// happens if the packet size limit has been lowered since the message was published. Such a
+    /// message is alone in its batch.
     fn drop_if_too_large(&self, batch: &Batch) -> bool {
         let is_too_large = batch.message_bytes(0) > self.context.log.max_message_bytes();
         if is_too_large {

@@ -57,7 +57,8 @@ pub(super) struct SessionRow {
     /// connected.
     pub(super) offline_since_ms: Option<u64>,
     pub(super) will: Option<Box<WillRow>>,
-    /// Wills of earlier connections that are not stored in the log yet. Their number is limited.
+    /// Wills of earlier connections that are not stored in the log yet. Their number is limited by
+    /// `wills::MAX_PENDING_WILLS`.
     pub(super) pending_wills: Vec<PendingWill>,
     /// Present if this row is a claim that has not been evaluated yet. Only a cluster stores such
     /// rows. Their effect depends on the rows before them in the log.
@@ -246,10 +247,9 @@ impl SessionRow {
         self
     }
 
-    /// Whether the session has a claim that the claiming node did not know of. This is never the
-    /// case for an unconditional claim (epoch 0). It can happen if a claim is stored late, for
-    /// example, if that node refused the CONNECT after a timeout, and the client has reconnected
-    /// since.
+    /// Whether the session has a claim that the claiming node did not know of. This can happen if a
+    /// claim is stored late: for example, that node refused the CONNECT after a timeout, and the
+    /// client has reconnected since. An unconditional claim (epoch 0) is never outdated.
     fn is_outdated(&self, known: &SessionRow) -> bool {
         self.epoch == NO_SESSION || (1..known.epoch).contains(&self.epoch)
     }
@@ -399,7 +399,7 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
             // takes effect.
             new_row = known.clone().with_left_group(new_row.has_left_group());
         }
-        // The node that wrote this row may not yet have read the row that set the flag.
+        // The node that wrote this row may not yet have read the row that set `LEFT_GROUP`.
         new_row.version |= known.version & LEFT_GROUP;
         if known.has_queue() && !new_row.has_queue() {
             new_row.version |= KEEPS_QUEUE;

@@ -461,7 +461,8 @@ impl SessionTask {
         SubscribeHandler { context: &self.context, conn: &self.conn }
     }
 
-    /// Ends the connection: sends DISCONNECT, and updates the session.
+    /// Ends the connection, and updates the session. A v5 client gets a DISCONNECT if `end` has a
+    /// reason code.
     async fn finish(mut self: Box<Self>, mut read: impl AsyncRead + Unpin, end: EndReason) {
         let end = self.check_expiry(end);
         if let Some(inbound) = &mut self.inbound {

@@ -49,7 +49,7 @@ impl Sessions {
         let open = dedup.open_exchanges();
         let mut clients: Vec<_> = open.iter().map(|(key, ..)| key.clone()).collect();
         if clients.iter().any(Deduplicator::is_hash) {
-            // A hash does not name its session, so look at all of them.
+            // Only the hash of a long client ID is known, so check all sessions.
             clients = all_clients(|id, max| registry.clients_after(id, max)).collect();
         }
         let mut restored = HashSet::new();

@@ -75,8 +75,8 @@ impl SubscribeHandler<'_> {
     }
 
     /// Locks the session while its subscriptions change. A row from this connection therefore
-    /// cannot follow a newer connection's claim, and the session cannot end while a row is being
-    /// stored. The lock is held no longer than the timeout of one append.
+    /// cannot follow the claim of a newer connection to this node, and the session cannot end while
+    /// a row is being stored. The lock is held no longer than the timeout of one append.
     async fn lock(&self) -> Result<Locked<'_>, EndReason> {
         let locked = self.context.registry.lock(self.client_id()).await;
         if locked.is_current(self.conn) { Ok(locked) } else { Err(EndReason::TakenOver) }
@@ -145,8 +145,8 @@ impl SubscribeHandler<'_> {
             subscriptions: max_count.saturating_sub(count),
             plus_filters: max_plus_filters.saturating_sub(subscriptions.count_plus(handle.id())),
             bytes: free_bytes.min(self.context.free_bytes()),
-            // Further replays are refused. Pausing reads from the client instead could deadlock,
-            // because a replay may be waiting for its acknowledgements.
+            // Above this limit, subscriptions that need a replay are refused. Pausing reads instead
+            // could deadlock, because a replay may be waiting for the client's acknowledgements.
             may_replay: self.conn.replays.len() <= count + PENDING_REPLAYS,
         }
     }

@@ -104,6 +104,7 @@ fn session_claimed(
         application: new_row.is_application(),
         outbox: handle.snapshot().outbox.filter(|_| is_local),
     });
+    // For an existing handle, the dispatcher does this when it reaches the claim in the log.
     if is_new_handle {
         handle.set_claim(&directory.node_name(&new_row.node), new_row.epoch);
         handle.set_remote(!is_local);

@@ -66,7 +66,7 @@ pub(super) struct Inbound {
     has_published: bool,
     /// Whether each new QoS 2 message is preceded in the log by a PUBREL for its packet ID. Set for
     /// resumed sessions in a cluster, because another node may still store a PUBLISH with the same
-    /// id from an earlier connection.
+    /// ID from an earlier connection.
     prepends_pubrel: bool,
 }
 
@@ -96,7 +96,8 @@ struct CurrentRead {
     /// Number of QoS 0 messages. They are counted as dropped if the batch is not stored, because
     /// the client does not resend them.
     qos0_messages: u64,
-    /// Number of QoS 1 and 2 messages, which count towards the broker's Receive Maximum.
+    /// Number of QoS 1 and 2 messages, except repeated QoS 2 messages. They count towards the
+    /// broker's Receive Maximum.
     exchanges: usize,
     /// The amount charged to the quota for the batch.
     charge: Charge,
@@ -289,7 +290,8 @@ impl Inbound {
     }
 
     /// Rejects a message because of its topic, or because of the limit on retained messages. An
-    /// MQTT 3.x client is disconnected, unless the message has QoS 0.
+    /// MQTT 3.x client is disconnected, unless the message has QoS 0. A repeated QoS 2 message
+    /// whose first copy was accepted is acknowledged instead.
     fn reject(
         &mut self,
         topic: &str,
