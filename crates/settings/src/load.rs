@@ -170,6 +170,7 @@ impl Settings {
                 overrides.insert(key, text);
             } else {
                 let (distance, nearest) = nearest(&key, defaults.keys().map(String::as_str));
+                // Report a misspelled setting even if it is in a section that TBMQ also has.
                 if distance > TYPO_DISTANCE && tbmq_compat::is_unused(&key) {
                     unused.push(key);
                 } else if let Some(example) = key_below {

@@ -91,7 +91,8 @@ const NOT_NEEDED: &[&str] = &[
     "stats",
 ];
 
-/// Whether TBMQ has this key and Sluice ignores it.
+/// Whether one of the lists above covers this key. They also cover some of Sluice's own keys, so
+/// the caller must check for those first.
 pub(super) fn is_unused(key: &str) -> bool {
     matches_any(NOT_SUPPORTED_YET, key) || matches_any(NOT_NEEDED, key)
 }

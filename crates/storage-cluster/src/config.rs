@@ -86,7 +86,7 @@ pub struct Topics {
     /// The log position that each node has committed, and properties that are fixed at the
     /// cluster's first start.
     pub state: TopicConfig,
-    /// The logs of APPLICATION clients. `name` is the prefix of their topic names.
+    /// The logs of APPLICATION clients and integrations. `name` is the prefix of their topic names.
     pub application: TopicConfig,
     /// The logs of shared subscription groups of APPLICATION clients, named in the same way.
     pub application_shared: TopicConfig,

@@ -301,7 +301,7 @@ impl Client {
         tokio::time::timeout(Duration::from_secs(30), end).await.expect("the connection ends");
     }
 
-    /// Completes the exchange, from PUBREC to PUBCOMP.
+    /// Completes the QoS 2 exchange with this packet ID, from PUBREC to PUBCOMP.
     async fn complete_exchange(&mut self, id: u8) {
         assert_eq!(self.expect(PUBREC).await[..2], [0, id]);
         self.send(PUBREL, &[0, id]).await;
@@ -376,7 +376,8 @@ async fn a_stored_message_is_not_rejected_when_it_is_repeated_in_a_failed_batch(
     subscriber.expect_silence().await;
 }
 
-/// QOS-1: the deduplicator does not keep a long client ID, but its session gets the exchange back.
+/// QOS-1: the dispatcher's deduplicator keeps only the hash of a long client ID. After a restart,
+/// the client's open QoS 2 exchange must still be restored to its session.
 #[tokio::test(start_paused = true)]
 async fn an_exchange_of_a_long_client_id_survives_a_restart() {
     let connect = [&[0, 4, b'M', b'Q', b'T', b'T', 4, 0, 0, 0, 0, 100][..], &[b'p'; 100]].concat();

@@ -45,6 +45,7 @@ impl SystemTopics {
 
     /// Returns the messages about the state of the broker that match a filter.
     pub fn state(&self, filter: &str) -> Vec<MessageRef> {
+        // A wildcard at the start of a filter does not match `$SYS`.
         if !filter.starts_with('$') {
             return Vec::new();
         }

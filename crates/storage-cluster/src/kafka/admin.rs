@@ -244,6 +244,7 @@ impl TopicAdmin {
             .map_err(|error| unavailable(&failure, &error))?;
         match results.into_iter().next() {
             Some(Err((_, RDKafkaErrorCode::TopicAlreadyExists))) => Ok(true),
+            // Kafka applies its policy for new topics only if the topic does not exist.
             Some(Ok(_) | Err((_, RDKafkaErrorCode::PolicyViolation))) => Ok(false),
             Some(Err((_, code))) => Err(StorageError::Unavailable(format!("{failure}: {code}"))),
             None => Err(StorageError::Unavailable(failure)),

@@ -19,8 +19,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Inner {
-    /// Returns the log of a session. Returns `None` if the session has ended, so that its topic no
-    /// longer exists.
+    /// Returns the log of a session. Returns `None` if the session has ended: its topic no longer
+    /// exists, or this node uses the log of a newer session.
     pub(super) async fn get_or_load_log(
         self: &Arc<Self>,
         queue: &QueueKey,
@@ -40,6 +40,7 @@ impl Inner {
         })
         .await?;
         let Some(bounds) = bounds else { return Ok(None) };
+        // Reading ignores the epoch.
         let session = SessionRef { queue: queue.clone(), incarnation, epoch: 0 };
         let stored = self.context.states.read(&session).await?;
         let Some(log) = self.get_or_register_log(queue, incarnation) else { return Ok(None) };
@@ -174,8 +175,8 @@ impl Inner {
                     log.drop_rejected(entry);
                     break;
                 }
-                // A rejection is a fatal error for the producer. Wait until a new producer has
-                // replaced it.
+                // A rejection is a fatal error for the producer. Allow some time for its
+                // replacement to start.
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }

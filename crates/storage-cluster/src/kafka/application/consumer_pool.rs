@@ -101,13 +101,14 @@ impl ConsumerPool {
         }))
     }
 
-    /// Returns the bounds of a topic, blocking until the topic can be read.
+    /// Returns the bounds of a topic. Blocks until the topic can be read, or until a timeout.
     pub(super) fn bounds(&self, topic: &str) -> Result<LogBounds, StorageError> {
         let (low, end) = watermarks(self.control.client(), topic, 0, self.command_timeout)?;
         Ok(LogBounds { low: low + 1, end: end + 1, committed: self.committed(topic) })
     }
 
-    /// The sequence number of the first record that was written at this time or later. Blocks.
+    /// The sequence number of the first record whose timestamp is `time_ms` or later, or the end of
+    /// the log if there is none. Blocks.
     pub(super) fn first_since(&self, topic: &str, time_ms: u64) -> Result<u64, StorageError> {
         let failed = |error| unavailable(&format!("cannot search topic {topic}"), &error);
         let mut list = TopicPartitionList::new();
@@ -147,7 +148,7 @@ impl ConsumerPool {
         Ok(metadata.topics().iter().map(|topic| topic.name().to_owned()).collect())
     }
 
-    /// Commits a client's position to the consumer group, for lag monitoring tools. Does not wait.
+    /// Commits a client's position to the consumer group. Does not wait.
     pub(super) fn commit(&self, topic: &str, acked_below: u64) {
         let list = partition_at(topic, acked_below);
         if let Err(error) = self.control.commit(&list, CommitMode::Async) {
@@ -231,7 +232,7 @@ pub(super) struct LogStream {
 
 /// The result of [`LogStream::next`].
 pub(super) enum NextRecord {
-    /// The sequence number, and the message with its source.
+    /// The sequence number, and the message with its position in the publish log.
     Message(u64, Box<(SourceId, QueuedMessage)>),
     /// The sequence number of a record without a payload. Sluice never writes such records.
     Empty(u64),

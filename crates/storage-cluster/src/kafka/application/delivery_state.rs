@@ -233,7 +233,8 @@ impl DeliveryState {
     pub(super) fn reserve_ids(&mut self, range: PacketIdRange) {
         let is_known = self.id_ranges.iter().any(|known| known.first_seq == range.first_seq);
         if range.count > 0 && !is_known && end_of(&range) > self.acked_below {
-            // A message that is never acknowledged must not keep all later ranges.
+            // Remove earlier ranges that are fully acknowledged. Otherwise, they would accumulate
+            // while one unacknowledged message holds back `acked_below`.
             self.id_ranges.retain(|known| {
                 let unacked = self.acked.next_missing(known.first_seq.max(self.acked_below));
                 known.first_seq > range.first_seq || unacked < end_of(known)

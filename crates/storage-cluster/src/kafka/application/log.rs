@@ -26,7 +26,7 @@ use crate::redis::{DeliveryStateStore, SessionRef};
 const SAVE_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay between retries while Redis is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The minimum time between two commits to Kafka's consumer group.
+/// The minimum time between two commits to Kafka's consumer group, except when a connection ends.
 const GROUP_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for Kafka to return records that are known to exist.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -449,8 +449,8 @@ impl ApplicationLog {
         }
     }
 
-    /// Commits the client's position to Kafka's consumer group, where lag monitoring tools can see
-    /// it.
+    /// Commits the client's position to Kafka's consumer group. Lag monitoring tools can see it
+    /// there, and the client resumes from it if Redis loses the delivery state.
     fn commit_to_consumer_group(&self, context: &LogContext) {
         let (acked_below, has_connection_ended) = {
             let state = self.state.lock();

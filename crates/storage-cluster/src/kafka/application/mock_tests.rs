@@ -88,8 +88,8 @@ impl Fixture {
         self.log.set_stream(Some(stream.expect("opens a stream")));
     }
 
-    /// Reads the whole backlog, as the coordinator does when it retries denied messages. Returns
-    /// the sequence numbers.
+    /// Reads the whole backlog, as a node does when it retries denied messages: those that no
+    /// member of the group was authorized to receive. Returns the sequence numbers.
     async fn read_all(&self) -> Vec<u64> {
         let queues = self.logs.queues();
         let mut seqs: Vec<u64> = Vec::new();

@@ -54,7 +54,7 @@ pub(super) use self::export::ApplicationExport;
 /// The number that [`DurableQueues::shard`] returns for the logs of APPLICATION clients. No Redis
 /// shard has this number.
 const APPLICATION_SHARD: usize = usize::MAX;
-/// How long a new connection or a removal waits until the delivery state is saved.
+/// How long a new connection or `remove_entries` waits until the delivery state is saved.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 // Parts of topic names. Kafka allows at most 249 characters for the whole name.
@@ -80,7 +80,7 @@ struct Inner {
     other_queues: Arc<dyn DurableQueues>,
     /// One log for each session and group that this node appends to or reads from.
     logs: Mutex<HashMap<QueueKey, Arc<ApplicationLog>, ahash::RandomState>>,
-    /// The queues of the last failed request, until an append to them succeeds.
+    /// The queues of the last failed [`Self::append`]. Each stays until an append to it succeeds.
     failed_queues: Mutex<HashSet<QueueKey>>,
     is_stopped: Arc<AtomicBool>,
 }
@@ -333,7 +333,7 @@ impl Inner {
     }
 
     /// Deletes the topic and the delivery state of an ended session. Messages that were not
-    /// delivered are counted as dropped (DEV-8).
+    /// acknowledged are counted as dropped (DEV-8).
     async fn remove(self: Arc<Self>, queue: QueueKey, incarnation: u64) {
         let existing = match self.get_or_load_log(&queue, incarnation).await {
             Ok(log) => log,
@@ -345,6 +345,7 @@ impl Inner {
         let Some(log) = self.forget(&queue, incarnation).or(existing) else { return };
         let dropped = log.depth();
         record_dropped(DropReason::SessionEnded, Direction::Outbound, queue.name(), "", dropped);
+        // Redis refuses a change with an outdated epoch, so use the highest one.
         let session = SessionRef { queue: queue.clone(), incarnation, epoch: u64::MAX };
         let state_removed = self.context.states.remove(&session).await;
         let topic_removed = blocking(move || {

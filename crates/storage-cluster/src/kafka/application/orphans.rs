@@ -43,7 +43,7 @@ impl TopicPrefixes {
         let (owner, incarnation) = split_name(topic, &self.clients)?;
         // TBMQ, another MQTT broker with the same topic prefixes, names the topic of a shared group
         // `<prefix>.shared.<filter>`. If the filter is a number, this looks like Sluice's topic for
-        // a client with the ID "shared".
+        // a client with the ID "shared", so such topics are never treated as orphans.
         let is_client = owner != "shared" && owner.bytes().all(|byte| byte.is_ascii_alphanumeric());
         is_client.then_some(ParsedTopic::Client(owner, incarnation))
     }

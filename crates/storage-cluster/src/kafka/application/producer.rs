@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::kafka::health::{KafkaHealth, log_line, unavailable};
 
-/// How often the thread checks whether it must stop, and whether the producer has had a fatal
+/// How often `serve_reports` checks whether it must stop, and whether the producer has had a fatal
 /// error. `poll` sleeps for the remaining time rounded down to whole milliseconds, and busy-polls
 /// for the rest. Without the extra 0.1 ms, it would busy-poll for almost a millisecond.
 const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
