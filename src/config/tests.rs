@@ -262,6 +262,15 @@ fn all_keys_of_a_section_can_be_commented_out() {
     );
 }
 
+/// Sluice ignores TBMQ's other keys below `stats` and `logging`, but not its own.
+#[test]
+fn a_setting_without_a_value_is_empty_in_every_section() {
+    for key in ["server.port", "stats.enabled", "logging.format"] {
+        let expected = format!("{key} = \"\"");
+        assert_error(&format!("{key}:\n"), &[], &[expected.as_str()]);
+    }
+}
+
 #[test]
 fn yaml_tags_are_errors() {
     let section = "security: !override\n  mqtt.basic.enabled: true\n";
