@@ -148,7 +148,8 @@ impl Settings {
             let key = if needs_prefix { format!("mqtt.{name}") } else { name.clone() };
             let section = format!("{key}.");
             let key_below = defaults.keys().find(|known| known.starts_with(&section));
-            let may_be_empty = key_below.is_some() || tbmq_compat::is_unused(&key);
+            let is_unused = !defaults.contains_key(&key) && tbmq_compat::is_unused(&key);
+            let may_be_empty = key_below.is_some() || is_unused;
             let text = match content {
                 Content::Text(text) => text,
                 Content::EmptyMapping | Content::InvalidList if defaults.contains_key(&key) => {
@@ -171,7 +172,7 @@ impl Settings {
             } else {
                 let (distance, nearest) = nearest(&key, defaults.keys().map(String::as_str));
                 // Report a misspelled setting even if it is in a section that TBMQ also has.
-                if distance > TYPO_DISTANCE && tbmq_compat::is_unused(&key) {
+                if distance > TYPO_DISTANCE && is_unused {
                     unused.push(key);
                 } else if let Some(example) = key_below {
                     let error = format!("{key}: expected keys below it, such as {example}");
