@@ -16,8 +16,8 @@
 //! elsewhere are not accepted.
 //!
 //! `synced` distinguishes a torn tail from damage. It records the offset up to which the log was
-//! durable when the frame was written. An unreadable frame counts as damaged if a later frame says
-//! that it was durable. Otherwise, it is a torn tail.
+//! durable when the frame was written. An unreadable frame counts as damaged if a later frame or
+//! segment header says that it was durable. Otherwise, it is a torn tail.
 
 /// Size of the header block. Frames start after it, so writing them cannot tear the header.
 pub(super) const HEADER_BLOCK: u64 = 4096;

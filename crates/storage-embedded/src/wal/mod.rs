@@ -87,10 +87,10 @@ impl Wal {
     /// Recovers the log, and calls `replay` for each frame, starting at offset `replay_from`.
     /// Blocks.
     ///
-    /// A torn tail (a write that a crash has interrupted) is removed. All replayed frames are
-    /// durable when this function returns. Fails if a segment that must be replayed is damaged, is
-    /// missing, or has an unknown version. Damage in older segments is reported by
-    /// [`Self::damage`].
+    /// A torn tail (a write that a crash has interrupted) is removed. With [`SyncMode::Always`],
+    /// all replayed frames are durable when this function returns. Fails if a segment that must be
+    /// replayed is damaged, is missing, or has an unknown version. Damage in older segments is
+    /// reported by [`Self::damage`].
     pub fn open(
         disk: Arc<dyn Disk>,
         config: WalConfig,
@@ -248,8 +248,9 @@ impl Wal {
         self.inner.lost_tail.clone()
     }
 
-    /// Writes all submitted frames, reports their outcomes and ends the writer's loop. Must not be
-    /// called from a callback or the applier.
+    /// Writes all submitted frames, reports their outcomes and ends the writer's loop. If the log
+    /// was never started, the frames are rejected instead. Must not be called from a callback or
+    /// the applier.
     pub fn stop(&self) {
         self.inner.stop();
     }

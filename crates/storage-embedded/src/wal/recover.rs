@@ -2,9 +2,10 @@
 //! segment above all offsets that were ever used.
 //!
 //! An unreadable frame counts as a torn tail (a write that a crash has interrupted), unless the
-//! `synced` field of a later frame shows that it was already durable. In that case, the log refuses
-//! to open, and reports the file and the offset. Replayed frames are synced before the log opens,
-//! because after a process crash they may exist only in the page cache.
+//! `synced` field of a later frame or segment header shows that it was already durable. In that
+//! case, the log refuses to open, and reports the file and the offset. With `SyncMode::Always`,
+//! replayed frames are synced before the log opens, because after a process crash they may exist
+//! only in the page cache.
 
 use std::io;
 use std::ops::Range;
@@ -306,8 +307,9 @@ fn check_torn_tail(rest: &[SegmentReader], stop: Stop) -> Result<(), StorageErro
     Ok(())
 }
 
-/// Links the new segment to the last one that contains frames. An empty last segment is removed, so
-/// that restarts without traffic do not add files.
+/// Links the new segment to the last valid one. If that one is empty, the new segment takes its
+/// place, so that restarts without traffic do not add files. An empty segment is kept if it follows
+/// a seal, because its header does not say where its predecessor ends.
 fn choose_predecessor(
     header: &mut SegmentHeader,
     valid: &mut Vec<SegmentReader>,

@@ -1,4 +1,4 @@
-//! Reads the frames of one segment during recovery.
+//! Reads the frames of one segment during recovery, or to check it for damage.
 
 use std::cell::OnceCell;
 use std::io;

@@ -73,7 +73,7 @@ impl Staging {
         self.bytes += header.frame_len();
     }
 
-    /// Adds the frame that marks the end of a segment. It has neither metadata nor a body.
+    /// Adds the frame that ends a segment or the log. It has neither metadata nor a body.
     pub(super) fn push_end_marker(&mut self, header: &FrameHeader, offset: u64, incarnation: u64) {
         self.copy_to_buffer(&header.encode(offset, incarnation));
         self.bytes += header.frame_len();

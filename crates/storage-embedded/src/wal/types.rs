@@ -48,7 +48,8 @@ pub struct Frame {
     pub metadata: Bytes,
     /// The main contents, which can be large. A large body is written without being copied.
     pub body: Bytes,
-    /// The decoded contents, if the frame was not read from disk.
+    /// The decoded contents of a new frame with messages or table rows. `None` for other kinds, and
+    /// for frames that were read from disk.
     pub decoded: Option<Decoded>,
 }
 

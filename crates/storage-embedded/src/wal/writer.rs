@@ -25,8 +25,8 @@ use super::segments::Segments;
 use super::staging::{Staging, WriteFailed};
 use super::types::{Applier, Frame, SyncMode, WalConfig};
 
-/// The maximum size of one write. A larger group is split into several writes, each with its own
-/// sync.
+/// The maximum size of one write, unless a single frame is larger. A larger group is split into
+/// several writes, each with its own sync.
 const WRITE_BYTES_MAX: u64 = 8 << 20;
 /// Space reserved at the end of a segment for the frame that ends it.
 const SEAL_BYTES: u64 = FRAME_HEADER as u64;

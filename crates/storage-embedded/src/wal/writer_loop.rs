@@ -17,7 +17,7 @@ use super::writer::{Submission, Writer};
 
 /// The group's buffer keeps this capacity. Any excess is freed after the group is written.
 const KEPT_CAPACITY: usize = 4096;
-/// A group of this size is written without waiting for more messages.
+/// A group whose frame bodies reach this size is written without waiting for more messages.
 const FULL_GROUP_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Default)]

@@ -51,15 +51,15 @@ pub(super) struct NodeLog {
     pub(super) committed: SimulatedCommit,
     /// The end of the log when the node loaded its tables.
     pub(super) end_at_start: u64,
-    /// Higher than every position that this node has reported as the outcome of a message append.
+    /// Higher than the position of every message append for which a response has arrived.
     known_end: AtomicU64,
     /// The records that the next write request will send to the shared log, each with a number that
     /// identifies its append.
     unsent: Mutex<Unsent>,
     has_unsent: Notify,
-    /// An append of messages completes when the response arrives or this node reads it back.
+    /// Messages are reported as stored when the response arrives or this node reads them back.
     messages: NodeAppends,
-    /// An append of table rows completes only when this node has read it back from the log.
+    /// Table rows are reported as stored only when this node has read them back from the log.
     rows: NodeAppends,
     pub(super) observers: Mutex<SimulatedObservers>,
     pub(super) unrouted: Unrouted,

@@ -14,7 +14,7 @@ use crate::memory::MemoryQueue;
 
 /// The maximum number of messages in a DEVICE queue (DEV-5).
 pub(super) const QUEUE_LIMIT: u64 = 10_000;
-/// The epoch of a write that the node makes on behalf of no connection. It is never fenced.
+/// The epoch of a write that does not come from a connection. Newer connections do not fence it.
 pub(super) const NO_EPOCH: u64 = 0;
 
 /// An idempotent change to one queue.

@@ -318,8 +318,8 @@ impl DurableQueues for NodeQueues {
                 ServerReply::Fenced => return Err(StorageError::Fenced),
                 other => return Err(other.unexpected()),
             };
-            // The connection that reserved these ids may have ended before the reservation reached
-            // a replica. Repeat the reservation, and wait for a replica to confirm it.
+            // An earlier connection may have ended before its reservation of packet IDs reached a
+            // replica. Repeat the reservation, and wait for a replica to confirm it.
             if let Some(range) = state.unconfirmed_range(reported_sent_below) {
                 let reserve =
                     self.write_request(&queue, incarnation, epoch, QueueChange::Reserve(range));

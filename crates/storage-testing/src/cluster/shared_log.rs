@@ -18,7 +18,7 @@ const MAX_RECORDS: u64 = 20_000;
 
 /// A record of the log. Its position is its index plus 1.
 pub(super) struct SharedLogEntry {
-    /// The run of the node that wrote it.
+    /// The writer's *run*: a random number that a node picks each time it starts.
     pub(super) run: u64,
     /// Identifies the append within that run.
     pub(super) number: u64,
@@ -44,8 +44,8 @@ pub(super) enum SharedRecord {
 }
 
 impl SharedRecord {
-    /// Whether the record takes effect only if a live node wrote it. This is true for Wills, but
-    /// not for the messages that clients have published.
+    /// Whether the record takes effect only if a live node wrote it. Messages that clients have
+    /// published take effect in any case, but Wills do not.
     fn needs_live_node(&self) -> bool {
         match self {
             Self::Messages { item: LogItem::Publishes(batch), .. } => {
@@ -158,9 +158,9 @@ impl SharedLog {
         self.state.lock().commits.insert(node.to_owned(), commit);
     }
 
-    /// Stores the commit that a node starts from, unless the node already has one. Otherwise,
-    /// [`Self::start_commit`] would ignore a new node until its first commit, and another node
-    /// could skip records that the new node has not routed yet.
+    /// Stores the commit that a node starts from, unless the node already has one. Without a
+    /// stored commit, [`Self::start_commit`] would ignore a new node, and another node could skip
+    /// records that the new node has not routed yet.
     pub(super) fn store_first_commit(&self, node: &str, commit: &SimulatedCommit) {
         let mut state = self.state.lock();
         state.commits.entry(node.to_owned()).or_insert_with(|| commit.clone());

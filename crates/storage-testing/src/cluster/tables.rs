@@ -148,6 +148,8 @@ impl TableStore for LogStores {
     }
 
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
+        // `load` stops at the commit, and the `read` task applies only rows written after the node
+        // started. Apply the subscriptions in between.
         if table == Table::Subscriptions {
             let from = self.0.committed.position;
             for (position, row) in self.0.stored_rows(table) {

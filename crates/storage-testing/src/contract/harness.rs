@@ -186,7 +186,7 @@ pub struct Harness {
     /// The commit that the consumer found when the engine was last opened.
     pub committed: Committed,
     last_append_id: u64,
-    /// The position of the last published batch.
+    /// The position of the last batch from [`Self::publish`].
     last_published: Position,
     /// The position that the consumer has reached.
     pub(super) read: Position,
@@ -307,7 +307,7 @@ impl Harness {
         self.stores.consumer().commit(read, &mut || state.as_bytes().to_vec());
     }
 
-    /// Reads all published messages that have not been read yet, and returns their texts.
+    /// Reads until it has passed the last batch from [`Self::publish`], and returns the texts.
     pub async fn drain(&mut self) -> Vec<String> {
         let mut texts = Vec::new();
         while self.read <= self.last_published {
@@ -317,7 +317,7 @@ impl Harness {
         texts
     }
 
-    /// Appends all unread messages to the queue, as the dispatcher does.
+    /// Reads as [`Self::drain`] does, and appends the messages to the queue like the dispatcher.
     pub async fn route(&mut self, queue: &QueueKey, incarnation: u64) -> Vec<Appended> {
         let mut results = Vec::new();
         while self.read <= self.last_published {

@@ -79,6 +79,7 @@ fn the_error_names_a_locked_folder() {
 #[test]
 fn an_incomplete_lock_file_is_not_mistaken_for_a_copy() {
     let folder = tempfile::tempdir().expect("a folder");
+    // A complete `LOCK` has 39 bytes.
     for contents in [&[0; 39][..], &[0xff; 39], b"in use, created at 17"] {
         std::fs::write(folder.path().join("LOCK"), contents).expect("writes");
         let lock = FolderLock::take(folder.path()).expect("is not locked");
