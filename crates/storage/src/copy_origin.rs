@@ -39,9 +39,13 @@ pub struct MovedFrom {
 }
 
 impl MovedFrom {
-    /// The origin of a copy that a member without a queue returns on a single node. `source` is the
-    /// message in the log record from which the member got it. No group has an empty name, so the
-    /// source queue is a placeholder. The highest bit of `seq` says that there is no queue entry.
+    /// The origin of a *return* on a single node: a member that has no durable queue gives an
+    /// unacknowledged message back to its shared group. `source` locates the message in the log
+    /// record from which the member got it.
+    ///
+    /// There is no queue entry to refer to, so the fields encode `source` instead. The queue is a
+    /// group with an empty name, which no real group has. `incarnation` is the log offset, and
+    /// `seq` is the index in the batch, with the highest bit set to mean "no queue entry".
     pub fn returned(source: GroupDecision) -> Self {
         let queue = QueueKey::DeviceGroup(Arc::from(""));
         let from = SourceQueue { queue, incarnation: source.position.offset, epoch: None };

@@ -50,7 +50,7 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Whether `other` is a later connection of the same client.
+    /// Whether `other` is a later connection of the same client. `false` if either epoch is 0.
     pub fn is_before(&self, other: &Publisher) -> bool {
         self.client_id == other.client_id && (1..other.epoch).contains(&self.epoch)
     }
@@ -287,8 +287,7 @@ impl fmt::Debug for MessageRef {
 
 // === impl BatchBuilder ===
 
-/// Encodes messages directly into the bytes that are written to the log. This is the only time that
-/// a payload is copied on its way to the log.
+/// Encodes messages directly into the bytes that are written to the log.
 pub struct BatchBuilder {
     publisher: Arc<Publisher>,
     received_at_ms: u64,

@@ -42,7 +42,7 @@ pub enum StorageError {
 
 /// A position in one partition of the log. Positions only increase, even across restarts. An engine
 /// that has removed a torn tail (an incomplete last write) skips the offsets of that write, so no
-/// offset is used twice in one incarnation.
+/// offset is used twice in one incarnation of the log.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize,
 )]
@@ -261,12 +261,12 @@ pub trait LogConsumer: Send {
     /// Cancel safe: yes.
     fn next(&mut self) -> BoxFuture<'_, Result<LogBatch, StorageError>>;
 
-    /// Called when all items of the last batch, which ends at `end`, are routed. The batch's
-    /// retained messages take effect now. The commit may follow much later, so from this call on a
-    /// clustered engine must exclude the batch from [`PublishLog::lag`].
+    /// Called when all items of the last batch, which ends at `end`, are routed. A clustered engine
+    /// now applies the batch's retained messages. It must also exclude the batch from
+    /// [`PublishLog::lag`] from now on, because the commit may follow much later.
     fn routed(&mut self, _end: Position) {}
 
-    /// Commits everything up to `position`. The engine calls `state` only if it is about to store
+    /// Commits everything below `position`. The engine calls `state` only if it is about to store
     /// the commit. It stores position and state together: after a crash, both are from the same
     /// commit. If the state changes between two batches, the caller commits the same position
     /// again.
@@ -323,8 +323,8 @@ pub trait TableObserver: Send + Sync {
 
     /// Called instead of `apply` for a retained message that may be late: any message in a cluster,
     /// and a Will on embedded storage. Applies the row and returns `true`, unless a later
-    /// connection of the same client has already published a retained message on that topic. Then
-    /// it returns `false`, and the engine must not store the row.
+    /// connection of the same client has published the topic's current retained message. Then it
+    /// returns `false`, and the engine must not store the row. A deletion is always applied.
     fn accept(&self, position: Position, row: &Row) -> bool {
         self.apply(position, row);
         true
@@ -466,7 +466,7 @@ pub struct QueueState {
 impl QueueState {
     /// Returns the newest range of reserved packet IDs, if queued messages need it and it may not
     /// be durable yet. A range is known to be durable once a connection has reported a `sent_below`
-    /// above its start.
+    /// above its start, because a connection uses only durable packet IDs.
     pub fn unconfirmed_range(&self, reported_sent_below: u64) -> Option<PacketIdRange> {
         let unsent = reported_sent_below..self.next_seq;
         self.id_ranges.last().copied().filter(|range| unsent.contains(&range.first_seq))
@@ -548,7 +548,7 @@ pub struct IntegrationProgress {
 ///   callbacks report `Stored`. Until then, PUBREL must not be sent, and the packet IDs must not be
 ///   used.
 /// * Calls with a different incarnation than the queue's have no effect, except those that open
-///   it. `read` then returns `Fenced`, as it does if the queue does not exist.
+///   it. `read` returns `Fenced` if the incarnation differs or the queue does not exist.
 pub trait DurableQueues: Send + Sync {
     /// Opens the queue for the connection with this epoch, and creates it if necessary. If it
     /// belongs to another incarnation, its messages are removed and counted as `Session ended`

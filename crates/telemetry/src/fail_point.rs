@@ -3,8 +3,8 @@
 //!
 //! With `SLUICE_FAIL_POINT=queue.appended:200:FILE`, the process aborts when it reaches the fail
 //! point `queue.appended` for the 200th time or later, provided that `FILE` exists. If `FILE`
-//! contains exactly `stop`, the process stops (SIGSTOP) instead, and continues after SIGCONT. If it
-//! contains exactly `panic`, the task or thread panics.
+//! contains exactly `stop`, the process instead deletes the file and stops (SIGSTOP) until it gets
+//! SIGCONT. If `FILE` contains exactly `panic`, the task or thread panics.
 
 #[cfg(debug_assertions)]
 mod enabled {

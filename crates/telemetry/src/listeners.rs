@@ -19,7 +19,7 @@ named_values! {
 }
 
 named_values! {
-    /// Why a connection was closed before its CONNECT was complete. The names are values of the
+    /// Why a connection was closed before its CONNECT was complete. The strings are values of the
     /// metric label `cause`.
     pub enum RejectReason {
         /// The client closed the connection, or the socket failed.
@@ -36,7 +36,7 @@ named_values! {
         Proxy = "proxy",
         /// The TLS handshake failed.
         Tls = "tls",
-        /// The client's certificate is missing, revoked, or not signed by a trusted authority.
+        /// The client's certificate is missing or invalid, for example expired or revoked.
         Certificate = "certificate",
         /// The WebSocket upgrade failed.
         WebSocket = "websocket",

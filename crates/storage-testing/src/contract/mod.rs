@@ -65,7 +65,7 @@ pub trait Backend: Send {
 /// Settings for one test case.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Maximum number of messages in a queue (DEV-5).
+    /// Maximum number of unsent messages in a DEVICE queue (DEV-5).
     pub queue_limit: u64,
     /// Time to live of queued messages (DEV-6).
     pub queue_ttl_ms: u64,

@@ -239,7 +239,7 @@ pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
     harness.reserve(&queue, 1, id_range(1, 1, 9)).await;
     harness.stores.queues.ack(&queue, 1, &[2], 4);
     harness.stores.queues.ack(&queue, 1, &[], 4);
-    // In Redis, an append can overtake an acknowledgement, but a read cannot.
+    // The read waits for the acknowledgements. In Redis, the next append could overtake them.
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 3]);
     harness.publish(&["d", "e"]).await;
     harness.route(&queue, 1).await;
@@ -265,7 +265,7 @@ pub async fn messages_marked_as_sent_are_never_dropped(factory: &dyn Factory) {
     harness.stores.queues.mark_sent(&queue, 1, 3);
     // A call with another incarnation has no effect.
     harness.stores.queues.mark_sent(&queue, 2, 5);
-    // In Redis, an append can overtake the report, but a read cannot.
+    // The read waits for `mark_sent`. In Redis, the next append could overtake that call.
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 2]);
     harness.publish(&["c", "d", "e"]).await;
     harness.route(&queue, 1).await;
@@ -307,8 +307,8 @@ pub async fn packet_id_ranges_are_kept_until_acknowledged(factory: &dyn Factory)
     );
 }
 
-/// `ack` reports how far the queue has been sent (`sent_below`). Later messages are not marked as
-/// duplicates, even if they have reserved packet IDs.
+/// A connection's last `ack`, which acknowledges nothing, reports the final `sent_below`. Messages
+/// from there on are not marked as duplicates, even if they have reserved packet IDs.
 pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");

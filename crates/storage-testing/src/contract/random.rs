@@ -125,10 +125,12 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
             harness.reserve(queue, 1, reserved).await;
             model.id_ranges.push(reserved);
         }
+        // Commit.
         9 | 10 => {
             harness.route(queue, 1).await;
             harness.commit("state");
         }
+        // Restart or crash.
         _ => {
             let is_clean = rng.below(3) == 0;
             if is_clean {

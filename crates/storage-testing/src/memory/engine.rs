@@ -23,9 +23,13 @@ const MAX_SNAPSHOTS: usize = 4;
 #[derive(Clone, Debug)]
 pub(super) enum MemoryRecord {
     Item(LogItem),
-    Rows { rows: Arc<[Row]>, unsynced: bool },
+    Rows {
+        rows: Arc<[Row]>,
+        unsynced: bool,
+    },
     Open(QueueKey, u64),
     Remove(QueueKey, u64),
+    /// The sequence numbers of the entries whose PUBREC has arrived.
     Received(QueueKey, u64, Vec<u64>),
     PacketIdRange(QueueKey, u64, PacketIdRange),
 }
@@ -84,7 +88,7 @@ pub(super) struct EngineState {
     pub(super) incarnation: u64,
     pub(super) rng: Rng,
     pub(super) faults: Faults,
-    /// The maximum number of messages in a DEVICE queue.
+    /// The maximum number of unsent messages in a DEVICE queue.
     pub(super) limit: u64,
     pub(super) ttl_ms: u64,
     pub(super) stopped: bool,
@@ -279,6 +283,7 @@ impl EngineState {
             MemoryRecord::Item(_) => {}
             MemoryRecord::Rows { rows, unsynced } => {
                 let position = Position { partition: 0, offset };
+                // A restart may lose unsynced rows, so this engine never returns them from `load`.
                 if !unsynced {
                     rows.iter().for_each(|row| self.record_row(offset, row));
                 }
@@ -325,8 +330,8 @@ impl EngineState {
         put(Arc::make_mut(&mut self.rows), offset, row);
     }
 
-    /// Applies the rows between the last commit and `end` to `routing_rows`, so that a replay from
-    /// `end` starts with them.
+    /// Adds the subscriptions and retained messages between the last commit and `end` to
+    /// `routing_rows`, so that a replay from `end` starts with them.
     pub(super) fn commit_routing_rows(&mut self, end: u64) {
         for (offset, row) in self.routing_rows_from(self.commit.0) {
             if offset < end {

@@ -34,7 +34,7 @@ pub struct Faults {
     pub in_doubt_per_mille: u32,
     /// Rejects all messages, but not table rows or queue updates.
     pub reject_messages: bool,
-    /// A crash loses records that are not durable, and may restore an older snapshot.
+    /// A crash may store pending appends, lose unsynced records, and restore an older snapshot.
     pub rollback: bool,
 }
 
@@ -47,7 +47,7 @@ impl Faults {
 #[derive(Clone, Debug)]
 pub struct MemoryConfig {
     pub seed: u64,
-    /// Maximum number of messages in a queue (DEV-5).
+    /// Maximum number of unsent messages in a DEVICE queue (DEV-5).
     pub queue_limit: u64,
     /// Time to live of queued messages (DEV-6).
     pub queue_ttl: Duration,

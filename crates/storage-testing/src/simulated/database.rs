@@ -48,7 +48,7 @@ impl MemoryDatabase {
         self.state.lock().unsynced.len()
     }
 
-    /// Makes commits and syncs fail, or succeed again.
+    /// Makes commits, syncs and `delete_below` fail, or succeed again.
     pub fn fail(&self, failing: bool) {
         self.state.lock().failing = failing;
     }

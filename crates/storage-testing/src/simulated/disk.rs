@@ -287,12 +287,12 @@ impl SimDisk {
         self.state.lock().faults.syncs_to_fail = count;
     }
 
-    /// Limits the total size of all files.
+    /// Limits the total size of all files. Only `create` and `grow` check the limit.
     pub fn limit(&self, bytes_max: Option<u64>) {
         self.state.lock().faults.bytes_max = bytes_max;
     }
 
-    /// The number of file syncs so far.
+    /// The number of successful file syncs so far.
     pub fn syncs(&self) -> u64 {
         self.state.lock().syncs
     }

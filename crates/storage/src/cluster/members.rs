@@ -14,7 +14,8 @@ pub enum MembershipRecord {
     Joined { node: String, commit: u64 },
     /// The node has shut down cleanly.
     Left { node: String },
-    /// The node has sent no heartbeat for too long. Only the first such record for a run counts.
+    /// The node has sent no heartbeat for too long. The record is ignored if its author is no
+    /// longer alive, or if `run` has already ended.
     Failed { node: String, run: u64 },
     /// The node is alive. It has routed everything below `commit`. If it is the
     /// [`Members::table_writer`], the table topics contain all rows below the offset
@@ -24,6 +25,7 @@ pub enum MembershipRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
+    /// Identifies the node's process. It changes whenever the node restarts.
     pub run: u64,
     /// The position of the node's `Joined` record.
     pub joined: u64,
