@@ -1,9 +1,9 @@
 //! Writes records to Kafka, optionally in a transaction, and waits until they are durable.
 //!
 //! The dispatcher's commits and the heartbeats need no transactions, because each node writes only
-//! its own. Only one node at a time may write table rows, but a node that has lost this role may
-//! not know it yet. So rows are written in transactions, and each new writer first fences all
-//! earlier ones (docs/decisions/019).
+//! its own. Only one node at a time may copy rows to the table topics, but a node that has lost
+//! this role may not know it yet. So rows are copied in transactions, and each new writer first
+//! fences all earlier ones (docs/decisions/019).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,6 +23,7 @@ use super::health::{KafkaHealth, log_line, unavailable};
 
 /// How often a write checks whether it was cancelled.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait for Kafka to initialize transactions, or to commit one.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counts records that were not delivered.

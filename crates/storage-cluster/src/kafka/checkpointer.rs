@@ -3,6 +3,9 @@
 //! It writes the dispatcher's commit and state to the state topic, and copies new rows from the log
 //! to the table topics. Here, one round of both steps is called a checkpoint. The thread also
 //! deletes log records that no node needs.
+//!
+//! Every node writes its own commits, but only one node, the *table writer*, copies rows and
+//! deletes records.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -66,11 +69,11 @@ pub(super) struct KafkaCheckpointer {
 /// State that only the checkpointer thread uses.
 struct CheckpointerState {
     commit_writer: BlockingWriter,
-    /// `None` unless this node is the table writer: the one node that writes the table topics.
+    /// `None` unless this node is the table writer.
     row_writer: Option<BlockingWriter>,
     /// The newest durable commit.
     committed: Commit,
-    /// Whether `committed` is still the commit that this node has started from.
+    /// Whether `committed` is still the *start commit*, from which this node has started.
     is_start_commit: bool,
     /// Positions below which no node needs the log, each with the time at which this became true.
     unneeded_below: VecDeque<(Instant, u64)>,
@@ -116,7 +119,7 @@ impl KafkaCheckpointer {
     }
 
     /// Runs until `stopped` returns true. If `should_flush` also returns true, writes the last
-    /// commit and all rows before returning.
+    /// commit and the rows that are ready before returning.
     pub(super) fn run(
         &self,
         committed: Commit,
@@ -229,6 +232,7 @@ impl KafkaCheckpointer {
     /// deleted it just as this node rejoined. A starting node would then skip messages that this
     /// node has not stored yet.
     fn renew_start_commit(&self, state: &mut CheckpointerState, cancelled: &dyn Fn() -> bool) {
+        // If an earlier run of this node has stored a newer commit, do not overwrite it.
         let earlier_run_was_ahead = self.peers.decided_below() > state.committed.position;
         if !state.is_start_commit || earlier_run_was_ahead || self.peers.is_fenced() {
             return;

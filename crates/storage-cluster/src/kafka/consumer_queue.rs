@@ -105,7 +105,7 @@ impl ConsumerQueue {
         inner.unrouted_bytes
     }
 
-    /// Adds a record of messages. The caller has already told the publisher that it is stored.
+    /// Adds a record of messages. `retained` holds its rows of retained messages, if any.
     pub(super) fn push_messages(&self, offset: u64, item: LogItem, retained: Vec<Row>) {
         let mut inner = self.inner.lock();
         let batch = item.batch();

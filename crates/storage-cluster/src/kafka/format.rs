@@ -46,8 +46,9 @@ pub(super) enum RecordKind {
     /// Messages that were published.
     Publishes = 1,
     /// Copies of messages that a node has addressed to one queue: retained messages for a
-    /// new subscription, or messages of a shared group. Also used for fences, and for copies that
-    /// a rate limit has refused.
+    /// new subscription, imported messages, or messages of a shared group. Also used for copies
+    /// that a rate limit has refused, and for fences, which invalidate late writes to a group
+    /// member's queue (docs/decisions/010).
     Addressed = 2,
     /// The rows of one `TableStore::put`, in the log.
     Rows = 3,

@@ -168,12 +168,12 @@ fn start_timer(timeout: Duration) -> impl Fn() -> bool {
     move || Instant::now() > deadline
 }
 
-/// A summary of the log after this node's starting commit.
+/// A summary of the log after the commit from which this node starts.
 struct LogTail {
     /// The end of the log when it was read.
     end: u64,
-    /// The shared group members that were already chosen for messages. When the dispatcher routes
-    /// these messages again, it must not choose other members.
+    /// The routing decisions that were already made, such as which member of a shared group gets a
+    /// message. When the dispatcher routes these messages again, it must not decide differently.
     decided: Vec<(Position, GroupDecision)>,
     /// The cluster members at the end.
     members: Members,
@@ -376,7 +376,8 @@ impl KafkaStartup {
         self.writer.lock().write(&[record], &is_timed_out)
     }
 
-    /// Checks that the log still contains everything after the commit. Returns the end of the log.
+    /// Checks that the log still contains everything after the commit, and the rows that are not in
+    /// the table topics yet. Returns the end of the log.
     fn check_log(&self, committed: &Commit) -> Result<u64, StorageError> {
         let (low, high) = self.admin.watermarks(&self.log_topic)?;
         let low = position(low).offset;
@@ -403,7 +404,7 @@ impl KafkaStartup {
         announce(&mut self.writer.lock(), &self.log_topic, self.run, &record, &is_timed_out)
     }
 
-    /// Stores the starting commit under this node's name. Otherwise, another node that starts
+    /// Stores the start commit under this node's name. Otherwise, another node that starts
     /// before this node's next commit could skip messages that this node has not stored in their
     /// queues yet.
     ///

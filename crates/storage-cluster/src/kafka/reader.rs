@@ -48,7 +48,7 @@ pub(super) struct LogReader {
 }
 
 impl LogReader {
-    /// Reads until `stopped` returns true.
+    /// Reads until `stopped` returns true, or until it finds a damaged record.
     pub(super) fn run(&self, stopped: &dyn Fn() -> bool) {
         while !stopped() {
             if !self.queue.wait_for_space(POLL_TIMEOUT) {
@@ -164,7 +164,8 @@ impl LogReader {
         if !retained.is_empty() {
             self.apply_rows(at, retained.clone(), record.header.kind);
         }
-        // The publisher gets its acknowledgement before any subscriber receives the message.
+        // Complete the append first, so that the publisher is acknowledged before this node passes
+        // the messages to subscribers.
         self.complete_append(record, AppendOutcome::Stored(at));
         self.queue.push_messages(at.offset, item, retained);
         Ok(())

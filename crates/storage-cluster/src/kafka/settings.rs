@@ -197,7 +197,8 @@ impl KafkaSettings {
         producer
     }
 
-    /// The producer of table rows. It is transactional: opening it fences all earlier ones.
+    /// The producer that copies rows to the table topics. All nodes use the same
+    /// `transactional.id`, so initializing its transactions fences all earlier such producers.
     pub(super) fn row_producer(&self) -> ClientConfig {
         let mut producer = self.state_producer();
         // A transaction cannot leave a gap: an error aborts all of it.
@@ -239,6 +240,7 @@ impl KafkaSettings {
         let group = format!("{}application-persisted-msg-consumer-group", self.config.prefix);
         consumer
             .set("group.id", group)
+            // Fetch only a little ahead, because each client's log has a buffer of this size.
             .set("queued.max.messages.kbytes", "256")
             .set("queued.min.messages", "1000");
         consumer

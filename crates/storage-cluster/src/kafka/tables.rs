@@ -41,7 +41,7 @@ type UnobservedRows = BTreeMap<Table, VecDeque<(Position, Row)>>;
 struct Observers {
     by_table: BTreeMap<Table, Arc<dyn TableObserver>>,
     unobserved: UnobservedRows,
-    /// The resolvers of loaded tables. Only tables that several nodes write have one.
+    /// The resolvers of loaded tables. Only sessions and subscriptions have one.
     resolvers: BTreeMap<Table, Resolver>,
     /// Resolvers of tables that are not loaded yet. Without the table's content they would reject
     /// valid rows, so the rows that arrive meanwhile are kept as they are, and resolved after the
@@ -102,8 +102,8 @@ impl Observers {
         });
         self.current_values = live.collect();
         if resolver.needs_previous {
-            // These rows have not been resolved. They are resolved below, and the load returns the
-            // result.
+            // The rows kept for the observer have not been resolved, so discard them. Their copies
+            // in `unwritten` are resolved below, and the load returns the result.
             self.unobserved.remove(&table);
         }
         let rows = unwritten.queue_for(table);

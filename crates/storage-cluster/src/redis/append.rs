@@ -141,7 +141,8 @@ impl Appender {
         let ttl_ms = u64::try_from(settings.queue_ttl.as_millis()).unwrap_or(u64::MAX);
         let mut cmd = script_call(Script::Append, keys);
         cmd.arg(&keys.identity).arg(&append.incarnation.to_le_bytes()).arg(settings.queue_limit);
-        // `lua/append.lua` describes the arguments. A source and a position have 12 bytes each.
+        // The script detects duplicates by where the messages come from: `source` identifies the
+        // log and its partition, and `positions` each message in it (see `lua/append.lua`).
         let mut source = Vec::with_capacity(12);
         let mut positions = Vec::with_capacity(12 * append.entries.len());
         if let Some(first) = append.entries.first() {
@@ -191,7 +192,8 @@ impl Appender {
                         {
                             // After a failover, this append is replayed. If the new master lacks
                             // the skipped duplicates, it stores them too. So the replay must start
-                            // at their sequence numbers, which directly precede `first_seq`.
+                            // at their sequence numbers, which directly precede `first_seq`. If all
+                            // entries were duplicates, their sequence numbers are unknown.
                             let all_skipped = skipped == append.request.entries.len();
                             let (next_seq, repeated) = match all_skipped {
                                 true => (first_seq, skipped as u64),
@@ -215,7 +217,8 @@ impl Appender {
                     }
                     last_error = Some(refused(reason));
                 }
-                // A retry cannot repair this queue; continue with the others.
+                // A retry cannot repair this queue, so leave its reply at `NoQueue`, and continue
+                // with the others.
                 Reply::Failed(error) => {
                     let queue = &append.request.queue;
                     tracing::error!(%queue, %error, "cannot append to a queue");

@@ -22,8 +22,8 @@ use tokio::time::Instant;
 use super::script::SCRIPTS;
 use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
-/// How long writes keep waiting for a replica after the last one has disappeared. It may have been
-/// promoted to master, and Sentinel announces a promotion within this time.
+/// With Sentinel, how long writes keep waiting for a replica after the last one has disappeared.
+/// That replica may have been promoted to master, which Sentinel announces within this time.
 const PROMOTION_DELAY: Duration = Duration::from_secs(4);
 
 /// A hash of the `run_id` and `master_replid` that a Redis server reports. All bytes zero: no term.

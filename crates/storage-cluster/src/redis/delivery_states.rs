@@ -1,7 +1,7 @@
 //! Stores which messages APPLICATION clients have received and acknowledged.
 //!
 //! The messages themselves are in Kafka. Each client has one small value in Redis. A Lua script
-//! ensures that only the session's newest connection can change it.
+//! ensures that only the session's newest connection can write it.
 
 use std::sync::Arc;
 use std::time::Duration;

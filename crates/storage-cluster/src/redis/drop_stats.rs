@@ -36,6 +36,7 @@ impl ClusterDropStats {
         Self { keys: SharedKeys::new(shards), node: node.to_owned(), deletions }
     }
 
+    /// Returns whether another node has deleted all rows since the previous call.
     async fn put_rows(
         &self,
         replace_all: bool,

@@ -43,6 +43,7 @@ pub(super) fn encode(entry: &QueueEntry, expires_at_ms: u64) -> Vec<u8> {
     let batch = entry.message.batch();
     let publisher = batch.publisher().client_id.as_str().as_bytes();
     let size = view.bytes() + publisher.len();
+    // An estimate: 32 bytes for the fixed fields and lengths, and up to 5 for each varint ID.
     let mut out = Vec::with_capacity(size + 32 + 5 * entry.subscription_ids.len());
     let retain = if entry.delivery.retain { RETAIN } else { 0 };
     let group_flag = if entry.group.is_some() { HAS_GROUP } else { 0 };
@@ -75,7 +76,7 @@ fn put_bytes(out: &mut Vec<u8>, value: &[u8]) {
 }
 
 /// Decodes the entries of one page. If consecutive entries have the same publisher or subscription
-/// ids, they share one allocation.
+/// IDs, they share one allocation.
 #[derive(Debug, Default)]
 pub(super) struct EntryDecoder {
     publisher: Option<Arc<Publisher>>,

@@ -85,7 +85,7 @@ impl RedisExport {
         let next_seq = next as u64;
         let sent_below = sent as u64;
         let id_ranges = parse_ranges(&ids)?;
-        // Every entry comes with its sequence number, as parked entries do in a normal read.
+        // The remaining fields are pairs of a sequence number and an entry.
         let entries = fields.len() as u64 / 2;
         let messages = parse_page(&mut fields, entries)?;
         Ok((QueueState { incarnation, next_seq, sent_below, id_ranges }, messages))

@@ -2,14 +2,14 @@
 //!
 //! A key contains a hash of the client ID or group name instead of the ID itself, which may be long
 //! or contain braces. All keys of a queue have the same hash tag, so Redis Cluster puts them in the
-//! same hash slot. The Lua scripts also compare the ID itself, or the full digest of a long id, so
-//! that two ids with the same hash tag never share a queue.
+//! same hash slot. The Lua scripts also compare the ID itself, or the full digest of a long ID, so
+//! that two IDs with the same hash tag never share a queue.
 
 use sha2::{Digest, Sha256};
 use sluice_storage::QueueKey;
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
-/// Scripts compare longer ids by their digest, so that calls stay small.
+/// Scripts compare longer IDs by their digest, so that calls stay small.
 const MAX_INLINE_ID_BYTES: usize = 64;
 const BASE64_DIGITS: &[u8; 64] =
     b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -37,7 +37,7 @@ pub(super) struct RedisKeys {
 pub(super) enum KeyKind {
     Meta,
     List,
-    /// Unacknowledged entries that were moved out of the list, because out-of-order
+    /// Unacknowledged entries that were moved out of the list, for example because out-of-order
     /// acknowledgements had left too many gaps in it.
     Parked,
     /// Contains [`RedisKeys::long_id`].
@@ -86,7 +86,7 @@ impl RedisKeys {
         Self { tag, slot, stem, identity, long_id }
     }
 
-    /// Whether the queue is the backlog of a shared group.
+    /// Whether the queue is the backlog of a shared group of DEVICE clients.
     pub(super) fn is_backlog(&self) -> bool {
         matches!(self.identity[0], b'g' | b'G')
     }

@@ -98,6 +98,8 @@ mod tests {
         };
         let body = batch.body();
         let length = [body.len() as u8 | 0x80, (body.len() >> 7) as u8];
+        // Version, source (four numbers), QoS with `HAS_GROUP`, retain, one subscription ID (count
+        // and value), no expiry.
         let fields = [1, 9, 0, 2, 3, 0x82, 1, 1, 7, 0];
         let stored = [&fields[..], &length, body, &5_u64.to_le_bytes()].concat();
         assert_eq!(encode(&entry), stored);

@@ -1,3 +1,4 @@
+-- Removes acknowledged entries. `core.lua` explains the terms and the fields of `m`.
 -- ARGV: identity, incarnation, epoch, sent below, final term, sequence numbers (I6, ascending). The
 -- final term is the master's term if the connection has ended, zero if it is still open, and empty
 -- to keep the stored value. Returns the depth, or -1 if there is no queue or the caller is fenced.
@@ -17,6 +18,7 @@ if m.parked == 0 and m.depth == m.next - m.base and count <= m.depth and #m.trim
     call('LTRIM', KEYS[2], count, -1)
     m.base, m.depth = m.base + count, m.depth - count
   end
+  -- Discard the ranges of packet IDs (10 bytes each) whose entries are all gone.
   local at = 1
   while at <= #m.id_ranges do
     local start, _, length = unpack_at('<I6HH', m.id_ranges, at)

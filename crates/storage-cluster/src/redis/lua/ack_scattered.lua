@@ -34,6 +34,7 @@ trim_start(m)
 -- A few entries that are never acknowledged must not keep many empty strings in the list.
 if count_empty(m) > 256 + 16 * (m.depth - m.parked) then park(m) end
 
+-- Discard the ranges of packet IDs (10 bytes each) below the oldest unacknowledged entry.
 local at, lowest = 1, nil
 while at <= #m.id_ranges do
   local start, _, count = unpack_at('<I6HH', m.id_ranges, at)

@@ -1,3 +1,4 @@
+-- Appends entries, skipping duplicates. `core.lua` explains the terms and the fields of `m`.
 -- ARGV: identity, incarnation, limit, source (log incarnation I8 and partition I4), positions
 -- (offset I8 and index I4 of each entry), the current time, entries. Returns the first sequence
 -- number, the number of entries skipped as duplicates, the depth, and the numbers of entries

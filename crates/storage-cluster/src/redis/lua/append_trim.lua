@@ -1,5 +1,6 @@
--- The slow path of an append, taken if the queue is over its limit, after a failover, or for a
--- large batch. If PUBREC arrived for an entry before a failover, the entry gets its mark back.
+-- The slow path of an append, taken if the queue is over its limit, has early PUBRECs, or gets a
+-- large batch. After a failover, a PUBREC can arrive before its entry has been appended again. Set
+-- the PUBREC bit of such entries now.
 m.early_pubrecs = without_seqs(m.early_pubrecs, function(seq)
   if seq < first or seq >= m.next then return false end
   local at = 7 + skipped + seq - first
@@ -7,6 +8,7 @@ m.early_pubrecs = without_seqs(m.early_pubrecs, function(seq)
   return true
 end)
 local stored
+-- Push in chunks, because Lua's `unpack` can return only a limited number of values.
 for at = 7 + skipped, #ARGV, 1000 do
   stored = call('RPUSH', KEYS[2], unpack(ARGV, at, math.min(at + 999, #ARGV)))
 end
@@ -84,6 +86,7 @@ if m.depth > limit then
   trim_start(m)
 end
 if #in_flight > 0 then
+  -- Remember at most 4096 trimmed entries (6 bytes each), and count older ones as dropped.
   local all = m.trimmed .. table.concat(in_flight)
   m.trimmed = sub(all, -6 * 4096)
   dropped = dropped + (#all - #m.trimmed) / 6
