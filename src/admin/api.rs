@@ -51,8 +51,9 @@ pub(super) fn router(api: Api) -> Router {
         .layer(map_response(add_security_headers))
 }
 
-/// Adds the security headers. All responses need them, because a script on any page of this server
-/// could read the console's token.
+/// Adds the security headers. Swagger UI and the REST API need them as much as the console, because
+/// a script on any page of this server could read the console's token. The routes under
+/// `/actuator` return no HTML, and do not get these headers.
 async fn add_security_headers(mut response: Response) -> Response {
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),

@@ -120,7 +120,7 @@ async fn user(Viewer(account): Viewer) -> Json<AccountView> {
     Json((&*account).into())
 }
 
-/// Changes the password of the caller. All earlier tokens become invalid.
+/// Changes the password of the caller. All earlier tokens of this account become invalid.
 #[utoipa::path(post, path = "/api/auth/changePassword", tag = "auth",
     request_body = PasswordBody,
     responses((status = 200, body = TokenBody), (status = 400, body = ErrorBody),

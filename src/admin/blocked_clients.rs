@@ -226,7 +226,7 @@ fn unauthorized_page(
     Ok(pager.finish().map(|client| (&*client).into()))
 }
 
-/// Deletes a rejected client from the list. Without `clientId`, deletes all of them.
+/// Deletes a rejected client from this node's list. Without `clientId`, deletes all of them.
 #[utoipa::path(delete, path = "/api/unauthorized/client", tag = "unauthorized clients",
     params(UnauthorizedClientParams), responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn forget(

@@ -52,8 +52,9 @@ async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<CertificatesBody> 
     Json(CertificatesBody { data: api.certificates.list().into_iter().map(body).collect() })
 }
 
-/// Reloads the certificate files of all TLS listeners. Existing connections continue. If a file is
-/// invalid, its listener keeps the previous certificates, and the response contains all errors.
+/// Reloads the certificate files of all TLS listeners of the node that handles the request.
+/// Existing connections continue. If a file is invalid, its listener keeps the previous
+/// certificates, and the response contains all errors.
 #[utoipa::path(post, path = "/api/certificates/reload", tag = "certificates",
     responses((status = 200), (status = 400, body = ErrorBody), (status = 403, body = ErrorBody)))]
 async fn reload(State(api): State<Arc<Api>>, by: Administrator) -> Result<StatusCode, ApiError> {

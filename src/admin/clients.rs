@@ -145,7 +145,9 @@ struct SessionParams {
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
 struct SubscriptionFilters {
+    /// A substring of the client ID.
     client_id: Option<String>,
+    /// A substring of the topic filter.
     topic_filter: Option<String>,
 }
 

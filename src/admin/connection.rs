@@ -80,8 +80,9 @@ struct ConnectionGuard {
 impl Connections {
     /// Adds a connection. If its address has too many, one of them is closed. If the node has too
     /// many, a connection from [`busiest_source`] is closed. Idle connections are closed first,
-    /// then those with an anonymous request, then those with an authenticated request, and the
-    /// oldest of each kind first. A connection that has sent only part of a request counts as idle.
+    /// then those with an anonymous request, then those with an authenticated request, and within
+    /// each kind, the one that has been idle or busy for longest. A connection that has sent only
+    /// part of a request counts as idle.
     ///
     /// The returned receiver resolves when the new connection is evicted in its turn.
     fn add(all: &Arc<Self>, address: IpAddr) -> (ConnectionGuard, oneshot::Receiver<()>) {
@@ -111,9 +112,9 @@ impl Connections {
     }
 }
 
-/// The source with the most connections that are idle or handle an anonymous request. Anonymous
-/// requests get no protection here, because anybody can keep connections busy with logins. Among
-/// equal sources, this returns the one with the oldest connection.
+/// The [`OpenConnection::source`] with the most connections that are idle or handle an anonymous
+/// request. Anonymous requests get no protection here, because anybody can keep connections busy
+/// with logins. In a tie, the connection with the oldest [`ActivityState::since`] decides.
 fn busiest_source(open: &[OpenConnection]) -> Option<IpAddr> {
     let mut counts = BTreeMap::<IpAddr, usize>::new();
     for connection in open.iter().filter(|connection| !connection.activity.get().is_authenticated) {
@@ -141,7 +142,7 @@ pub(super) struct Activity(Mutex<ActivityState>);
 #[derive(Clone, Copy)]
 struct ActivityState {
     /// The number of complete requests that are being handled. A streaming response counts until
-    /// the client closes it.
+    /// it ends.
     requests: u32,
     /// When `requests` last changed.
     since: Instant,

@@ -118,8 +118,11 @@ struct ByName {
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
 struct CredentialFilters {
+    /// A substring of the name.
     name: Option<String>,
+    /// A substring of the client ID.
     client_id: Option<String>,
+    /// A substring of the user name.
     username: Option<String>,
     /// `DEVICE`, `APPLICATION`, or both, separated by a comma.
     client_type_list: Option<String>,
@@ -245,8 +248,9 @@ fn credentials_id(key: &CredentialKey) -> String {
 }
 
 /// Creates or changes a credential. If the password is omitted, it stays the same; an empty one
-/// removes it. A new name and new rules apply to connected clients at once. Any other change
-/// disconnects them.
+/// removes the password of an MQTT_BASIC credential. A SCRAM credential needs the password again if
+/// its user name or algorithm changes. A new name and new rules apply to connected clients at once.
+/// Any other change disconnects them.
 #[utoipa::path(post, path = "/api/mqtt/client/credentials", tag = "credentials",
     request_body = CredentialBody,
     responses((status = 200, body = CredentialView), (status = 400, body = ErrorBody),

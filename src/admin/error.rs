@@ -20,7 +20,7 @@ pub(super) struct ApiError {
     retry_after_s: Option<u32>,
 }
 
-/// The body of every error response.
+/// The body of an error response.
 #[derive(Serialize, ToSchema)]
 pub(super) struct ErrorBody {
     status: u16,

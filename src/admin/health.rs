@@ -51,8 +51,8 @@ impl Component {
     }
 }
 
-/// Reports the status of all components: `listeners`, `storage`, `sessions`, `queues`, `disk`.
-/// Called for each request, on a thread that may block briefly.
+/// Reports the status of the node's components, such as `listeners`, `storage` and `disk`.
+/// Called for each health request, on a thread that may block briefly.
 pub trait HealthSource: Send + Sync + 'static {
     fn components(&self) -> Vec<Component>;
 }

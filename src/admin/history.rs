@@ -70,7 +70,7 @@ async fn client_events(
     .await?
 }
 
-/// Returns the changes that administrators have made.
+/// Returns the changes that administrators have made, and password changes by users of any role.
 #[utoipa::path(get, path = "/api/audit-log", tag = "history", params(EventPageParams),
     responses((status = 200, body = EventPage)))]
 async fn audit_log(

@@ -55,7 +55,8 @@ struct IntegrationBody {
     /// Whether messages are sent. If `false`, they wait in the queue. Default: `true`.
     enabled: Option<bool>,
     /// `topicFilters`, and the settings of the target. When you change an integration, passwords
-    /// that are `null` or missing keep their values, unless the address of the target changes.
+    /// that are `null` or missing keep their values. If the address of the target changes, they
+    /// must be given again.
     #[schema(value_type = Object)]
     configuration: Value,
     #[schema(value_type = Option<Object>)]
@@ -91,8 +92,8 @@ impl Default for SaveOptions {
     }
 }
 
-/// An integration in a response. Passwords and keys are `null`. For viewers, header values are
-/// hidden, and URLs are reduced to their host.
+/// An integration in a response. Passwords and keys are `null`. For viewers, so are the request
+/// body and most header values, and the URL is reduced to its scheme, host and port.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct IntegrationView {
@@ -209,7 +210,7 @@ impl From<IntegrationError> for ApiError {
         let status = match &error {
             IntegrationError::Invalid(_) => StatusCode::BAD_REQUEST,
             IntegrationError::NotFound => StatusCode::NOT_FOUND,
-            // This storage engine does not support integrations.
+            // A retry cannot help: for example, the storage engine does not support integrations.
             IntegrationError::Storage(StorageError::Rejected(_)) => StatusCode::NOT_IMPLEMENTED,
             IntegrationError::Storage(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
@@ -478,8 +479,8 @@ fn dead_letter_view(by: &Viewer, letter: &DeadLetter) -> DeadLetterView {
     }
 }
 
-/// Sends rejected messages again, and removes those that the target accepts from the list. Returns
-/// how many the target accepted.
+/// Sends rejected messages again, and removes them from the list if the target accepts them or the
+/// integration's settings now exclude them. Returns how many were removed.
 #[utoipa::path(post, path = "/api/integration/{id}/dead-letters/send", tag = "integrations",
     params(("id" = String, Path), DeadLetterSelection),
     responses((status = 200, body = CountBody), (status = 404, body = ErrorBody)))]

@@ -29,7 +29,8 @@ use super::access::{Administrator, JsonBody, QueryParams, StreamViewer};
 use super::connection::{ConnectionInfo, RequestGuard};
 use super::error::{ApiError, ErrorBody};
 
-/// Maximum number of live messages that are streamed per second. Further ones are only counted.
+/// Maximum number of live messages that are streamed per second. Further ones wait in the buffer of
+/// the [`LiveSubscription`]; when that is full, they are only counted.
 const LIVE_MESSAGES_PER_SECOND: u32 = 50;
 /// Payloads of live messages are truncated to this size.
 const LIVE_PAYLOAD_BYTES: usize = 16 << 10;

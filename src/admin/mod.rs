@@ -2,7 +2,7 @@
 //! which need no login, and the REST API under `/api`, which does. It also serves the web console
 //! and Swagger UI.
 //!
-//! This module has no state of its own. It builds responses from the [`HealthSource`] and the
+//! This module keeps no broker state. It builds responses from the [`HealthSource`] and the
 //! components that the broker passes in, and never holds a lock while it writes a response. The
 //! size of request bodies and the number of connections are limited. The broker binds the port
 //! first and stops the server last, so that health is also available while the node starts and

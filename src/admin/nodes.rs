@@ -41,7 +41,7 @@ async fn drain(
     let other_accepts_clients = api.monitoring.reports().into_iter().any(|node| {
         node.node_id != id
             && node.status != "DOWN"
-            // A request applies to one run of a node, which its start time identifies.
+            // A drain request includes the start time, so it no longer applies after a restart.
             && !drain_requests.contains(&(node.node_id, node.started_at))
     });
     if !other_accepts_clients && !options.force {

@@ -63,8 +63,8 @@ fn checked_size(size: Option<usize>) -> Result<usize, ApiError> {
     Ok(size)
 }
 
-/// Parameters for reading a whole list with a cursor. Each response takes the same time, however
-/// long the list is.
+/// Parameters for reading a whole list with a cursor. The work for one response does not grow with
+/// the length of the list.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
@@ -151,7 +151,8 @@ impl<T> Pager<T> {
         self.search.matches(texts)
     }
 
-    /// Adds an entry. `name` decides the order of entries with equal keys.
+    /// Adds an entry. `name` decides the order of entries with equal sort keys. It should be
+    /// unique, so that every request sees the same order.
     pub(super) fn push(&mut self, name: String, entry: T) {
         self.total += 1;
         match self.ranking.offer((self.sort_key)(&entry), name) {

@@ -1,4 +1,4 @@
-//! All metrics, as static variables that every crate can update.
+//! The Prometheus metrics. Most are static variables that every crate can update.
 //!
 //! Call `metrics::NAME.inc()` to count an event; [`render`] returns the text for
 //! `/actuator/prometheus`. Metrics that TBMQ (ThingsBoard's MQTT broker) also has use TBMQ's names.
