@@ -262,4 +262,10 @@ mod tests {
         assert_eq!(split_fields("a\t\tb", '\t'), expect(&["a", "", "b"]));
         assert_eq!((split("a,\"b"), split("\"a\"b")), (None, None));
     }
+
+    #[test]
+    fn a_space_can_be_the_delimiter() {
+        let fields = split_fields("a  \"b c\" d", ' ').expect("the line is valid");
+        assert_eq!(fields, ["a", "", "b c", "d"]);
+    }
 }
