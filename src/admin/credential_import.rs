@@ -216,10 +216,11 @@ fn parse_client_type(field: &str) -> Result<Option<ClientType>, String> {
 /// Splits a line of CSV (RFC 4180, but without line breaks in fields). Ignores spaces around
 /// fields, because people often write them after a comma. `None`: the quotation marks are invalid.
 fn split_fields(line: &str, delimiter: char) -> Option<Vec<String>> {
+    let is_padding = |character: char| character == ' ' && character != delimiter;
     let mut fields = Vec::new();
     let mut rest = line;
     loop {
-        let (field, after) = match rest.trim_start_matches(' ').strip_prefix('"') {
+        let (field, after) = match rest.trim_start_matches(is_padding).strip_prefix('"') {
             Some(quoted) => quoted_field(quoted)?,
             None => {
                 let (field, after) = rest.split_at(rest.find(delimiter).unwrap_or(rest.len()));
@@ -227,7 +228,7 @@ fn split_fields(line: &str, delimiter: char) -> Option<Vec<String>> {
             }
         };
         fields.push(field);
-        let after = after.trim_start_matches(' ');
+        let after = after.trim_start_matches(is_padding);
         if after.is_empty() {
             return Some(fields);
         }
