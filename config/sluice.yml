@@ -145,8 +145,8 @@ queue:
     app-persisted-msg:
       # [letters, digits, dot, _ and -, default tbmq.msg.app] Prefix for the topics of persistent
       # APPLICATION clients. Each session has its own topic, whose name adds the client ID and a
-      # session number. A client ID with characters other than letters and digits is replaced by its
-      # SHA-256 hash.
+      # session number. A client ID is replaced by its SHA-256 hash if it is longer than 128
+      # characters, or contains anything but ASCII letters and digits.
       topic: "${TB_KAFKA_APP_PERSISTED_MSG_TOPIC:tbmq.msg.app}"
       # [name:value;name:value;…, default retention.ms:604800000;retention.bytes:1048576000]
       # Settings used to create these topics. They always have one partition. `retention.bytes` and
@@ -162,8 +162,8 @@ queue:
     app-persisted-msg-shared:
       # [letters, digits, dot, _ and -, default tbmq.msg.app.shared] Prefix for the topics in which
       # messages wait for a shared subscription of APPLICATION clients. The name of a topic also
-      # contains the topic filter (with `-` for special characters), half of the filter's SHA-256
-      # hash, and a number that identifies the group.
+      # contains up to 64 characters of the share name and topic filter (with `-` for special
+      # characters), half of the filter's SHA-256 hash, and a number that identifies the group.
       topic: "${TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC:tbmq.msg.app.shared}"
       # [name:value;name:value;…, default retention.ms:604800000;retention.bytes:1048576000]
       # Settings used to create these topics. They always have one partition. `retention.bytes` and
@@ -808,8 +808,8 @@ security:
   mqtt:
     # [a list of names, default basic,x509,jwt,http] Order in which Sluice asks the enabled
     # providers (`x509` is `security.mqtt.ssl`). The first to accept or refuse the client decides.
-    # If none does, it is refused. Administrators can change the providers and their order at run
-    # time.
+    # If none does, the client is refused, unless it has no credentials and `allow-anonymous` is
+    # `true`. Administrators can change the providers and their order at run time.
     auth-order: "${SECURITY_MQTT_AUTH_ORDER:basic,x509,jwt,http}"
     basic:
       # [true or false, default false] Check user names, client IDs and passwords.
