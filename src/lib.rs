@@ -1,7 +1,7 @@
 //! Sluice, a clustered MQTT broker: acknowledged messages survive a crash, and a slow client never
 //! affects the others.
 //!
-//! The crate `sluice_server` accepts connections, reads the packets of each client and writes their
+//! The crate `sluice_server` accepts connections, reads the packets of each client and writes its
 //! messages to the log. Then `sluice_routing` finds the recipients of each message, and
 //! `sluice_delivery` sends it to them. The modules of this crate combine those crates into a
 //! program:

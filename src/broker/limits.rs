@@ -10,6 +10,7 @@ use sluice_storage::{Stores, Window};
 use sluice_telemetry::task;
 use tokio::task::JoinHandle;
 
+use super::node::PARTITION;
 use crate::config::Config;
 
 /// How often the DEVICE queue quota returns unused leased tokens to its token bucket. This equals
@@ -35,7 +36,7 @@ pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
         outgoing: config.delivery.outgoing_rate.as_ref().map(RateTable::new),
         throughput,
         device_queues,
-        replayed_below: stores.log.end(0).offset,
+        replayed_below: stores.log.end(PARTITION).offset,
     }
 }
 

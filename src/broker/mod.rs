@@ -108,7 +108,7 @@ struct Broker {
     /// Sends messages to other systems.
     integrations: JoinHandle<()>,
     stop_integrations: CancellationToken,
-    /// Tasks that no client depends on, such as statistics.
+    /// Tasks that a shutdown aborts without waiting for them, such as statistics and monitoring.
     background: Vec<JoinHandle<()>>,
     admin: JoinHandle<()>,
     stop_admin: DropGuard,
@@ -259,8 +259,9 @@ impl Broker {
         })
     }
 
-    /// Stops everything immediately, because other nodes have taken over this node's sessions.
-    /// After a restart, this node joins the cluster as a new member.
+    /// Skips the clean shutdown, because other nodes have taken over this node's sessions. Open
+    /// connections end when the process exits. After a restart, this node joins the cluster as a
+    /// new member.
     fn abort(&self, reason: &str) -> BoxError {
         self.listeners.iter().chain(&self.background).for_each(JoinHandle::abort);
         self.node.abort();

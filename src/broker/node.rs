@@ -22,7 +22,7 @@ use super::incomplete_marker::{Incomplete, IncompleteMarker};
 use crate::config::Config;
 
 /// The publish log has only one partition.
-const PARTITION: u32 = 0;
+pub(super) const PARTITION: u32 = 0;
 
 /// A node that has loaded the stored data, but has not started its tasks.
 pub struct LoadedNode {
@@ -183,7 +183,8 @@ fn dispatcher(
         )),
         dedup: Arc::new(dedup),
         group_state: Arc::new(group_state),
-        // Refills may use half of a queue, which leaves space for new messages.
+        // Retained messages and messages from a group's backlog may fill at most half of a client's
+        // queue, which leaves space for new messages.
         refill_limit: (config.storage.device_queue_messages as u64 / 2)
             .clamp(1, QUEUE_REFILL_LIMIT as u64),
         replay_end: log_end,

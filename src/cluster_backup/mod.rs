@@ -233,7 +233,8 @@ fn write_returned(
     groups: &GroupQueues,
 ) -> Result<(), BackupError> {
     for (group, message) in returned.take()? {
-        // The backup has no member of this group, so a restored node would delete its backlog.
+        // Skip the message if the backup has no member of its group: a restored node would delete
+        // the group's backlog anyway.
         let Some(backlog) = groups.get(&group) else { continue };
         let view = message.view();
         let queued = QueuedMessage {

@@ -10,7 +10,7 @@ use sluice_storage_embedded::SyncMode;
 
 use super::{kafka, redis};
 
-/// The largest number of bytes that a setting accepts: 1 PiB.
+/// 1 PiB: the maximum for settings that have no natural upper limit.
 pub(super) const PIB: u64 = 1 << 50;
 
 /// The storage engine.

@@ -262,7 +262,8 @@ fn all_keys_of_a_section_can_be_commented_out() {
     );
 }
 
-/// Sluice ignores TBMQ's other keys below `stats` and `logging`, but not its own.
+/// Below `stats` and `logging`, Sluice ignores the keys that only TBMQ has. It must still check the
+/// keys that it supports.
 #[test]
 fn a_setting_without_a_value_is_empty_in_every_section() {
     for key in ["server.port", "stats.enabled", "logging.format"] {
@@ -366,7 +367,7 @@ fn an_invalid_rate_limit_is_rejected() {
     }
 }
 
-/// The configuration without the sources of its values.
+/// The configuration without the list of settings, which records the origin of each value.
 fn values(loaded: &Loaded) -> Config {
     Config { settings: Default::default(), ..loaded.config.clone() }
 }

@@ -32,7 +32,8 @@ impl PublicKey {
 }
 
 impl PrivateKey {
-    /// Parses a key in PEM format (PKCS #8), or the base64 encoding of its 32 bytes.
+    /// Parses a key in PEM format (PKCS #8), or the base64 encoding of its DER format or of its 32
+    /// bytes.
     pub fn parse(text: &str) -> Result<Self, PlanError> {
         let seed = key_bytes(text, &PRIVATE_PREFIX)?;
         let key = Ed25519KeyPair::from_seed_unchecked(&seed);

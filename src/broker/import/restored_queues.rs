@@ -1,4 +1,4 @@
-//! Fills new queues with the messages of a cluster's backup. They do not pass through the log.
+//! Fills new queues with the messages of a cluster's backup, bypassing the log.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -113,8 +113,9 @@ impl RestoredQueues {
                 queue.in_flight.push(ImportedInFlight { packet_id, received: queued.received });
             }
             queue.length += 1;
-            // Incarnation 0 is never used by a log, so messages that are routed after the restore
-            // are not mistaken for duplicates of these.
+            // Queues detect duplicates by the `SourceId`, which is normally a message's place in
+            // the log. No log has incarnation 0, so messages that are routed after the restore are
+            // not mistaken for duplicates of these.
             let position = Position { partition: 0, offset: queue.length };
             let source = SourceId { incarnation: 0, position, index: 0 };
             let QueuedMessage { message, delivery, subscription_ids, expires_at_ms, group, .. } =

@@ -21,6 +21,7 @@ use sluice_telemetry::clock;
 use tokio::time::Instant;
 
 use crate::broker::BoxError;
+use crate::broker::node::PARTITION;
 use crate::config::Config;
 
 /// A batch of messages or rows is closed when it has reached this size.
@@ -73,7 +74,7 @@ impl ImportAppends {
 
 impl ImportWriter {
     pub(super) fn new(config: &Config, stores: Stores) -> Self {
-        let (committed, consumer) = stores.log.consumer(0);
+        let (committed, consumer) = stores.log.consumer(PARTITION);
         Self {
             stores,
             node: NodeId(Arc::clone(&config.service.id)),
@@ -85,9 +86,10 @@ impl ImportWriter {
         }
     }
 
-    /// Reads the log up to its end, and adds the messages to their queues.
+    /// Reads the log up to its end, and adds the messages to their queues. Fails if a message is
+    /// not addressed to a queue, because only the dispatcher can find its subscribers.
     pub(super) async fn process_log(&mut self) -> Result<(), BoxError> {
-        while self.position < self.stores.log.end(0) {
+        while self.position < self.stores.log.end(PARTITION) {
             let batch = self.consumer.next().await?;
             let appends = queue_appends(&batch)?;
             for appended in self.stores.queues.append(appends).await? {
@@ -115,7 +117,7 @@ impl ImportWriter {
         // Wait until all stopped nodes are removed from the cluster. Otherwise, the next node to
         // start would resume from the committed position and state of one of them.
         self.skip_until(|| peers.members().names().count() == 1).await?;
-        let end = self.stores.log.end(0).offset;
+        let end = self.stores.log.end(PARTITION).offset;
         self.skip_until(|| {
             let members = peers.members();
             members
@@ -173,7 +175,7 @@ impl ImportWriter {
     /// The incarnation for the next session: the offset of the end of the log. The sessions of one
     /// [`Self::put_sessions`] call get consecutive incarnations, starting with this one.
     pub(super) fn next_incarnation(&self) -> u64 {
-        self.stores.log.end(0).offset.max(1)
+        self.stores.log.end(PARTITION).offset.max(1)
     }
 
     /// Stores rows of sessions and subscriptions. Each session gets its own record, because the end
@@ -333,7 +335,7 @@ impl ImportWriter {
             let (callback, append) = pending_append();
             self.stores.log.append(Arc::clone(&batch), Durability::Durable, callback, 0);
             pending.appends.push(append);
-            // The row of a retained message directly follows the message.
+            // `TableStore` requires the rows of retained messages to follow their batch directly.
             let messages = (0..batch.len()).map(|index| MessageRef::new(Arc::clone(&batch), index));
             let retained = messages.filter(|message| message.view().retain);
             let rows: Vec<Row> = retained.map(|message| retained_row(&message)).collect();
@@ -445,7 +447,7 @@ fn addressed_copy(queued: &ImportedQueuedMessage) -> AddressedCopy {
     AddressedCopy {
         delivery: Delivery { qos: queued.qos, retain: queued.retain },
         subscription_ids: queued.subscription_id.into_iter().collect(),
-        // Imported messages use this origin too, whether or not they are retained.
+        // Despite its name, this origin also stands for all imported messages.
         origin: CopyOrigin::Retained,
     }
 }
