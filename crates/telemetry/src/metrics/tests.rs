@@ -263,7 +263,7 @@ fn meaning(reason: DropReason) -> &'static str {
         DropReason::NoSubscribers => "No subscription matched the topic.",
         DropReason::RateLimits => "A rate limit or the throughput quota was exceeded.",
         DropReason::PacketTooLarge => {
-            "The message is too large for the subscriber, or a bridge cannot store it."
+            "The message is too large for the subscriber, or for the publish log."
         }
         DropReason::QuotaExceeded => {
             "The retained message limit was reached, or a client sent too much before CONNACK."
@@ -279,7 +279,9 @@ fn meaning(reason: DropReason) -> &'static str {
             "The topic is reserved or has too many levels, Kafka rejected the message, or an \
              integration deleted its oldest dead letter to make space for a new one."
         }
-        DropReason::InvalidBridgeTopic => "A message from an MQTT bridge has no valid topic.",
+        DropReason::InvalidBridgeTopic => {
+            "A message that an MQTT integration received has no valid topic."
+        }
         DropReason::InternalError => {
             "A QoS 0 message could not be stored, or no packet ID was free."
         }
