@@ -27,13 +27,12 @@ pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, cluster: Clust
     sim.trace.note(&host.name, "runs");
     sim.subscribed().await;
     while sim.phase() == Phase::Run {
-        let quiet = sleep(rng.ms(50, 4000));
+        let quiet = sleep(rng.ms(50, sim.plan.max_fault_pause_ms));
         tokio::select! {
             biased;
             () = fenced(&running) => running = restart(&sim, host, running, &mut rng).await,
             () = host.restart_now.notified() => {
-                let downtime = rng.ms(0, 4000);
-                running = restart_after(downtime, &sim, host, running, &mut rng).await;
+                running = restart_soon(&sim, host, running, &mut rng).await;
             }
             () = host.stall_now.notified() => stall(&sim, host, &running, &mut rng).await,
             () = quiet => running = inject_fault(&sim, host, running, &mut rng).await,
@@ -45,6 +44,9 @@ pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, cluster: Clust
         tokio::select! {
             biased;
             () = sim.ended() => return,
+            () = host.restart_now.notified() => {
+                running = restart_soon(&sim, host, running, &mut rng).await;
+            }
             () = fenced(&running) => running = restart(&sim, host, running, &mut rng).await,
         }
     }
@@ -66,6 +68,12 @@ fn set_faults(running: &Running, faults: LinkFaults) {
 async fn restart(sim: &Simulation, host: &Host, running: Running, rng: &mut Rng) -> Running {
     let (min, max) = *rng.pick(&[(0, 500), (0, 5000), (5000, 15_000)]);
     restart_after(rng.ms(min, max), sim, host, running, rng).await
+}
+
+/// Restarts a node before the others declare it failed.
+async fn restart_soon(sim: &Simulation, host: &Host, running: Running, rng: &mut Rng) -> Running {
+    sim.record_activity();
+    restart_after(rng.ms(1000, 4000), sim, host, running, rng).await
 }
 
 /// Ends a node with a power failure or a clean shutdown, and starts it again after `downtime`.
@@ -100,11 +108,12 @@ async fn inject_fault(
     rng: &mut Rng,
 ) -> Running {
     let faults = sim.plan.faults;
-    if faults.crashes && rng.chance(200) {
+    // The rate of crashes is the same whatever the pause between faults.
+    if faults.crashes && rng.chance(sim.plan.max_fault_pause_ms / 20) {
         if rng.chance(400) {
-            // A node that stalls first leaves more work to the others.
+            // A node that lags behind the log leaves more work to the others.
             if faults.storage_errors {
-                stall(sim, host, &running, rng).await;
+                block(&[Traffic::LogReads], rng.ms(0, 4000), sim, host, &running).await;
             }
             task::spawn("further crashes", restart_during_takeover(Arc::clone(sim), rng.fork()));
             return restart_after(rng.ms(7000, 12_000), sim, host, running, rng).await;
@@ -124,7 +133,7 @@ async fn inject_fault(
 
 /// Restarts some nodes just before they take over the work of one that has just crashed.
 async fn restart_during_takeover(sim: Arc<Simulation>, mut rng: Rng) {
-    sleep(rng.ms(3500, 6000)).await;
+    sleep(rng.ms(3500, 5500)).await;
     for host in sim.hosts.iter().filter(|_| rng.chance(500)) {
         host.restart_now.notify_waiters();
     }
@@ -141,7 +150,16 @@ async fn stall(sim: &Simulation, host: &Host, running: &Running, rng: &mut Rng) 
         &[Traffic::Queues],
     ]);
     let max_ms = *rng.pick(&[MAX_SHORT_STALL_MS, MAX_STALL_MS]);
-    let duration = rng.ms(100, max_ms);
+    block(blocked, rng.ms(100, max_ms), sim, host, running).await;
+}
+
+async fn block(
+    blocked: &'static [Traffic],
+    duration: Duration,
+    sim: &Simulation,
+    host: &Host,
+    running: &Running,
+) {
     sim.trace.note(&host.name, format_args!("{blocked:?} are blocked for {duration:?}"));
     set_faults(running, LinkFaults { blocked, ..LinkFaults::default() });
     let until = Instant::now() + duration;
@@ -158,7 +176,7 @@ async fn stall(sim: &Simulation, host: &Host, running: &Running, rng: &mut Rng) 
 /// master.
 pub(crate) async fn run_redis_failovers(sim: Arc<Simulation>, cluster: Cluster, mut rng: Rng) {
     sim.subscribed().await;
-    while sim.phase() == Phase::Run && sim.plan.faults.storage_errors {
+    while sim.phase() == Phase::Run && sim.plan.has_redis_failovers {
         let max_ms = *rng.pick(&[200, 5000, 15_000]);
         sleep(rng.ms(0, max_ms)).await;
         cluster.stop_replication();

@@ -45,6 +45,10 @@ pub(crate) struct Plan {
     pub(crate) messages: u32,
     /// The longest pause of a subscriber between two actions, such as disconnecting.
     pub(crate) max_client_pause_ms: u64,
+    /// In a cluster, the longest pause between two faults of a node. Nodes commit only if they are
+    /// left alone for several seconds.
+    pub(crate) max_fault_pause_ms: u64,
+    pub(crate) has_redis_failovers: bool,
     /// The high-water mark of each connection's write buffer.
     pub(crate) high_bytes: usize,
     pub(crate) config: Config,
@@ -63,6 +67,7 @@ impl Plan {
             plan.faults.storage_errors |= rng.chance(600);
         }
         if plan.faults.storage_errors {
+            plan.has_redis_failovers = rng.chance(650);
             // With this short timeout, a paused node refuses a CONNECT long before it is declared
             // failed.
             plan.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
@@ -98,6 +103,8 @@ impl Plan {
             temporary_members: u32::from(rng.chance(300)),
             messages: rng.between(20, 60) as u32,
             max_client_pause_ms: *rng.pick(&[400, 2000]),
+            max_fault_pause_ms: *rng.pick(&[4000, 4000, 16_000]),
+            has_redis_failovers: false,
             high_bytes,
             config: settings(rng, high_bytes),
         }
