@@ -494,6 +494,22 @@ mod tests {
         assert_eq!(nodes.routing.pending_pick_bytes(), 0);
     }
 
+    /// INV-2: node `a` crashed before it could take over from `b`, but had committed the message.
+    #[test]
+    fn a_restarted_successor_picks_the_members_that_its_earlier_run_has_not() {
+        let (old_run, new_run, committed) = (1, 3, 15);
+        let mut nodes = TwoNodes::new();
+        let peers = Peers::new("a", new_run, Members::default(), committed, 1000);
+        nodes.routing = ClusterRouting::new(Arc::new(peers));
+        let heartbeat =
+            MembershipRecord::Heartbeat { node: "a".into(), commit: 0, tables_written_below: 0 };
+        nodes.read(3, old_run, &heartbeat);
+        nodes.route(10, &batch("m"));
+        nodes.read(20, old_run, &MembershipRecord::Failed { node: "b".into(), run: 2 });
+        let joined = MembershipRecord::Joined { node: "a".into(), commit: 0 };
+        assert_eq!(nodes.read(30, new_run, &joined).picks.len(), 1);
+    }
+
     #[test]
     fn a_message_uses_memory_until_its_coordinator_has_committed_it() {
         let (mut nodes, payload) = (TwoNodes::new(), "m".repeat(1 << 20));
