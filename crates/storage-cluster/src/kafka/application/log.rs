@@ -32,8 +32,9 @@ const GROUP_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often to poll a stream, in case a notification was missed.
 const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A reader seeks past this many consecutive acknowledged records. It reads through fewer, because
-/// a new stream may have to wait for its consumer's current fetch request.
+/// If at least this many acknowledged records follow, the reader skips them by opening a new
+/// stream. It reads and discards a shorter run, because a new stream may have to wait for its
+/// consumer's current fetch request.
 const MIN_SEEK_RECORDS: u64 = 10_000;
 
 /// The callback and append ID of a caller that waits until a change is saved.
@@ -60,8 +61,9 @@ struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Discards the messages up to `last_sent`, and later ones that have left the queue. In a
-    /// shared group, later messages leave first if no connected member may receive an earlier one.
+    /// Discards the messages up to `last_sent`, and later ones that were removed from the queue.
+    /// A shared group removes messages out of order: it skips a message that no connected member
+    /// is authorized to receive.
     fn discard_finished(&mut self, last_sent: u64, state: &DeliveryState) {
         self.messages.retain(|message| message.seq > last_sent && !state.is_acked(message.seq));
         self.last_sent = self.last_sent.max(last_sent);
