@@ -147,6 +147,7 @@ impl Outbox {
         if state.closing {
             return Work::Close;
         }
+        // After a client was not writable, its queue is paused so that it can catch up (DEV-3).
         state.check_pause();
         if !state.should_read_queue() {
             let next_check = state.next_pause_check();

@@ -276,8 +276,10 @@ impl Inner {
         })
         .await?;
         let queue_state = log.state.lock().queue_state(incarnation, log.end());
-        // The connection saves nothing when it sends with inherited packet IDs, so the stored send
-        // position must not stay final. Without such IDs, its first reservation has that effect.
+        // The previous connection saved its final send position. The new one can send beyond it
+        // without another save, using packet IDs that are already reserved. After a crash, these
+        // messages would be resent without DUP, so save the position as provisional first. If no
+        // IDs are reserved, the first reservation does this.
         if !queue_state.id_ranges.is_empty() && log.state.lock().take_send_position_final() {
             let queues = ApplicationQueues(Arc::clone(self));
             let save = queues.flush_position(&log.queue, incarnation);
