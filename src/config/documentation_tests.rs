@@ -19,7 +19,8 @@ const RULES: &str = r#"
 A file needs only the keys that you change. In a file, `"${NAME:value}"` stands for the environment
 variable `NAME`, or for `value` if it is not set. A literal value in your file takes precedence over
 the environment variable. Sluice also replaces `${…}` in the values of environment variables. In
-both places, write `$${` for a literal `${`, for example in a password.
+both places, write `$${` for a literal `${`, for example in a password. A key without a value is
+empty; remove the key to get its default.
 
 Unknown keys, misspelled environment variables and invalid values abort startup with exit code 2.
 All errors are reported at once. `sluice check-config --config FILE` only checks the configuration.
