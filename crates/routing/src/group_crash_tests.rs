@@ -141,7 +141,8 @@ async fn a_message_returned_after_the_commit_is_not_returned_again() {
     assert_eq!(node.backlog_after_crash().await, 1);
 }
 
-/// The dispatcher can read the return and commit before the connection forgets the message.
+/// The dispatcher can route the returned message and commit its position before the connection has
+/// called `Outbox::forget_group_messages`.
 #[tokio::test(start_paused = true)]
 async fn a_message_returned_before_the_commit_is_not_returned_again() {
     let mut node = Node::new();

@@ -11,7 +11,8 @@
 //! * If no member is available, a member whose queue can store the message is picked, preferably a
 //!   connected one. The dispatcher then stores the message in the group's backlog.
 //! * If there is no such member either, nobody is picked. The caller then keeps the message for
-//!   members that joined later, gives it to a member that is not writable, or drops it.
+//!   members that joined after it was published, gives it to a member that is not writable, or
+//!   drops it.
 //!
 //! This module uses neither Tokio nor a clock, and takes no locks.
 

@@ -116,8 +116,8 @@ fn load_session(
     } else {
         // A session can have a queue although its expiry interval is 0: it was resumed with that
         // interval, the interval changed when the client disconnected, or an administrator removed
-        // it while its client was leaving a group. Log replay must refill this queue, so that the
-        // session can return the messages of shared groups.
+        // it. The flag for having left a group is set only for sessions with a queue. Log replay
+        // must refill this queue, so that the session can return the messages of shared groups.
         let may_have_queue =
             row.incarnation != row.epoch || row.offline_since_ms.is_some() || row.has_left_group();
         context.session_handles.ensure(client_id).set(SessionSnapshot {
