@@ -21,9 +21,8 @@ const FULL_REQUEST_BYTES: usize = 16 << 10;
 /// acknowledgements before they publish more. Their next messages arrive within this time of
 /// Kafka's response, so there is no point in lingering longer.
 const CLIENT_RESPONSE_TIME: Duration = Duration::from_micros(500);
-/// While this node reads the log more slowly than it writes it, the linger time is multiplied by
-/// this number, even for full requests. Sending sooner would not help: the records would just wait
-/// until this node reads them back.
+/// While this node's dispatcher lags behind the log, the linger time is multiplied by this number,
+/// even for full requests. Sending sooner would not help: the records would just wait to be routed.
 const BACKLOG_LINGER_FACTOR: u32 = 2;
 
 /// Records waiting to be sent, in order. There is no limit here, because callers limit their
@@ -71,7 +70,7 @@ impl<T> RecordAccumulator<T> {
         }
     }
 
-    /// Records whether this node has fetched more log records than it can process at once.
+    /// Records whether this node has a backlog of records that it has read but not yet routed.
     pub(super) fn set_read_backlog(&self, has_backlog: bool) {
         self.has_read_backlog.store(has_backlog, Ordering::Relaxed);
     }
