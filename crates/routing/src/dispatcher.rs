@@ -314,17 +314,13 @@ impl Dispatcher {
         let view = batch.view(index);
         let publisher = batch.publisher();
         // In a cluster, a record from an earlier connection may follow those from a later one.
-        let handle = || {
-            self.cluster.as_ref()?;
-            self.session_handles.by_client(publisher.client_id.as_str())
-        };
+        let clustered = self.cluster.is_some();
         match (view.kind, view.packet_id) {
             (Kind::Publish, Some(id)) if view.qos == QoS::ExactlyOnce => {
                 // A late PUBLISH is ignored, because a later connection may have repeated and
                 // finished this exchange. If it has not, the client will repeat the PUBLISH,
                 // because it never got a PUBREC.
-                let is_late =
-                    handle().is_some_and(|handle| handle.finished_epoch() > publisher.epoch);
+                let is_late = clustered && self.dedup.is_late(publisher);
                 !is_late && self.dedup.admit_publish(publisher, id)
             }
             (Kind::Publish, _) => true,
@@ -333,8 +329,8 @@ impl Dispatcher {
                 if let Some(id) = id {
                     self.dedup.release(publisher, id);
                 }
-                if let Some(handle) = handle() {
-                    handle.set_finished_epoch(publisher.epoch);
+                if clustered {
+                    self.dedup.supersede_earlier_connections(publisher);
                 }
                 false
             }
