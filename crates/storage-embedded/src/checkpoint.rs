@@ -43,7 +43,7 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 /// If unsaved rows exceed this size in bytes, the next checkpoint starts early.
 pub(super) const EARLY_CHECKPOINT_BYTES: u64 = 32 << 20;
 
-/// An expiry scan stops once it has read this many entries from a full queue (they need 24 MB of
+/// An expiry scan stops once it has read this many entries from a full queue (they need 32 MB of
 /// memory), or has removed this many from all APPLICATION queues together.
 const MAX_SCAN_ENTRIES: usize = 1_000_000;
 /// How often expired entries are removed from APPLICATION queues.

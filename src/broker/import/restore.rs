@@ -151,7 +151,8 @@ async fn replace_all(
     let backlogs: Vec<_> = groups.map(|key| (key.clone(), writer.next_incarnation())).collect();
     writer.replace_backlogs(&backlogs)?;
     queues.create(&backlogs).await?;
-    // Advance the log, so that the sessions get higher incarnations than the backlogs.
+    // Incarnations are log offsets. Advance the log, so that the sessions get higher incarnations
+    // than the backlogs.
     writer.advance_log().await?;
     for sessions in loaded.sessions.chunks(CHUNK_SIZE) {
         queues.create(&store_sessions(writer, sessions, &loaded).await?).await?;

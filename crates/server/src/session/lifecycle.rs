@@ -37,6 +37,7 @@ pub(super) async fn disconnected(context: &Arc<Context>, conn: &Arc<Conn>, end: 
     // Collect the shared groups' messages first, while the client is still a member.
     let returned = groups::close_and_collect_unacknowledged(context, conn);
     go_offline(context, conn, end).await;
+    // A newer CONNECT may be waiting for this connection to process its last packets.
     conn.complete_all_read_requests();
     if let Some(returned) = returned {
         context.groups.store_returned(returned).await;
