@@ -114,10 +114,10 @@ fn load_session(
             return Ok(None);
         }
     } else {
-        // A session can have a queue although its expiry interval is 0: it was resumed with that
-        // interval, the interval changed when the client disconnected, or an administrator removed
-        // it. The flag for having left a group is set only for sessions with a queue. Log replay
-        // must refill this queue, so that the session can return the messages of shared groups.
+        // A session can have a queue although its expiry interval is 0: if it was resumed with that
+        // interval, or if a DISCONNECT or an administrator's removal of the session set it to 0.
+        // `has_left_group` (the client has unsubscribed from a shared group) also implies a queue.
+        // Log replay must refill the queue, so that the session can return messages to its groups.
         let may_have_queue =
             row.incarnation != row.epoch || row.offline_since_ms.is_some() || row.has_left_group();
         context.session_handles.ensure(client_id).set(SessionSnapshot {

@@ -25,8 +25,8 @@ const CLIENT_RESPONSE_TIME: Duration = Duration::from_micros(500);
 /// even for full requests. Sending sooner would not help: the records would just wait to be routed.
 const BACKLOG_LINGER_FACTOR: u32 = 2;
 
-/// Records waiting to be sent, in order. There is no limit here, because callers limit their
-/// pending appends (see [`PendingAppends`](super::pending_appends::PendingAppends)).
+/// Records waiting to be sent, in order. The accumulator has no limit of its own. Sessions limit
+/// their pending messages, but table rows have no limit (an exception to INV-5).
 pub(super) struct RecordAccumulator<T> {
     linger: Duration,
     max_request_bytes: usize,

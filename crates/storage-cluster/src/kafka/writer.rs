@@ -1,7 +1,7 @@
 //! Appends records to the log.
 //!
-//! The log has one idempotent producer, which never skips a record. After a fatal error it is
-//! replaced (docs/decisions/020).
+//! Each node uses one idempotent producer for the log. The producer never skips a record, and is
+//! replaced after a fatal error (docs/decisions/020).
 
 use std::sync::Arc;
 use std::time::Duration;
