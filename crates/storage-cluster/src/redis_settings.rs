@@ -93,7 +93,7 @@ pub struct RedisSettings {
     pub queue_limit: u64,
     /// The time to live of messages without an expiry of their own (DEV-6).
     pub queue_ttl: Duration,
-    /// The rate limit for PUBLISH packets. Empty: no limit.
+    /// The limits of the throughput quota (QUO-1). Empty: no limit.
     pub bucket: Vec<Window>,
     /// The rate limit for messages that are added to DEVICE queues. Empty: no limit.
     pub device_bucket: Vec<Window>,

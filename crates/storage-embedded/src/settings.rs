@@ -49,7 +49,7 @@ pub struct EmbeddedSettings {
     /// fjall's block cache. A small one is enough: only consecutive pages of a queue read the same
     /// block twice.
     pub cache_bytes: u64,
-    /// Rate limits for inbound messages. Empty: no limit.
+    /// The limits of the throughput quota (QUO-1). Empty: no limit.
     pub bucket: Vec<Window>,
     /// Rate limits for copies into DEVICE queues (DEV-7).
     pub device_bucket: Vec<Window>,

@@ -793,7 +793,7 @@ pub struct Stores {
     pub log: Arc<dyn PublishLog>,
     pub tables: Arc<dyn TableStore>,
     pub queues: Arc<dyn DurableQueues>,
-    /// Limits the PUBLISH packets of all clients (QUO-1).
+    /// For the throughput quota, which limits the messages received and delivered (QUO-1).
     pub bucket: Arc<dyn TokenBucket>,
     /// Limits the rate at which messages are stored in DEVICE queues (DEV-7).
     pub device_bucket: Arc<dyn TokenBucket>,

@@ -108,7 +108,7 @@ impl Redis {
         DeliveryStateStore::new(Arc::clone(&self.shards))
     }
 
-    /// The rate limit for PUBLISH packets in the whole cluster (QUO-1).
+    /// The token bucket of the throughput quota, shared by all nodes (QUO-1).
     pub fn bucket(&self) -> Arc<dyn TokenBucket> {
         let windows = self.shards.settings.bucket.clone();
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "bucket", windows))

@@ -115,8 +115,8 @@ async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
 
 /// IN-8: a checkpoint or an integration reads the log's offset range before it locks a queue. If
 /// the dispatcher adds a message in between, the queue entry contains the message itself instead of
-/// a pointer into the log. When a chunk begins with such an entry, relocation must still find the
-/// pointers in the previous chunk.
+/// a pointer into the log. Entries are stored in groups called *chunks*. When a chunk begins with
+/// such an entry, relocation must still find the pointers in the previous chunk.
 #[tokio::test]
 async fn messages_before_a_chunk_without_a_first_pointer_are_relocated() {
     let mut settings = settings();
