@@ -36,6 +36,10 @@ pub struct SessionHandle {
     connected_remotely: AtomicBool,
     /// The last claim of the session, as of the dispatcher's log position. Only in a cluster.
     claim: Mutex<Option<Box<NodeClaim>>>,
+    /// The epoch of the newest connection that has finished a QoS 2 exchange as the publisher, as
+    /// of the dispatcher's log position. The dispatcher ignores a QoS 2 PUBLISH from an older
+    /// connection, because it may be a duplicate. Only in a cluster.
+    finished_epoch: AtomicU64,
 }
 
 /// The node that claimed a session, and the log offset of the claim.
@@ -111,6 +115,15 @@ impl SessionHandle {
         *self.claim.lock() = Some(Box::new((Arc::clone(node), offset)));
     }
 
+    pub fn finished_epoch(&self) -> u64 {
+        self.finished_epoch.load(Ordering::Relaxed)
+    }
+
+    /// Has no effect if a higher epoch is already set.
+    pub fn set_finished_epoch(&self, epoch: u64) {
+        self.finished_epoch.fetch_max(epoch, Ordering::Relaxed);
+    }
+
     /// Replaces the state. A different incarnation is a new session, which gets the next number.
     pub fn set(&self, snapshot: SessionSnapshot) {
         let mut state = self.state.lock();
@@ -179,6 +192,7 @@ impl SessionHandles {
             remote: AtomicBool::new(false),
             connected_remotely: AtomicBool::new(false),
             claim: Mutex::default(),
+            finished_epoch: AtomicU64::new(0),
         });
         inner.by_client.insert(ByClientId(Arc::clone(&handle)));
         if id as usize == inner.by_id.len() {

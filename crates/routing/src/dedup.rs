@@ -1,24 +1,20 @@
 //! Detects duplicate QoS 2 PUBLISHes (docs/decisions/015) and Wills. The dispatcher passes each
 //! QoS 2 PUBLISH, PUBREL and Will to the deduplicator in log order.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, PacketId};
 use sluice_storage::{Publisher, StorageError};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::xxh3_128;
 
+use super::recent_resumptions::RecentResumptions;
 use super::rows::{decode_leading_row, decode_row, encode_row};
 
 /// How many published Wills to remember in order to detect duplicates, which occur only after a
 /// crash. Above this limit, the oldest are forgotten.
 const MAX_WILLS: usize = 10_000;
-/// How many resumed sessions to remember in order to detect a late PUBLISH. Above this limit, those
-/// that were resumed first are forgotten.
-const MAX_RESUMED: usize = 100_000;
-/// How many of the most recently resumed sessions each commit stores.
-const MAX_STORED_RESUMED: usize = 4096;
 /// The longest client ID that is remembered in full. See [`will_key`] and [`session_key`].
 const MAX_ID_BYTES: usize = 64;
 
@@ -37,40 +33,8 @@ struct Inner {
     wills: VecDeque<(ClientId, u64)>,
     /// The entries of `wills` as a set, for lookups.
     known_wills: HashSet<(ClientId, u64), ahash::RandomState>,
-    resumed: ResumedSessions,
-}
-
-/// For each resumed session, the epoch of the newest connection that has stored a PUBREL. Only in a
-/// cluster.
-#[derive(Debug, Default)]
-struct ResumedSessions {
-    epochs: HashMap<SessionId, u64, ahash::RandomState>,
-    /// The entries of `epochs`, oldest first.
-    by_epoch: BTreeSet<(u64, SessionId)>,
-}
-
-/// The incarnation of a session, and a hash of its client ID.
-type SessionId = (u64, u64);
-
-fn session_id(publisher: &Publisher) -> SessionId {
-    (publisher.incarnation, xxh3_64(publisher.client_id.as_str().as_bytes()))
-}
-
-impl ResumedSessions {
-    /// Has no effect if the session already has this epoch or a higher one.
-    fn record(&mut self, session: SessionId, epoch: u64) {
-        let known = self.epochs.entry(session).or_default();
-        if *known >= epoch {
-            return;
-        }
-        self.by_epoch.remove(&(std::mem::replace(known, epoch), session));
-        self.by_epoch.insert((epoch, session));
-        if self.by_epoch.len() > MAX_RESUMED
-            && let Some((_, oldest)) = self.by_epoch.pop_first()
-        {
-            self.epochs.remove(&oldest);
-        }
-    }
+    /// Only in a cluster.
+    resumptions: RecentResumptions,
 }
 
 /// The open QoS 2 exchanges of one publisher: its PUBLISH is in the log, but its PUBREL is not.
@@ -83,7 +47,7 @@ struct PublisherExchanges {
 }
 
 /// The serialized form of the deduplicator, which is stored with each commit. If there are
-/// [`ResumedSessions`], they follow in a second row.
+/// [`RecentResumptions`], they follow in a second row.
 #[derive(Serialize, Deserialize)]
 struct StoredDeduplicator<'a> {
     /// Client ID (or its hash, see [`session_key`]), incarnation, epoch and packet IDs.
@@ -157,20 +121,14 @@ impl Deduplicator {
         }
     }
 
-    /// Records that this connection has stored a PUBREL. From now on, a PUBLISH from an earlier
-    /// connection of the session [is late](Self::is_late).
-    pub fn supersede_earlier_connections(&self, publisher: &Publisher) {
-        // The incarnation is the epoch of the first connection, which has no earlier ones.
-        if publisher.epoch > publisher.incarnation {
-            self.inner.lock().resumed.record(session_id(publisher), publisher.epoch);
-        }
+    /// See [`RecentResumptions::record`].
+    pub(crate) fn record_resumption(&self, publisher: &Publisher) {
+        self.inner.lock().resumptions.record(publisher);
     }
 
-    /// Whether a later connection of the publisher's session has already stored a PUBREL.
-    pub fn is_late(&self, publisher: &Publisher) -> bool {
-        let inner = self.inner.lock();
-        let newest = inner.resumed.epochs.get(&session_id(publisher));
-        newest.is_some_and(|&epoch| epoch > publisher.epoch)
+    /// See [`RecentResumptions::has_later_connection`].
+    pub(crate) fn has_later_connection(&self, publisher: &Publisher) -> bool {
+        self.inner.lock().resumptions.has_later_connection(publisher)
     }
 
     /// Removes the exchanges of a session that has ended.
@@ -222,7 +180,8 @@ impl Deduplicator {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let inner = self.inner.lock();
+        let mut inner = self.inner.lock();
+        inner.resumptions.remove_expired();
         let exchanges = inner.exchanges.iter().map(|(client_id, open)| {
             let ids = open.ids.iter().map(|id| id.get()).collect();
             (client_id.as_str(), open.incarnation, open.epoch, ids)
@@ -230,10 +189,9 @@ impl Deduplicator {
         let wills = inner.wills.iter().map(|(client_id, epoch)| (client_id.as_str(), *epoch));
         let state = StoredDeduplicator { exchanges: exchanges.collect(), wills: wills.collect() };
         let mut encoded = encode_row(&state).to_vec();
-        let resumed: Vec<_> =
-            inner.resumed.by_epoch.iter().rev().take(MAX_STORED_RESUMED).collect();
-        if !resumed.is_empty() {
-            encoded.extend_from_slice(&encode_row(&resumed));
+        let resumptions = inner.resumptions.to_stored();
+        if !resumptions.is_empty() {
+            encoded.extend_from_slice(&encode_row(&resumptions));
         }
         encoded
     }
@@ -244,13 +202,11 @@ impl Deduplicator {
         if bytes.is_empty() {
             return Ok(Self::default());
         }
-        const WHAT: &str = "dispatcher state";
-        let (state, rest) = decode_leading_row::<StoredDeduplicator<'_>>(bytes, WHAT)?;
+        let (state, rest) =
+            decode_leading_row::<StoredDeduplicator<'_>>(bytes, "dispatcher state")?;
         let mut inner = Inner::default();
         if !rest.is_empty() {
-            for (epoch, session) in decode_row::<Vec<(u64, SessionId)>>(rest, WHAT)? {
-                inner.resumed.record(session, epoch);
-            }
+            inner.resumptions.restore(decode_row(rest, "dispatcher state")?);
         }
         for (client_id, incarnation, epoch, ids) in state.exchanges {
             let ids = ids.into_iter().filter_map(PacketId::new).collect();
@@ -316,35 +272,6 @@ mod tests {
         assert!(dedup.admit_publish(&publisher(1, 2), ID));
         dedup.release(&publisher(1, 1), ID);
         assert!(!dedup.admit_publish(&publisher(1, 3), ID));
-    }
-
-    /// QOS-1, CLU-1: the client has repeated the PUBLISH on another node and finished the exchange.
-    #[test]
-    fn a_late_publish_is_recognized_after_a_restart() {
-        let dedup = Deduplicator::default();
-        dedup.supersede_earlier_connections(&publisher(1, 3));
-        dedup.supersede_earlier_connections(&publisher(1, 2));
-        let dedup = Deduplicator::decode(&dedup.encode()).expect("decodes");
-        assert!(dedup.is_late(&publisher(1, 2)));
-        assert!(!dedup.is_late(&publisher(1, 3)));
-        let other_client = Publisher { client_id: ClientId::new("q"), ..publisher(1, 1) };
-        assert!(!dedup.is_late(&other_client));
-    }
-
-    /// INV-5.
-    #[test]
-    fn only_the_most_recently_resumed_sessions_are_remembered() {
-        let sessions = MAX_RESUMED as u64 + 1;
-        let dedup = Deduplicator::default();
-        for incarnation in 1..=sessions {
-            dedup.supersede_earlier_connections(&publisher(incarnation, sessions + incarnation));
-        }
-        let first_remembered = |dedup: &Deduplicator| {
-            (1..=sessions).find(|&incarnation| dedup.is_late(&publisher(incarnation, incarnation)))
-        };
-        assert_eq!(first_remembered(&dedup), Some(2));
-        let restarted = Deduplicator::decode(&dedup.encode()).expect("decodes");
-        assert_eq!(first_remembered(&restarted), Some(sessions + 1 - MAX_STORED_RESUMED as u64));
     }
 
     /// WIL-1: a duplicate Will is recognized even after a restart.

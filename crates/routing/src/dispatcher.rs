@@ -8,7 +8,8 @@ use std::time::Duration;
 use sluice_delivery::{GroupCopy, Outgoing, SessionHandle, SessionHandles};
 use sluice_mqtt::QoS;
 use sluice_storage::{
-    Batch, DurableQueues, GroupDecision, Kind, LogBatch, LogConsumer, LogItem, Position, PublishLog,
+    Batch, DurableQueues, GroupDecision, Kind, LogBatch, LogConsumer, LogItem, Position,
+    PublishLog, Publisher,
 };
 use sluice_telemetry::{Direction, DropReason, fail_point, metrics, task};
 use tokio::task::JoinHandle;
@@ -313,15 +314,12 @@ impl Dispatcher {
     pub(super) fn is_new_message(&self, batch: &Batch, index: usize) -> bool {
         let view = batch.view(index);
         let publisher = batch.publisher();
-        // In a cluster, a record from an earlier connection may follow those from a later one.
-        let clustered = self.cluster.is_some();
         match (view.kind, view.packet_id) {
             (Kind::Publish, Some(id)) if view.qos == QoS::ExactlyOnce => {
                 // A late PUBLISH is ignored, because a later connection may have repeated and
                 // finished this exchange. If it has not, the client will repeat the PUBLISH,
                 // because it never got a PUBREC.
-                let is_late = clustered && self.dedup.is_late(publisher);
-                !is_late && self.dedup.admit_publish(publisher, id)
+                !self.is_superseded(publisher) && self.dedup.admit_publish(publisher, id)
             }
             (Kind::Publish, _) => true,
             (Kind::Will, _) => self.dedup.admit_will(publisher),
@@ -329,12 +327,33 @@ impl Dispatcher {
                 if let Some(id) = id {
                     self.dedup.release(publisher, id);
                 }
-                if clustered {
-                    self.dedup.supersede_earlier_connections(publisher);
-                }
+                self.supersede_earlier_connections(publisher);
                 false
             }
         }
+    }
+
+    /// Whether a later connection of this client has already finished a QoS 2 exchange. Only in a
+    /// cluster can a record from an earlier connection follow those from a later one.
+    fn is_superseded(&self, publisher: &Publisher) -> bool {
+        if self.cluster.is_none() {
+            return false;
+        }
+        let handle = self.session_handles.by_client(publisher.client_id.as_str());
+        // The handle knows the exchanges since this node started, the deduplicator those before.
+        handle.is_some_and(|handle| handle.finished_epoch() > publisher.epoch)
+            || self.dedup.has_later_connection(publisher)
+    }
+
+    /// Records that this connection has finished a QoS 2 exchange. See [`Self::is_superseded`].
+    fn supersede_earlier_connections(&self, publisher: &Publisher) {
+        if self.cluster.is_none() {
+            return;
+        }
+        if let Some(handle) = self.session_handles.by_client(publisher.client_id.as_str()) {
+            handle.set_finished_epoch(publisher.epoch);
+        }
+        self.dedup.record_resumption(publisher);
     }
 
     /// Whether another node delivers messages to this session.

@@ -21,6 +21,7 @@ use sluice_storage::{
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
 use super::decisions::Decisions;
+use super::dedup::Deduplicator;
 use super::deliver::Picks;
 use super::dispatcher::ranges_by_kind;
 use super::matched_copies::{MatchedCopies, MessageCopy};
@@ -393,6 +394,13 @@ async fn a_late_publish_of_a_finished_exchange_is_ignored() {
     assert!(!dispatcher.is_new_message(&new, 1), "a PUBREL is not a message");
     assert!(!dispatcher.is_new_message(&late, 0));
     assert!(dispatcher.is_new_message(&new, 0), "the next message with this id");
+    assert!(!dispatcher.is_new_message(&new, 1));
+
+    let dedup = Deduplicator::decode(&dispatcher.dedup.encode()).expect("decodes").into();
+    let cluster = dispatcher.cluster.clone();
+    let restarted = Dispatcher { cluster, dedup, ..Dispatcher::for_test(&stores) };
+    assert!(!restarted.is_new_message(&late, 0), "after a restart");
+    assert!(restarted.is_new_message(&new, 0));
 }
 
 /// SHR-5: while the dispatcher lags behind, a new member can join a shared group and the old one

@@ -53,6 +53,7 @@ mod queue_fences;
 mod queue_writer;
 mod rate_limits;
 mod recent_moves;
+mod recent_resumptions;
 mod replaced_members;
 mod retained;
 mod retained_table;
