@@ -16,7 +16,7 @@ const LOGIN_RETRY_AFTER_S: u32 = 60;
 pub(super) struct ApiError {
     status: StatusCode,
     message: String,
-    /// The value of the `Retry-After` header, if it is known when a retry can succeed.
+    /// The value of the `Retry-After` header, or `None` if the time to wait is unknown.
     retry_after_s: Option<u32>,
 }
 

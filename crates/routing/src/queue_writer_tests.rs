@@ -202,7 +202,8 @@ async fn messages_are_batched_while_a_write_is_in_progress() {
     assert_eq!(page.messages.len(), 9);
 }
 
-/// INV-5: after a take-over, one write contains all the copies that were kept for a queue.
+/// INV-5: a large write is split. Such a write occurs after a take-over, when this node stores all
+/// the copies that it has kept for a queue.
 #[tokio::test(start_paused = true)]
 async fn a_large_write_is_stored_in_parts() {
     let memory = Memory::new(MemoryConfig::default());
@@ -231,7 +232,7 @@ async fn copies_of_one_message_stay_in_one_part() {
 
 /// INV-5: one large message for many APPLICATION clients must fit into the producer's buffer.
 #[tokio::test(start_paused = true)]
-async fn large_messages_make_requests_shorter() {
+async fn a_request_holds_fewer_messages_if_they_are_large() {
     let memory = Memory::new(MemoryConfig::default());
     let (writer, dispatcher, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
