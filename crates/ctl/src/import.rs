@@ -1,6 +1,6 @@
 //! Imports credentials from a CSV file. The file is sent in parts, because hashing each password
-//! takes the broker some time. The first pass only checks the lines, so that errors are found
-//! before anything has changed.
+//! takes the broker some time. All parts are sent twice. In the first pass, the broker only checks
+//! the lines, so that errors are found before anything has changed. In the second, it imports them.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -15,7 +15,8 @@ const PATH: &str = "/api/mqtt/client/credentials/bulk_import";
 /// Maximum lines per request. This keeps a request to a few seconds, because proxies may close the
 /// connection if it takes longer.
 const MAX_PART_LINES: usize = 100;
-/// Maximum CSV bytes per request. JSON escaping can double the size, and the broker accepts 64 KiB.
+/// Maximum CSV bytes per request, unless a single line is longer. JSON escaping can double the
+/// size, and the broker accepts 64 KiB.
 const MAX_PART_BYTES: usize = 28 * 1024;
 /// Limits the errors printed, because a wrong header makes every line fail.
 const MAX_SHOWN_ERRORS: usize = 100;

@@ -59,7 +59,7 @@ async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
         let mut limits = SendLimits { subscriber: None, tokens: &mut tokens };
         outbox.offer(std::iter::repeat_n(copy, times), &mut limits);
     };
-    // This call enables the statistics.
+    // As a side effect, `while_locked` enables the statistics.
     drop_stats::while_locked(|| ());
     // Fill the outbox, which has no socket. The first dropped message creates the connection's row
     // in the statistics, which allocates.

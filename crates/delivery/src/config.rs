@@ -22,9 +22,9 @@ pub struct DeliveryConfig {
     pub delayed_messages: usize,
     /// The same limit in bytes.
     pub delayed_bytes: usize,
-    /// A memory budget for the delayed messages of all sessions. Each session uses it only for the
-    /// bytes that exceed its high-water mark. When it is exhausted, further messages are dropped
-    /// with the same reasons.
+    /// A memory budget for the delayed messages of all sessions. A session uses it only as far as
+    /// its buffered and delayed bytes together exceed the high-water mark. When the budget is
+    /// exhausted, messages that would need it are dropped with the same reasons.
     pub delayed_memory: DelayedMemory,
     /// How long a message may be delayed (RM-2) before it is dropped as `Inflight window exceeded`.
     pub delayed_ttl: Duration,

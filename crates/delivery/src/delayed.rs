@@ -16,7 +16,7 @@ use super::unacked_group_messages::{GroupCopy, ReturnedMessage, message_ref};
 use super::write_state::WriteState;
 
 /// A memory budget for delayed messages, shared by all connections of a node. A connection is
-/// charged only for the bytes above its own high-water mark.
+/// charged only as far as its buffered and delayed bytes together exceed the high-water mark.
 #[derive(Clone, Debug)]
 pub struct DelayedMemory {
     max: usize,

@@ -1,5 +1,5 @@
-//! Bytes to be written to one socket. Small packets are copied into chunks; large payloads are
-//! shared with the batch that they belong to.
+//! Bytes to be written to one socket, as a list of *chunks*. A chunk holds either encoded packets,
+//! or one large payload, which is not copied but *shared* with the batch that it belongs to.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -60,7 +60,8 @@ impl OutputChunk {
     }
 }
 
-/// A connection's write buffer, bounded by its high-water mark.
+/// A connection's write buffer. It has no limit of its own: above the high-water mark, the outbox
+/// adds only control packets.
 #[derive(Debug, Default)]
 pub(super) struct OutBuffer {
     chunks: VecDeque<OutputChunk>,

@@ -32,7 +32,7 @@ pub struct OutboxStatus {
     pub receive_maximum: u16,
     /// Messages held in memory because the session has no queue.
     pub delayed: usize,
-    /// Bytes not yet written to the socket.
+    /// See [`Outbox::buffered`].
     pub buffered: usize,
     /// Sending is paused, because the connection is not writable, or because it was not writable
     /// and the client has not yet acknowledged the messages in flight (DEV-3).
@@ -319,7 +319,8 @@ impl Outbox {
         self.wait_until(|state| state.closing || state.watermark.buffered() <= bytes).await;
     }
 
-    /// The bytes that wait for the socket, including the overhead of shared payloads.
+    /// The bytes that wait for the socket. A large payload is not copied into the buffer, and
+    /// counts with all the memory that it keeps alive.
     pub fn buffered(&self) -> usize {
         self.state.lock().watermark.buffered()
     }
@@ -375,6 +376,7 @@ impl Outbox {
     // === closing ===
 
     /// Closes the write side. Sends what is buffered and then `last`, and accepts nothing more.
+    /// If the outbox is already closing, `last` is not sent.
     pub fn close(&self, last: Option<&Packet<'_>>) {
         let mut state = self.state.lock();
         if !state.closing {

@@ -161,7 +161,7 @@ impl PacketIds {
         Some((first, count))
     }
 
-    /// Continues after `id`, the last one that earlier connections of the session have used.
+    /// Continues after `id`, the last one that earlier connections of the session have reserved.
     pub(super) fn continue_after(&mut self, id: PacketId) {
         self.next = Some(id.next());
     }

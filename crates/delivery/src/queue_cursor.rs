@@ -1,5 +1,5 @@
 //! The position of a connection in its session's queue: which message is sent next, and under which
-//! packet ID. It does no I/O; the writer task reads the queue.
+//! packet ID. It does no I/O; the writer task reads the queue, one *page* of messages at a time.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
@@ -47,8 +47,9 @@ pub(super) struct QueueCursor {
     /// After congestion, sending is paused for a while (DEV-2, DEV-3).
     pub pause: Pause,
     pub ack_timer: AckTimer,
-    /// The queue must be read even without packet IDs: at first to find its first message, and
-    /// later to trigger a new reservation if the last one does not cover the next message.
+    /// The queue must be read even if the next message has no packet ID. This is set at first, to
+    /// find the queue's first message. It is set again if a reservation does not cover the next
+    /// message, because the writer task reserves more IDs after each read.
     must_read: bool,
 }
 
@@ -136,9 +137,9 @@ impl QueueCursor {
         self.first_unreported = None;
     }
 
-    /// Whether storage must learn the send position now. A queue drops a message that it considers
-    /// unsent when `limit` newer ones follow it. Reporting at half that distance leaves time for
-    /// the report to arrive.
+    /// Whether storage must learn the send position now. `limit` is the queue's message limit: the
+    /// queue drops a message that it considers unsent when that many newer ones follow it.
+    /// Reporting at half that distance leaves time for the report to arrive.
     pub(super) fn must_report_position(&self, limit: u64) -> bool {
         self.first_unreported.is_some_and(|seq| self.end_seq.saturating_sub(seq.get()) >= limit / 2)
     }
@@ -223,8 +224,9 @@ impl QueueCursor {
             Some(first) if range.first_seq < first.first_seq => self.id_ranges.push_front(range),
             Some(_) | None => self.id_ranges.push_back(range),
         }
-        // A gap in the queue may have moved `next_seq` past the range. A storage callback must not
-        // reserve another one, but the writer task does so after each read.
+        // A gap in the queue may have moved `next_seq` past the range. This runs in a storage
+        // callback, which must not call storage to reserve another range. Force a read instead,
+        // after which the writer task reserves one.
         self.must_read |= !self.is_ready_to_read();
     }
 }
@@ -246,9 +248,10 @@ mod tests {
         PacketIdRange { first_seq, first_id: PacketId::new(first_id).expect("not 0"), count }
     }
 
-    fn cursor(id_ranges: Vec<PacketIdRange>, next_seq: u64, sent_below: u64) -> QueueCursor {
+    fn cursor(id_ranges: Vec<PacketIdRange>, end_seq: u64, sent_below: u64) -> QueueCursor {
         let queue = QueueKey::Device(ClientId::new("c"));
-        QueueCursor::new(queue, &QueueState { incarnation: 1, next_seq, sent_below, id_ranges })
+        let state = QueueState { incarnation: 1, next_seq: end_seq, sent_below, id_ranges };
+        QueueCursor::new(queue, &state)
     }
 
     /// FLO-5: packet IDs wrap from 65 535 to 1.

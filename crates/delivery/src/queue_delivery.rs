@@ -85,7 +85,8 @@ impl Outbox {
         }
     }
 
-    /// Another node has added messages to the session's queue, which now ends at `end`.
+    /// The session's queue may contain messages that were not offered to this outbox, for example
+    /// because another node has added them. `end` is the sequence number after its last message.
     pub fn queue_extended(&self, incarnation: u64, end: u64) {
         let mut state = self.state.lock();
         if let Some(cursor) = state.queue.as_deref_mut()
@@ -237,6 +238,7 @@ impl Outbox {
             return false;
         }
         let Some(id) = cursor.reserved_packet_id(message.seq) else { return false };
+        // If a crash has undone an acknowledgement, an earlier message may still use this ID.
         if state.ids.get(id).is_some() {
             return false;
         }

@@ -1,5 +1,6 @@
 //! Handles through which routing reaches the sessions. A session gets a handle when it first
-//! subscribes or connects, and keeps it until the session ends.
+//! subscribes or connects, or when this node reads its row from storage. It keeps the handle until
+//! it ends.
 
 use std::collections::HashSet;
 use std::sync::Arc;

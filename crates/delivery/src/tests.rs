@@ -96,7 +96,7 @@ impl Fixture {
         let queue = QueueKey::Device(ClientId::new("c"));
         let state = queues.open(&queue, 1).await.expect("the queue can be opened");
         let outbox = Outbox::new(settings(receive_maximum), config(), Arc::clone(&queues));
-        // The socket holds only one message, so that the outbox fills up.
+        // The socket holds less than one packet, so that the outbox fills up.
         let (broker_end, socket) = tokio::io::duplex(PAYLOAD_BYTES);
         let writing = Arc::clone(&outbox);
         task::spawn("writer", super::write(writing, broker_end, Weak::<NoOwner>::new()));
@@ -173,7 +173,7 @@ impl Fixture {
             let packet = codec::decode(&self.undecoded[..frame.total], version, Peer::Server);
             if let Packet::Publish(publish) = packet.expect("a valid packet") {
                 let number = publish.payload[..4].try_into().map(u32::from_be_bytes);
-                let id = publish.packet_id.expect("QoS 1");
+                let id = publish.packet_id.expect("QoS 1 or 2");
                 messages.push((number.expect("four bytes"), id));
             }
             self.undecoded.drain(..frame.total);
@@ -366,6 +366,7 @@ async fn messages_wait_until_their_packet_ids_are_reserved() {
 async fn delivery_continues_after_a_gap_that_skips_a_reservation() {
     let mut fixture = Fixture::new(1).await;
     fixture.publish(3000).await;
+    // Keep the sequence numbers 1, 600 and 3000, which are the messages 0, 599 and 2999.
     let gaps: Vec<u64> = (2..600).chain(601..3000).collect();
     fixture.queues.remove_entries(&fixture.queue, 1, &gaps).await.expect("the queue is open");
     let first = fixture.read().await;
@@ -427,8 +428,8 @@ async fn a_replay_continues_when_all_delayed_messages_have_expired() {
     assert_eq!(tokio::time::timeout(wait, ready).await, Ok(true));
 }
 
-/// MQTT-2.2.1-4: a crash can undo an acknowledgement after its packet ID was reserved again. Two
-/// queued messages then have the same ID.
+/// MQTT-2.2.1-4: a crash can undo the acknowledgement of a message whose packet ID was already
+/// reserved for a later one. Two queued messages then have the same ID.
 #[tokio::test(start_paused = true)]
 async fn a_message_waits_while_its_packet_id_is_in_flight() {
     let mut fixture = Fixture::new(10).await;
@@ -438,6 +439,7 @@ async fn a_message_waits_while_its_packet_id_is_in_flight() {
         fixture.queues.reserve_ids(&fixture.queue, 1, range, callback, 0);
         assert!(matches!(pending.outcome().await, sluice_storage::AppendOutcome::Stored(_)));
     }
+    // An outbox learns the stored ranges only when its queue is attached.
     fixture.reconnect().await;
     fixture.publish(2).await;
     let first = fixture.read().await;
