@@ -2,8 +2,8 @@
 //! members that can take them, and from the queue of a member that is offline, or whose session
 //! ends, back to the group.
 //!
-//! Each move is a log record that names the entry in the old queue. When the dispatcher reads the
-//! record, it stores the copy in the new queue and then removes the entry from the old one. So a
+//! Each move is written to the log, and names the entry in the old queue. When the dispatcher reads
+//! the move, it stores the copy in the new queue and then removes the entry from the old one. So a
 //! crash at any time leaves the message in at least one of the two queues.
 
 use std::collections::{HashMap, HashSet};
@@ -55,8 +55,8 @@ pub struct MemberQueue {
     /// The epoch of the connection that claimed the session.
     pub epoch: u64,
     /// The member's session has ended. In that case, the member also returns messages that were
-    /// already sent at QoS 1 (SHR-5). If no other member can take a message now, it goes to the
-    /// backlog.
+    /// already sent at QoS 1 (SHR-5). If the group has other members, but none can take a message
+    /// now, the message goes to the backlog.
     pub session_ended: bool,
 }
 
@@ -72,7 +72,8 @@ pub struct GroupRedelivery {
 struct PassHistory {
     /// The number of passes so far.
     count: usize,
-    /// How many backlogs delivered messages in the last pass, or waited only because others did.
+    /// How many backlogs delivered or dropped messages in the last pass, or were skipped because
+    /// others had used up [`MAX_MOVES_PER_PASS`].
     active_backlogs: usize,
 }
 
@@ -183,8 +184,9 @@ impl GroupRedelivery {
     }
 
     /// On a single node, waits until the messages of all moves planned so far are in their new
-    /// queues. Later moves do not go to a member that is offline now. A cluster closes the member's
-    /// queue with a fence instead.
+    /// queues. Call this before returning the messages of an offline member: new plans skip such a
+    /// member, but an earlier plan may still add to its queue. In a cluster, this returns at once;
+    /// there, a fence closes the queue of a session that ends.
     pub async fn wait_for_planned_moves(&self) {
         if self.dispatcher.cluster.is_none() {
             drop(self.dispatcher.group_state.planned_moves.write().await);
@@ -213,6 +215,7 @@ impl GroupRedelivery {
     /// its queue.
     pub async fn fence_earlier_owners(&self, queue: &QueueKey, incarnation: u64, epoch: u64) {
         let Dispatcher { group_state, progress, .. } = &self.dispatcher;
+        // An owner appends a fence before its first move (see `fence_as_owner`).
         if group_state.fences.lock().get(incarnation).is_none() {
             return;
         }
@@ -221,10 +224,10 @@ impl GroupRedelivery {
         progress.wait_stored(moves_end).await;
     }
 
-    /// In a cluster, appends a fence (see `queue_fences`) unless the queue has one for this epoch,
-    /// and checks that no later connection has claimed the session. Call this before moving
-    /// messages out of a member's queue: the next owner fences the queue only if it finds an
-    /// earlier fence in the log.
+    /// In a cluster, appends a fence (see `queue_fences`) unless the queue has one for this epoch
+    /// or a later one, and checks that no later connection has claimed the session. Call this
+    /// before moving messages out of a member's queue: the next owner fences the queue only if it
+    /// finds an earlier fence in the log.
     async fn fence_as_owner(&self, member: &MemberQueue) -> Result<(), StorageError> {
         if self.dispatcher.cluster.is_none() {
             return Ok(());
@@ -532,8 +535,8 @@ impl Dispatcher {
         self.has_connected_member(group).then_some(size)
     }
 
-    /// Asks Redis how many messages wait for members that are connected to other nodes.
-    /// [`Self::capacity`] uses the result.
+    /// Asks Redis how many messages wait for the persistent DEVICE members that are connected to
+    /// other nodes. [`Self::capacity`] uses the result.
     async fn update_remote_depths(&self, filter: &str) {
         if self.cluster.is_none() {
             return;
@@ -560,8 +563,10 @@ impl Dispatcher {
     /// Decides where the messages of a page go. They come from the queue of `returning`, or from a
     /// backlog if that is `None`.
     ///
-    /// If no member can take a message, it has to wait, and so do the later ones of its group. But
-    /// a message that no connected member is allowed to receive does not delay others.
+    /// If no member can take a message, it stays in its queue, and so do the later ones of its
+    /// group. There are two exceptions. A member that has left the group, or whose session has
+    /// ended, moves the message to the backlog for the other members. And a message that no
+    /// connected member is allowed to receive does not delay others.
     fn plan(
         &self,
         from: &Arc<SourceQueue>,
@@ -747,8 +752,8 @@ impl Dispatcher {
             return 0;
         }
         if persistent && application && outbox.is_none() {
-            // Only the member's node knows the depth of its log. This node's value is no longer
-            // updated, so a high one would hold back the backlog forever.
+            // Only the member's own node knows the depth of an APPLICATION queue. The depth cached
+            // here is not updated, so a high value would hold back the backlog forever.
             return self.refill_limit as usize;
         }
         if persistent {
@@ -772,9 +777,9 @@ impl Dispatcher {
             let seqs = plan.moved_seqs();
             let last = self.group_state.move_appends.append(&*self.log, &plan.into_appends()).await;
             self.progress.wait_stored(last.offset + 1).await;
-            // All nodes save the delivery state of such a backlog, so this node may have loaded one
-            // that lacks earlier removals. The dispatcher ignores a repeated move, so the entries
-            // would otherwise stay and block the backlog.
+            // Every node saves which entries were removed from an APPLICATION group's backlog, so
+            // this node may have loaded an outdated list, and moved some entries again. The
+            // dispatcher ignores a repeated move, so they would stay and block the backlog.
             if matches!(from.queue, QueueKey::ApplicationGroup(_)) {
                 self.queues.remove_entries(&from.queue, from.incarnation, &seqs).await?;
             }
@@ -984,7 +989,7 @@ mod tests {
         let task = dispatcher.clone().start(stores.log.consumer(0).1, Vec::new());
         let moved = GroupRedelivery::new(dispatcher).deliver_backlogs().await;
         assert_eq!(moved.expect("the backlog is readable"), Some(true));
-        assert_eq!(queues.depth(&backlog), 100, "each member takes 100 messages");
+        assert_eq!(queues.depth(&backlog), 100, "five members take `refill_limit` (100) each");
         task.abort();
     }
 

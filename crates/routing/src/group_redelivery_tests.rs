@@ -52,7 +52,8 @@ async fn queue_unsent_message(dispatcher: &Dispatcher, queue: &QueueKey) {
 async fn an_unsent_message_is_returned_after_a_cancelled_return() {
     let (memory, cluster) = (Memory::new(MemoryConfig::default()), Cluster::new(1));
     let (stores, node) = (memory.stores(), cluster.start("a").await);
-    // Unlike those of `memory`, these queues forget what was sent when they are opened.
+    // Use the queues of a cluster: unlike those of `memory`, opening one discards its record of
+    // which messages were sent.
     let dispatcher = Dispatcher { queues: node.stores().queues, ..Dispatcher::for_test(&stores) };
     for client_id in ["ending", "other"].map(ClientId::new) {
         let session =
@@ -68,7 +69,7 @@ async fn an_unsent_message_is_returned_after_a_cancelled_return() {
 
     memory.set_faults(Faults { reject_messages: true, ..Faults::default() });
     let returned = tokio::time::timeout(Duration::from_secs(1), groups.return_messages(&member));
-    returned.await.expect_err("the log rejects the move");
+    returned.await.expect_err("the return times out, because the log keeps rejecting the move");
     // Appends complete in order, so after this, the log has also rejected the last attempt.
     let (callback, mut rejected) = pending_append();
     stores.log.append(batch("later"), Durability::Durable, callback, 0);

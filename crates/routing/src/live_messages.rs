@@ -46,7 +46,7 @@ impl LiveMessages {
     }
 
     /// Locks the list of observers, unless nobody is watching. The dispatcher does this once per
-    /// batch, because at full load it has less than a microsecond for each message.
+    /// batch, because a lock per message is too slow for a million messages per second.
     pub(super) fn observers(&self) -> Option<MutexGuard<'_, Vec<Arc<LiveObserver>>>> {
         if !self.is_observed.load(Ordering::Acquire) {
             return None;

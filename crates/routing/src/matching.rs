@@ -25,14 +25,14 @@ const MAX_APPLICATION_UNSENT: u64 = 1024;
 enum GroupRecipient {
     Member(HandleId, SubscriptionEntry),
     Backlog(QueueKey),
-    /// Nobody can take the message. It was counted as dropped.
+    /// Nobody can take the message. It was counted as dropped, unless the log is being replayed.
     Nobody,
 }
 
 /// Why the recipient of a group's message is picked only after the message has been routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LatePick {
-    /// The node that coordinated the group has failed, and this node takes over.
+    /// This node has become the group's coordinator, for example because the previous one failed.
     TakenOver,
     /// The message was held (see `held_messages`). It goes to a member if possible, and otherwise
     /// to the backlog.
@@ -57,7 +57,8 @@ impl Dispatcher {
         let view = batch.view(index);
         let copies_before = matches.copies();
         let mut has_group = false;
-        // Taken out so that the closures can fill them while `pick_recipient` reads `matches`.
+        // Take the buffers, so that the closures can fill them while `pick_recipient` reads
+        // `matches`.
         let mut plain = std::mem::take(&mut matches.plain);
         let mut picked = std::mem::take(&mut matches.picked);
         let mut backlogged = std::mem::take(&mut matches.backlogged);

@@ -64,7 +64,7 @@ fn policies_are_parsed_by_name() {
     assert_eq!(Policy::parse("RANDOM"), None);
 }
 
-/// SHR-1: the sticky member changes only when it becomes unavailable.
+/// SHR-1: the sticky member changes only when it becomes unavailable or leaves the group.
 #[test]
 fn the_sticky_member_stays_while_it_is_available() {
     let mut group = TestGroup::new(&[MemberState::Available; 3]);

@@ -1,7 +1,7 @@
 //! In a cluster, decides whether messages of shared groups may leave and enter a member's queue
 //! (docs/decisions/010).
 //!
-//! A *move* is a log record that transfers messages between queues. A move out of a member's queue
+//! A *move* transfers a message between queues, through the log. A move out of a member's queue
 //! can reach the log after the member has connected to another node. Likewise, a record that adds a
 //! message to the queue can reach the log after the member's session has ended. All nodes must
 //! treat such late records in the same way. They cannot rely on the sessions table, which is ahead

@@ -19,11 +19,12 @@ use super::deliver::QueueWrite;
 use super::dispatcher_tests::{batch, connect_and_discard_output, subscribe};
 use super::{Dispatcher, GroupRedelivery, QueueWriter};
 
-/// Two shards: queues whose names start with `a`, and all others. Each write needs a permit.
+/// Shard 0 has the queues whose names start with `a`, and shard 1 all others. Each call of `append`
+/// blocks until the test adds a permit to the semaphore of its shard.
 struct SlowQueues {
     queues: Arc<dyn DurableQueues>,
     permits: [Semaphore; 2],
-    /// The number of messages in each write.
+    /// The number of messages in each call of `append`, for all its queues together.
     writes: Mutex<Vec<usize>>,
     /// The number of entries in each removal.
     removals: Mutex<Vec<usize>>,
@@ -230,7 +231,8 @@ async fn copies_of_one_message_stay_in_one_part() {
     assert_eq!(*slow.writes.lock(), [5, 1]);
 }
 
-/// INV-5: one large message for many APPLICATION clients must fit into the producer's buffer.
+/// INV-5: a request must fit into the buffer of the Kafka producer, even if many APPLICATION
+/// clients get a large message.
 #[tokio::test(start_paused = true)]
 async fn a_request_holds_fewer_messages_if_they_are_large() {
     let memory = Memory::new(MemoryConfig::default());

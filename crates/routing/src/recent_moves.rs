@@ -24,9 +24,9 @@ pub(super) struct RecentMoves {
 
 impl RecentMoves {
     /// Whether this is the first move of the entry. Also records the move. `source_hash` covers the
-    /// source queue, its incarnation, and the time at which the message was received. For a member
-    /// without a durable queue, it identifies the log record from which the member got the message,
-    /// and `seq` is the index in that record.
+    /// old queue, its incarnation, and the time at which the message was received. On a single
+    /// node, for a member without a durable queue, it instead covers the group and the log record
+    /// from which the member got the message, and `seq` is the index in that record.
     pub(super) fn is_first(&mut self, source_hash: u64, seq: u64) -> bool {
         let is_first = self.moved.insert((source_hash, seq));
         if is_first {

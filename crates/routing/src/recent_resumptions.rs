@@ -1,8 +1,10 @@
 //! Lets a node of a cluster recognize a late QoS 2 PUBLISH after a restart (docs/decisions/015).
 //!
-//! A running node finds a late PUBLISH with [`sluice_delivery::SessionHandle::finished_epoch`].
-//! Storing that epoch for every session would make each commit too large, so a commit stores it
-//! only for the sessions that were resumed recently.
+//! A PUBLISH is *late* if it reaches the log after a later connection of the same client has
+//! finished a QoS 2 exchange. To recognize it, a running node keeps the epoch of that connection in
+//! [`sluice_delivery::SessionHandle::finished_epoch`]. Storing that epoch for every session would
+//! make each commit too large, so a commit stores it only for the sessions that were resumed
+//! recently.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn only_earlier_connections_of_the_same_session_are_affected() {
+    fn only_earlier_connections_of_the_same_session_count_as_late() {
         let mut recent = RecentResumptions::default();
         recent.record(&publisher(1, 3));
         recent.record(&publisher(1, 2));

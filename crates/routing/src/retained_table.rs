@@ -111,6 +111,7 @@ struct PendingRetained {
 
 #[derive(Debug, Default)]
 struct PendingTopic {
+    /// The number of pending messages for this topic.
     count: u32,
     /// The size of the largest pending message. Sizes are not added up, because each message
     /// replaces the previous one.
@@ -221,7 +222,8 @@ impl RetainedTable {
         append()
     }
 
-    /// Loads a message from the value of its row.
+    /// Adds the message in the value of a row, and releases the space that [`Self::admit`] may have
+    /// reserved for it.
     pub fn load(&self, value: &[u8]) -> Result<(), StorageError> {
         let value = EncodedMessage::from(value);
         let message = decode(&value)?;
@@ -261,16 +263,17 @@ impl RetainedTable {
             None => messages.page_of_all(from, PAGE, clock::wall_ms(), visit),
         };
         drop(messages);
-        // This cannot fail, because `load` has decoded each message before.
+        // Decoding cannot fail, because `load` has decoded each message before.
         let page = values.iter().filter_map(|value| decode(value).ok()).collect();
         metrics::RETAINED_LOOKUP.observe(started.elapsed());
         (page, next)
     }
 
-    /// Removes expired messages, and returns the rows that delete them from the table. Call this
-    /// and append the rows within one call of [`Self::with_exclusive_order_lock`]. An expired
-    /// message is kept while a new message for its topic is pending. Otherwise, the deletion would
-    /// follow the new message in the log, and delete it as well.
+    /// Removes up to `EXPIRE_PAGE` expired messages from memory, and returns the rows that delete
+    /// them from storage. Call this and append the rows within one call of
+    /// [`Self::with_exclusive_order_lock`]. An expired message is kept while a new message for its
+    /// topic is pending. Otherwise, the deletion would follow the new message in the log, and
+    /// delete it as well.
     pub fn expire(&self) -> Vec<Row> {
         let mut messages = self.messages.write();
         let pending = self.pending.lock();
@@ -344,6 +347,7 @@ mod tests {
 
     use super::*;
 
+    /// The row of a retained PUBLISH. With an empty payload, it deletes the topic's message.
     fn row(client: &str, epoch: u64, topic: &str, payload: &str) -> Row {
         let publisher = Publisher { client_id: ClientId::new(client), incarnation: 1, epoch };
         let mut builder = BatchBuilder::new(Arc::new(publisher), 0);
@@ -381,6 +385,7 @@ mod tests {
         let limit = Some(DataLimit { total: 10, per_client: 10 });
         let table = RetainedTable::new(limit, limit);
         let admit = |topic: &str, bytes| table.admit(&ClientId::new("p"), topic, bytes);
+        // The topic counts as well, so these two messages use all 10 bytes.
         assert_eq!([admit("a", 5), admit("b", 3)], [true, true]);
         assert_eq!([admit("a", 5), admit("a", 6), admit("c", 1)], [true, false, false]);
         let set = |topic, payload| table.apply(Position::default(), &row("p", 1, topic, payload));

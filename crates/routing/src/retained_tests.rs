@@ -71,6 +71,7 @@ proptest! {
         let mut model: BTreeMap<String, (u32, u64, Option<u64>)> = BTreeMap::new();
         for (round, (topic, kind, number)) in operations.into_iter().enumerate() {
             let round = round as u32;
+            // `number` is the current time for `expire`, and the size and expiry for `set`.
             match kind {
                 0 | 1 => {
                     let old = model.remove(&topic).map(|(value, _, _)| value);
@@ -129,7 +130,7 @@ fn an_expired_value_is_hidden_even_while_still_stored() {
 
 /// RET-11: topics that cannot match are skipped, and a page ends even if nothing matches.
 #[test]
-fn a_scan_skips_and_a_page_is_bounded() {
+fn a_page_examines_a_limited_number_of_topics() {
     let mut topics = Vec::new();
     for device in 0..200 {
         topics.extend((0..500).map(|sensor| format!("site/{device}/raw/{sensor}")));
