@@ -11,7 +11,8 @@ use std::sync::Arc;
 pub struct ClientId(Arc<str>);
 
 impl ClientId {
-    /// Accepts any text. The caller must reject or replace an empty identifier.
+    /// Accepts any text. An empty identifier means "no client", so the caller must reject or
+    /// replace an empty one from a CONNECT.
     pub fn new(text: &str) -> Self {
         Self(Arc::from(text))
     }

@@ -11,10 +11,11 @@ use super::listeners::{self, Login, MosquittoListener};
 use super::{certificates, passwords};
 use crate::{Import, ImportError};
 
-/// The imported users and how they log in. This determines the owners of imported sessions.
+/// The imported users and how they log in. This determines the owner of each imported session: the
+/// user or certificate that may resume it.
 #[derive(Default)]
 pub(super) struct Users {
-    /// The users who log in with the user name in CONNECT, as opposed to a certificate.
+    /// The imported users who log in with the user name in CONNECT, as opposed to a certificate.
     names: HashSet<String>,
     /// How clients log in on each port of Mosquitto.
     logins: Vec<(u16, Login)>,
@@ -116,7 +117,8 @@ impl Users {
         // Enable passwords even if there are no users. Otherwise, Sluice would treat a client with
         // any user name as anonymous, whereas Mosquitto's files give it no access.
         import.settings.push(("security.mqtt.basic.enabled".into(), "true".into()));
-        // If clients log in with certificates, the other names in the ACL file are theirs.
+        // If certificate users were imported (into `other_credentials`), assume that the remaining
+        // names in the ACL file belong to them.
         let unknown: Vec<_> = names_in_acl().filter(|name| !self.names.contains(*name)).collect();
         if !unknown.is_empty() && import.other_credentials.is_empty() {
             let names = unknown.join(", ");
@@ -150,7 +152,7 @@ fn credential(username: String, hash: Option<String>, acl: Option<&Acl>) -> Impo
     }
 }
 
-/// Anonymous clients can use all topics in Sluice, so they are allowed only on the listeners on
+/// Sluice cannot apply topic rules to anonymous clients, so it allows them only on the listeners on
 /// which Mosquitto did not restrict them.
 fn set_anonymous_access(
     listeners: &[MosquittoListener],
@@ -223,7 +225,7 @@ mod tests {
             (format!("{local}\n{websocket}\nallow_anonymous true"), &["security.allow-anonymous"]),
             (format!("allow_anonymous true\nport 1883\n{websocket}"), only_tcp),
             (format!("{local}\n{certificates}\nallow_anonymous true"), only_tcp),
-            // Of two listeners of a kind, the one for remote clients is imported.
+            // Sluice has only one TCP listener, and imports the one for remote clients.
             (format!("listener 1883\n{local}"), &[]),
             (format!("{local}\nlistener 1883"), &[]),
         ] {
@@ -240,7 +242,7 @@ mod tests {
         let by_subject = format!("listener 8883\n{TLS}\nuse_subject_as_username true");
         let websocket = format!("listener 443\nprotocol websockets\n{TLS}");
         let both = format!("{by_name}\n{websocket}\nuse_identity_as_username true");
-        for (lines, expected) in [
+        for (lines, skip_reason) in [
             (by_name.clone(), None),
             (by_subject.clone(), None),
             (both.clone(), None),
@@ -250,8 +252,8 @@ mod tests {
             (format!("{by_name}\nrequire_certificate false"), Some("does not require")),
         ] {
             let (_, import) = read(&lines);
-            assert_eq!(import.other_credentials.is_empty(), expected.is_some(), "{lines}");
-            assert!(import.notes.concat().contains(expected.unwrap_or_default()), "{lines}");
+            assert_eq!(import.other_credentials.is_empty(), skip_reason.is_some(), "{lines}");
+            assert!(import.notes.concat().contains(skip_reason.unwrap_or_default()), "{lines}");
         }
     }
 
@@ -260,6 +262,7 @@ mod tests {
         let certificates = format!("listener 8883\n{TLS}\nuse_identity_as_username true");
         let owners = |lines: &str| {
             let users = Users { names: ["a".to_owned()].into(), ..read(lines).0 };
+            // 0 stands for a session whose port Mosquitto did not store.
             [1883, 8883, 0].map(|port| users.session_owner("a", port).unwrap_or_default())
         };
         assert_eq!(owners("listener 1883"), ["user:a"; 3]);

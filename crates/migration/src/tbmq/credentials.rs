@@ -264,8 +264,8 @@ fn translate_rules(rules: Option<AuthRules>) -> Result<AuthRules, String> {
 /// the expression in `(?:…)` prevents this.
 ///
 /// Most subscribe rules must still act as filters: in TBMQ, `cmd/#` and `cmd/\+` allow a wildcard
-/// subscription, and the client then receives all matching messages. Only subscribe rules with an
-/// unescaped `+` level are wrapped.
+/// subscription, and the client then receives all matching messages. So a subscribe rule is wrapped
+/// only if it has an unescaped `+` level.
 fn prevent_filter_matching(mut rules: AuthRules) -> AuthRules {
     // In a regular expression, `a/+/b` repeats the slash. It is not a wildcard.
     let has_repeated_slash = |text: &&mut String| text.split('/').any(|level| level == "+");

@@ -228,7 +228,8 @@ fn apply_basic_strategy(api: &mut dyn RestApi, import: &mut Import) -> Result<()
     Ok(())
 }
 
-/// Returns the types of the enabled providers.
+/// Returns the types of the enabled providers. If TBMQ does not report any providers, returns
+/// `MQTT_BASIC` and the types of the imported credentials.
 fn enabled_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<Vec<String>, String> {
     let providers = pages::<TbmqProvider>(api, "/api/mqtt/auth/providers")?;
     if !providers.is_empty() {
@@ -249,7 +250,8 @@ fn enabled_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<Vec<S
     Ok(needed.into_iter().map(str::to_owned).collect())
 }
 
-/// Translates which authentication providers are enabled, and their order.
+/// Translates which authentication providers are enabled, their order, and whether anonymous
+/// clients can connect.
 fn read_providers(api: &mut dyn RestApi, import: &mut Import) -> Result<(), String> {
     let providers = enabled_providers(api, import)?;
     let mut set = |key: &str, value: String| import.settings.push((key.to_owned(), value));

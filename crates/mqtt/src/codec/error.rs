@@ -11,7 +11,7 @@ pub enum DecodeErrorKind {
     ProtocolError,
 }
 
-/// An invalid packet. The server must close the connection, in all versions.
+/// An invalid packet. The receiver must close the connection, in all versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
 pub struct DecodeError {
@@ -65,7 +65,8 @@ pub enum EncodeError {
     #[cfg(any(test, feature = "client"))]
     #[error("a topic filter is invalid")]
     InvalidFilter,
-    /// All filters of a SUBSCRIBE share one Subscription Identifier, from 1 to 268 435 455.
+    /// A Subscription Identifier in a PUBLISH or SUBSCRIBE is not between 1 and 268 435 455, or the
+    /// filters of a SUBSCRIBE have different ones.
     #[error("a subscription identifier is out of range or differs between filters")]
     SubscriptionId,
 }

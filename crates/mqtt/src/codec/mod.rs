@@ -6,7 +6,7 @@
 //! length that a packet merely announces.
 //!
 //! Tags in comments, such as CON-7, refer to docs/requirements.md. Tags such as MQTT-3.1.2-8 refer
-//! to the MQTT specification.
+//! to the MQTT specification, in version 5.0 unless stated otherwise.
 
 #![deny(clippy::cast_possible_truncation)]
 

@@ -94,7 +94,8 @@ pub struct Will {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connack {
     pub session_present: bool,
-    /// MQTT 5: a reason code. v3.x: a return code from 0 to 5.
+    /// MQTT 5: a reason code. v3.x: a return code from 0 to 5, or an MQTT 5 error code, which the
+    /// encoder converts.
     pub code: u8,
     pub properties: ConnackProperties,
 }
@@ -183,7 +184,7 @@ pub struct SubscribeFilter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Suback {
     pub packet_id: PacketId,
-    /// One for each filter, in the same order. In v3.x: 0, 1, 2 or 0x80.
+    /// One for each filter, in the same order. v3.x encodes every error as 0x80.
     pub codes: Vec<ReasonCode>,
     pub properties: Option<Box<AckProperties>>,
 }

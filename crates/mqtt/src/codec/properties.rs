@@ -46,7 +46,9 @@ pub(super) mod id {
 /// value.
 #[derive(Debug)]
 pub(super) struct PropertyReader<'a> {
+    /// The whole list of properties, without its length.
     block: &'a [u8],
+    /// The unread part of `block`.
     reader: PacketReader<'a>,
     /// One bit for each identifier, to find duplicates.
     seen: u64,

@@ -52,6 +52,7 @@ fn decode_other<'a>(
     let reader = &mut reader;
     let ack = |kind, reader| ack::decode(kind, reader, version).map(|ack| Packet::Ack(kind, ack));
     let packet = match kind {
+        // The first two arms are not reached: `decode` has handled or rejected these packets.
         PacketType::Connect => {
             connect::decode(first_byte, body).map(|connect| Packet::Connect(Box::new(connect)))?
         }

@@ -175,7 +175,7 @@ proptest! {
     /// error, it also does so for any longer input.
     #[test]
     fn only_the_fixed_header_is_needed_to_check_a_packet(
-        // A byte with the highest bit continues the Remaining Length, and any other byte ends it.
+        // Prefer bytes from 0x80 up, which continue the Remaining Length; the others end it.
         bytes in vec(prop_oneof![1 => 0..0x80_u8, 2 => 0x80..=0xff_u8], 0..6),
         more in vec(any::<u8>(), 1..20),
         version in proptest::option::of(version()),
@@ -224,13 +224,14 @@ fn invalid_packets_are_rejected_before_their_body_arrives() {
     for first in [0x20, 0x90, 0xb0, 0xd0] {
         assert_eq!(frame_error(&[first], V311, MAX), protocol, "{first:#04x} is server-only");
     }
+    // PUBLISH with QoS 3 or with DUP at QoS 0, wrong reserved flags, and packet type 0.
     for first in [0x36, 0x3e, 0x38, 0x39, 0x41, 0x60, 0x80, 0xa0, 0xc1, 0xe2, 0x00, 0xf1] {
         assert_eq!(frame_error(&[first], V5, MAX), malformed, "{first:#04x}");
     }
-    assert_eq!(frame_error(&[0xf0], V311, MAX), malformed);
-    assert_eq!(frame_error(&[0x6a], V311, MAX), malformed);
-    assert_eq!(frame_error(&[0x30, 0x80, 0x00], V5, MAX), malformed);
-    assert_eq!(frame_error(&[0x30, 0xff, 0xff, 0xff, 0x80], V5, MAX), malformed);
+    assert_eq!(frame_error(&[0xf0], V311, MAX), malformed, "AUTH before v5");
+    assert_eq!(frame_error(&[0x6a], V311, MAX), malformed, "PUBREL with DUP");
+    assert_eq!(frame_error(&[0x30, 0x80, 0x00], V5, MAX), malformed, "overlong length");
+    assert_eq!(frame_error(&[0x30, 0xff, 0xff, 0xff, 0x80], V5, MAX), malformed, "5 length bytes");
 
     assert_eq!(frame_error(&[0x30, 0x7f], V5, 128), too_large);
     assert_eq!(frame_error(&[0x30, 0x80], V5, 127), too_large);
@@ -278,6 +279,7 @@ fn v31_fields_can_be_missing_although_their_flag_is_set() {
         }
     };
     let name = Some("u".to_owned());
+    // The flags 0x82 announce a user name, and 0xc2 also a password.
     assert_eq!(connect(0x82, &[]), Ok((None, None)));
     assert_eq!(connect(0xc2, &[0, 1, b'u']), Ok((name.clone(), None)));
     assert_eq!(connect(0xc2, &[0, 1, b'u', 0, 1, 9]), Ok((name, Some(vec![9]))));
@@ -296,6 +298,7 @@ fn v3_publish(topic: &[u8]) -> Vec<u8> {
 /// TOP-6, PAR-9, MQTT-1.5.4-1, -2, -3.
 #[test]
 fn the_same_rules_apply_to_all_strings() {
+    // Some strings have eight or more bytes, because `skip_text` checks eight bytes at a time.
     let good: [&[u8]; 8] = [
         b"a",
         b"\x01\x1f\x7f",
@@ -412,9 +415,11 @@ fn large_packets_with_many_small_fields_need_limited_memory() {
     assert_eq!(heap_size(&packet), 0);
     // The large counts are one more than a power of two, so the `Vec` has just doubled.
     for count in [1, 4_097, 16_385] {
+        // SUBSCRIBE and UNSUBSCRIBE with one-byte filters, and SUBSCRIBE with invalid filters.
         check_frame(&frame(0x82, b"\0\x01", b"\0\x01a\0", count), V311, Peer::Client);
         check_frame(&frame(0xa2, b"\0\x01", b"\0\x01a", count), V311, Peer::Client);
         check_frame(&frame(0x82, b"\0\x01\0", b"\0\x03a#b\0", count), V5, Peer::Client);
+        // PUBACK with empty User Properties of five bytes each.
         let mut block = Vec::new();
         let length = u32::try_from(count * 5).unwrap();
         crate::codec::writer::put_varint(&mut block, length);

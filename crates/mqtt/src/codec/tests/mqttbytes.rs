@@ -300,7 +300,7 @@ fn mqttbytes_publish(publish: &Publish<'_>) -> v5::Publish {
     }
 }
 
-/// Tests only one direction, because `mqttbytes` cannot decode a DISCONNECT without properties.
+/// Covers DISCONNECT, which `packets_survive_mqttbytes_v5` skips.
 #[test]
 fn a_disconnect_from_mqttbytes_is_decoded() {
     let theirs = v5::Disconnect {

@@ -1,4 +1,4 @@
-//! Compares the codec with `rmqtt-codec`, for all packets of v3.1, v3.1.1 and v5.
+//! Compares the codec with `rmqtt-codec`, for all packet types of v3.1, v3.1.1 and v5.
 
 use bytes::BytesMut;
 use proptest::prelude::{ProptestConfig, proptest};

@@ -17,8 +17,8 @@ fn encoded(packet: &Packet<'_>, version: ProtocolVersion) -> Vec<u8> {
     out
 }
 
-/// Decodes a stream that arrives in chunks. Returns all packets, and the error that ended it, if
-/// any.
+/// Decodes a stream that arrives in chunks. Returns the `Debug` text of each packet, and the error
+/// that stopped the decoding, if any.
 fn decode_stream(
     stream: &[u8],
     mut version: Option<ProtocolVersion>,
@@ -290,24 +290,26 @@ fn forwarded_properties_are_borrowed_if_they_are_contiguous() {
     let user = |text: u8| [0x26, 0, 1, text, 0, 1, text];
     let expiry = [0x02, 0, 0, 0, 9];
     let alias = [0x23, 0, 1];
-    let scattered = [&user(b'a')[..], &expiry, &[1, 1], &user(b'b'), &alias, &user(b'c')].concat();
+    let is_text = [0x01, 1];
+    let scattered = [&user(b'a')[..], &expiry, &is_text, &user(b'b'), &alias, &user(b'c')].concat();
     let frame = publish(&scattered);
     let Ok(Packet::Publish(read)) = decode(&frame, Some(ProtocolVersion::V5), Peer::Client) else {
         panic!("not a PUBLISH");
     };
-    assert_eq!(read.properties, [&user(b'a')[..], &[1, 1], &user(b'b'), &user(b'c')].concat());
+    assert_eq!(read.properties, [&user(b'a')[..], &is_text, &user(b'b'), &user(b'c')].concat());
     assert_eq!((read.expiry_s, read.topic_alias), (Some(9), Some(1)));
     let forwarded: Vec<_> = forwarded_properties(&read.properties).collect();
     assert_eq!(forwarded[1], ForwardedProperty::PayloadIsText(true));
     assert_eq!(forwarded[3], ForwardedProperty::User("c", "c"));
 
-    let together = [&expiry[..], &user(b'a'), &[1, 0], &user(b'b'), &alias].concat();
+    let is_binary = [0x01, 0];
+    let together = [&expiry[..], &user(b'a'), &is_binary, &user(b'b'), &alias].concat();
     let frame = publish(&together);
     let Ok(Packet::Publish(read)) = decode(&frame, Some(ProtocolVersion::V5), Peer::Client) else {
         panic!("not a PUBLISH");
     };
     assert!(matches!(read.properties, std::borrow::Cow::Borrowed(_)));
-    assert_eq!(read.properties, [&user(b'a')[..], &[1, 0], &user(b'b')].concat());
+    assert_eq!(read.properties, [&user(b'a')[..], &is_binary, &user(b'b')].concat());
 }
 
 #[test]
