@@ -1,10 +1,10 @@
-//! The main fixed limits, and compile-time checks of the relations between them. Each comment says
-//! what happens when the limit is reached. Limits that an operator sets are in `config/sluice.yml`;
-//! a test compares their defaults with the `DEFAULT_` constants here, so that the memory table
-//! below stays correct.
+//! The main fixed limits, and compile-time checks of the relations between them. Limits that an
+//! operator sets are in `config/sluice.yml`; a test compares their defaults with the `DEFAULT_`
+//! constants here, so that the memory table below stays correct.
 //!
 //! Hexadecimal numbers are MQTT 5 reason codes. "(v3: 3)" is the CONNACK return code that MQTT 3
-//! clients get instead. IDs such as IN-4 refer to `docs/requirements.md`.
+//! clients get instead. IDs such as IN-4 refer to `docs/requirements.md`. The glossary in
+//! `ARCHITECTURE.md` explains terms such as *claim* and *DEVICE client*.
 //!
 //! # Memory of one connection (default settings)
 //!
@@ -52,7 +52,7 @@ pub struct DataLimit {
     pub per_client: u64,
 }
 
-/// Bytes in a KB, as in TBMQ's settings.
+/// Bytes in a KB, as in the settings of TBMQ, the broker whose configuration files Sluice accepts.
 pub const KB: usize = 1024;
 
 // === default settings that other limits depend on ===
@@ -117,11 +117,12 @@ pub const CONNECT_BYTES: u32 = 128 * KB as u32;
 pub const LARGE_PACKET_PACE_BYTES: usize = 128 * KB;
 /// See [`LARGE_PACKET_PACE_BYTES`].
 pub const LARGE_PACKET_PACE_MS: u64 = 5_000;
-/// If other connections are waiting for memory, a large packet must be complete after this many
-/// periods of [`LARGE_PACKET_PACE_MS`].
+/// If other connections are waiting for memory, a large packet must also arrive fast enough to be
+/// complete within this many periods of [`LARGE_PACKET_PACE_MS`]. Each period is checked.
 pub const LARGE_PACKET_PERIODS: usize = 6;
-/// Buffered acknowledgements, PINGRESPs and DISCONNECTs of one connection (OUT-4). Above this,
-/// nothing is read from the client, so that it cannot trigger more responses.
+/// Room above the high-water mark for a connection's unsent acknowledgements, PINGRESPs and
+/// DISCONNECTs (OUT-4). When it is used up, nothing is read from the client, so that it cannot
+/// trigger more responses.
 pub const CONTROL_PACKET_BYTES: usize = 64 * KB;
 /// A socket counts as writable only while the kernel holds fewer unsent bytes than this (OUT-1).
 pub const NOTSENT_LOWAT_BYTES: usize = 128 * KB;
@@ -160,7 +161,8 @@ pub const LISTEN_BACKLOG: u32 = 4096;
 /// this and has not sent its CONNECT. Until then, the new connection waits in the kernel's accept
 /// queue.
 pub const HANDSHAKE_GRACE_MS: u64 = 1_000;
-/// Length of a version 2 PROXY protocol header. With a longer one, the connection is closed.
+/// Length of a version 2 PROXY protocol header, without its fixed 16 bytes. With a longer one, the
+/// connection is closed.
 pub const PROXY_HEADER_BYTES: usize = 4 * KB;
 /// Bytes in the request line and headers of a WebSocket upgrade. A longer request gets status 431.
 pub const UPGRADE_HEAD_BYTES: usize = 8 * KB;
@@ -190,7 +192,8 @@ pub const ADMIN_STOP_MS: u64 = 2_000;
 /// Body of an HTTP request. A larger one gets status 413.
 pub const ADMIN_BODY_BYTES: usize = 64 * KB;
 /// Retained messages, and messages from the backlog of a shared subscription, are added to a
-/// client's queue only while it holds fewer messages than this. The rest wait.
+/// client's queue only while it holds fewer messages than this, or than half the limit of a
+/// DEVICE queue if that is lower. The rest wait.
 pub const QUEUE_REFILL_LIMIT: usize = 1000;
 /// After a restart of a node, its clients have this long to reconnect before their Wills are
 /// published.
@@ -209,7 +212,8 @@ pub const PENDING_PICKS_BYTES: usize = 256 << 20;
 
 /// Entries in one list of authorization rules. A credential with more is refused.
 pub const RULES_PER_LIST: usize = 128;
-/// Length of one rule. A credential with a longer one is refused.
+/// Length of one rule, of a credential's pattern for the common name, and of an account's user
+/// name. Longer ones are refused.
 pub const RULE_BYTES: usize = 1024;
 /// Size of one compiled list of regular expressions, and of its cache per thread. Above this, the
 /// credential is refused. If the list exceeds the limit only when it is compiled for a specific
@@ -221,7 +225,8 @@ pub const EXPRESSION_NESTING: u32 = 32;
 /// this, the newest job from the address with the most waiting jobs is refused with 0x89 (v3: 3).
 pub const HASHING_QUEUE: usize = 4096;
 /// Timeout for each wait during authentication. A client is refused with 0x89 (v3: 3) if it waits
-/// longer for its password check, or for its turn to call the HTTP authentication service.
+/// longer for its password check, or for its turn to call the HTTP authentication service. The same
+/// timeout applies to a client's SCRAM response, and to the wait for a reloaded JSON Web Key Set.
 pub const AUTHENTICATION_MS: u64 = 10_000;
 /// Clients that wait for the HTTP authentication service; at most half of them from one address.
 /// Further ones are refused with 0x89 (v3: 3).
@@ -251,13 +256,14 @@ pub const PASSWORD_HASH_PASSES: u32 = 100;
 /// Checking a password against a hash at this limit takes about a second, and other password checks
 /// wait meanwhile. More expensive hashes are refused.
 pub const IMPORTED_HASH_KIB: u64 = 1_048_576;
-/// Iterations of an imported PBKDF2 hash, for the same reason.
+/// Iterations of an imported PBKDF2 hash. See [`IMPORTED_HASH_KIB`].
 pub const IMPORTED_HASH_ITERATIONS: u32 = 1_000_000;
-/// The cost of an imported bcrypt hash, for the same reason. Each increment doubles the time.
+/// The cost of an imported bcrypt hash; each increment doubles the time. See
+/// [`IMPORTED_HASH_KIB`].
 pub const IMPORTED_HASH_COST: u32 = 14;
 /// Credentials that one request can import. A request with more gets status 400.
 pub const IMPORTED_CREDENTIALS: usize = 1000;
-/// Size of a stored credential, blocked client or account. Larger ones are refused.
+/// Size of a stored credential or blocked client. Larger ones are refused.
 pub const ENTITY_BYTES: usize = 64 * KB;
 /// Credentials with a regular expression for the common name: each is checked when a TLS client
 /// connects. Further ones are refused.

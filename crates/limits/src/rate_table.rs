@@ -73,8 +73,8 @@ impl RateTable {
         RateKey(self.hasher.hash_one(source_of(address)))
     }
 
-    /// Counts one message of this size. Returns `false`, and counts nothing, if it exceeds the
-    /// limit.
+    /// Counts one message of this size, or one connection. Returns `false`, and counts nothing, if
+    /// it exceeds the limit.
     pub fn take(&self, key: RateKey, bytes: usize) -> bool {
         let now = self.now_ticks();
         let mut shard = self.shards[key.0 as usize % SHARDS].lock();

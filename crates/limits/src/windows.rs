@@ -16,6 +16,7 @@ const TICKS_PER_NANO: u64 = 16;
 /// What a window counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
+    /// Messages or, in a limit on the connection rate, connections.
     Messages,
     /// Bytes of topic, properties and payload.
     Bytes,

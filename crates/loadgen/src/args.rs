@@ -73,10 +73,10 @@ pub struct BenchArgs {
     /// churn).
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     pub clients: u32,
-    /// Number of publishers [default: 1 for fan-out, otherwise --clients].
+    /// Number of publishers (p2p: of pairs) [default: 1 for fan-out, otherwise --clients].
     #[arg(long)]
     pub pubs: Option<u32>,
-    /// Number of subscribers [default: 1 for fan-in, otherwise --clients].
+    /// Number of subscribers (p2p: of pairs) [default: 1 for fan-in, otherwise --clients].
     #[arg(long)]
     pub subs: Option<u32>,
     /// For churn: disconnect after the TLS or WebSocket handshake, without MQTT.
@@ -106,7 +106,7 @@ pub struct BenchArgs {
     /// Keep Alive in seconds; 0 disables it, which some brokers reject.
     #[arg(long, default_value_t = 60)]
     pub keep_alive: u16,
-    /// Maximum number of clients that connect at the same time.
+    /// Maximum number of clients that connect at the same time (ignored for churn).
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     pub connecting: u16,
     /// Exit with code 1 if a message was lost, duplicated or out of order, or if a connection

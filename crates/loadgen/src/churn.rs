@@ -18,7 +18,8 @@ pub(super) struct Churn {
     /// Disconnected clients. The last one connects next.
     free: Vec<u32>,
     failed: Vec<FailedClient>,
-    /// The end of the measurement. No client connects after it.
+    /// The end of the measurement. No client connects after it. It is 0 until [`Self::begin`], so
+    /// none connects before that call either.
     end_ns: u64,
     /// `None`: clients connect again immediately.
     schedule: Option<(Schedule, Pacer)>,

@@ -11,7 +11,8 @@ use super::subscriber::LoadSubscriber;
 use super::transport::TransportConfig;
 use super::wire::Wire;
 
-/// A connection stops reading while it has more unsent bytes than this.
+/// A connection stops reading while it has more unsent bytes than this. Bytes that have been sent
+/// are removed from its write buffer at the latest when they reach the same size.
 const UNSENT_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +66,7 @@ pub(super) struct LoadConnection {
     wire: Option<Wire>,
     /// The start of a packet that has not arrived completely.
     partial: Vec<u8>,
-    /// Its first `sent_bytes` have already been written to the socket.
+    /// Data that the socket did not accept at once. The first `sent_bytes` have been written since.
     write_buffer: Vec<u8>,
     sent_bytes: usize,
 }

@@ -13,6 +13,7 @@ use super::tally::{Latencies, Tally, Timeline};
 use super::worker::LoadWorker;
 
 const CLEAR_LINE: &str = "\r\x1b[2K";
+/// How often to sample the CPU time and memory of the watched processes.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// How often to check whether connecting or draining has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -122,7 +123,8 @@ impl Drop for StatusLine {
     }
 }
 
-/// Waits until all clients have connected. Returns the elapsed time in nanoseconds.
+/// Waits until all clients have connected. With the `idle` pattern, some of them may fail. Returns
+/// the elapsed time in nanoseconds.
 fn wait_for_connections(run: &RunState, status: &mut StatusLine) -> Result<u64, String> {
     let total = run.plan.connections();
     let start_ns = run.now_ns();

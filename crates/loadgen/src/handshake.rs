@@ -213,6 +213,7 @@ mod tests {
     fn limits_and_errors_are_decoded() {
         assert_eq!(connack(Version::V4, &[0x20, 2, 0, 0]).unwrap().receive_maximum, u16::MAX);
         assert!(connack(Version::V4, &[0x20, 2, 0, 5]).unwrap_err().contains("NotAuthorized"));
+        // Property 0x21 is Receive Maximum, and 0x13 is Server Keep Alive.
         let mqtt5 = [0x20, 9, 0, 0, 6, 0x21, 0, 20, 0x13, 0, 30];
         let limits = ConnackLimits { receive_maximum: 20, keep_alive: Some(30) };
         assert_eq!(connack(Version::V5, &mqtt5), Ok(limits));

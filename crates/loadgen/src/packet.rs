@@ -166,6 +166,7 @@ fn skip_properties(bytes: &[u8]) -> Option<&[u8]> {
 pub(super) struct ReceivedPublish<'a> {
     pub(super) qos: u8,
     pub(super) dup: bool,
+    /// 0 at QoS 0.
     pub(super) packet_id: u16,
     pub(super) payload: &'a [u8],
 }
@@ -238,11 +239,10 @@ mod tests {
 
     #[test]
     fn a_template_for_qos_0_has_no_packet_id() {
-        for bytes in
-            [encode_publish_v4(QoS::AtMostOnce, 300), encode_publish_v5(QoS::AtMostOnce, None)]
-        {
-            let v5 = bytes.len() > encode_publish_v4(QoS::AtMostOnce, 300).len();
-            let version = if v5 { Version::V5 } else { Version::V4 };
+        for (version, bytes) in [
+            (Version::V4, encode_publish_v4(QoS::AtMostOnce, 300)),
+            (Version::V5, encode_publish_v5(QoS::AtMostOnce, None)),
+        ] {
             let template = PublishTemplate::new(bytes, TOPIC.len(), 300);
             let mut out = Vec::new();
             template.append(&mut out, None, STAMP);

@@ -10,18 +10,13 @@ const KIB: u64 = 1024;
 pub(super) struct ProcessSample {
     pub(super) cpu_us: u64,
     pub(super) rss_bytes: u64,
-    pub(super) rss_peak_bytes: u64,
 }
 
 /// `None` if the process does not exist.
 fn sample(pid: u32) -> Option<ProcessSample> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    Some(ProcessSample {
-        cpu_us: cpu_us(&stat)?,
-        rss_bytes: status_bytes(&status, "VmRSS:")?,
-        rss_peak_bytes: status_bytes(&status, "VmHWM:")?,
-    })
+    Some(ProcessSample { cpu_us: cpu_us(&stat)?, rss_bytes: status_bytes(&status, "VmRSS:")? })
 }
 
 /// The sum of user and system time, which are the 12th and 13th fields after the program's name.
@@ -79,7 +74,7 @@ mod tests {
     #[test]
     fn the_current_process_can_be_sampled() {
         let sample = super::sample(std::process::id()).unwrap();
-        assert!(sample.rss_bytes > 0 && sample.rss_peak_bytes >= sample.rss_bytes);
+        assert!(sample.rss_bytes > 0);
         assert_eq!(super::sample(u32::MAX), None);
     }
 }

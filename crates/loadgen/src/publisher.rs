@@ -9,7 +9,7 @@ use super::schedule::Schedule;
 use super::tally::{Latencies, Tally, Timeline};
 
 /// Maximum total size of the PUBLISH packets in one write. A larger packet is written alone.
-const CHUNK_BYTES: usize = 64 * 1024;
+const MAX_WRITE_BYTES: usize = 64 * 1024;
 /// Scheduled messages can still be sent for this long after the measurement has ended. Later ones
 /// are reported as not sent.
 pub(super) const SEND_GRACE_NS: u64 = 100_000_000;
@@ -39,6 +39,7 @@ pub(super) struct Pace {
     pub(super) timeline: Timeline,
     /// `None`: as fast as possible.
     pub(super) schedule: Option<Schedule>,
+    /// The number of publishers in all threads.
     pub(super) publishers: u32,
 }
 
@@ -49,7 +50,8 @@ pub(super) struct LoadPublisher {
     run_tag: u32,
     template: PublishTemplate,
     sent: u64,
-    /// Number of messages that were due according to the schedule.
+    /// With a schedule: the number of messages that have become due so far, including those that
+    /// were sent. The event loop increments it.
     pub(super) due: u64,
     /// Indexed by packet ID, starting at 1. Empty at QoS 0.
     id_states: Vec<IdState>,
@@ -69,7 +71,7 @@ impl LoadPublisher {
         self.free_ids = (1..=max_in_flight).collect();
     }
 
-    /// Appends messages that can be sent now, up to [`CHUNK_BYTES`].
+    /// Appends messages that can be sent now, up to [`MAX_WRITE_BYTES`].
     pub(super) fn fill(
         &mut self,
         pace: &Pace,
@@ -94,7 +96,7 @@ impl LoadPublisher {
                     schedule.due_ns(round_start + u64::from(self.number))
                 }
             };
-            if !out.is_empty() && out.len() + self.template.len() > CHUNK_BYTES {
+            if !out.is_empty() && out.len() + self.template.len() > MAX_WRITE_BYTES {
                 fill = FillResult::More;
                 break;
             }
@@ -176,6 +178,7 @@ mod tests {
     impl Fixture {
         /// Creates a publisher whose packets are 100 bytes long.
         fn new(max_in_flight: Option<u16>, schedule: Option<Schedule>) -> Fixture {
+            // The fixed header and the length of the topic take 4 bytes, and a packet ID 2.
             let topic_bytes = 96 - STAMP_BYTES - 2 * usize::from(max_in_flight.is_some());
             let mut bytes = vec![0x30, 98, 0, topic_bytes as u8];
             bytes.resize(100, b't');
@@ -217,7 +220,7 @@ mod tests {
     fn without_a_rate_messages_are_sent_until_the_end_of_the_measurement() {
         let mut fixture = Fixture::new(None, None);
         let (fill, stamps) = fixture.fill(2_000);
-        assert_eq!((fill, stamps.len()), (FillResult::More, CHUNK_BYTES / 100));
+        assert_eq!((fill, stamps.len()), (FillResult::More, MAX_WRITE_BYTES / 100));
         let (_, more) = fixture.fill(3_000);
         assert_eq!((more[0].sequence, more[0].sent_ns), (stamps.len() as u64, 3_000));
         assert_eq!(fixture.fill(TIMELINE.window_to_ns).1, []);

@@ -12,8 +12,9 @@ use super::tally::{SharedTally, Tally, Timeline};
 #[derive(Debug)]
 pub(super) struct RunState {
     pub(super) plan: LoadPlan,
+    /// The counters of each worker thread.
     pub(super) tallies: Vec<SharedTally>,
-    /// Set once, when all clients are connected.
+    /// Set once, at the end of the connect phase.
     pub(super) timeline: OnceLock<Timeline>,
     stop: AtomicBool,
     created: Instant,

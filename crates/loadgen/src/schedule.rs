@@ -1,8 +1,8 @@
 //! Decides when each message is sent. The schedule does not depend on the broker's responses, so
 //! that latencies include the time during which a slow broker delays the publishers.
 
-/// At high rates, all messages of a tick are sent together at its end. The schedule therefore
-/// wakes the event loop at most 5 000 times a second.
+/// At high rates, time is divided into *ticks* of this length, and all messages of a tick are sent
+/// together at its end. The schedule then wakes the event loop at most 5 000 times a second.
 const TICK_NS: u64 = 200_000;
 
 /// The send times of numbered messages at a constant rate.

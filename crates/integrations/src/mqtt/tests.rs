@@ -86,7 +86,8 @@ async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
     let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
     assert!(matches!(&outcomes[2], Outcome::Rejected(_)), "{outcomes:?}");
     assert_eq!(outcomes.iter().filter(|outcome| **outcome == Outcome::Delivered).count(), 3);
-    // The broker forwards a QoS 2 message only after its PUBREL, so it may arrive second.
+    // The subscriber was offline, so it misses the QoS 0 message. The broker forwards the QoS 2
+    // message only after its PUBREL, so it may arrive second.
     let mut received = subscriber.receive(2).await;
     received.sort_by_key(|message| message["qos"] != 2);
     assert_eq!((&received[0]["topic"], &received[0]["qos"]), (&"plant-1/a/b".into(), &2.into()));
@@ -112,8 +113,8 @@ async fn a_message_that_loops_back_is_not_sent_again() {
     for bridge in [&first, &second] {
         assert_eq!(bridge.deliver(&[sent.clone()]).await, Ok(vec![Outcome::Delivered]));
         let received = subscriber.receive(1).await;
-        // `mosquitto_sub` prints only one value per property name, so collect the bridges' user
-        // properties one at a time.
+        // Each bridge marks its messages with a user property of the same name. `mosquitto_sub`
+        // prints only one value per name, so collect these properties one at a time.
         let properties = received[0]["properties"]["user-properties"].as_object().cloned();
         let property = |(name, value): (String, Value)| Some((name, value.as_str()?.to_owned()));
         sent.user_properties.extend(properties.into_iter().flatten().filter_map(property));
@@ -183,8 +184,9 @@ async fn a_retained_message_is_rejected_if_the_broker_does_not_support_retain() 
     assert_eq!(outcomes, Ok(vec![rejected, Outcome::Delivered]));
 }
 
-/// With MQTT 3.x, the receiver could neither detect loops nor announce its Maximum Packet Size. A
-/// larger message would block it, because the other broker would repeat it on every connection.
+/// With MQTT 3.x, the bridge could neither detect loops nor announce its Maximum Packet Size. A
+/// message above that size would block the bridge, because the other broker would send it again on
+/// every connection.
 #[tokio::test]
 async fn receiving_requires_mqtt_5() {
     for version in [3, 4] {
@@ -279,6 +281,7 @@ async fn a_qos_2_message_before_a_disconnect_is_published_once() {
     assert_eq!(*inbox.stored.lock(), [1_u8, 2]);
 }
 
+/// The inbox refuses message 1 on the first connection, so it is stored after message 2.
 #[tokio::test]
 async fn a_qos_2_message_after_a_refused_one_is_published_once() {
     let inbox = TestInbox { refuses_next: AtomicBool::new(true), ..TestInbox::default() };
@@ -336,9 +339,11 @@ async fn bridge_to_disconnecting_broker(
                 let mut body = vec![0_u8; usize::from(header[1])];
                 stream.read_exact(&mut body).await.ok();
                 let response: Vec<u8> = match header[0] {
+                    // CONNECT and PINGREQ.
                     0x10 if version == 5 => vec![0x20, 3, 0, 0, 0],
                     0x10 => vec![0x20, 2, 0, 0],
                     0xc0 => vec![0xd0, 0],
+                    // PUBLISH at QoS 0 and 1.
                     0x30 if !body.ends_with(b"!") => Vec::new(),
                     0x32 if !body.ends_with(b"!") => vec![0x40, 2, body[3], body[4]],
                     _ => break,

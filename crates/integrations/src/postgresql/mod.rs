@@ -239,7 +239,8 @@ fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Whether the error is caused by the values of a row.
+/// Whether the error itself shows that the values of a row have caused it. For ambiguous errors,
+/// see [`PostgresqlTarget::is_conversion_error`].
 fn is_rejection(error: &tokio_postgres::Error) -> bool {
     let Some(error) = error.as_db_error() else { return false };
     match *error.code() {

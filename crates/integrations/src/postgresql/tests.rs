@@ -65,11 +65,12 @@ async fn postgresql_with(files: &[(&str, &str)]) -> Option<Server> {
     }
     let port = free_port();
     let mut server = command("postgres", folder.path());
+    // An empty `-k` disables the UNIX socket.
     server.arg("-D").arg(&data).args(["-h", "127.0.0.1", "-k", "", "-p", &port.to_string()]);
     Some(Server::start(&mut server, port, folder).await)
 }
 
-/// Waits until the server accepts connections.
+/// Connects as the superuser. Retries while the server is still starting up.
 async fn connect(server: &Server) -> tokio_postgres::Client {
     let mut config = tokio_postgres::Config::new();
     config.user("sluice").password("secret").dbname("postgres");
@@ -121,6 +122,7 @@ async fn values_are_converted_to_column_types_and_rows_are_not_duplicated() {
     let messages = [
         message(1, r#"{"t": 21.5}"#),
         message(2, r#"{"t": "not a number"}"#),
+        // PostgreSQL cannot store U+0000 in `jsonb`.
         message(3, r#"{"other": "zero \u0000"}"#),
         message(4, r#"{}"#),
     ];
@@ -245,6 +247,8 @@ async fn eventually(client: &tokio_postgres::Client, query: &str) {
     }
 }
 
+/// Sluice stops waiting for an insert that a lock blocks. The column `timeouts` also shows that
+/// inserts run with server-side timeouts.
 #[tokio::test]
 async fn an_abandoned_insert_is_not_committed() {
     let Some(server) = postgresql().await else { return };

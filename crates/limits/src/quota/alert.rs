@@ -12,7 +12,8 @@ const DURATION: Duration = Duration::from_secs(300);
 
 static LOG: Throttle = Throttle::per_minute();
 
-/// When the alert was raised, as an `Instant` and as Unix time in milliseconds.
+/// When the alert was raised: an `Instant` to measure its age, and the Unix time in milliseconds to
+/// report it.
 #[derive(Debug, Default)]
 pub struct ThroughputAlert(Mutex<Option<(Instant, u64)>>);
 

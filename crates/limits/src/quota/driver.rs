@@ -1,5 +1,5 @@
-//! The task that draws tokens from the bucket. No other task waits for the bucket, so there is
-//! never more than one draw at a time (QUO-6).
+//! The task that draws tokens from the bucket. No other task waits for the bucket, so a node never
+//! has more than one draw from Redis in progress (QUO-6).
 
 use std::sync::atomic::Ordering;
 
@@ -51,7 +51,7 @@ impl Quota {
     fn should_draw(&self) -> bool {
         let mut state = self.state.lock();
         if state.back_off_until.is_some_and(|until| until > Instant::now()) {
-            // During the pause, the waiting tasks are refused as soon as they wake up.
+            // During the pause, the waiting tasks are refused if the lease has too few tokens.
             state.wanted_tokens = 0;
             return false;
         }

@@ -1,6 +1,7 @@
 //! A rate limit for the whole cluster, based on a token bucket that all nodes share. Each node
 //! *draws* tokens from the bucket in blocks, and keeps them in its *lease*. A PUBLISH therefore
-//! usually costs an atomic operation instead of a round trip (QUO-1 to QUO-9).
+//! usually costs an atomic operation instead of a round trip (QUO-1 to QUO-9). A cluster keeps the
+//! bucket in Redis, and a single node in its own memory.
 //!
 //! Sessions charge the quota for PUBLISHes, Wills and retained messages; routing charges it for the
 //! copies sent to subscribers. [`Quota::run`], which the broker starts, draws tokens from the
@@ -67,7 +68,7 @@ pub struct QuotaSettings {
     /// bucket empty. This is off if the bucket refills more than one block during a pause, because
     /// pausing would then limit the node to less than the quota.
     pub pauses_while_scarce: bool,
-    /// How often to return unused tokens; `None`: never (QUO-7).
+    /// How often to return unused tokens to the bucket; `None`: never (QUO-7).
     pub lease_return: Option<Duration>,
 }
 
@@ -107,7 +108,7 @@ impl Charge {
 pub enum Attempt {
     Admitted(Charge),
     Refused,
-    /// The lease is used up, but the bucket may have more: call [`Quota::take`].
+    /// The lease has too few tokens, but the bucket may have more: call [`Quota::take`].
     Wait,
 }
 
@@ -144,7 +145,8 @@ impl TokenReservation {
 /// What this node knows about the bucket from its recent draws.
 #[derive(Debug, Default)]
 struct BucketState {
-    /// The last draw found the bucket empty: do not draw again before this time.
+    /// The end of the pause after a draw that found the bucket empty, or probably emptied it. Until
+    /// then, nothing is drawn, and messages for which the lease has too few tokens are refused.
     back_off_until: Option<Instant>,
     /// The time of the last draw, if tokens were *scarce*: the draw got fewer than requested, or
     /// probably emptied the bucket.
@@ -208,8 +210,8 @@ impl Quota {
         }
     }
 
-    /// Takes up to `n` tokens, as many as are available. Cancel safe: no; the tokens taken so far
-    /// would be lost.
+    /// Takes up to `n` tokens, as many as are available. If the lease has too few, waits for a
+    /// draw. Cancel safe: no; the tokens taken so far would be lost.
     pub async fn reserve_up_to(&self, n: u64) -> TokenReservation {
         let mut reservation = TokenReservation::EMPTY;
         if n == 0 {

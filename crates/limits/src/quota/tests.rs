@@ -81,6 +81,8 @@ struct Node {
 }
 
 impl Node {
+    /// `rate`, in messages per second, determines only the default block size and the length of a
+    /// pause. The limit itself is that of `bucket`.
     fn new(bucket: &Arc<FaultyBucket>, rate: u64, block: Option<u64>) -> Self {
         let windows = RateWindows::of_messages(rate, 1);
         let lease_return = Some(Duration::from_secs(1));
@@ -162,8 +164,8 @@ async fn missing_tokens_are_drawn_on_demand() {
 }
 
 /// QUO-6: after a draw that found the bucket empty, messages are refused without another draw until
-/// the bucket has had time to refill one block. The node still uses the whole budget, with at most
-/// 12 round trips a second.
+/// the bucket has had time to refill one block. The node still reaches the allowed rate, with at
+/// most 12 round trips a second.
 #[tokio::test(start_paused = true)]
 async fn an_empty_draw_is_followed_by_a_pause() {
     let bucket = FaultyBucket::new(1000, 1);
@@ -183,7 +185,7 @@ async fn an_empty_draw_is_followed_by_a_pause() {
     assert!(round_trips as f64 <= 12.0 * seconds, "{round_trips} round trips in {seconds} s");
 }
 
-/// QUO-6: a node that uses exactly its budget needs at most 12 round trips a second, too.
+/// QUO-6: a node whose load equals the allowed rate needs at most 12 round trips a second.
 #[tokio::test(start_paused = true)]
 async fn a_steady_stream_costs_few_round_trips() {
     let bucket = FaultyBucket::new(1000, 1);
@@ -262,6 +264,7 @@ async fn leased_tokens_are_used_during_an_outage() {
     let node = Node::new(&bucket, 1000, Some(100));
     assert!(node.admits(10).await);
     bucket.set_fails(true);
+    // This needs more than the 90 leased tokens. The draw fails, so it is admitted without tokens.
     assert!(node.admits(500).await, "in the grace period");
     sleep(40.0).await;
     assert_eq!(bucket.returns.load(Ordering::Relaxed), 0);
@@ -296,9 +299,9 @@ async fn the_alert_ends_after_five_minutes() {
     assert!(!node.admits(1).await);
     assert!(node.quota.alert().since_ms().is_some());
     sleep(290.0).await;
-    assert!(!node.admits(1).await, "a further refusal does not prolong the alert");
+    assert!(!node.admits(1).await);
     sleep(11.0).await;
-    assert_eq!(node.quota.alert().since_ms(), None);
+    assert_eq!(node.quota.alert().since_ms(), None, "a further refusal must not prolong the alert");
     assert!(!node.admits(1).await);
     assert!(node.quota.alert().since_ms().is_some());
     node.quota.alert().acknowledge();
@@ -313,7 +316,7 @@ async fn messages_that_cannot_wait_are_charged_later() {
     assert!(node.quota.take_now(30).is_some());
     let _charged_later = node.quota.charge(30);
     sleep(0.1).await;
-    assert_eq!(node.quota.reserve_up_to(1000).await.available(), 40);
+    assert_eq!(node.quota.reserve_up_to(1000).await.available(), 100 - 30 - 30);
     assert!(node.quota.take_now(1).is_none(), "no tokens are left");
 }
 
@@ -349,7 +352,7 @@ async fn a_local_bucket_is_never_unavailable() {
 }
 
 /// QUO-10: three nodes receive twice the allowed rate. The total that they admit is within 5 % of
-/// the budget. If a node crashes, only its lease is lost.
+/// what that rate allows. If a node crashes, only its lease is lost.
 #[tokio::test(start_paused = true)]
 async fn three_overloaded_nodes_share_the_budget() {
     for crash in [false, true] {
@@ -378,7 +381,7 @@ async fn three_overloaded_nodes_share_the_budget() {
     }
 }
 
-/// An exact model of the budget, without leases.
+/// An exact model of a token bucket that refills in one second, without leases.
 struct Model {
     capacity: i128,
     /// The number of tokens, multiplied by `SCALE` (the length of the window in nanoseconds).
@@ -404,8 +407,8 @@ impl Model {
     }
 }
 
-/// QUO-1, QUO-6: two nodes never spend more than the model allows plus one block each, and no token
-/// is lost.
+/// QUO-1, QUO-6: two nodes never spend more than the model allows plus one block each. When they
+/// become idle, they return their leases.
 #[tokio::test(start_paused = true)]
 async fn random_operations_match_the_model() {
     const BLOCK: u64 = 50;
