@@ -6,8 +6,8 @@
 //! [`Group::pick`] selects the member for a message (SHR-1, SHR-2):
 //!
 //! * If any member is available, the group's [`Selection`] picks one. It may pick a member that is
-//!   connected but not writable: then its queue stores the message, or the message is dropped and
-//!   counted.
+//!   connected but not writable: then the message waits in that member's queue or outbox, or is
+//!   dropped and counted.
 //! * If no member is available, a member whose queue can store the message is picked, preferably a
 //!   connected one. The dispatcher then stores the message in the group's backlog.
 //! * If there is no such member either, nobody is picked. The caller then keeps the message for
@@ -41,12 +41,13 @@ pub enum MemberState {
     Available,
     /// Connected to this node and not writable, or known to be slow on another node.
     Congested { can_queue: bool },
-    /// Not connected, or treated as such (see [`Self::EXCLUDED`] and SHR-4).
+    /// Not connected, or treated as such: the member is [`Self::EXCLUDED`], or it is a slow
+    /// APPLICATION client and a setting excludes those (SHR-4).
     Offline { can_queue: bool },
 }
 
 impl MemberState {
-    /// The member must not get the message.
+    /// The member must not get the message, for example because it joined too late.
     pub const EXCLUDED: Self = Self::Offline { can_queue: false };
 }
 

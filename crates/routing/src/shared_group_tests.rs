@@ -61,7 +61,7 @@ fn all_connected_members_take_turns() {
     assert_eq!(picks, [Some(0), Some(2), Some(4), Some(0), Some(2), Some(4)]);
 }
 
-/// SHR-1: with `skip-non-writable`, congested members get no messages.
+/// SHR-1, SHR-2: with `skip-non-writable`, congested members get no messages.
 #[test]
 fn members_that_are_not_writable_can_be_skipped() {
     let group = TestGroup::new(&[AVAILABLE, CONGESTED, AVAILABLE, CONGESTED_WITH_QUEUE]);
@@ -95,7 +95,7 @@ fn a_persistent_member_is_picked_if_none_is_available() {
     assert_eq!(group.picks(Eligible::Connected), [Some(3), Some(4), Some(0), Some(3)]);
 }
 
-/// SHR-17, SHR-18.
+/// SHR-17.
 #[test]
 fn the_order_survives_members_that_join_and_leave() {
     let mut group = TestGroup::new(&[AVAILABLE; 6]);
@@ -123,6 +123,7 @@ fn a_round_picks_each_member_once_in_joining_order() {
     let mut order: Vec<usize> = (0..1000).collect();
     let mut seed = 3_u64;
     for _ in 0..3000 {
+        // A linear congruential generator. Only its high bits are random enough.
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let member = (seed >> 33) as usize % 1000;
         match order.iter().position(|&m| m == member) {
@@ -180,6 +181,7 @@ fn shared_and_plain_subscriptions_are_independent() {
     let mut model: BTreeMap<(&str, u32), u64> = BTreeMap::new();
     let mut seed = 5_u64;
     for round in 0..100_000_u64 {
+        // A linear congruential generator. Only its high bits are random enough.
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let random = (seed >> 33) as usize;
         let (filter, session) = (&filters[random % filters.len()], (random / 64 % 40) as u32);

@@ -212,7 +212,7 @@ mod tests {
         assert!(shared.find(&filter("$share/g/c")).is_none());
     }
 
-    /// STO-11.
+    /// Truncated rows and rows with an unknown version cannot be decoded.
     #[test]
     fn invalid_rows_are_refused() {
         let one = entity("a", Some(Policy::Sticky));

@@ -1,10 +1,11 @@
-//! A slab that releases unused memory: it stores values and assigns each a small id. New values go
-//! to the first chunk that has space, so that the last chunks become empty and can be freed.
+//! A slab that releases unused memory: it stores values and assigns each a small ID. Memory is
+//! allocated in *chunks* with room for a fixed number of values. New values go to the first chunk
+//! that has space, so that the last chunks become empty and can be freed.
 
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
-/// Means "no id".
+/// Means "no ID".
 pub(super) const NIL: u32 = u32::MAX;
 
 /// Values per chunk. Growing allocates one chunk and copies nothing. A vector would copy all values

@@ -1,5 +1,6 @@
 //! Encodes and decodes the state that the dispatcher stores with each commit: the state of the
-//! deduplicator, its recent decisions, and the parts of [`GroupState`] that must survive a restart.
+//! deduplicator, recent routing decisions (such as which member of a group got a message), and the
+//! parts of [`GroupState`] that must survive a restart.
 
 use serde::{Deserialize, Serialize};
 use sluice_storage::{Committed, GroupDecision, Position, QueueKey, StorageError};
@@ -44,7 +45,7 @@ struct StateWithMessages<'a> {
 type Sources = Vec<(u64, u32)>;
 
 /// The state that lets a node recognize late and duplicate log records after a restart. It is
-/// encoded after the [`StoredDispatcherState`]: always in a cluster, and on a single node only if
+/// the last part of the encoded state. A cluster always stores it. A single node stores it only if
 /// the log may still contain a duplicate of a record that moves a message between queues.
 #[derive(Serialize, Deserialize)]
 struct ReplayState {
@@ -98,22 +99,24 @@ pub(super) fn encode_dispatcher_state(
     encoded
 }
 
-/// Decodes the state that an earlier run has committed. `log_end` is the end of the log.
+/// Decodes the state that an earlier run has committed. `log_end` is the log's end offset.
 pub fn decode_dispatcher_state(
     committed: &Committed,
     log_end: u64,
 ) -> Result<(Deduplicator, GroupState), StorageError> {
-    const WHAT: &str = "dispatcher state";
+    const ROW_KIND: &str = "dispatcher state";
     let group_state =
         GroupState { move_appends: MoveAppends::new(log_end), ..GroupState::default() };
     let (state, rest) = match committed.state.split_first() {
-        Some((&STATE, state)) => decode_leading_row::<StoredDispatcherState<'_>>(state, WHAT)?,
+        Some((&STATE, state)) => decode_leading_row::<StoredDispatcherState<'_>>(state, ROW_KIND)?,
         Some((&(STATE_WITH_MESSAGES | STATE_WITH_SOURCES), state)) => {
-            let (all, rest) = decode_leading_row::<StateWithMessages<'_>>(state, WHAT)?;
+            let (all, rest) = decode_leading_row::<StateWithMessages<'_>>(state, ROW_KIND)?;
             let (sources, rest) = if committed.state[0] == STATE_WITH_SOURCES {
-                decode_leading_row::<Sources>(rest, WHAT)?
+                decode_leading_row::<Sources>(rest, ROW_KIND)?
             } else {
-                // Any distinct sources will do, if they are below the replayed part of the log.
+                // This format has no sources, so invent some. A source identifies its message, so
+                // they must differ from each other and from those of the messages that are routed
+                // again, which begin at the committed position.
                 let offset = committed.position.offset.saturating_sub(1);
                 let indexes = 0..all.unacknowledged.len() as u32;
                 (indexes.map(|index| (offset, index)).collect::<Sources>(), rest)
@@ -129,7 +132,7 @@ pub fn decode_dispatcher_state(
         _ => return Ok((Deduplicator::decode(&committed.state)?, group_state)),
     };
     if !rest.is_empty() {
-        let replay: ReplayState = decode_row(rest, WHAT)?;
+        let replay: ReplayState = decode_row(rest, ROW_KIND)?;
         *group_state.fences.lock() = replay.fences;
         *group_state.stored_decisions.lock() = replay.decisions;
     }

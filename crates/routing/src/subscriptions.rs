@@ -2,9 +2,9 @@
 //!
 //! A session sees its own changes at once. The dispatcher sees the subscriptions as they were at
 //! the log position of the message that it routes: a new subscription matches only later messages,
-//! and other changes are pending until the dispatcher has reached them. Only the end of a session
-//! removes subscriptions at once. So a replay after a crash finds the same recipients, and gives
-//! every queue the same entries with the same sequence numbers.
+//! and other changes are pending until the dispatcher has reached them. So a replay after a crash
+//! finds the same recipients, and gives every queue the same entries with the same sequence
+//! numbers. There is one exception: when a session ends, its subscriptions are removed at once.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -306,7 +306,7 @@ impl Subscriptions {
         let SubscriptionState { index, filters, bytes, pending_by_handle, .. } = &mut *state;
         let removed = filters.remove(&handle).unwrap_or_default();
         *bytes -= removed.bytes;
-        // The dispatcher may still see subscriptions that the session has removed.
+        // The index may also contain subscriptions of this session whose removal is still pending.
         let changes = pending_by_handle.remove(&handle);
         let changed = changes.iter().flat_map(|changes| changes.by_filter.keys());
         for filter in removed.all.as_slice().iter().map(|filter| &filter.key).chain(changed) {
@@ -393,8 +393,9 @@ impl SubscriptionState {
     }
 
     /// Adds, changes or removes a subscription, as of a log position. A new subscription is applied
-    /// at once: its entry contains the position from which it gets messages. All other changes are
-    /// pending until the dispatcher has reached them.
+    /// at once, because its entry contains the position from which it gets messages. Other changes
+    /// are pending until the dispatcher has reached them, and so is a new subscription that follows
+    /// a pending removal of the same filter.
     fn change(
         &mut self,
         position: Position,

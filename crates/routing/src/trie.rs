@@ -7,7 +7,7 @@
 //! many levels cannot overflow the stack.
 //!
 //! This module uses neither Tokio nor a clock, and takes no locks. A lookup allocates memory only
-//! if there are more than 16 branches to follow.
+//! if more than 16 branches are waiting to be visited at the same time.
 
 use std::hash::Hash;
 use std::sync::Arc;
@@ -287,7 +287,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
     }
 
     /// Called when a node has lost its last subscriber. Removes the node if it has no children, and
-    /// merges it with its child if it has one.
+    /// merges it with its child if it has exactly one. After a removal, the parent may be merged.
     fn remove_unused(&mut self, id: u32) {
         if id == ROOT {
             return;

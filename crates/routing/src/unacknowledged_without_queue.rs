@@ -16,8 +16,8 @@ use sluice_storage::{Batch, Committed, GroupDecision, MessageRef, StorageError};
 
 use super::decisions::Decisions;
 
-/// The maximum total size of the messages in the stored state. Messages beyond this limit are lost
-/// in a crash.
+/// The maximum total size of the messages in the stored state, not counting those restored from the
+/// previous run. Messages beyond this limit are lost in a crash.
 const MAX_STORED_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Default)]
@@ -40,6 +40,7 @@ impl UnacknowledgedWithoutQueue {
     }
 
     /// Whether an acknowledgement may have changed the state since the last commit.
+    /// Acknowledgements are not reported here, so this is true as long as any member is tracked.
     pub(super) fn needs_commit(&self) -> bool {
         !self.0.lock().outboxes.is_empty()
     }

@@ -11,7 +11,7 @@ use super::dispatcher::Dispatcher;
 use super::matched_copies::{MatchedCopies, MessageCopy};
 use super::subscriptions::SubscriptionEntry;
 
-/// The index of the messages in the [`LogBatch`] that `send_unlogged` builds.
+/// `send_unlogged` puts all messages into one item of a [`LogBatch`]. This is that item's index.
 const ONLY_ITEM: usize = 0;
 
 impl Dispatcher {

@@ -31,7 +31,7 @@ pub struct AccessDecision {
     pub allowed: bool,
     /// The name of the credential whose rules apply.
     pub credential: Option<String>,
-    /// The first matching rule, if any.
+    /// The first matching rule or regular expression, if any.
     pub rule: Option<String>,
     pub explanation: String,
 }
@@ -114,7 +114,8 @@ impl Security {
     }
 
     /// The stored credential that this client would use. Candidates are tried in the order of
-    /// `providers/basic.rs`, followed by SCRAM credentials. Disabled providers are skipped.
+    /// `providers/basic.rs`, followed by SCRAM credentials. Disabled providers are skipped. A query
+    /// has no password, so the first candidate that exists is returned.
     fn credential_of(&self, query: &AccessQuery<'_>) -> Option<Arc<Credential>> {
         let client_id = query.client_id.to_owned();
         let username = query.username.map(str::to_owned);

@@ -1,6 +1,6 @@
 //! Administrator accounts: roles, logins and tokens. Accounts and the key that signs tokens are
-//! rows of the settings table. The key is created at the first start, so every installation has a
-//! different one.
+//! rows of the settings table. The key is generated at the first start, so every installation has a
+//! different one. A key in the configuration takes precedence.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -29,7 +29,8 @@ const SIGNING_KEY_ROW: &str = "signing-key";
 pub enum Role {
     /// Full access.
     Administrator,
-    /// Read access, except to accounts, backups and settings that may contain secrets.
+    /// Read access, except to accounts, backups and settings that may contain secrets. Viewers can
+    /// change only their own password.
     Viewer,
 }
 
@@ -111,7 +112,8 @@ enum LoginSource {
 
 impl LoginSource {
     fn both(username: &str, address: Option<IpAddr>) -> [LoginSource; 2] {
-        // No account has a longer name. Count all such names as one, so that they use no memory.
+        // Account names are limited to `RULE_BYTES`. Count all longer names as the empty name, so
+        // that an attacker cannot fill the memory with them.
         let username = if username.len() > limits::RULE_BYTES { "" } else { username };
         // All addresses of an IPv6 /64 network count as one.
         let source = address.map(limits::source_of);
@@ -177,6 +179,7 @@ impl Accounts {
     }
 
     /// The random key that all nodes share. It signs tokens, unless another key is configured.
+    /// SCRAM also derives the fake salts of unknown users from it.
     pub(super) fn generated_key(&self) -> Option<Arc<[u8]>> {
         self.signing_key.read().clone()
     }

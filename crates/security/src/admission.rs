@@ -1,5 +1,6 @@
 //! Authenticates a connecting client: checks whether it is blocked, then tries the authentication
-//! providers in order. If none is enabled, the settings for anonymous access apply.
+//! providers in order. The settings for anonymous access apply if no provider is enabled, or if the
+//! client sends no credentials and no provider accepts or rejects it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ static REJECTION_LOG: Throttle = Throttle::per_minute();
 static REMOTE_CLIENT_LOG: Throttle = Throttle::per_minute();
 
 impl Security {
-    /// Decides whether a client may connect. `None`: the client is anonymous and has all
-    /// permissions.
+    /// Decides whether a client may connect. `None`: the client is anonymous, so it has no topic
+    /// rules.
     pub async fn admit(
         &self,
         attempt: &ConnectAttempt<'_>,

@@ -15,7 +15,8 @@ use tokio::sync::Notify;
 
 use super::credential::{blocking_regex, decode, encode};
 
-/// Limits the size of one write. The next purge deletes the remaining blocks.
+/// How many expired blocks are deleted at a time, which limits the size of the write. The others
+/// are deleted the next time.
 const MAX_TOMBSTONES_PER_PURGE: usize = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -83,7 +84,8 @@ impl Block {
     }
 }
 
-/// The result is stored, so the `Debug` output of both enums must not change.
+/// The result is stored as a row key, so the `Debug` output of [`BlockType`] and [`MatchTarget`]
+/// must not change.
 fn block_id(kind: BlockType, target: Option<MatchTarget>, value: &str) -> String {
     let target = target.filter(|_| kind == BlockType::Regex);
     format!("{kind:?}|{target:?}|{value}")
@@ -93,7 +95,7 @@ fn block_id(kind: BlockType, target: Option<MatchTarget>, value: &str) -> String
 #[derive(Debug, Default)]
 pub(super) struct BlockList {
     inner: RwLock<Inner>,
-    /// Notified when any node adds a block.
+    /// Notified when any node adds or replaces a block.
     pub(super) added: Notify,
 }
 
@@ -220,7 +222,8 @@ impl BlockList {
             .then_some("the maximum number of blocks with regular expressions is reached")
     }
 
-    /// Returns tombstones for blocks that expired at least `retention_ms` ago.
+    /// Returns tombstones for blocks that expired at least `retention_ms` ago, up to
+    /// [`MAX_TOMBSTONES_PER_PURGE`].
     pub(super) fn tombstones_for_expired(&self, now_ms: u64, retention_ms: u64) -> Vec<Row> {
         let inner = self.inner.read();
         let is_outdated = |block: &&Arc<Block>| {

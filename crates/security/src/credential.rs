@@ -39,6 +39,7 @@ pub struct Credential {
     pub name: String,
     pub created_ms: u64,
     pub client_type: ClientType,
+    /// Stored rows call this field `proof`.
     #[serde(rename = "proof")]
     pub value: CredentialValue,
 }

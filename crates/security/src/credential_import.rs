@@ -78,8 +78,8 @@ impl Security {
     /// the last one wins. `source` is the address of the requester; the hashing threads are shared
     /// fairly between addresses.
     ///
-    /// With `check_only`, nothing is imported, and existing credentials are reported as updated
-    /// even if they would not change.
+    /// With `check_only`, nothing is imported. Passwords are then not compared with the stored
+    /// hashes, so existing credentials are reported as updated even if they would not change.
     pub async fn import_credentials(
         &self,
         source: Option<IpAddr>,

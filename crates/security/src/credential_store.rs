@@ -14,14 +14,14 @@ use tokio::sync::Notify;
 use super::credential::{Credential, CredentialKey, anchored_regex};
 use super::identity::Grant;
 
-/// The store has no size limit, because only administrators can add credentials.
+/// All credentials. Their total number is not limited, because only administrators can add them.
 #[derive(Debug, Default)]
 pub(super) struct CredentialStore {
     inner: RwLock<Inner>,
-    /// The grants of existing connections, by credential ID.
+    /// The permissions of existing connections, by the ID of the credential that they have used.
     grants: Mutex<HashMap<Arc<str>, Vec<Weak<Grant>>, ahash::RandomState>>,
-    /// Changed credentials whose connections have not been updated yet, each with its previous
-    /// version (`None` for a new credential).
+    /// Changed credentials whose connections have not been updated yet, each with its version
+    /// before the first of these changes (`None` for a new credential).
     changed: Mutex<HashMap<Arc<str>, Option<Arc<Credential>>, ahash::RandomState>>,
     /// Held while changes are applied, so that [`Self::apply_changes`] does not return while
     /// another thread is still applying a change.
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     fn credential(topic: &str) -> Arc<Credential> {
-        // These rules are slow to compile, so that both threads are active at the same time.
+        // These rules are slow to compile, so that applying a change takes a while.
         let rules = (0..32).map(|number| format!("{topic}/([a-z]{{1,20}}/){{1,3}}{number}"));
         let rules = rules.chain([topic.to_owned()]).collect();
         Arc::new(Credential {

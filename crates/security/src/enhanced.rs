@@ -44,8 +44,8 @@ impl Security {
     }
 
     /// Completes the exchange. Returns the grant, and the data that authenticates the server to the
-    /// client. For a re-authentication, pass the connection's `current_grant`. The client keeps
-    /// this grant, and must authenticate as the same user.
+    /// client. For a re-authentication, pass the connection's `current_grant`. The client must
+    /// then authenticate as the same user, and `current_grant` is returned instead of a new grant.
     pub fn finish_scram(
         &self,
         exchange: &ScramExchange,

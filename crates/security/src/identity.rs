@@ -26,8 +26,8 @@ pub struct PeerIdentity {
     /// The client's own address, even behind a trusted proxy. `None`: the connection uses no
     /// network, and counts as local.
     pub address: Option<IpAddr>,
-    /// The client may be on another host although `address` is local, for example a web page loaded
-    /// from another site.
+    /// The client may be on another host although `address` is local, for example if it is a web
+    /// page loaded from another site, or if a proxy may have hidden its real address.
     pub may_be_remote: bool,
     /// Whether the connection is encrypted.
     pub secure: bool,
@@ -35,7 +35,7 @@ pub struct PeerIdentity {
     pub certificate: Option<Arc<ClientCertificate>>,
 }
 
-/// The session owner for clients of which only the client ID was verified.
+/// The session owner (see [`Identity::owner`]) if only the client ID was verified.
 pub(super) const OWNER_CLIENT_ID: &str = "client-id";
 
 /// Returns the session owner (`user:…`) for clients that authenticate with this user name.
@@ -165,8 +165,8 @@ impl Identity {
 }
 
 /// The result of a successful authentication: the identity and permissions of a client. The
-/// permissions follow changes to its credential. The session checks them for each published
-/// message, and the outbox for each delivered one.
+/// permissions are updated when the client's credential changes. The session checks the permissions
+/// for each published message, and the outbox for each delivered one.
 #[derive(Debug)]
 pub struct Grant {
     provider: &'static str,
@@ -240,7 +240,8 @@ impl Grant {
         !self.restricts(PUBLISH) || self.permissions().may_publish(topic)
     }
 
-    /// Client events under `$SYS` need an explicit rule, even if the client is not restricted.
+    /// The connect and disconnect events under `$SYS` need a rule that allows them explicitly, even
+    /// if the client's subscriptions are otherwise unrestricted.
     pub fn may_subscribe(&self, filter: &str) -> bool {
         (!self.restricts(SUBSCRIBE) && !is_client_event(filter))
             || self.permissions().may_subscribe(filter)
