@@ -35,7 +35,7 @@ impl Destination {
     }
 }
 
-/// A log record to append: copies of messages from one batch, addressed to one queue.
+/// A log record to append: copies of messages from one publisher, addressed to one queue.
 #[derive(Clone, Debug)]
 pub(super) struct AddressedAppend {
     to: Destination,

@@ -317,8 +317,8 @@ impl Dispatcher {
         returned
     }
 
-    /// Records that a member returned this message. A busy member is skipped for a while, and an
-    /// unauthorized member is skipped for this topic.
+    /// If this move returns a message that a member could not take, records why. A busy member is
+    /// then skipped for a while, and an unauthorized member is skipped for this topic.
     fn record_return(&self, message: &MessageRef, MovedFrom { from, seq, .. }: &MovedFrom) {
         let Some(client_id) = from.queue.client() else { return };
         match seq & NOT_AUTHORIZED {
@@ -428,7 +428,8 @@ impl Dispatcher {
     }
 }
 
-/// The [`GroupCopy::source`] of an entry, if it belongs to a shared group.
+/// If the entry belongs to a shared group, returns its [`GroupCopy::source`]: the message's
+/// location in the log, and the group.
 fn group_source(entry: &QueueEntry) -> Option<GroupDecision> {
     let SourceId { position, index, .. } = entry.source;
     Some(GroupDecision { position, index, group: entry.group? })
@@ -437,7 +438,8 @@ fn group_source(entry: &QueueEntry) -> Option<GroupDecision> {
 /// The [`MovedFrom::seq`] of a returned copy that was never queued, and so has no sequence number.
 /// Its position in the log identifies it instead, so that a repeated return is recognized.
 fn return_seq(reason: u64, SourceId { position, index, .. }: SourceId) -> u64 {
-    // Only recent returns are compared, so the flags can replace the offset's highest bits.
+    // An index in a batch fits into 16 bits. Only recent returns are compared, so the flags can
+    // replace the offset's highest bits.
     let log_position = position.offset << 16 | u64::from(index);
     reason | (log_position & !NOT_AUTHORIZED)
 }

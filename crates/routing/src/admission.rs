@@ -140,9 +140,10 @@ impl QueueAdmission {
 }
 
 impl Dispatcher {
-    /// Takes tokens for all copies that are stored in DEVICE queues (DEV-7). If there are too few,
-    /// earlier messages have priority. Messages that are replayed after a restart need no tokens:
-    /// their copies were already stored, or the refusals are in the log (INV-2).
+    /// Takes a token for each copy that goes to the DEVICE queue of one of this node's sessions
+    /// (DEV-7). If there are too few tokens, earlier messages have priority. Messages that are
+    /// replayed after a restart need no tokens: their copies were already stored, or the refusals
+    /// are in the log (INV-2).
     pub(super) async fn admit_to_queues(
         &self,
         batch: &LogBatch,

@@ -6,9 +6,9 @@
 //! kept. The queue ignores any copies that it already contains.
 //!
 //! Each shared group has a coordinator, the node that picks the member for each message. The other
-//! nodes keep the message until this has happened, and take over if the coordinator fails. Note
-//! that [`Members`] and the variables named `members` refer to the nodes of the cluster, not to the
-//! members of a group.
+//! nodes keep a QoS 1 or 2 message until this has happened, and take over if the coordinator fails.
+//! Note that [`Members`] and the variables named `members` refer to the nodes of the cluster, not
+//! to the members of a group.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -53,9 +53,10 @@ struct ClusterState {
 #[derive(Debug, Default)]
 struct RemoteCopies {
     by_queue: HashMap<QueueKey, Vec<(u64, QueueEntry)>, ahash::RandomState>,
-    /// Entries that were moved out of these queues after the oldest kept copy, by the log offset of
-    /// the move. If Redis has lost such an entry, storing the copies brings it back, so it must be
-    /// removed again. Leaving out its copy would change the sequence numbers of later ones.
+    /// Entries that were moved out of these queues after the oldest kept copy, each with the log
+    /// offset of its move. If Redis has lost such an entry, storing the copies brings it back, so
+    /// it must be removed again. Leaving out its copy would change the sequence numbers of later
+    /// ones.
     removals: HashMap<QueueKey, Vec<(u64, Removal)>, ahash::RandomState>,
     memory: CopyMemory,
 }
@@ -101,7 +102,8 @@ impl PendingPicks {
 
     /// Removes the messages for which the log already names a recipient, without waiting for the
     /// coordinator's commit, which is seconds behind. Messages that a new coordinator has taken
-    /// over stay, so that their decisions are kept even if it has committed a later position.
+    /// over stay, because this keeps their decisions from being forgotten: that coordinator may
+    /// still pick a member for them, although it has already committed a later position.
     fn remove_decided(&mut self, decisions: &Decisions) {
         for pick in std::mem::take(self).in_log_order {
             if pick.took_over_at != 0 || !decisions.is_decided(&pick.decision) {
@@ -537,6 +539,7 @@ mod tests {
             group: None,
         };
         let client = |number: u32| ClientId::new(&format!("c{number}"));
+        // If each copy counted its batch, the total would exceed `REMOTE_MESSAGES_BYTES`.
         for number in 0..200 {
             let (queue, entries) = (QueueKey::Device(client(number)), vec![entry.clone()]);
             assert!(routing.keep(QueueAppend { queue, incarnation: 1, entries }).is_empty());
@@ -567,6 +570,8 @@ mod tests {
         let queue = QueueKey::Device(client.clone());
         routing.keep(QueueAppend { queue, incarnation: 1, entries });
         let (plain, shared) = (client_hash(&client), 7);
+        // Only the first refusal has an effect. The second repeats it, the third names no kept
+        // copy, and the fourth is for a shared group.
         for (index, group) in [(1, plain), (1, plain), (2, plain), (3, shared)] {
             routing.copy_refused("c", &GroupDecision { position: at(11), index, group });
         }
@@ -576,8 +581,8 @@ mod tests {
         assert_eq!(kept, [(10, 0), (11, 0), (11, 3), (12, 1)]);
     }
 
-    /// Otherwise, a Redis failover together with a node failure would undo the move, and two members
-    /// would get the message (seed 1601 of the simulation).
+    /// Without the removal, a Redis failover together with a node failure would undo the move, and
+    /// two members would get the message (seed 1601 of the simulation).
     #[test]
     fn a_kept_copy_that_was_moved_is_removed_after_it_is_stored() {
         let routing = TwoNodes::new().routing;

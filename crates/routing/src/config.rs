@@ -17,11 +17,11 @@ pub struct Config {
     pub shared_policy: Policy,
     /// How often expired retained messages are removed.
     pub retained_expiry_period: Duration,
-    /// Maximum number of retained messages. At the limit, a message for a new topic is refused with
-    /// 0x97.
+    /// Maximum number of retained messages, in total and per publisher. At either limit, a message
+    /// for a new topic is refused with 0x97.
     pub retained_max_count: Option<DataLimit>,
-    /// Maximum total size of retained messages. A message that would take the total above it is
-    /// refused with 0x97.
+    /// Maximum size of retained messages, in total and per publisher. A message that would exceed
+    /// either limit is refused with 0x97.
     pub retained_max_bytes: Option<DataLimit>,
     /// Rate limit for copies that are stored in DEVICE queues (DEV-7).
     pub device_persisted_rate: Option<RateWindows>,

@@ -75,8 +75,8 @@ pub(super) struct Decisions {
     /// In a cluster: copies that this node has refused, with their topics, until it reads the
     /// refusal from the log. Bounded by the lag of the dispatcher.
     pub(super) refused: HashMap<GroupDecision, Box<str>>,
-    /// Decisions that may be in the log twice. An entry is removed once the dispatcher has read
-    /// past both records. Only appends with an unknown outcome add entries.
+    /// On a single node: decisions that may be in the log twice. An entry is removed once the
+    /// dispatcher has read past both records. Only appends with an unknown outcome add entries.
     possible_duplicates: HashMap<GroupDecision, PossibleDuplicate>,
     moves: RecentMoves,
     /// All records below this offset have been routed.
@@ -143,7 +143,7 @@ impl Decisions {
     }
 
     /// Records that the decision was appended again, at `last`, because the outcome of the first
-    /// append was unknown.
+    /// append was unknown. Does nothing in a cluster, where `seen` detects all duplicates.
     pub(super) fn record_reappend(&mut self, decision: GroupDecision, last: Position) {
         if !self.clustered {
             self.possible_duplicates

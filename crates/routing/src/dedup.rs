@@ -317,7 +317,7 @@ mod tests {
         assert!(dedup.open_exchanges().is_empty());
     }
 
-    /// STO-14.
+    /// STO-14: a stored state can contain the long client ID of an exchange in full.
     #[test]
     fn an_exchange_stored_with_a_long_client_id_is_recognized() {
         let id = "c".repeat(1000);
@@ -328,7 +328,7 @@ mod tests {
         assert!(!dedup.admit_publish(&Publisher { client_id, incarnation: 1, epoch: 2 }, ID));
     }
 
-    /// STO-14: a stored state can contain long client IDs in full.
+    /// STO-14: a stored state can contain the long client ID of a Will in full.
     #[test]
     fn a_will_stored_with_a_long_client_id_is_recognized() {
         let id = "c".repeat(1000);

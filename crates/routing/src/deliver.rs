@@ -97,7 +97,7 @@ impl Dispatcher {
         let AddressedWork { mut writes, mut returned } =
             self.addressed_copies(batch, range, decisions);
         self.add_backlog_picks(batch, &matches.backlogged, picks);
-        // Shared-group copies whose recipient has disconnected, or whose session has ended.
+        // Shared-group copies that their recipient cannot take. They go to the backlogs.
         let mut undelivered = Vec::new();
         // Throughput tokens cannot be shared between threads, so a quota rules out parallel
         // sending.
@@ -215,8 +215,9 @@ impl Dispatcher {
         vec![QueueWrite { append, handle, live: true, removals: Removals::new() }]
     }
 
-    /// If the recipient is an integration that lags behind, queues pointers into the log instead of
-    /// the messages, and returns `true`. This saves memory: no connection needs the messages now.
+    /// On a single node, if the recipient is an integration that lags behind, queues pointers into
+    /// the log instead of the messages, and returns `true`. This saves memory: no connection needs
+    /// the messages now.
     fn try_append_pointers(
         &self,
         batch: &LogBatch,
@@ -256,7 +257,7 @@ impl Dispatcher {
         }
         let in_cluster = self.cluster.is_some();
         let unqueued = copies.iter().filter(|copy| {
-            // In a cluster, group copies go through the log, even for a member without a queue.
+            // In a cluster, QoS 1 and 2 group copies go through the log, even without a queue.
             let is_stored = session.persistent || in_cluster && copy.group.is_some();
             !copy.is_queued() || !is_stored
         });

@@ -18,8 +18,8 @@ use super::dispatcher::Dispatcher;
 
 /// Permissions can change, so the member is tried again after this time.
 const EXPIRY: Duration = Duration::from_secs(30);
-/// The maximum number of member and topic pairs. A full table is cleared and fills up again as
-/// messages are returned.
+/// The maximum number of member and topic pairs. If the table is full and none of them has expired,
+/// it is cleared, and fills up again as messages are returned.
 const MAX_ENTRIES: usize = 10_000;
 
 #[derive(Debug, Default)]

@@ -147,9 +147,9 @@ impl Dispatcher {
                 || self.group_state.held.lock().has_messages())
     }
 
-    /// Routes a batch, and appends its picks to the log. Batches can be tiny, because each retained
-    /// message ends one. So further batches that are already in the log share that append. Returns
-    /// the end of the last one.
+    /// Routes a batch, and appends its picks to the log. Batches can be tiny, because the table row
+    /// of each retained message ends one. So this also routes further batches that are already in
+    /// the log, and they share that append. Returns the end of the last batch.
     async fn route_batches(
         &self,
         mut batch: LogBatch,
@@ -309,8 +309,8 @@ impl Dispatcher {
         messages
     }
 
-    /// Whether this record is a message to deliver: neither a PUBREL nor a duplicate. This also
-    /// updates the deduplicator, so call it at most once per record, in log order.
+    /// Whether `batch.view(index)` is a message to deliver: neither a PUBREL nor a duplicate. This
+    /// also updates the deduplicator, so call it at most once per batch and index, in log order.
     pub(super) fn is_new_message(&self, batch: &Batch, index: usize) -> bool {
         let view = batch.view(index);
         let publisher = batch.publisher();

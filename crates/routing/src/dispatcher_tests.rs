@@ -156,8 +156,9 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     assert_eq!(found, payloads);
 }
 
-/// Under load, the records that name a group's members alternate with new messages in the log. If
-/// the dispatcher waited for the log after each of them, it would fall further and further behind.
+/// Under load, addressed copies alternate with new messages in the log. If the dispatcher appended
+/// its picks and waited for the log at each change between the two, it would fall further and
+/// further behind.
 #[tokio::test(start_paused = true)]
 async fn the_picks_of_a_batch_are_appended_together() {
     let memory = Memory::new(MemoryConfig::default());
@@ -183,7 +184,8 @@ async fn the_picks_of_a_batch_are_appended_together() {
     task.abort();
 }
 
-/// The same applies to the messages of a member that cannot take them, which return to the group.
+/// Messages that a member cannot take return to the group through the log. If the dispatcher waited
+/// for the log after each return, it would fall further and further behind.
 #[tokio::test(start_paused = true)]
 async fn the_returns_of_a_batch_are_appended_together() {
     const FILTER: &str = "$share/g/other";
@@ -409,7 +411,7 @@ async fn a_late_publish_of_a_finished_exchange_is_ignored() {
 #[tokio::test]
 async fn a_group_keeps_unrouted_messages_when_its_members_are_replaced() {
     let filter = TopicFilter::new("$share/g/t").expect("a valid filter");
-    // The message has offset 10.
+    // The message has offset 10. If the old member joined at 15, the group did not exist yet.
     for (old_since, expected) in [(5, 1), (15, 0)] {
         let dispatcher = Dispatcher::for_test(&Memory::new(MemoryConfig::default()).stores());
         for (client, since) in [("old", old_since), ("new", 20)] {

@@ -1,5 +1,5 @@
 //! SHR-15: tests that shared groups keep up with their messages although the log is slow, and that
-//! the dispatcher loses no message while it holds them.
+//! the dispatcher loses no message while it holds them in memory (see `held_messages`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ struct Node {
 }
 
 impl Node {
-    /// Starts at the last commit. [`MEMBER`] is an offline member of this many groups.
+    /// Starts at the last commit. [`MEMBER`] is an offline member of `group_count` groups.
     async fn start(memory: Memory, group_count: usize) -> Self {
         let stores = memory.stores();
         let (committed, consumer) = stores.log.consumer(0);
@@ -78,7 +78,7 @@ impl Node {
     /// A node with one group. [`MEMBER`] has got message 0, and the dispatcher holds message 1.
     async fn holding() -> Self {
         let node = Self::new(1, 1).await;
-        // The hold lasts until another pass finds the backlog empty.
+        // This pass starts the hold, which lasts until another pass finds the backlog empty.
         assert!(node.deliver_backlogs().await);
         node.publish(1);
         settle().await;
@@ -164,8 +164,8 @@ async fn backlogs_share_a_round_trip_through_the_log() {
     assert_eq!(node.received(MEMBER).await, [0; GROUPS]);
 }
 
-/// The incarnations of sessions and of backlogs are both log offsets. If a backlog were mistaken for
-/// a replaced member, each of its messages would be returned to it again and again.
+/// The incarnations of sessions and of backlogs are both log offsets. If a backlog were mistaken
+/// for a replaced member, each of its messages would be returned to it again and again.
 #[tokio::test(start_paused = true)]
 async fn a_backlog_can_have_the_incarnation_of_a_replaced_member() {
     let node = Node::new(1, 1).await;
@@ -176,7 +176,8 @@ async fn a_backlog_can_have_the_incarnation_of_a_replaced_member() {
     assert_eq!(node.stores.queues.depth(&backlog), 2);
 }
 
-/// Each pass waits for the log, so its size limits the rate of the whole group.
+/// Each pass waits for the log, so the number of messages per pass limits the rate of the whole
+/// group.
 #[tokio::test(start_paused = true)]
 async fn one_pass_uses_all_credit_of_a_member_without_a_queue() {
     let node = Node::new(1, 700).await;
@@ -203,7 +204,7 @@ async fn the_refill_limit_applies_to_all_groups_of_a_member_together() {
 }
 
 /// New messages arrive during every round trip through the log. If they all went to the backlog,
-/// some would always be on their way to it.
+/// some would always be on their way to it, and it would never count as empty.
 #[tokio::test(start_paused = true)]
 async fn a_backlog_ends_while_messages_keep_arriving() {
     const WAITING: usize = 10;
@@ -232,8 +233,8 @@ async fn a_held_message_survives_a_restart() {
     assert_eq!(node.received(MEMBER).await, [0, 1]);
 }
 
-/// A new member cannot be picked for an older message. But without the hold, the message would be
-/// in the backlog, and the new member would get it from there.
+/// Normally, a member is not picked for a message that is older than its subscription. But it can
+/// get such a message from the backlog, so it must also be able to get a held one.
 #[tokio::test(start_paused = true)]
 async fn a_held_message_goes_to_a_member_that_replaces_the_earlier_ones() {
     let node = Node::holding().await;

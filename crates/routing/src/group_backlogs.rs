@@ -1,7 +1,7 @@
 //! The backlogs of shared groups (docs/decisions/010). A message that no member of a group can take
 //! waits in the group's backlog, which is a queue like that of a client. This module knows which
-//! backlogs exist, and which may contain messages. While a backlog may contain messages, new
-//! messages must queue behind them.
+//! backlogs exist, and which may contain messages. While a backlog may contain messages, new QoS 1
+//! and 2 messages must queue behind them.
 //!
 //! Log records create and remove a backlog, and its existence is part of the dispatcher's stored
 //! state. So all nodes know the same backlogs at the same log position, even after a restart.

@@ -142,7 +142,8 @@ async fn a_message_returned_after_the_commit_is_not_returned_again() {
 }
 
 /// The dispatcher can route the returned message and commit its position before the connection has
-/// called `Outbox::forget_group_messages`.
+/// called `Outbox::forget_group_messages`. The commit then still lists the message as
+/// unacknowledged.
 #[tokio::test(start_paused = true)]
 async fn a_message_returned_before_the_commit_is_not_returned_again() {
     let mut node = Node::new();
@@ -153,6 +154,8 @@ async fn a_message_returned_before_the_commit_is_not_returned_again() {
     assert_eq!(node.backlog_after_crash().await, 1);
 }
 
+/// The member gets the message from another member's queue, and returns it. After the crash, the
+/// dispatcher reads that move again, and finds that the member's session has ended.
 #[tokio::test(start_paused = true)]
 async fn a_replayed_move_does_not_return_a_message_again() {
     let mut node = Node::new();
