@@ -14,8 +14,8 @@ use super::Outgoing;
 pub struct GroupCopy {
     /// Identifies the group, and the message in the log record that the copy comes from.
     pub source: GroupDecision,
-    /// The message comes from the group's backlog. If the client has no space for it, it goes back
-    /// to the backlog instead of being dropped.
+    /// The message comes from the group's backlog. If the client has no space for a QoS 1 or 2
+    /// copy, the message goes back to the backlog instead of being dropped.
     pub from_backlog: bool,
 }
 

@@ -1,5 +1,5 @@
-//! The state of one connection's write side. All methods run under the outbox's lock, without
-//! waiting.
+//! The state of one connection's write side. All methods run under the outbox's lock, and none of
+//! them waits.
 
 use sluice_mqtt::codec::{AckKind, PublishHeader};
 use sluice_mqtt::{Delivery, PacketId, QoS};
@@ -42,10 +42,11 @@ pub(super) struct WriteState {
     pub(super) delayed: Option<Box<DelayedMessages>>,
     /// The position in the session's queue, if it has one.
     pub(super) queue: Option<Box<QueueCursor>>,
-    /// Set while retained messages are replayed: the topics that the replay must skip, because a
-    /// newer message was sent on them.
+    /// Set while retained messages are replayed: the topics that the replay must skip, because the
+    /// client was sent a newer retained message for them.
     pub(super) live_topics: Option<Box<LiveTopics>>,
     pub(super) unacked_group_messages: UnackedGroupMessages,
+    /// Set by [`Self::close`]: no more messages are accepted.
     pub(super) closing: bool,
     /// Lets the outbox write to the socket directly, unless the writer task is writing.
     pub(super) socket: Option<DirectSocket>,
@@ -206,8 +207,9 @@ impl WriteState {
         let cursor = self.queue.as_deref_mut()?;
         let first_seq = cursor.next_reservation()?;
         let missing = cursor.missing_ids();
-        // The new range must not overlap ids that are reserved or in flight. If too few ids are
-        // free, use up the reserved ones first, while acknowledgements free others.
+        // The new range must not overlap IDs that are reserved or in flight. If too few IDs are
+        // free, use up the reserved ones first, while acknowledgements free others. That is not
+        // possible if the next message has no ID, because they belong to later messages.
         let taken = cursor.unused_ids() as usize + self.ids.len();
         let ids_are_scarce = taken + usize::from(IDS_PER_RESERVATION) > usize::from(u16::MAX);
         if ids_are_scarce && cursor.unused_ids() > 0 && missing.is_none() {
@@ -247,6 +249,7 @@ impl WriteState {
         // `has_capacity` is also false while messages are delayed, so this one cannot overtake
         // them.
         let must_wait = needs_ack && !self.has_capacity();
+        // The right to keep the copy in memory. `None` if a limit on delayed messages is reached.
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
         let writable = self.watermark.is_writable();
         let is_full = (must_wait && permit.is_none()) || !writable;
@@ -326,6 +329,7 @@ impl WriteState {
             return Sent::Denied;
         }
         let is_qos2_resend = dup && copy.delivery.qos == QoS::ExactlyOnce;
+        // A Message Expiry Interval follows the wall clock, even if that clock jumps forward.
         let expiry_s = match copy.batch.expires_at_ms(copy.index) {
             None => None,
             Some(at_ms) => match at_ms.saturating_sub(clock::wall_ms()) {

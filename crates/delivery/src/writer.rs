@@ -120,7 +120,7 @@ async fn read_during(
     write.await
 }
 
-/// Reads a page of the queue. If the client has sent PUBREC for some of its messages, stores that
+/// Reads a page of the queue. If the client has sent PUBREC for messages on this page, stores that
 /// state again before PUBREL is sent (INV-1): the previous connection may have ended before the
 /// state was durable.
 async fn read_queue(
@@ -213,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    /// INV-4: a client with a full socket does not keep a disk permit.
+    /// INV-4: a client with a full socket does not keep its permit to read a page from disk.
     #[tokio::test(start_paused = true)]
     async fn a_blocked_write_does_not_suspend_a_read() {
         static DISK: Semaphore = Semaphore::const_new(1);

@@ -112,8 +112,8 @@ impl<'a, T> TargetBatch<'a, T> {
         Err(self.with_known_outcomes(error))
     }
 
-    /// Adds the known outcomes to `error`. A delivered message counts as unsent if an earlier one
-    /// with the same client and topic is unsent. Otherwise, the retry would deliver the older
+    /// Adds the known outcomes to `error`. A delivered message is sent again if an earlier one with
+    /// the same client and topic must be sent again. Otherwise, the target would receive the older
     /// message last.
     fn with_known_outcomes(&self, error: TemporaryError) -> TemporaryError {
         let mut outcomes = self.outcomes.clone();

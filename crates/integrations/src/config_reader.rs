@@ -12,7 +12,7 @@ use crate::FieldError;
 /// default.
 pub(crate) struct ConfigReader<'a> {
     configuration: &'a Value,
-    /// Every key that was read. [`Self::finish`] reports all other keys as unknown.
+    /// The keys that were read, here or elsewhere. [`Self::finish`] reports all others as unknown.
     known: Vec<&'static str>,
     errors: Vec<FieldError>,
 }

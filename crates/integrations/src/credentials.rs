@@ -147,8 +147,8 @@ const PRIVATE_OBJECTS: [&str; 3] = [
 ];
 const PUBLIC_HEADERS: [&str; 3] = ["accept", "content-type", "user-agent"];
 
-/// Hides more settings in addition to [`hide_secrets`], for users with read-only access. They
-/// include the URL's path and the request body, because some services expect secrets there.
+/// For users with read-only access, call this in addition to [`hide_secrets`]. It hides headers,
+/// Kafka properties, the URL's path and the request body, because any of them can contain secrets.
 pub fn hide_private_settings(configuration: &mut Value) {
     for path in PRIVATE_OBJECTS {
         if let Some(Value::Object(settings)) = configuration.pointer_mut(path) {
@@ -173,11 +173,12 @@ fn redact_url(url: &str) -> String {
     format!("{scheme}://{host}/{}", if path == "/" { "" } else { "…" })
 }
 
-/// Secrets that are `null` or missing in the new configuration keep their previous values. This
-/// fails if such a secret would go to a new destination: otherwise, an administrator could read it
-/// by sending it to their own server.
+/// Copies secrets that are `null` or missing in `configuration` from `previous`, unless the whole
+/// object that contained them is missing. Fails if such a secret would go to a new destination:
+/// otherwise, an administrator could read it by sending it to their own server.
 pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), Vec<FieldError>> {
-    // This URL is hidden like a secret, so it is `null` unless it was entered again.
+    // This URL is hidden like a secret, because its name contains "token". So it is `null` unless
+    // it was entered again.
     let new_token_url = configuration.pointer(TOKEN_URL).filter(|url| !url.is_null());
     let is_new_destination = destination(configuration) != destination(previous)
         || new_token_url.is_some_and(|url| Some(url) != previous.pointer(TOKEN_URL));
@@ -257,7 +258,8 @@ mod tests {
     use super::*;
     use crate::{TargetRestrictions, kinds, open};
 
-    /// The other targets cannot send a token, so they would connect without credentials.
+    /// The other targets cannot send a token. If they accepted the setting, they would connect
+    /// without credentials.
     #[tokio::test]
     async fn only_http_accepts_a_bearer_token() {
         let credentials = json!({ "type": "bearer", "token": "t" });

@@ -65,7 +65,7 @@ pub(crate) const VARIABLES: [&str; 13] = [
     "correlationData",
 ];
 
-/// A message as expressions see it. The payload is parsed at most once, on first use.
+/// A message as expressions see it. They share one parsed payload, which is created on first use.
 pub(crate) struct View<'a> {
     pub(crate) message: &'a Message,
     payload: OnceCell<Value>,
@@ -147,7 +147,7 @@ pub(crate) enum Expression {
 
 /// Why an expression has no value.
 pub(crate) enum EvaluationError {
-    /// The expression refers to a field that is missing from the payload.
+    /// The expression refers to a missing field, for example of `payload` or `props`.
     MissingField,
     Other(String),
 }
@@ -178,8 +178,8 @@ impl Expression {
         }
     }
 
-    /// Returns whether the message satisfies this condition. A condition on a field that the
-    /// payload does not contain is false.
+    /// Returns whether the message satisfies this condition. A condition is false if it evaluates
+    /// to `null`, for example because it needs a field that is missing.
     pub(crate) fn is_true(&self, view: &View<'_>) -> Result<bool, String> {
         match self.value(view)? {
             Value::Bool(value) => Ok(value),
@@ -224,9 +224,9 @@ fn compile(text: &str) -> Result<Program, String> {
     })
 }
 
-/// Rejects unknown functions, which would otherwise fail at run time for every message. Also
-/// rejects loops: with nested loops, a client could stall the broker by sending a long list in its
-/// payload.
+/// Enforces [`MAX_DEPTH`], and rejects unknown functions, which would otherwise fail at run time
+/// for every message. Also rejects loops: with nested loops, a client could stall the broker by
+/// sending a long list in its payload.
 fn check(expression: &IdedExpr, depth: usize) -> Result<(), String> {
     if depth > MAX_DEPTH {
         return Err(format!("the expression is nested more than {MAX_DEPTH} levels deep"));
@@ -339,6 +339,7 @@ fn from_cel(value: &cel::Value) -> Result<Value, String> {
         cel::Value::Bool(value) => (*value).into(),
         cel::Value::Int(value) => (*value).into(),
         cel::Value::UInt(value) => (*value).into(),
+        // `to_cel` has turned integers into floating-point numbers. Write `31`, not `31.0`.
         cel::Value::Float(value)
             if value.fract() == 0.0 && value.abs() <= MAX_EXACT_INTEGER as f64 =>
         {

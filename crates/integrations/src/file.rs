@@ -25,7 +25,7 @@ use crate::{
 
 const FOLDER: &str = "clientConfiguration.folder";
 const MAX_TOTAL_SIZE: &str = "clientConfiguration.maxTotalSizeMb";
-const MB: u64 = 1024 * 1024;
+const MIB: u64 = 1024 * 1024;
 const PART_EXTENSION: &str = "part";
 
 pub(crate) struct FileTarget {
@@ -61,11 +61,11 @@ impl FileTarget {
             settings.error(FOLDER, "expected up to 100 letters, digits, hyphens or underscores");
         }
         let mut number = |key, default| settings.number(key, default, 1..=1_000_000_000);
-        let max_file_bytes = number("clientConfiguration.maxFileSizeMb", 100) * MB;
+        let max_file_bytes = number("clientConfiguration.maxFileSizeMb", 100) * MIB;
         let max_file_minutes = number("clientConfiguration.maxFileAgeMinutes", 60);
-        let max_total_bytes = number(MAX_TOTAL_SIZE, 10_240) * MB;
+        let max_total_bytes = number(MAX_TOTAL_SIZE, 10_240) * MIB;
         if max_total_bytes < max_file_bytes {
-            let reason = format!("expected at least maxFileSizeMb ({})", max_file_bytes / MB);
+            let reason = format!("expected at least maxFileSizeMb ({})", max_file_bytes / MIB);
             settings.error(MAX_TOTAL_SIZE, reason);
         }
         let format = Format::read(settings);
@@ -86,7 +86,8 @@ impl FileTarget {
 
     async fn write(&self, lines: Vec<u8>) -> Result<(), Failure> {
         if lines.len() as u64 > self.max_total_bytes {
-            // The lines would not even fit into an empty folder, so the batch must be split.
+            // The lines would not even fit into an empty folder. After a rejection, `TargetBatch`
+            // splits the batch, so only a message that is too large by itself is rejected.
             return Err(Failure::Rejected(format!("the message exceeds {MAX_TOTAL_SIZE}")));
         }
         let writer = Arc::clone(&self.writer);
@@ -318,7 +319,7 @@ mod tests {
         Message { payload: payload.to_owned().into(), ..Message::default() }
     }
 
-    /// Returns whether each file is incomplete, and its contents, in order of creation.
+    /// Returns `(has the suffix .part, contents)` for each file, in order of creation.
     fn files(folder: &Path) -> Vec<(bool, String)> {
         let mut paths: Vec<_> = fs::read_dir(folder)
             .expect("the folder exists")

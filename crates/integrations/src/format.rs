@@ -12,7 +12,8 @@ use serde_json::{Map, Value};
 use crate::config_reader::ConfigReader;
 use crate::expression::{Expression, View};
 
-/// The name in `fields` that stands for all fields of an object.
+/// A special name in `fields`: its expression yields an object, and all fields of that object are
+/// added to the result.
 const ALL_FIELDS: &str = "*";
 
 pub(crate) struct Format {
@@ -125,7 +126,7 @@ impl Format {
         self.condition.as_ref().map_or(Ok(true), |condition| condition.is_true(view))
     }
 
-    /// Whether the payload is sent unchanged, rather than as part of a JSON object.
+    /// Whether [`Format::body`] returns the payload unchanged, rather than in a JSON object.
     pub(crate) fn is_raw_payload(&self) -> bool {
         self.only_payload && self.fields.is_empty()
     }

@@ -61,11 +61,13 @@ struct KafkaRecord {
     payload: Bytes,
 }
 
-/// Collects the delivery reports for the messages of a batch.
+/// Collects the delivery reports for one call of [`KafkaTarget::send`]. librdkafka may spread the
+/// messages over several Kafka batches.
 struct Reports {
-    /// Whether the topic depends on the message.
+    /// Whether the topic depends on the message. Only then is an unknown topic the message's fault.
     has_topic_template: bool,
-    /// For each message, whether it is too large to share a Kafka batch with another one.
+    /// For each message, whether it is too large to share a Kafka batch with another one. Only for
+    /// such a message does the error "too large" prove that the message itself is at fault.
     is_alone: Vec<bool>,
     results: Mutex<Results>,
 }
@@ -172,7 +174,7 @@ impl ClientContext for DeliveryContext {
 }
 
 impl ProducerContext for DeliveryContext {
-    /// The [`Reports`] of the batch, and the index of the message in that batch.
+    /// Where to report the result, and the index of the message for [`Reports::add`].
     type DeliveryOpaque = Box<(Arc<Reports>, usize)>;
 
     fn delivery(&self, result: &DeliveryResult<'_>, report: Self::DeliveryOpaque) {
@@ -208,7 +210,7 @@ impl KafkaTarget {
         configure_security(settings, &mut config);
         let format = Format::read(settings);
         for (name, value) in settings.pairs(OTHER_PROPERTIES) {
-            // Keep such properties out of `config`: merely validating it would load plugins.
+            // A refused property must not reach `config`: merely validating it would load plugins.
             if reads_files_or_runs_code(name) {
                 let reason = "properties that read files or run code are not allowed";
                 settings.error(&format!("{OTHER_PROPERTIES}.{name}"), reason);
@@ -268,7 +270,7 @@ impl KafkaTarget {
         Ok(new)
     }
 
-    /// Returns the outcome of each message, if known, and the first error.
+    /// Returns the outcome of each message, if known, and the first temporary error.
     async fn send(
         &self,
         items: &[PreparedMessage<'_, KafkaRecord>],

@@ -1,8 +1,8 @@
 //! Sends messages to other systems, and receives messages from other MQTT brokers.
 //!
 //! [`Target::deliver`] makes one attempt to send messages, and reports which of them have arrived.
-//! The caller stores the messages until they have arrived, sends them again after a
-//! [`TemporaryError`], and keeps rejected messages as dead letters.
+//! The caller stores the messages until they have arrived, and sends them again after a
+//! [`TemporaryError`]. It sets rejected messages aside for the operator, as *dead letters*.
 
 mod batch;
 mod config_reader;
@@ -73,7 +73,7 @@ pub struct FieldError {
     pub reason: String,
 }
 
-/// A system that receives messages.
+/// A system to which an integration sends messages.
 pub trait Target: Send + Sync {
     /// Sends the messages in order, and returns one outcome for each of them. The caller can drop
     /// the future at any time; it is then unknown which messages have arrived.
@@ -106,7 +106,8 @@ pub trait Target: Send + Sync {
         None
     }
 
-    /// Describes what [`Target::deliver`] would send for this message, without secrets.
+    /// Describes what [`Target::deliver`] would send for this message, without the credentials and
+    /// the values of secret headers.
     fn preview(&self, message: &Message) -> Value;
 }
 

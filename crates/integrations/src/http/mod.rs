@@ -23,6 +23,8 @@ const HEADERS: &str = "clientConfiguration.headers";
 const BODY: &str = "clientConfiguration.body";
 
 const DEFAULT_TIMEOUT_MS: u64 = 10_000;
+
+/// A longer response body is ignored. The status still decides the outcome.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// Maximum number of characters of a response body quoted in an error.
@@ -93,8 +95,8 @@ impl HttpTarget {
         let format = Format::read(settings);
         let timeout_ms = settings.number("clientConfiguration.readTimeoutMs", 0, 0..=600_000);
         let timeout_ms = if timeout_ms == 0 { DEFAULT_TIMEOUT_MS } else { timeout_ms };
-        // Accepted for TBMQ compatibility, but ignored. Sluice reads only the beginning of each
-        // response, and the caller limits the number of parallel requests.
+        // Accepted for TBMQ compatibility, but ignored. `MAX_RESPONSE_BYTES` limits the size of a
+        // response, and the setting `parallelRequests` limits the number of requests.
         settings.value("clientConfiguration.maxInMemoryBufferSizeInKb");
         settings.value("clientConfiguration.maxParallelRequestsCount");
         let config = HttpClientConfig {
@@ -273,6 +275,7 @@ impl HttpTarget {
             headers.insert(name, value);
         }
         headers.extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
+        // Use only the part of the path before its first expression.
         let path = self.path.prefix();
         match self.client.request(Method::HEAD, path, headers, Bytes::new()).await {
             Ok(HttpResponse { status: status @ (401 | 403 | 407), .. }) => Err(FieldError {

@@ -161,6 +161,7 @@ async fn template_values_cannot_cause_path_traversal() {
     let client =
         json!({"restEndpointUrl": "/devices/${levels[1]}${levels[2]}/state?q=${levels[3]}"});
     let target = server.target(client, json!({}));
+    // The third topic has an empty value in the path, and the fourth yields the segment `..`.
     let topics = ["plant/../x/y", "plant/./x/y", "plant//x/y", "plant/././y", "plant/.a/b./"];
     let messages = topics.map(|topic| message(topic, "1"));
     let outcomes = target.deliver(&messages).await.expect("no temporary error");
@@ -371,7 +372,8 @@ async fn an_invalid_path_does_not_block_other_messages() {
     assert_eq!(errors.err().expect("the path is invalid")[0].field, super::URL);
 }
 
-/// INT-5: viewers can read the reasons of dead letters, but not the path of the URL.
+/// INT-5: users with read-only access can see why a message was rejected, so the reason must not
+/// contain the path of the URL, which is hidden from them.
 #[tokio::test]
 async fn a_rejection_does_not_reveal_the_url() {
     let server = Server::start(|_| status(200)).await;

@@ -1,7 +1,8 @@
 //! Decides whether the other broker denies only certain topics, or everything from this bridge.
 //!
-//! Messages with a denied topic must become dead letters, or they would block all others. But if
-//! the broker denies everything, that would discard the whole backlog.
+//! Messages with a denied topic must be rejected, because retrying them would block all others. But
+//! if the broker denies everything, rejecting them would discard the whole backlog. So a denial
+//! becomes *final*, and its messages are rejected, only when the broker accepts another message.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -55,6 +56,7 @@ mod tests {
         assert!(denials.has_accepted_since_denying("a") && denials.has_accepted_since_denying("b"));
     }
 
+    /// The broker accepts both topics for a while, and then revokes all permissions.
     #[test]
     fn messages_accepted_before_a_revocation_do_not_count() {
         let mut denials = Denials::default();

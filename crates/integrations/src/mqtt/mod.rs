@@ -42,8 +42,8 @@ pub(crate) struct MqttTarget {
     retain: Option<bool>,
     format: Format,
     receiver: Option<Receiver>,
-    /// One connection for all batches. It is taken out of the `Option` while a batch is sent, so
-    /// that a cancelled delivery closes it instead of leaving it in an unknown state.
+    /// The connection for sending; `receiver` has its own. It is taken out of the `Option` while it
+    /// is in use, so that a cancelled delivery closes it instead of leaving it in an unknown state.
     session: Arc<Mutex<Option<BridgeSession>>>,
     keep_alive_started: Once,
 }
@@ -51,8 +51,8 @@ pub(crate) struct MqttTarget {
 struct RemoteBroker {
     /// Identifies this bridge in the [`ORIGIN`] user property, which it adds to every message that
     /// it sends or receives. It is random, because bridges of different brokers can have the same
-    /// client ID. It changes at every restart, so a message from before the restart can cross the
-    /// bridge once more.
+    /// client ID. It changes whenever the integration restarts, so a message from before the
+    /// restart can cross the bridge once more.
     origin_id: String,
     endpoint: Endpoint,
     connect: Connect,
@@ -297,7 +297,8 @@ impl Target for MqttTarget {
             while let Some(items) = batch.next_part(is_stopped)? {
                 let publications: Vec<_> = items.iter().map(|item| &item.content).collect();
                 let (outcomes, error) = self.send(&publications, is_stopped).await;
-                // Name the local topic, so that the operator can exclude it with a `condition`.
+                // Name the topic that the message has in Sluice, not on the other broker, so that
+                // the operator can exclude it with the setting `condition`.
                 let unconfirmed = outcomes.iter().position(Option::is_none);
                 let error = error.zip(unconfirmed).map(|(error, index)| {
                     let topic = &items[index].message.topic;

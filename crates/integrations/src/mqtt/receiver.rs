@@ -34,8 +34,9 @@ const TOPIC: &str = "clientConfiguration.receiveTopicName";
 /// A bridge adds it to every message, with [`RemoteBroker::origin_id`] as the value, and neither
 /// sends nor accepts a message that already carries this value.
 ///
-/// The origin ID changes at a restart. A two-way bridge therefore also adds the property with its
-/// client ID to the messages that it sends, and ignores received messages with that value too.
+/// The origin ID changes when the integration restarts. A two-way bridge therefore also adds the
+/// property with its client ID to the messages that it sends, and ignores received messages with
+/// that value too.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
 /// How long the other broker keeps messages while Sluice is down.
@@ -49,7 +50,8 @@ pub(super) struct Receiver {
     topic: Option<Template>,
     /// The packet IDs of QoS 2 messages that were passed to the inbox, but whose PUBREL has not
     /// arrived. The other broker may send these messages again after a connection failure. The IDs
-    /// are only in memory, so such a message is published twice if Sluice restarts in between.
+    /// are only in memory, so such a message is published twice if the integration restarts before
+    /// its PUBREL arrives.
     unreleased: Mutex<HashSet<PacketId>>,
 }
 
@@ -105,9 +107,10 @@ impl Receiver {
         }
         session.write(&[subscribe_packet(&self.filters, RetainHandling::SendIfNew)]).await?;
         loop {
-            // Move the IDs out of `self` until the batch is stored, so that cancellation forgets
-            // them. That can cause duplicates. But if the ID of an unstored message survived, the
-            // message would be ignored as a duplicate when it is sent again, and would be lost.
+            // Move the IDs out of `self` until the messages from this read are stored, so that
+            // cancelling this future forgets the IDs. That can cause duplicates. But if the ID of
+            // an unstored message survived, the message would be ignored as a duplicate when it is
+            // sent again, and would be lost.
             let mut unreleased = std::mem::take(&mut *saved_ids);
             let mut pending = Vec::new();
             let mut result = loop {
@@ -134,7 +137,8 @@ impl Receiver {
                     }
                     continue;
                 }
-                // Acknowledgements must be in the order of the messages (MQTT-4.6.0-2).
+                // Acknowledgements must be in the order of the messages (MQTT-4.6.0-2), so none may
+                // follow a message that the inbox has refused.
                 let Some((kind, id)) = ack.filter(|_| !has_refused) else { continue };
                 acks.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
             }

@@ -21,7 +21,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// The largest packet that is accepted from the broker.
 pub(super) const MAX_PACKET_BYTES: u32 = 16 << 20;
 
-/// How much to read at once.
+/// The minimum free space in the read buffer before each read.
 const READ_BYTES: usize = 64 << 10;
 
 /// Limits the unacknowledged messages, so that neither side has to buffer many acknowledgements.
@@ -486,7 +486,7 @@ mod tests {
     }
 
     /// The broker revokes all permissions between two QoS 2 messages. The PUBCOMP of the first one
-    /// does not show that it still accepts messages.
+    /// does not show that the broker still accepts messages, so the second must not be rejected.
     #[tokio::test(start_paused = true)]
     async fn a_pubcomp_does_not_make_a_denial_final() {
         const PUBREC: &[u8] = &[0x50, 2, 0, 1];
