@@ -109,6 +109,7 @@ mod tests {
             checker.observe(2 * number);
         }
         assert_eq!(checker.gaps.len(), GAPS_MAX);
+        // The number 1 never arrived, but its gap has been forgotten.
         assert_eq!(checker.observe(1), Observation::Duplicate);
     }
 

@@ -132,10 +132,12 @@ mod tests {
             Fixture { subscriber, tally: Tally::default(), latencies: Latencies::new() }
         }
 
-        fn publish(&mut self, first: u8, stamp: Stamp, now_ns: u64) -> Vec<u8> {
-            let with_id = first & 0x06 != 0;
-            let mut bytes = vec![first, 0, 0, 1, b't'];
+        /// Delivers a PUBLISH, with packet ID 7 at QoS 1 and 2. Returns the acknowledgement.
+        fn publish(&mut self, first_byte: u8, stamp: Stamp, now_ns: u64) -> Vec<u8> {
+            let with_id = first_byte & 0x06 != 0;
+            let mut bytes = vec![first_byte, 0, 0, 1, b't'];
             bytes.extend_from_slice(if with_id { &[0, 7] } else { &[] });
+            // The payload is just large enough for the stamp.
             bytes.extend_from_slice(&[0; 24]);
             bytes[1] = bytes.len() as u8 - 2;
             let template = PublishTemplate::new(bytes, 1, 24);

@@ -55,7 +55,7 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Clients that are connected and, if they are subscribers, have subscribed.
+    /// Clients that have connected and, if they are subscribers, subscribed. This never decreases.
     ready,
     /// Connections that could not be established.
     failed,
@@ -88,7 +88,7 @@ counters! {
     tls_full,
     /// TLS handshakes that resumed a session.
     tls_resumed,
-    /// With the `churn` pattern: connections that were opened and closed during the measurement.
+    /// With the `churn` pattern: connections that ended normally during the measurement.
     cycles_window,
     /// Not zero if the broker has granted a lower QoS than requested.
     downgrade,

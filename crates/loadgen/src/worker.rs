@@ -47,13 +47,14 @@ pub(super) struct LoadWorker<'a> {
     serving: Vec<u32>,
     /// The index of the next connection to open.
     next_open: usize,
-    /// The number of connections that are being set up.
+    /// The number of connections that are open, but not `Ready`. Those of the churn pattern never
+    /// become `Ready`, so they count until they are closed.
     opening: usize,
     /// This thread's share of `--connecting`.
     opening_max: usize,
     /// This thread's publishers, as indices of `conns`.
     publishers: Vec<u32>,
-    /// The timeline and schedule that all publishers follow. `None` until publishing starts.
+    /// The timeline and the schedule of the load. `None` until the warm-up starts.
     pace: Option<Pace>,
     /// With a fixed rate: tells which of this thread's publishers sends next, and when.
     pacer: Option<Pacer>,
@@ -218,6 +219,7 @@ impl<'a> LoadWorker<'a> {
             self.open(id as u32, now_ns)?;
         }
         while let Some((id, due_ns)) = self.churn.as_mut().and_then(|churn| churn.next(now_ns)) {
+            // The connect latency starts when the connection was due, so it includes any delay.
             self.open(id, due_ns)?;
         }
         Ok(())
@@ -286,6 +288,7 @@ impl<'a> LoadWorker<'a> {
         }
         let conn = &mut self.conns[id as usize];
         if conn.has_unsent() {
+            // An empty write sends the bytes that are left from earlier writes.
             conn.write(&[], now_ns).map_err(|error| error.to_string())?;
         }
         let can_send = conn.writable && !conn.has_unsent();
@@ -303,7 +306,8 @@ impl<'a> LoadWorker<'a> {
         Ok(fill == FillResult::More)
     }
 
-    /// Sends CONNECT after the TLS and WebSocket handshakes. With `--no-mqtt`, disconnects instead.
+    /// Runs after the TLS and WebSocket handshakes: counts the TLS handshake, and adds CONNECT to
+    /// `out`. With `--no-mqtt`, records the connect latency and disconnects instead.
     fn send_connect(&mut self, id: u32) -> io::Result<()> {
         let plan = &self.run.plan;
         let conn = &mut self.conns[id as usize];
@@ -392,6 +396,7 @@ impl<'a> LoadWorker<'a> {
                 let limits = handshake::connack(plan.version, packet.whole)?;
                 let keep_alive = u64::from(limits.keep_alive.unwrap_or(plan.args.keep_alive));
                 conn.ping_after_ns = keep_alive * PING_AFTER_NS_PER_KEEP_ALIVE_SEC;
+                // Only the churn pattern opens connections after the warm-up has started.
                 let is_measured =
                     self.pace.is_none_or(|pace| pace.timeline.in_window(conn.opened_ns));
                 if is_measured {

@@ -31,7 +31,7 @@ pub struct Import {
     pub notes: Vec<String>,
 }
 
-/// A queued or retained message.
+/// A message that the other broker has stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportedMessage {
     pub publisher: ClientId,
@@ -90,6 +90,7 @@ pub enum ImportError {
     Line { path: PathBuf, line: usize, problem: String },
     #[error("{}: {problem}", path.display())]
     File { path: PathBuf, problem: String },
+    /// A problem with the REST API of TBMQ.
     #[error("{0}")]
     Api(String),
 }

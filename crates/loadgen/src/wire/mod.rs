@@ -61,7 +61,7 @@ impl Wire {
         })
     }
 
-    /// Whether the TLS session was resumed. `None` without TLS, or before the end of the handshake.
+    /// Whether the TLS session was resumed. `None` without TLS, or while this is not yet known.
     pub(super) fn resumed(&self) -> Option<bool> {
         self.layers.as_ref()?.tls.as_ref()?.resumed()
     }
@@ -71,7 +71,7 @@ impl Wire {
         !self.drained || self.layers.as_ref().is_some_and(|layers| layers.has_unread())
     }
 
-    /// Whether an earlier write is incomplete.
+    /// Whether TLS or WebSocket bytes are waiting for [`Wire::flush`].
     pub(super) fn has_unsent(&self) -> bool {
         self.layers.as_ref().is_some_and(|layers| layers.has_unsent())
     }
@@ -99,7 +99,8 @@ impl Wire {
             }
             let was_complete = ws.is_handshake_complete();
             let payload_bytes = ws.decode(&mut out[..read_bytes])?;
-            // After the handshake, the broker sends nothing until the caller has sent CONNECT.
+            // If the upgrade has just completed, reading again could block: the broker sends
+            // nothing until the caller has sent CONNECT.
             let must_send = ws.is_handshake_complete() != was_complete;
             let pongs = ws.take_pongs();
             if !pongs.is_empty() {

@@ -34,7 +34,7 @@ impl TlsLayer {
     ) -> io::Result<TlsLayer> {
         let conn = ClientConnection::new(Arc::clone(config), name.clone());
         let mut conn = conn.map_err(io::Error::other)?;
-        // The caller writes only after the previous bytes have been sent, which limits the buffer.
+        // No limit is needed: `Wire::write` accepts nothing until earlier bytes have been sent.
         conn.set_buffer_limit(None);
         Ok(TlsLayer { conn, encrypted: Vec::new(), plaintext_bytes: 0, ended: false })
     }
@@ -74,9 +74,9 @@ impl TlsLayer {
         Ok(())
     }
 
-    /// Decrypts buffered bytes or, if they yield nothing, bytes from the socket until `out` is full
-    /// or no more have arrived. Sets `drained` to whether this call emptied the socket's receive
-    /// buffer.
+    /// Writes decrypted bytes to `out`, and returns their number. Buffered bytes come first. Only
+    /// if they yield nothing, reads from the socket until `out` is full or the socket is empty.
+    /// Sets `drained` to whether this call emptied the socket's receive buffer.
     pub(super) fn read(
         &mut self,
         socket: &TcpStream,
@@ -86,7 +86,8 @@ impl TlsLayer {
         let encrypted = std::mem::take(&mut self.encrypted);
         let mut filled = self.decrypt(&encrypted, out)?;
         if filled > 0 {
-            // More may have arrived since the socket was read, and its event is not repeated.
+            // More bytes may have arrived since the socket was read, and the edge-triggered poller
+            // reports them only once.
             *drained = false;
             return Ok(filled);
         }
@@ -185,7 +186,8 @@ mod tests {
         (client, socket, server.join().unwrap())
     }
 
-    /// No socket event announces these bytes, so the benchmark would count their messages as lost.
+    /// No socket event announces these bytes. Without `has_unread`, the benchmark would count their
+    /// messages as lost.
     #[test]
     fn decrypted_bytes_that_do_not_fit_into_the_buffer_are_reported_as_unread() {
         let (mut client, socket, mut server) = connect();

@@ -20,8 +20,8 @@ pub(super) const CLOSE: [u8; 8] = [FIN | OPCODE_CLOSE, MASKED | 2, 0, 0, 0, 0, 0
 /// Maximum size of the response to the upgrade request.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024;
 
-/// Returns the header of a binary frame with a payload of `length` bytes, and the size of that
-/// header. Its last four bytes are the masking key.
+/// Returns a buffer that starts with the header of a binary frame with `length` payload bytes, and
+/// the size of this header. The header ends with the four bytes of the masking key.
 pub(super) fn header(length: usize) -> ([u8; 14], usize) {
     let mut header = [0; 14];
     header[0] = FIN | OPCODE_BINARY;
@@ -43,13 +43,14 @@ pub(super) fn header(length: usize) -> ([u8; 14], usize) {
 enum WebSocketStage {
     /// Waiting for the response to the upgrade request. Holds the bytes received so far.
     Upgrade(Vec<u8>),
-    /// The bytes of a frame header that have arrived so far, and their number.
+    /// The bytes of a frame header that have arrived so far, and their number. The broker sends no
+    /// masking key, so a header has at most 10 bytes.
     Header([u8; 10], usize),
-    /// The remaining payload bytes of a data frame.
+    /// The number of remaining payload bytes of a data frame.
     Payload(u64),
     /// The number of remaining payload bytes of a ping, and the payload received so far.
     Ping(u64, Vec<u8>),
-    /// The remaining payload bytes of a frame that is ignored.
+    /// The number of remaining payload bytes of a pong, which is ignored.
     Skip(u64),
 }
 
@@ -199,9 +200,11 @@ mod tests {
         let long = [7; 300];
         let bytes = [
             b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n".as_slice(),
+            // A message in two fragments, with a ping between them.
             &[0x02, 2, 1, 2, 0x89, 2, 8, 9, 0x80, 1, 3],
             &[0x82, 126, 1, 44],
             &long,
+            // A pong, an empty message, an empty ping, and a message with a 64-bit length.
             &[0x8A, 1, 0, 0x82, 0, 0x89, 0, 0x82, 127, 0, 0, 0, 0, 0, 0, 0, 2, 5, 6],
         ]
         .concat();
@@ -219,6 +222,7 @@ mod tests {
         let not_found = error(b"HTTP/1.1 404 Not Found\r\nServer: x\r\n\r\n");
         assert!(not_found.to_string().contains("404 Not Found"), "{not_found}");
         let open = b"HTTP/1.1 101 x\r\n\r\n".as_slice();
+        // A masked frame, a text frame and a close frame.
         for frame in [[0x82, 0x81], [0x81, 1], [0x88, 0]] {
             error(&[open, &frame].concat());
         }

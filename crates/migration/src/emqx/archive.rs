@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! emqx-export-…/META.hocon      the version of EMQX
-//! emqx-export-…/cluster.hocon   the settings that were changed in the dashboard
+//! emqx-export-…/cluster.hocon   the settings that were changed in the dashboard or with the API
 //! emqx-export-…/mnesia/TABLE    a backup of each table of the built-in database
 //! ```
 
@@ -123,6 +123,7 @@ mod tests {
 
     #[test]
     fn rows_are_read() {
+        // A tuple with one binary, long enough for its record to contain a hash.
         let long = [&b"\x83h\x01m\0\x01\0\0"[..], &[b'x'; 65_536]].concat();
         let records =
             [record(b"\x83h\x01w\x06schema"), record(b"\x83h\x01w\x01a"), record(&long)].concat();

@@ -50,7 +50,8 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
             restrictions.join(", ")
         ));
     }
-    // EMQX lets everybody connect until an authenticator is enabled.
+    // EMQX lets everybody connect until an authenticator is enabled. Sluice has no topic rules for
+    // anonymous clients, so it must refuse them if EMQX restricted them in any way.
     let allows_anonymous = users::allows_anonymous(&archive)
         && !rules.restricts_anonymous_clients()
         && restrictions.is_empty();

@@ -37,7 +37,7 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// Adds notes for the rules that Sluice does not support.
+    /// Translates the rules in `archive`, and adds notes for those that are not imported.
     pub(super) fn read(archive: &Archive, notes: &mut Vec<String>) -> Result<Self, String> {
         let config = &archive.config["authorization"];
         let sources = config["sources"].as_array();
@@ -55,7 +55,7 @@ impl Rules {
                 false
             }
             // Without `sources`, EMQX uses its default `acl.conf`, whose last rule allows
-            // everything.
+            // everything. With `sources`, the default of `no_match` depends on the release.
             None => {
                 sources.is_none() || major_and_minor(&archive.version) < DENIES_BY_DEFAULT_SINCE
             }
@@ -89,6 +89,7 @@ impl Rules {
                  were never changed in the dashboard"
                     .into(),
             );
+            // If the database has rules, assume that `emqx.conf` enables it as a source.
             translation.add_table(archive.rows("emqx_acl"));
         }
         if !translation.unsupported.is_empty() {
@@ -270,8 +271,9 @@ fn operation(action: &Term) -> Option<Operation> {
 
 /// Translates the topic of a rule into a topic filter. `None`: Sluice does not support it.
 ///
-/// `{eq, Filter}` applies only to a subscription to exactly this filter. If the filter has no
-/// wildcards, that is equivalent to an ordinary rule. Otherwise it cannot be translated.
+/// `{eq, Filter}` applies only to a subscription to exactly this filter, and so does the text
+/// `"eq Filter"`. Without wildcards and placeholders, that is equivalent to an ordinary rule.
+/// Otherwise it cannot be translated.
 fn filter(topic: &Term) -> Option<String> {
     if topic.is_atom("all") {
         return Some("#".into());
@@ -334,6 +336,7 @@ mod tests {
         assert_eq!(notes.len(), 1, "{notes:?}");
         let unsupported = r#": {deny, {ipaddr, "10.0.0.0/8"}, all, all}; {deny, all, subscribe, "#;
         assert!(notes[0].contains(unsupported), "{notes:?}");
+        // The note lists four rules, separated by semicolons.
         assert_eq!(notes[0].matches("; ").count(), 3, "{notes:?}");
     }
 

@@ -14,7 +14,7 @@ pub(super) enum Term {
     Tuple(Vec<Term>),
     Map(Vec<(Term, Term)>),
     /// A function, process ID, reference or very large integer. The import needs none of them, but
-    /// they occur in the trace context of a retained message.
+    /// they occur in the OpenTelemetry trace context that EMQX can store with a retained message.
     Opaque,
 }
 
@@ -67,7 +67,7 @@ impl Term {
         if let Term::Integer(number) = self { Some(*number) } else { None }
     }
 
-    /// Returns the bytes of a binary or of a list of bytes and binaries.
+    /// Returns the bytes of a binary, or of a possibly nested list of bytes and binaries.
     pub(super) fn as_bytes(&self) -> Option<Vec<u8>> {
         match self {
             Term::Binary(bytes) => Some(bytes.clone()),

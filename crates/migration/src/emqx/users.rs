@@ -166,7 +166,8 @@ pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
     }
 }
 
-/// Translates `{emqx_banned, Who, By, Reason, At, Until}`.
+/// Translates `{emqx_banned, Who, By, Reason, At, Until}`. `until_s` is `None` for a permanent ban.
+/// Returns `None` if Sluice does not support the ban.
 fn block(row: &Term, until_s: Option<i128>) -> Option<Block> {
     let [_, who, _, reason, at, _] = row.as_tuple() else { return None };
     let [kind, value] = who.as_tuple() else { return None };
@@ -203,8 +204,9 @@ fn address(parts: &[Term]) -> Option<IpAddr> {
     Some(Ipv4Addr::from(<[u8; 4]>::try_from(octets).ok()?).into())
 }
 
-/// Wraps a ban's regular expression so that it can match anywhere in a value, as it does in EMQX.
-/// Older releases store a tuple of the compiled expression and its source.
+/// Wraps a ban's regular expression so that it can match anywhere in a value, as it does in EMQX;
+/// Sluice matches the whole value. Older EMQX releases store a tuple of the compiled expression and
+/// its text.
 fn regex(value: &Term) -> Option<String> {
     let text = value.as_tuple().last().unwrap_or(value).as_text()?;
     // Without `s`, a dot does not match a line break, which a client could use to evade the ban.

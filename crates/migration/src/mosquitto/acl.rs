@@ -7,11 +7,11 @@ use sluice_security::{Action, AuthRules, Operation, Rule};
 
 use crate::{ImportError, read_text};
 
-/// A regular expression for all filters with wildcards. No topic matches it, because topics cannot
-/// contain these characters.
+/// A regular expression that allows every subscription with a wildcard. It allows no messages,
+/// because topic names cannot contain wildcards.
 ///
 /// Mosquitto accepts a subscription to `#` from a client that may read only some topics, and checks
-/// each message. With this expression, Sluice does the same.
+/// each message against the ACL. With this expression, Sluice does the same.
 const FILTERS_WITH_WILDCARDS: &str = ".*[+#].*";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! Creates credentials for the clients that log in with a certificate.
 //!
-//! Mosquitto accepts every certificate that its CA has signed, and uses the common name as the user
-//! name. So each user in the ACL file gets a credential, and one more credential matches all other
-//! names.
+//! With `use_identity_as_username`, Mosquitto accepts every certificate that its CA has signed, and
+//! uses the common name as the user name. So each user in the ACL file gets a credential, and one
+//! more credential matches all other names.
 
 use sluice_security::{AuthRules, Certificate, ClientType, CredentialDraft, CredentialValue};
 
@@ -55,7 +55,8 @@ pub(super) fn credentials(acl: Option<&Acl>) -> Vec<CredentialDraft> {
         credential(format!("{name} (certificate)"), certificate)
     };
     // As in Mosquitto, the `pattern` rules must not apply to a common name with `+` or `#`. These
-    // two keywords take precedence over the empty one, and `patterns_for` omits the rules for them.
+    // two keywords are longer than the empty one, so they win, and `patterns_for` returns no rules
+    // for the user names `+` and `#`.
     let keywords_and_usernames = [(ANY_KEYWORD, "${cn}"), ("+", "+"), ("#", "#")];
     let rules =
         keywords_and_usernames.map(|(keyword, name)| (keyword.to_owned(), acl.patterns_for(name)));

@@ -58,8 +58,8 @@ pub(super) fn read(
     users: &Users,
     import: &mut Import,
 ) -> Result<(), ImportError> {
-    // A missing folder means that the path is wrong, for example because it is only valid inside a
-    // container.
+    // A missing file is normal, but a missing folder is an error: the path is wrong, for example
+    // because it is only valid inside a container.
     let has_folder = path.with_file_name(".").exists();
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
@@ -453,7 +453,8 @@ mod tests {
             [[kind, fields.len() as u32].map(u32::to_be_bytes).concat(), fields].concat()
         };
         let (store_id, expires_at_s) = (900_u64.to_le_bytes(), 1_u64.to_le_bytes());
-        // An empty message to the topic `t`, with QoS 2.
+        // The end of a message chunk: the topic length, port, QoS 2, retain flag and topic `t`. The
+        // ten zeros before it give the message no payload, packet ID, client ID or user name.
         let rest = b"\0\x01\0\0\x02\0t";
         let mut file = FILE.to_vec();
         file.extend(record(chunk::MESSAGE, &[&store_id, &expires_at_s, &[0; 10], rest]));
@@ -462,9 +463,10 @@ mod tests {
             (1, 2, state::WAIT_FOR_PUBCOMP),
             (2, 2, state::WAIT_FOR_PUBREC),
             (3, 1, state::WAIT_FOR_PUBACK),
-            // Not sent yet.
+            // State 11: queued, and not sent yet.
             (4, 2, 11),
         ] {
+            // Packet ID, length of the client ID, QoS, state, flags, and direction (to the client).
             let fields = [0, id, 0, 6, qos, state, 0, 1];
             file.extend(record(chunk::CLIENT_MESSAGE, &[&store_id, &fields, b"screen"]));
         }
@@ -479,7 +481,8 @@ mod tests {
         assert_eq!(import.retained.len(), 1);
     }
 
-    /// Mosquitto 2.0.11 writes this record for an anonymous client that follows the user `a`.
+    /// Mosquitto 2.0.11 writes this chunk for an anonymous session that comes after a session of
+    /// the user `a`. The user name is `a`, followed by arbitrary memory.
     #[test]
     fn an_anonymous_session_with_a_garbled_user_name_is_read() {
         let mut fields = b"\0\0\0\0\0\0\0\0\xff\xff\xff\xff\0\x01\0\x04".to_vec();
@@ -494,7 +497,7 @@ mod tests {
     #[test]
     fn damaged_files_are_refused() {
         for len in 0..FILE.len() {
-            // A file may end after any chunk.
+            // A file that is cut off between two chunks is still valid.
             let Err(error) = MosquittoDatabase::parse(&FILE[..len], 0, &Users::default()) else {
                 continue;
             };

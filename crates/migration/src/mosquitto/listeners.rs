@@ -68,7 +68,7 @@ pub(super) enum Login {
     Subject,
 }
 
-/// A Mosquitto listener, with those of its settings that Sluice supports.
+/// A Mosquitto listener, with those of its settings that affect the import.
 #[derive(Debug)]
 pub(super) struct MosquittoListener {
     /// Identifies the listener in notes, usually by its file and line.
@@ -76,7 +76,7 @@ pub(super) struct MosquittoListener {
     pub(super) access: Access,
     pub(super) is_imported: bool,
     address: Address,
-    /// The names of its boolean settings that are `true`.
+    /// The names of its boolean settings for client certificates that are `true`.
     flags: BTreeSet<String>,
     uses_websockets: bool,
     uses_pre_shared_keys: bool,
@@ -114,6 +114,7 @@ impl MosquittoListener {
         Self::at("default listener".into(), address)
     }
 
+    /// Whether it uses WebSocket, or has a translated setting such as `certfile`.
     pub(super) fn has_settings(&self) -> bool {
         self.uses_websockets || !self.settings.is_empty()
     }
@@ -130,7 +131,8 @@ impl MosquittoListener {
         Self::at(format!("{} {value}", setting.location()), address)
     }
 
-    /// Applies a setting to this listener. Returns `false` if Sluice has no counterpart for it.
+    /// Applies a setting to this listener. Returns `false` if the caller should note that Sluice
+    /// has no such setting. For [`RESTRICTIONS`], [`select`] adds the note instead.
     pub(super) fn set(&mut self, setting: &ConfigLine) -> bool {
         let value = setting.value.clone();
         let translated = match (setting.key.as_str(), &mut self.address) {
@@ -175,6 +177,7 @@ impl MosquittoListener {
             ("cafile", _) => (CA_FILE, absolute(value)),
             ("crlfile", _) => ("config.credentials.pem.crl_file", absolute(value)),
             ("tls_version", _) if value == "tlsv1.3" => ("config.protocol", "TLSv1.3".into()),
+            // The value is a minimum. By default, Sluice accepts TLS 1.2 and 1.3.
             ("tls_version", _) => return true,
             _ => return false,
         };
@@ -404,8 +407,8 @@ fn select(listeners: &mut [MosquittoListener], notes: &mut Vec<String>) {
     }
 }
 
-/// Adds the settings for the listeners that Sluice can replace. `max_packet` is the size limit for
-/// packets, if one is configured.
+/// Adds the settings for the listeners that Sluice can replace, and disables its other listeners.
+/// `max_packet` is the size limit for packets, if one is configured.
 pub(super) fn translate(
     listeners: &mut Vec<MosquittoListener>,
     max_packet: Option<&str>,

@@ -77,6 +77,7 @@ pub(super) fn translate(config: &MosquittoConfig, import: &mut Import) -> Vec<Mo
         if GLOBAL_PLUGINS.contains(&setting.key.as_str()) {
             listeners.iter_mut().for_each(|listener| listener.access.has_plugin = true);
         } else if setting.key == "clientid_prefixes" {
+            // This restriction applies to all listeners, wherever it appears.
             listeners.iter_mut().for_each(|listener| set_on_listener(listener, setting, import));
         }
     }
@@ -228,8 +229,8 @@ pub(super) fn set_queue_limit(config: &MosquittoConfig, import: &mut Import) {
     import.settings.push((key.into(), limit.to_string()));
 }
 
-/// Parses a duration such as `14d`. A number with an unknown unit, or without one, is read as
-/// seconds.
+/// Parses a duration such as `14d`. The unit `m` means months. A number with an unknown unit, or
+/// without one, is read as seconds.
 fn parse_seconds(text: &str) -> u64 {
     const HOUR: u64 = 3600;
     const DAY: u64 = 24 * HOUR;
@@ -339,7 +340,8 @@ mod tests {
         }
     }
 
-    /// Without TLS, the listener would be open to everybody.
+    /// Sluice has no pre-shared keys, so it would serve this port without TLS, and without keys to
+    /// restrict who connects.
     #[test]
     fn a_listener_with_pre_shared_keys_is_not_imported() {
         let (settings, notes, _) = translated("listener 8883\npsk_hint h\nlistener 1884");

@@ -10,8 +10,8 @@ use crate::{Import, ImportError};
 const TLS: &str = "certfile /c\nrequire_certificate true";
 const PEM: &str = "-----BEGIN CERTIFICATE-----\nA\n";
 
-/// Writes `config`, a password file and `files` to a temporary folder, and imports them. `@` in
-/// their text stands for this folder.
+/// Writes `config`, `files` and the password file `passwd` (with the user `a`) to a temporary
+/// folder, and imports them. `@` in their text stands for this folder.
 fn try_read(config: &str, files: &[(&str, &str)]) -> Result<Import, ImportError> {
     let folder = TempDir::new().unwrap();
     for (name, text) in [("main", config), ("passwd", "a:$6$x$y")].iter().chain(files) {
@@ -115,8 +115,11 @@ fn included_files_are_read_as_in_mosquitto() {
     let (open, closed) = ("allow_anonymous true", "allow_anonymous false");
     let per_listener = "per_listener_settings true\ninclude_dir @/d";
     for (config, files) in [
+        // `Security.conf` is read after `default.conf`, despite its capital letter.
         ("listener 1\ninclude_dir @/d", [("d/default.conf", open), ("d/Security.conf", closed)]),
+        // An included file cannot include others.
         ("listener 1\ninclude_dir @/d", [("d/a.conf", "include_dir @/e"), ("e/a.conf", open)]),
+        // A setting does not apply to the listener of another file.
         (per_listener, [("d/a.conf", "listener 1"), ("d/b.conf", open)]),
     ] {
         assert!(!allows_anonymous(&read(config, &files)), "{files:?}");
@@ -158,6 +161,8 @@ fn users_do_not_get_access_to_a_stricter_listener() {
     }
 }
 
+/// Without password authentication, Sluice would treat a client with any user name as anonymous,
+/// and give it all topics.
 #[test]
 fn rules_for_anonymous_clients_do_not_apply_to_user_names() {
     let import = read("listener 1\nallow_anonymous true\nacl_file @/acl", &[("acl", "topic #")]);
