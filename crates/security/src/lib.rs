@@ -142,9 +142,9 @@ impl Security {
         })
     }
 
-    /// Loads the stored credentials, blocked clients and accounts at startup. Does blocking I/O.
-    /// `others` is the observer for the settings of other crates, and receives every row of the
-    /// settings table.
+    /// Loads the stored credentials, blocked clients, accounts and provider selection at startup.
+    /// Does blocking I/O. `others` is the observer for the settings of other crates, and receives
+    /// every row of the settings table.
     pub fn load(&self, others: Arc<dyn TableObserver>) -> Result<(), StorageError> {
         let mut first_error = Ok(());
         let mut collect = |result: Result<(), StorageError>| {

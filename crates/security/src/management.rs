@@ -1,6 +1,6 @@
 //! Administrative operations on credentials, blocked clients and administrator accounts. When a
 //! change is reported as complete, it is stored durably and applies to existing connections. The
-//! exception is the list of unauthorized clients, which is only kept in memory.
+//! exception is the list of unauthorized (refused) clients, which is only kept in memory.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -87,11 +87,11 @@ impl Security {
         self.credentials.find_by_name(name)
     }
 
-    /// Creates or changes a credential. `source` is the IP address of the requester; the hashing
+    /// Creates or changes a credential. `address` is the IP address of the requester; the hashing
     /// threads are shared fairly between addresses.
     pub async fn save_credential(
         &self,
-        source: Option<IpAddr>,
+        address: Option<IpAddr>,
         draft: CredentialDraft,
     ) -> Result<Arc<Credential>, ManageError> {
         let _guard = self.writes.lock().await;
@@ -99,13 +99,14 @@ impl Security {
             Some(id) => Some(self.credentials.get(id).ok_or(ManageError::NotFound)?),
             None => None,
         };
-        self.put_draft(source, draft, old).await
+        self.put_draft(address, draft, old).await
     }
 
-    /// Stores a draft. The caller must hold the `writes` lock.
+    /// Stores a draft in place of `old`, or as a new credential. Ignores `draft.id`. The caller
+    /// must hold the `writes` lock.
     pub(super) async fn put_draft(
         &self,
-        source: Option<IpAddr>,
+        address: Option<IpAddr>,
         draft: CredentialDraft,
         old: Option<Arc<Credential>>,
     ) -> Result<Arc<Credential>, ManageError> {
@@ -113,7 +114,7 @@ impl Security {
         let mut credential =
             self.checked_credential(old.as_deref(), &name, client_type, value).await?;
         let old = old.as_deref().map(|old| &old.value);
-        self.set_password(source, &mut credential.value, password, old).await?;
+        self.set_password(address, &mut credential.value, password, old).await?;
         self.put_credential(credential).await
     }
 
@@ -169,7 +170,7 @@ impl Security {
 
     async fn set_password(
         &self,
-        source: Option<IpAddr>,
+        address: Option<IpAddr>,
         value: &mut CredentialValue,
         password: Option<String>,
         old: Option<&CredentialValue>,
@@ -179,7 +180,7 @@ impl Security {
             CredentialValue::Basic(basic) => {
                 basic.password = match (password, old) {
                     (Some(password), _) if password.is_empty() => None,
-                    (Some(password), _) => Some(self.hash(source, &password).await?),
+                    (Some(password), _) => Some(self.hash(address, &password).await?),
                     (None, Some(CredentialValue::Basic(old))) => old.password.clone(),
                     (None, _) => None,
                 };
@@ -190,7 +191,7 @@ impl Security {
                         check_password_length(&password)?;
                         let scram_without_keys = scram.clone();
                         let derive_keys = move || scram_without_keys.with_password(&password);
-                        *scram = self.pool.run(source, derive_keys).await?;
+                        *scram = self.pool.run(address, derive_keys).await?;
                     }
                     // The caller has supplied the derived keys instead of a password.
                     (None, _) if !scram.stored_key.is_empty() => {}
@@ -206,9 +207,9 @@ impl Security {
         Ok(())
     }
 
-    async fn hash(&self, source: Option<IpAddr>, password: &str) -> Result<String, ManageError> {
+    async fn hash(&self, address: Option<IpAddr>, password: &str) -> Result<String, ManageError> {
         check_password_length(password)?;
-        Ok(self.pool.hash(source, password.as_bytes()).await?)
+        Ok(self.pool.hash(address, password.as_bytes()).await?)
     }
 
     async fn put_credential(&self, new: Credential) -> Result<Arc<Credential>, ManageError> {
@@ -234,7 +235,7 @@ impl Security {
     /// must match it.
     pub async fn change_credential_password(
         &self,
-        source: Option<IpAddr>,
+        address: Option<IpAddr>,
         id: &str,
         current: Option<&str>,
         new: &str,
@@ -249,11 +250,11 @@ impl Security {
         };
         if let Some(hash) = &basic.password {
             let given = current.unwrap_or_default().as_bytes();
-            if !self.pool.verify(source, hash, given).await? {
+            if !self.pool.verify(address, hash, given).await? {
                 return Err(ManageError::Invalid("the current password is wrong".into()));
             }
         }
-        basic.password = Some(self.hash(source, new).await?);
+        basic.password = Some(self.hash(address, new).await?);
         self.put_credential(changed).await
     }
 }
@@ -382,19 +383,19 @@ impl Security {
     /// Creates an account, or changes its password and role.
     pub async fn put_account(
         &self,
-        source: Option<IpAddr>,
+        address: Option<IpAddr>,
         username: &str,
         password: &str,
         role: Role,
     ) -> Result<Account, ManageError> {
         let _guard = self.writes.lock().await;
-        self.store_account(source, username, password, role).await
+        self.store_account(address, username, password, role).await
     }
 
     /// The caller must hold the `writes` lock.
     async fn store_account(
         &self,
-        source: Option<IpAddr>,
+        address: Option<IpAddr>,
         username: &str,
         password: &str,
         role: Role,
@@ -412,7 +413,7 @@ impl Security {
         if role != Role::Administrator {
             self.check_not_last_administrator(username)?;
         }
-        let hash = self.hash(source, password).await?;
+        let hash = self.hash(address, password).await?;
         let created_ms = old.map_or_else(clock::wall_ms, |old| old.created_ms);
         let account = Account::new(username, hash, role, created_ms);
         self.store(vec![account.row()]).await?;
@@ -439,7 +440,8 @@ impl Security {
     }
 
     /// Creates the signing key and the initial administrator, if they are missing. Then loads the
-    /// credentials file. Calls `show` if it generates the password of the administrator.
+    /// credentials file. If the administrator's password is generated rather than configured,
+    /// passes it to `show`.
     pub async fn prepare(&self, show: fn(&FirstAdministrator)) -> Result<(), super::SecurityError> {
         let security_error = |error: ManageError| super::SecurityError(error.to_string());
         if self.accounts.generated_key().is_none() {

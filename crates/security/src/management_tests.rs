@@ -1,4 +1,4 @@
-//! Tests changes to the credentials and the blocked clients of a running [`Security`].
+//! Tests changes to the credentials, blocked clients and accounts of a running [`Security`].
 
 use std::sync::Arc;
 

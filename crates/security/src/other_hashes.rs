@@ -1,5 +1,5 @@
-//! Password hashes of other brokers, so that users keep their passwords after an import. A new
-//! password gets an Argon2 hash.
+//! Password hashes of other brokers, so that users keep their passwords after an import. Sluice
+//! itself hashes passwords with Argon2.
 //!
 //! ```text
 //! $6$SALT$HASH                              Mosquitto: SHA-512 of the password and the salt

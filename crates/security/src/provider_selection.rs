@@ -52,7 +52,7 @@ pub struct ProviderState {
 }
 
 pub(super) struct ProviderSelection {
-    /// All providers that can be enabled, in the configured order.
+    /// The providers that can be enabled, except SCRAM, in the configured order.
     configured: Vec<ConfiguredProvider>,
     /// The providers that this node's configuration enables.
     from_settings: Arc<EnabledProviders>,
@@ -61,7 +61,7 @@ pub(super) struct ProviderSelection {
 }
 
 impl ProviderSelection {
-    /// `changed` is notified whenever the selection changes.
+    /// `changed` is notified whenever the selection changes, so that connections are rechecked.
     pub(super) fn new(config: &Config, changed: watch::Sender<()>) -> Self {
         let configured = config.providers.clone();
         let ordered = configured.iter().filter(|provider| provider.enabled).cloned().collect();
@@ -150,7 +150,7 @@ impl Security {
         self.store_selection(names).await
     }
 
-    /// Enables or disables a provider. A newly enabled provider is tried last.
+    /// Enables or disables a provider. A newly enabled provider is added to the end of the order.
     pub async fn enable_provider(&self, name: &str, enable: bool) -> Result<(), ManageError> {
         let _guard = self.writes.lock().await;
         self.check_is_configured(name)?;

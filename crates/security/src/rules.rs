@@ -1,10 +1,11 @@
 //! Decides which topics a client may publish and subscribe to. A credential's rules are compiled
 //! separately for each client.
 //!
-//! The ordered rules are checked first, and the first match wins. Then the regular expressions are
-//! checked, and any match allows the topic. All other topics are denied, even if the lists are
-//! empty (ACL-7). An operation (publish or subscribe) is unrestricted only if the credential has no
-//! list of regular expressions for it, and no list of ordered rules at all.
+//! A credential can have two kinds of rules: *ordered rules*, which allow or deny an MQTT filter,
+//! and regular expressions. The ordered rules are checked first, and the first match wins. Then the
+//! regular expressions are checked, and any match allows the topic. All other topics are denied,
+//! even if the lists are empty (ACL-7). An operation (publish or subscribe) is unrestricted only if
+//! the credential has no list of regular expressions for it, and no list of ordered rules at all.
 //!
 //! The topics of client events (connects and disconnects) under `$SYS` contain the IDs of other
 //! clients. Only rules whose text contains `$SYS` apply to them, so that a rule like `.*` does not
@@ -201,7 +202,8 @@ fn filter_error(text: &str) -> Option<String> {
 
 impl Permissions {
     /// Compiles the rules for one client. Fails if they need a value that the client does not have,
-    /// or a value that contains `/`, `+`, `#` or NUL. Such a client must be rejected.
+    /// or a value that contains `/`, `+`, `#` or NUL, or if the regular expressions become too
+    /// large. Such a client must be rejected.
     pub fn compile(rules: &AuthRules, values: &PlaceholderValues<'_>) -> Result<Self, String> {
         let compile = |expressions: &Option<Vec<String>>, operation: Operation| {
             DirectionRules::compile(
@@ -232,7 +234,8 @@ impl Permissions {
 
     /// Whether the client may subscribe to a filter (without `$share`). The first ordered rule that
     /// covers all topics of the filter decides. Without such a rule, a regular expression must
-    /// match the filter. [`Self::may_receive`] still checks the topic of each message.
+    /// match the filter's text, or be written like a filter that covers it (see [`as_filter`]).
+    /// [`Self::may_receive`] still checks the topic of each message.
     pub fn may_subscribe(&self, filter: &str) -> bool {
         if is_client_event(filter) {
             return self.client_events.as_ref().is_some_and(|rules| rules.allows_filter(filter));

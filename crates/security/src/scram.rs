@@ -15,7 +15,7 @@ use super::credential::{Credential, CredentialValue, Scram, ScramHash, random};
 /// The minimum iteration count in RFC 7677.
 const ITERATIONS: u32 = 4096;
 const SALT_BYTES: usize = 16;
-/// The random bytes that the server adds to the client's nonce.
+/// The number of random bytes that the server adds to the client's nonce.
 const SERVER_NONCE_BYTES: usize = 18;
 /// The longest message that a client may send.
 const MAX_MESSAGE_BYTES: usize = 4096;
@@ -51,7 +51,7 @@ pub struct ScramExchange {
     /// `None`: the user is unknown. The exchange still continues to the end, so that the client
     /// cannot find out which user names exist.
     credential: Option<Arc<Credential>>,
-    /// The GS2 header of the client's first message.
+    /// The GS2 header, with which the client's first message begins: `n,,` or `y,,`.
     header: String,
     /// The rest of that message (`client-first-message-bare` in RFC 5802).
     client_first_bare: String,

@@ -197,7 +197,8 @@ mod tests {
         }
     }
 
-    /// The test uses the same key for all RSA algorithms.
+    /// `keys` returns the same key for all RSA algorithms, so the key of another RSA algorithm is
+    /// not a wrong key.
     fn both_use_rsa(algorithm: Algorithm, other: Algorithm) -> bool {
         let rsa = AlgorithmFamily::Rsa;
         rsa.algorithms().contains(&algorithm) && rsa.algorithms().contains(&other)

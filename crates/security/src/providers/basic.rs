@@ -42,7 +42,7 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
         username.map(CredentialKey::Username),
         Some(CredentialKey::ClientId(client_id)),
     ];
-    let source = attempt.peer.address;
+    let address = attempt.peer.address;
     let mut has_credential = false;
     for key in keys.into_iter().flatten() {
         let Some(credential) = security.credentials.find(&key) else { continue };
@@ -51,7 +51,7 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
         let is_correct = match (&basic.password, attempt.password) {
             (None, _) => true,
             (Some(_), None) => false,
-            (Some(hash), Some(password)) => security.pool.verify(source, hash, password).await?,
+            (Some(hash), Some(password)) => security.pool.verify(address, hash, password).await?,
         };
         if is_correct {
             let username = basic.username.as_ref();
@@ -70,7 +70,7 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
     }
     // The response time must not show whether a user name exists.
     if let Some(password) = attempt.password.filter(|_| attempt.username.is_some()) {
-        security.pool.verify_unknown_user(source, password).await?;
+        security.pool.verify_unknown_user(address, password).await?;
     }
     Ok(AuthOutcome::Skipped("no credential for this client ID or user name".into()))
 }

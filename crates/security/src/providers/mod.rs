@@ -158,9 +158,9 @@ fn checked<T>(
     if enabled { settings.checked(key, result) } else { result.ok() }
 }
 
-/// Checks that the settings for a client certificate and its private key (`keys`) are both set or
-/// both empty. Otherwise, returns `None`. Like [`checked`], reports the error only for an enabled
-/// provider.
+/// Returns `None` if only one of the settings in `keys` is set. They name the certificate and the
+/// private key with which the provider authenticates itself to an external service. Like
+/// [`checked`], reports the error only for an enabled provider.
 fn check_client_certificate(
     settings: &mut Reader<'_>,
     enabled: bool,
@@ -174,8 +174,9 @@ fn check_client_certificate(
     is_valid.then_some(())
 }
 
-/// The names of providers in the order in which they are tried. With the default order, providers
-/// that it does not name are tried last.
+/// Returns the `order_name` of providers, in the order in which they are tried. If
+/// `security.mqtt.auth-order` has its default value, providers that it does not name are added at
+/// the end.
 fn read_order(providers: &[&Provider], settings: &mut Reader<'_>) -> Vec<&'static str> {
     let mut names: Vec<&str> = providers.iter().map(|provider| provider.order_name).collect();
     let mut order = settings.ordered_names(AUTH_ORDER_KEY, &names);

@@ -32,7 +32,7 @@ pub struct EventList<E> {
     pending: Mutex<VecDeque<E>>,
     /// Notified when enough events for one append are pending.
     batch_ready: Notify,
-    /// The stored events with their positions, the oldest first.
+    /// The stored events of all nodes with their positions in the event log, the oldest first.
     stored: RwLock<VecDeque<(u64, E)>>,
 }
 

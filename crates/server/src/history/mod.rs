@@ -16,7 +16,8 @@ use tokio_util::sync::CancellationToken;
 pub use client_event::{ClientEvent, ClientEventKind};
 pub use event_list::{Event, EventList};
 
-/// How many events are kept, and for how long.
+/// How many events are kept, and for how long. Applies to the client history and to the audit log
+/// separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
     pub max_events: usize,

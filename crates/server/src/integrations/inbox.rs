@@ -51,15 +51,16 @@ impl Inbox for SessionInbox {
         let mut message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
         let client_id = &self.publisher.client_id;
         if let Some(reason) = self.sessions.permanent_refusal(client_id, &message) {
-            // Acknowledge the message, or the other broker would repeat it forever.
+            // Acknowledge the message, or the remote broker would repeat it forever.
             record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
             return Box::pin(std::future::ready(Ok(())));
         }
         let mut appended = self.sessions.append(Arc::clone(&self.publisher), &message);
         if matches!(appended, Err(PublishError::RetainedLimit)) {
-            // Publish the message without retaining it, as for a Will, and count the retained copy
-            // as dropped. If the message were refused, the remote broker would repeat it forever,
-            // together with the messages behind it.
+            // A limit on retained messages is reached. Publish the message without retaining it, as
+            // Sluice does with a Will, and count the retained copy as dropped. If the message were
+            // refused, the remote broker would repeat it forever, together with the messages behind
+            // it.
             message.retain = false;
             appended = self.sessions.append(Arc::clone(&self.publisher), &message);
             let reason = DropReason::QuotaExceeded;

@@ -2,8 +2,9 @@
 //!
 //! An integration is a subscriber with a durable queue, like a persistent APPLICATION client
 //! (docs/decisions/025). Its [`worker`] reads the queue, and advances its position only when the
-//! target has confirmed the messages. Publishers therefore never wait for a target. After a
-//! crash, messages may be sent again. The queue drops them only if it exceeds its retention limits.
+//! target has confirmed the messages. Publishers therefore never wait for a target. After a crash,
+//! messages may be sent again. The queue drops unsent messages only if it exceeds its retention
+//! limits. A message that the target rejects is set aside as a *dead letter*.
 //!
 //! In a cluster, the node that owns the session of the integration runs it.
 
@@ -51,8 +52,9 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 const PANIC_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for requests in progress when an integration stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connection test may take. It is longer than the default timeouts of the targets, so
-/// that the administrator sees the target's own error, which names the field and the reason.
+/// How long a connection test or the sending of an example message may take. It is longer than the
+/// default timeouts of the targets, so that the administrator sees the target's own error, which
+/// names the field and the reason.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_NAME_CHARS: usize = 255;
 /// Limited because each integration has its own metrics and reads its own queue.
@@ -102,7 +104,8 @@ pub struct Integrations {
     change_lock: tokio::sync::Mutex<()>,
 }
 
-/// The target of an integration that is running or resending its dead letters.
+/// A target that is shared by the running integration and by requests that send an example or dead
+/// letters. It closes when none of them uses it.
 struct OpenTarget {
     r#type: String,
     configuration: Value,
@@ -324,9 +327,9 @@ impl Integrations {
         latest.is_some_and(|latest| latest.revision == stored.revision)
     }
 
-    /// Returns the target if it is already open, and opens it otherwise. Two instances of a target
-    /// would conflict: for example, only one can write to a folder, or connect with the client ID
-    /// of an MQTT bridge.
+    /// Returns the target if it is already open with the same settings, and opens it otherwise. Two
+    /// instances of a target would conflict: for example, only one can write to a folder, or
+    /// connect with the client ID of an MQTT bridge.
     fn open_target(&self, integration: &Integration) -> Result<Arc<dyn Target>, IntegrationError> {
         let Integration { id, r#type, configuration, .. } = integration;
         let mut targets = self.targets.lock();
@@ -360,8 +363,8 @@ impl Integrations {
         let key = &queue.key;
         let incarnation = queue.incarnation;
         let first_seq = queues.find_by_time(key, incarnation, since_ms).await?;
-        // Never move the position forward, which would skip unsent messages. Sequence numbers start
-        // at 1.
+        // Never move the position forward, which would skip unsent messages. `sent_below` is the
+        // current position, and can be 0 although sequence numbers start at 1.
         queues.set_position(key, incarnation, first_seq.min(queue.state.sent_below.max(1)));
         // Clear `rewind_to_ms` only after the position is durable, so that a crash cannot lose the
         // rewind.
@@ -599,7 +602,8 @@ impl Integrations {
         self.change(id, |integration| integration.enabled = enabled).await
     }
 
-    /// Restarts the integration, for example after its target was repaired.
+    /// Restarts the integration, for example after its target was repaired. Saving it unchanged is
+    /// enough, because each save creates a new revision.
     pub async fn restart(&self, id: &str) -> Result<Integration, IntegrationError> {
         self.change(id, |_| {}).await
     }
@@ -724,7 +728,7 @@ fn no_response() -> IntegrationError {
     invalid("clientConfiguration", "the target did not respond")
 }
 
-/// A message that the integration would receive.
+/// An example message whose topic matches the integration's first filter.
 fn example(settings: &IntegrationSettings) -> Message {
     let filter = settings.filters.first().map_or("example", |filter| filter.as_str());
     Message {

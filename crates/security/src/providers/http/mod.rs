@@ -121,11 +121,12 @@ struct HttpAuthenticator {
     /// The random key for the hashes in `cache`.
     pepper: [u8; 32],
     circuit_breaker: Mutex<CircuitBreaker>,
-    /// One permit, for the request that tests whether a failed service has recovered.
+    /// One permit, for the *probe*: the request that tests whether a failed service has recovered.
     probe: Semaphore,
 }
 
-/// The number of clients that wait for a permit or a response, in total and by address.
+/// The number of clients that wait to send a request or for its response, in total and by address.
+/// All addresses of an IPv6 /64 network count as one.
 #[derive(Default)]
 struct WaitingClients {
     total: usize,
@@ -154,7 +155,8 @@ impl Drop for WaitingClient<'_> {
 /// Stops requests to a service that has failed repeatedly, so that clients do not wait for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CircuitBreaker {
-    /// Requests are sent. The value is the number of consecutive failures.
+    /// Requests are sent. The value is the number of consecutive requests that could not connect or
+    /// timed out.
     Closed(u32),
     /// No requests are sent before this time. Afterwards, one request at a time probes the service.
     Open(Instant),
@@ -385,7 +387,7 @@ impl ResponseBody {
             Some(_) | None => ClientType::Device,
         };
         let lifetime_ms = self.expires_in_seconds.map(|seconds| seconds.saturating_mul(1000));
-        // At least 1, because a grant takes 0 to mean that it never expires.
+        // At least 1, because a `Grant` stores 0 for "never expires".
         let expires_at_ms = lifetime_ms.map(|ms| clock::wall_ms().saturating_add(ms).max(1));
         Decision::Success { client_type, rules: self.auth_rules, expires_at_ms }
     }
@@ -498,7 +500,8 @@ mod tests {
         }
     }
 
-    /// Otherwise, anybody could lock out all clients with three CONNECT packets per second.
+    /// Otherwise, anybody could keep the circuit breaker open, and lock out all clients, by sending
+    /// very long user names.
     #[tokio::test]
     async fn a_url_that_is_too_long_is_not_a_failure_of_the_service() {
         let url = "http://localhost/?user=${username}".into();
@@ -555,7 +558,8 @@ mod tests {
         assert!(matches!(*provider.circuit_breaker.lock(), CircuitBreaker::Open(_)));
     }
 
-    /// Whether a request waits for the service. The circuit breaker refuses a request at once.
+    /// Whether a request was sent. Such a request waits for the service, whereas one that the
+    /// circuit breaker refuses completes at once.
     async fn is_sent(request: impl Future) -> bool {
         timeout(Duration::ZERO, request).await.is_err()
     }

@@ -111,7 +111,8 @@ impl RequestTemplate {
 }
 
 /// Whether this value could make a path point to another resource, even when it is percent-encoded.
-/// Slashes and backslashes count as separators, because some servers decode them first.
+/// An empty value selects the parent path, and `.` and `..` are relative segments. Slashes and
+/// backslashes count as separators, because some servers decode them before they resolve the path.
 fn changes_path(value: &str) -> bool {
     let segments = || value.split(['/', '\\']);
     segments().all(str::is_empty) || segments().any(|segment| matches!(segment, "." | ".."))

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::{EDDSA, RSA};
 
 /// After a load, tokens cannot cause another one for this long. A failed load is retried after the
-/// same pause.
+/// same pause, or after the refresh interval if that is shorter.
 const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(limits::JWKS_REFRESH_MIN_MS);
 
 static FAILURE_LOG: Throttle = Throttle::per_minute();
@@ -109,8 +109,9 @@ impl KeySet {
         self.reload().await
     }
 
-    /// Returns newer keys for a token that was rejected with the keys in `tried`. A token without a
-    /// key ID matches every key for its algorithm, so `keys_for` cannot tell that its key is new.
+    /// Reloads the set for a token without a key ID that was rejected with the keys in `tried`.
+    /// Such a token matches every key for its algorithm, so `keys_for` cannot tell that its key is
+    /// new. Returns `None` for other tokens, or if the keys have not been replaced.
     pub(super) async fn newer_keys_for(
         &self,
         token: &str,

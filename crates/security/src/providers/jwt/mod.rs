@@ -41,7 +41,8 @@ const MAX_KEY_SET_BYTES: usize = 256 * KB;
 /// The minimum length of a shared secret: the output size of SHA-256, the shortest supported hash.
 const MIN_SECRET_BYTES: usize = 32;
 
-/// How many keys are tried for one token. Each attempt verifies a signature.
+/// The maximum number of keys tried in one verification of a token. Each attempt verifies a
+/// signature.
 const MAX_KEYS_TRIED: usize = 4;
 
 const HMAC: &[Algorithm] = &[Algorithm::HS256, Algorithm::HS384, Algorithm::HS512];
@@ -256,7 +257,7 @@ impl TokenVerifier {
         // At least 1, because a `Grant` stores 0 for "never expires".
         let expires_at_ms = expires_at_s.map(|seconds| (seconds * 1000.0).max(1.0) as u64);
         if expires_at_ms.is_some_and(|end_ms| end_ms <= clock::wall_ms()) {
-            // The library only compares whole seconds.
+            // `jsonwebtoken` has checked `exp` too, but only compares whole seconds.
             return Err("JWT: expired".into());
         }
         let rules = self.rules(&claims)?;
@@ -272,7 +273,8 @@ impl TokenVerifier {
         };
         let verified_username = username.filter(|_| self.config.username_claim.is_some());
         let is_client_id_verified = self.config.client_id_claim.is_some();
-        // The owner of the session must be a name that the token proves.
+        // The owner decides which clients may take over the session, so it must be a name that the
+        // token proves.
         let owner = subject
             .map(|name| format!("sub:{name}"))
             .or_else(|| verified_username.map(owner_of_user))
@@ -288,8 +290,9 @@ impl TokenVerifier {
         })
     }
 
-    /// Returns the claims if one of the keys verifies the signature. The configured keys are tried
-    /// first, then the matching keys of the set.
+    /// Returns the claims if one of the keys verifies the signature, and the standard claims such
+    /// as `exp` and `iss` are valid. The configured keys are tried first, then the matching keys of
+    /// the set.
     fn verified_claims(
         &self,
         set: &[JwksKey],
@@ -339,7 +342,7 @@ impl TokenVerifier {
     }
 
     /// Reads the topic rules. If a claim is missing, all topics are allowed for its operation. If a
-    /// claim is not a list of strings, the token is rejected.
+    /// claim is not a list of strings, or has too many entries, the token is rejected.
     fn rules(&self, claims: &Map<String, Value>) -> Result<AuthRules, String> {
         let list = |claim: &Option<Arc<str>>| {
             let Some(value) = claim.as_deref().and_then(|name| claims.get(name)) else {
