@@ -15,6 +15,7 @@ use tokio::time::Instant;
 struct UnconfirmedAppend {
     callback: Arc<dyn AppendCallback>,
     append_id: u64,
+    /// The size of the payload, or 0 for table rows.
     bytes: u64,
     started: Instant,
     outcome: Option<AppendOutcome>,
@@ -77,8 +78,8 @@ impl PendingAppends {
         }
     }
 
-    /// Sets the outcome of an append that the reader has read back. If the append has already
-    /// completed, only subtracts its size from the unread bytes.
+    /// Sets the outcome of an append that the reader has read back, replacing any earlier outcome.
+    /// If the callback has already run, only subtracts `bytes` from the unread bytes.
     pub(super) fn set_read_outcome(&self, number: u64, bytes: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
         match inner.get_mut(number) {

@@ -76,8 +76,8 @@ pub(super) fn parse<'a>(
     Ok(Some(StoredRecord { offset, header, key, payload: message.payload() }))
 }
 
-/// Visits all records from `from` up to the current end of the topic, and possibly some newer ones.
-/// Blocks. Fails if Kafka does not answer for `timeout`.
+/// Visits Sluice's records from `from` up to the current end of the topic, and possibly some newer
+/// ones. Blocks. Fails if Kafka does not answer for `timeout`.
 pub(super) fn scan_topic(
     config: &ClientConfig,
     health: &Arc<KafkaHealth>,

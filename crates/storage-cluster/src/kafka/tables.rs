@@ -1,8 +1,8 @@
 //! `TableStore` on Kafka.
 //!
 //! A put is one record of the log. The Kafka reader thread applies its rows. The checkpointer
-//! thread copies them to the *table topic*, the compacted topic of their table, from which `load`
-//! reads.
+//! thread copies durable rows to the *table topic*, the compacted topic of their table, from which
+//! `load` reads.
 //!
 //! A table may have a [`Resolver`], which resolves conflicts between the rows of different nodes,
 //! and a [`TableObserver`], which receives each accepted row.
@@ -316,7 +316,8 @@ impl KafkaTableStore {
         (topic, partitions)
     }
 
-    /// The newest row of each key, including deletions.
+    /// Returns the newest row of each key, including deletions, from the table topic and the
+    /// unwritten rows. Also activates the table's resolver.
     fn newest_rows(&self, table: Table) -> Result<NewestRows, StorageError> {
         let _not_writing = self.write_lock.lock();
         let mut newest = NewestRows::new();
@@ -337,7 +338,8 @@ impl KafkaTableStore {
         let mut observers = self.observers.lock();
         let mut unwritten = self.unwritten.lock();
         observers.activate_resolver(table, &newest, &mut unwritten);
-        // Add the unwritten rows. The tables for routing are loaded as they were at the commit.
+        // Add the unwritten rows. Subscriptions and retained messages are loaded as they were at
+        // the last commit, because routing resumes there.
         let end = if affects_routing(table) { committed } else { u64::MAX };
         unwritten.queue_for(table).retain(|(position, row)| {
             if row.table != table || *position >= end {

@@ -26,8 +26,8 @@ use super::position;
 /// for the rest. With exactly 100 ms, it would sleep for 99 ms and spin for almost one.
 const POLL_TIMEOUT: Duration = Duration::from_micros(100_100);
 /// If more than this many bytes have been read from the log but not yet routed, the accumulator
-/// waits longer before it sends a request. This is a few tens of milliseconds of traffic at full
-/// load.
+/// waits longer before it sends a request. At its highest throughput, a node routes this much in a
+/// few tens of milliseconds.
 const READ_BACKLOG_BYTES: u64 = 2 << 20;
 /// The value for librdkafka's own `linger.ms`: just long enough to hand all records of one request
 /// to librdkafka.

@@ -21,7 +21,8 @@ const APPENDS_PER_PIPELINE: usize = 512;
 /// A pipeline is full once its messages reach this size. It contains a copy of a message for each
 /// queue, and must complete within one read timeout.
 const PIPELINE_BYTES: usize = 4 << 20;
-/// How many times an append is sent before it fails. Redis Cluster uses `max_redirects` instead.
+/// How many times an append is sent if the server lacks the script or redirects the call. With
+/// Redis Cluster, `max_redirects` sets the limit instead.
 const ATTEMPTS: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 

@@ -32,7 +32,7 @@ impl RedisExport {
         queues: &[&(QueueKey, u64)],
         visit: &mut VisitQueued<'_>,
     ) -> Result<(), StorageError> {
-        // Most queues have only one page, so the first pages are read at the same time.
+        // Most queues have only one page, so read the first pages of all queues concurrently.
         let read_first = |queue: &&(QueueKey, u64)| {
             let (this, (queue, incarnation)) = (self.clone(), (*queue).clone());
             let read = async move { this.page(&queue, incarnation, 0).await };

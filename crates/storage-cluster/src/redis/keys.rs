@@ -35,6 +35,8 @@ pub(super) struct RedisKeys {
 /// One of the keys of a queue; `lua/core.lua` describes their values.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum KeyKind {
+    /// The state of the queue. For a queue whose messages are in Kafka, this is the delivery state
+    /// (`lua/delivery_state.lua`).
     Meta,
     List,
     /// Unacknowledged entries that were moved out of the list, for example because out-of-order

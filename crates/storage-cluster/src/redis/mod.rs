@@ -1,4 +1,5 @@
-//! DEVICE queues, the delivery state of APPLICATION clients, and token buckets, stored in Redis.
+//! Stores DEVICE queues, the delivery state of APPLICATION clients, token buckets, and data for
+//! operators (events, node reports and statistics of dropped messages) in Redis.
 //!
 //! Every change to a queue is one script call, and calls for the same master are pipelined.
 //! Redis may run standalone, with Sentinel, or as a Cluster. After a failover, the new master may
@@ -165,9 +166,10 @@ impl Redis {
         Ok(())
     }
 
-    /// Makes the send positions final again for queues that have sent nothing since they were
-    /// opened, so that their next connections do not set DUP needlessly. A connection stores its
-    /// final send position when it ends, and opening the queue makes that position provisional.
+    /// Makes the send positions ([`SendPositionKind`]) final again for queues that have sent
+    /// nothing since they were opened, so that their next connections do not set DUP needlessly. A
+    /// connection stores its final send position when it ends, and opening the queue makes that
+    /// position provisional.
     fn restore_send_positions(&self) {
         for (epoch, position) in self.shards.open_queues.previous_positions() {
             let keys = Arc::new(RedisKeys::new(&self.shards.settings.prefix, &position.queue));

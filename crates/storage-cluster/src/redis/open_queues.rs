@@ -1,4 +1,4 @@
-//! Cached state of the queues that this node's sessions have open.
+//! Cached state of the queues that this node has opened or read.
 
 use std::collections::HashMap;
 
@@ -19,6 +19,7 @@ pub(super) struct OpenQueue {
     pub(super) depth: u64,
     /// The sequence number of the next entry.
     pub(super) next_seq: u64,
+    /// The epoch with which this node opened the queue, or 0 if it has only read it.
     pub(super) epoch: u64,
     /// The final send position of the previous connection, until the current one sends something.
     pub(super) previous_position: Option<PreviousSendPosition>,

@@ -29,7 +29,8 @@ use super::sentinel;
 use super::shards::{ConnectionPurpose, Shard, Shards};
 
 const CALLS_PER_PIPELINE: usize = 256;
-/// The limit on reads in the first pipeline of a burst, when the size of their replies is unknown.
+/// The limit on reads in the first pipeline after an idle period, when the size of the replies is
+/// unknown.
 const INITIAL_READS: usize = 8;
 /// The target size of the pages that one pipeline reads. The timeout applies to a whole pipeline,
 /// and Redis serves no other client while it builds the replies.
@@ -65,7 +66,8 @@ pub(super) enum ReplyWaiter {
     Callback(Arc<dyn AppendCallback>, u64),
 }
 
-/// How to interpret the send position (`sent_below`) in an acknowledgement.
+/// How to interpret the *send position* in an acknowledgement: `sent_below`, the sequence number
+/// below which the connection has sent the entries to its client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SendPositionKind {
     /// The connection is still open and may already have sent more.
@@ -84,6 +86,7 @@ pub(super) enum QueueOperation {
         max_messages: usize,
         max_bytes: usize,
     },
+    /// Removes the entries `seqs`, if any, and updates the send position as `kind` describes.
     Ack {
         seqs: Vec<u64>,
         sent_below: u64,
@@ -98,7 +101,7 @@ pub(super) enum QueueOperation {
         range: PacketIdRange,
     },
     Remove,
-    /// Recreates a lost queue, starting at this sequence number.
+    /// Recreates a lost queue, or continues one that has lost its newest entries, at `next_seq`.
     Restore {
         next_seq: u64,
     },
@@ -106,8 +109,8 @@ pub(super) enum QueueOperation {
     Summary,
     /// Does nothing. Completes once Redis has executed all earlier calls for the same queue.
     Barrier,
-    /// Like `Barrier`, but for all queues of one master. It stays there even if earlier calls move
-    /// to another master.
+    /// Like `Barrier`, but for all queues of one master. It stays in that master's pipeline even if
+    /// earlier calls move to another master.
     BarrierAll,
 }
 
@@ -121,7 +124,7 @@ pub(super) struct CallPipeline {
 #[derive(Default)]
 struct WaitingCalls {
     calls: VecDeque<Call>,
-    /// Calls have consecutive ids. This is the ID of the call at the front of `calls`.
+    /// Calls have consecutive IDs. This is the ID of the call at the front of `calls`.
     first_id: u64,
     /// For each queue whose last call is an acknowledgement, the ID of that call. The next
     /// acknowledgement is merged into it.
@@ -403,6 +406,7 @@ pub(super) enum Reply {
         /// This server is no longer a usable master.
         must_reconnect: bool,
     },
+    /// A script has failed, so the call must not be retried.
     Failed(StorageError),
 }
 

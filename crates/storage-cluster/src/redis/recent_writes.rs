@@ -122,7 +122,8 @@ impl RecentWrites {
         taken
     }
 
-    /// Adds writes that were replayed. Redis may lose them again, so they count as new.
+    /// Adds writes that were taken for a replay. Even if the replay succeeded, Redis may lose them
+    /// again, so they count as new.
     fn put_back(&self, writes: Vec<(Instant, Arc<RecentWrite>)>) {
         let now = Instant::now();
         let mut inner = self.inner.lock();
@@ -205,8 +206,9 @@ mod tests {
         assert_eq!(first_seq(&[appended(5, 0), appended(5, 4), appended(5, 0)]), Some(1));
     }
 
-    /// This node repeats entry 1 of a backlog at once, but entry 2 only after another node has
-    /// stored entry 3. If the replay started at 2, the removal of entry 1 would miss its message.
+    /// All nodes append the same entries to a backlog, and another node is ahead. This node appends
+    /// entry 1 when the backlog ends with 1, and entry 2 when it ends with 3. If the replay started
+    /// at 2, entry 1 would get a new sequence number, and its replayed removal would miss it.
     #[tokio::test]
     async fn a_node_that_falls_behind_replays_entries_with_their_old_sequence_numbers() {
         let writes = [2, 4].map(|next_seq| {
