@@ -62,7 +62,7 @@ const TBMQ_PREFIXES: &[&str] = &[
 pub(super) const TYPO_DISTANCE: usize = 2;
 /// [`TYPO_DISTANCE`] applies only to known variables whose names are at least this long. A variable
 /// that resembles a shorter name, as `REDIS_HOSTS` resembles `REDIS_HOST`, may belong to another
-/// program. Shorter names are checked only with [`has_swapped_or_missing_letter`].
+/// program. Only [`has_swapped_or_missing_letter`] recognizes a typo in a shorter name.
 const TYPO_MIN_LEN: usize = 16;
 
 /// The environment of this process, without the service addresses that Kubernetes adds. Bytes that
@@ -79,8 +79,8 @@ fn is_service_address(name: &str, value: &str) -> bool {
     name.ends_with("_PORT") && value.contains("://")
 }
 
-/// Other variables that Kubernetes and Docker set for a service: `X_SERVICE_HOST`,
-/// `X_PORT_1883_TCP_ADDR`, `X_ENV_PATH`, `X_NAME=/…`.
+/// Whether this is one of the other variables that Kubernetes and Docker set for a service `X`,
+/// such as `X_SERVICE_HOST`, `X_PORT_1883_TCP_ADDR`, `X_ENV_PATH` or `X_NAME=/…`.
 fn is_service_link(name: &str, value: &str) -> bool {
     let mut after_port = name.split("_PORT_").skip(1);
     name.ends_with("_SERVICE_HOST")
@@ -90,9 +90,9 @@ fn is_service_link(name: &str, value: &str) -> bool {
         || after_port.any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
 }
 
-/// Whether `name` is `known` with two adjacent letters swapped, or with an inner letter missing.
-/// The names of other programs differ in other ways: in the first word (`SSH_ENABLED`), in the
-/// ending (`REDIS_NODE`), or by an additional character (`REDIS_USER_NAME`).
+/// Whether `name` is `known` with two adjacent letters swapped, or with an inner letter missing,
+/// after the first word. The variables of other programs differ in other ways: in the first word
+/// (`SSH_ENABLED`), in the ending (`REDIS_NODE`), or by an extra character (`REDIS_USER_NAME`).
 fn has_swapped_or_missing_letter(name: &str, known: &str) -> bool {
     let Some((first_word, _)) = known.split_once('_') else { return false };
     let (name, known) = (name.as_bytes(), known.as_bytes());
@@ -182,7 +182,8 @@ mod tests {
         }
     }
 
-    /// If such a variable were ignored, the operator would rely on a protection that is missing.
+    /// If a misspelled security variable were ignored, the operator would rely on a protection that
+    /// is missing.
     #[test]
     fn every_security_variable_is_reported_if_its_ending_is_wrong() {
         let defaults = Schema::with([]).documents[0];

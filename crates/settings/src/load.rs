@@ -1,5 +1,6 @@
 //! Resolves the raw value of every setting. The configuration file takes precedence over the
-//! environment, and the environment over the default.
+//! environment, and the environment over the default. The environment takes effect through
+//! placeholders: every default in `config/sluice.yml` has the form `${NAME:value}`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +16,7 @@ use super::yaml::{self, Content, YamlEntry};
 
 const BUILT_IN: &str = include_str!("../../../config/sluice.yml");
 
-/// Replaces the detailed error, which can quote the text between `${` and `}`.
+/// Replaces the detailed error, which could reveal part of a secret: the text between `${` and `}`.
 const INVALID_PLACEHOLDER_IN_SECRET: &str =
     "a placeholder is invalid, or its variable is not set; for a literal `${`, write `$${`";
 

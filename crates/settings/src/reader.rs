@@ -190,7 +190,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Reports an error that shows the values and origins of `keys`, usually because they
-    /// contradict each other. Does nothing if one of them could not be parsed.
+    /// contradict each other. Does nothing if one of them could not be parsed, because the caller
+    /// has then checked its default instead.
     pub fn report_error(&mut self, keys: &[&str], text: &str) {
         if keys.iter().any(|key| self.invalid.contains(*key)) {
             return;

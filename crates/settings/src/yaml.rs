@@ -54,7 +54,7 @@ fn parse(yaml: &str) -> Result<Value, serde_yaml_ng::Error> {
 
 fn describe(error: &serde_yaml_ng::Error) -> String {
     let text = error.to_string();
-    // `Value` cannot hold more than 64 bits. Do not show the number: it may be a password.
+    // `Value` rejects integers of more than 64 bits. Do not show the number: it may be a password.
     match text.split_once(": invalid type: integer") {
         Some((key, _)) => format!("{key}: the number is too large; quote it if it is text"),
         None => text,

@@ -26,7 +26,7 @@ struct SessionUsage {
 #[derive(Debug)]
 pub(super) struct SessionPermit {
     usage: Arc<SessionUsage>,
-    /// Memory of the session.
+    /// The session's estimated memory, which is part of `usage.bytes`.
     bytes: AtomicU64,
 }
 

@@ -15,7 +15,7 @@ use super::config::Config;
 use super::rows::SessionRow;
 use super::session_counter::session_bytes;
 
-/// The limit that one more session would exceed.
+/// A limit on the number of sessions: of all clients, or of APPLICATION clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExceededLimit {
     Sessions,
@@ -82,7 +82,7 @@ pub(super) struct SessionIndex {
     entries: BTreeSet<ByClientId<Box<IndexEntry>>>,
     sessions: LimitedCount,
     applications: LimitedCount,
-    /// Memory of all entries.
+    /// The estimated memory of all sessions, including those that exceed a limit.
     bytes: u64,
 }
 
@@ -162,7 +162,8 @@ impl SessionIndex {
         (before.and_then(|before| before.decode()), exceeded_limit)
     }
 
-    /// Adds a stored session, even if a limit was lowered since.
+    /// Adds a stored session. It is counted even if it exceeds a limit, which may have been lowered
+    /// since the session was created.
     pub(super) fn load(&mut self, client_id: &ClientId, session: &SessionRow, row: (u64, Bytes)) {
         self.take(client_id);
         self.put(client_id, session, row, true);
@@ -247,6 +248,7 @@ mod tests {
         let too_many = Some(ExceededLimit::Sessions);
         assert_eq!(exceeded_limit, [None, None, too_many, too_many]);
         assert_eq!(claim(&mut index, "a", row(5, false)), None, "its session exists");
+        // An update to the row of a rejected claim does not make it count.
         let again = row(3, false);
         index.update(&id("c"), &again, (3, again.row(&id("c")).value.expect("not a tombstone")));
         assert!(index.remove(&id("b")).is_some() && !index.is_full(ExceededLimit::Sessions));

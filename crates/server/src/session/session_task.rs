@@ -79,8 +79,8 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
         drop(permits);
     }
 
-    /// Frees the buffers, and returns whether the connection can hibernate. If so, `waker` is woken
-    /// when another task needs the session task.
+    /// Shrinks the buffers, and returns whether the connection can hibernate. If so, `waker` is
+    /// woken when the session task must run again, for example to end the connection.
     pub(crate) fn prepare_hibernation(&mut self, waker: &Waker) -> bool {
         self.session.buffer.shrink();
         self.session.acks.shrink_to_fit();
@@ -93,7 +93,7 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
     }
 }
 
-/// How long a session task runs.
+/// Whether a session task runs until its connection ends, or only until it can hibernate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RunUntil {
     End,
@@ -146,7 +146,7 @@ enum DecodeStop {
     /// The batch is full, or too many messages await storage (`listener.read_ahead`): append the
     /// batch to the log.
     Flush,
-    /// Wait for the quota, then decode the same packet again.
+    /// Wait until the throughput quota has tokens, then decode the same packet again.
     WaitForQuota,
     Subscribe(Subscribe),
     Unsubscribe(Unsubscribe),
@@ -159,13 +159,13 @@ struct SessionTask {
     conn: Arc<Conn>,
     max_packet_bytes: u32,
     buffer: ReadBuffer,
-    /// Length of the packet at the beginning of the buffer, or 0 if it is not known yet.
+    /// Length of the packet whose header was read last, or 0 if the next header is incomplete.
     packet_len: usize,
     /// Created on first use, normally when the client sends PUBLISH or PUBREL.
     inbound: Option<Box<Inbound>>,
     /// The memory reserved for a packet that is larger than one read.
     packet_memory: Option<Box<PacketMemory>>,
-    /// Acknowledgements that the client sent in this read.
+    /// Acknowledgements from the client that are decoded, but not yet passed to the outbox.
     acks: Vec<ClientAck>,
     /// An exchange of AUTH packets in progress.
     reauthentication: Option<Box<ScramExchange>>,
@@ -274,8 +274,7 @@ impl SessionTask {
     }
 
     /// Appends the batch to the log, then does the work for which decoding has stopped. This may
-    /// wait until the quota has tokens, until a table row is stored, or until there is space for
-    /// further packets.
+    /// wait until the quota has tokens, until a table row is stored, or until reading may continue.
     async fn handle_decode_stop(&mut self, stop: DecodeStop) -> Result<(), EndReason> {
         self.buffer.shrink();
         if let Some(inbound) = &mut self.inbound {
@@ -301,7 +300,7 @@ impl SessionTask {
         }
     }
 
-    /// Decodes and handles complete packets until none is left, or until one has to wait.
+    /// Decodes and handles complete packets until there is a reason to stop.
     fn decode(&mut self) -> Result<DecodeStop, DecodeError> {
         let mut received = false;
         // Whether a packet shows that the connection is too busy to hibernate.

@@ -49,7 +49,7 @@ impl Sessions {
         let open = dedup.open_exchanges();
         let mut clients: Vec<_> = open.iter().map(|(key, ..)| key.clone()).collect();
         if clients.iter().any(Deduplicator::is_hash) {
-            // Only the hash of a long client ID is known, so check all sessions.
+            // The deduplicator keeps only the hash of a long client ID, so check all sessions.
             clients = all_clients(|id, max| registry.clients_after(id, max)).collect();
         }
         let mut restored = HashSet::new();
@@ -90,7 +90,7 @@ impl Sessions {
         task::spawn("history", run)
     }
 
-    /// Serves one connection until it ends. If it is cancelled, no acknowledged message is lost.
+    /// Serves one connection until it ends. Dropping the future loses no acknowledged message.
     pub async fn serve<R, W>(&self, read: R, write: W, incoming: Box<IncomingConnection>)
     where
         R: AsyncRead + Unpin + Send + 'static,
@@ -146,6 +146,7 @@ impl Sessions {
 
     /// Rejects new clients, disconnects all others with 0x8B (Server shutting down; v3.x
     /// connections are just closed), and waits until all connections have ended, up to `timeout`.
+    /// Then waits briefly for the dispatcher to commit the state of the shared groups.
     pub async fn stop(&self, timeout: Duration) {
         let connections = &self.context.connections;
         connections.close();

@@ -14,7 +14,7 @@ use sluice_telemetry::clock;
 
 use super::sessions::Sessions;
 
-/// Maximum length of a name in bytes.
+/// Maximum length of a share's name in bytes.
 const MAX_NAME_BYTES: usize = 255;
 /// The maximum value of `partitions`. The REST API accepts and stores this field, but it has no
 /// effect.
@@ -61,10 +61,11 @@ pub struct GroupView {
     /// The whole filter, including `$share/…`.
     pub filter: TopicFilter,
     pub policy: Policy,
-    /// The settings that an administrator has created for this group, if any.
+    /// The share that applies to this group, if any.
     pub entity: Option<Arc<SharedSubscription>>,
     pub members: Vec<MemberView>,
-    /// The number of messages in the backlog of the group, as far as this node knows.
+    /// The number of messages in the group's backlogs, as far as this node knows. DEVICE and
+    /// APPLICATION members have separate backlogs.
     pub waiting: u64,
 }
 

@@ -31,7 +31,7 @@ const TOO_MANY_FILTERS: DecodeError = DecodeError::protocol("too many topic filt
 const SHARES_DISABLED: DecodeError = DecodeError::protocol("shared subscriptions are disabled")
     .with_reason(ReasonCode::SharedSubscriptionsNotSupported);
 
-/// Filters of one packet that were already handled.
+/// The filters that one packet has added or deleted so far.
 type HandledFilters<'a> = HashSet<&'a TopicFilter, ahash::RandomState>;
 
 /// How many more subscriptions the client may add, and how much more memory they may use.
@@ -161,6 +161,7 @@ impl SubscribeHandler<'_> {
         allowance: &mut Allowance,
     ) -> Result<&'f TopicFilter, ReasonCode> {
         let filter = requested.filter.as_ref().map_err(|_| ReasonCode::TopicFilterInvalid)?;
+        // An anonymous client has no grant.
         let is_allowed = match &self.conn.grant {
             Some(grant) => grant.may_subscribe(filter.plain()),
             None => !is_client_event(filter.plain()),
@@ -245,11 +246,12 @@ impl SubscribeHandler<'_> {
     }
 
     /// Stores the rows. Returns `false` if they are not stored, if the outcome is in doubt, or if a
-    /// newer connection has claimed the session meanwhile.
+    /// connection to another node has claimed the session meanwhile.
     async fn put(&self, mut rows: Vec<Row>) -> bool {
         let directory = self.context.directory.as_ref();
         let epoch = self.conn.epoch;
         if directory.is_some() {
+            // With the epoch, the nodes can ignore a row that follows a newer claim in the log.
             let with_epoch = |row: Row| {
                 let is_subscription = row.table == Table::Subscriptions;
                 if is_subscription { SubscriptionRow::with_epoch(row, epoch) } else { row }
@@ -305,7 +307,8 @@ impl SubscribeHandler<'_> {
             && self.durability() == Durability::Durable
             && let Some(session) = locked.session()
         {
-            // One write stores the flag and the deletions, so a crash cannot separate them.
+            // The flag records that the client may still hold messages of the group. One write
+            // stores the flag and the deletions, so a crash cannot separate them.
             session.has_left_group = true;
             rows.insert(0, session.row(&self.context.node.0).row(self.client_id()));
             groups::track_former_member(self.context, self.client_id());

@@ -94,6 +94,7 @@ fn session_claimed(
             false => context.subscriptions.remove_all(handle.id()),
         }
     }
+    // A resumed session keeps its queue even if it ends with the new connection.
     let persistent = new_row.expiry_s > 0 || resumed;
     if handle.is_persistent() != persistent {
         context.subscriptions.increase_version();
@@ -104,7 +105,7 @@ fn session_claimed(
         application: new_row.is_application(),
         outbox: handle.snapshot().outbox.filter(|_| is_local),
     });
-    // For an existing handle, the dispatcher does this when it reaches the claim in the log.
+    // The dispatcher sets the owner of an existing handle when it reaches the claim in the log.
     if is_new_handle {
         handle.set_claim(&directory.node_name(&new_row.node), new_row.epoch);
         handle.set_remote(!is_local);

@@ -409,8 +409,8 @@ async fn an_exchange_of_a_long_client_id_survives_a_restart() {
 /// An MQTT 5 PUBLISH with the topic `r` and the packet ID 7.
 const RETAINED_BODY: [u8; 7] = [0, 1, b'r', 0, 7, 0, b'1'];
 
-/// Returns a node on which client `p` has not released its retained QoS 2 message. The table of
-/// retained messages has no space for a second copy.
+/// Returns a node on which client `p` has published a retained QoS 2 message, but not sent PUBREL.
+/// That message has since been deleted from the table of retained messages, which is now full.
 async fn node_with_open_exchange_at_the_retained_limit() -> Node {
     let node = Node::new(1 << 20);
     let retain = |topic: String, payload: &[u8]| {
@@ -452,8 +452,8 @@ async fn a_stored_retained_message_is_not_rejected_when_it_is_repeated_at_the_li
     assert_eq!(subscriber.receive().await, b'2');
 }
 
-/// QOS-1, INV-2: if the first copy is in doubt, a repeated message that exceeds the limit cannot be
-/// acknowledged. It is rejected, but only after its packet ID is free for the next message.
+/// QOS-1, INV-2: if the first copy is in doubt and the table of retained messages is full, the
+/// repeated message is rejected, but only after its packet ID is free for the next message.
 #[tokio::test(start_paused = true)]
 async fn rejecting_a_message_that_is_in_doubt_frees_its_packet_id() {
     let node = node_with_open_exchange_at_the_retained_limit().await;
@@ -465,6 +465,7 @@ async fn rejecting_a_message_that_is_in_doubt_frees_its_packet_id() {
     let mut client = node.connect(5, b'p').await;
     node.reject_appends();
     client.send(PUBLISH_QOS2 | RETAIN | DUP, &RETAINED_BODY).await;
+    // Freeing the packet ID needs an append. It fails, so the client must not get the rejection.
     assert_eq!(client.recv().await.filter(|(first, _)| *first == PUBREC), None);
     node.clear_faults();
 
@@ -583,6 +584,7 @@ async fn publishers_are_paused_while_routing_is_behind() {
     client.expect(PUBREC).await;
     client.publish(false, 7, b"m").await;
     client.expect_silence().await;
+    // Stop the task that measures the lag, because it would pause the publisher again.
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
     node.sessions.context.set_lagging(false);
     assert_eq!(client.expect(PUBREC).await[..2], [0, 7]);
@@ -636,6 +638,7 @@ async fn a_subscription_that_cannot_be_stored_is_rejected() {
 /// MEM-8: a client that has used its share of `mqtt.sessions-max-bytes` leaves space for others.
 #[tokio::test(start_paused = true)]
 async fn one_client_cannot_use_all_memory_for_subscriptions() {
+    // Enough for two subscriptions. Each filter has one byte, which counts twice.
     let per_client = 2 * (sluice_limits::SUBSCRIPTION_BYTES + 2);
     let sessions_max_bytes = Some(DataLimit { total: 1 << 20, per_client });
     let node = Node::with(Config { sessions_max_bytes, ..config(1 << 20) });
@@ -730,7 +733,8 @@ async fn server_messages_that_were_not_stored_do_not_count_towards_the_retained_
     assert_eq!(publish(0).await, Err(PublishError::RetainedLimit));
 }
 
-/// In a cluster, the epochs that two nodes generate say nothing about the order of their messages.
+/// The table of retained messages ignores a message from an earlier epoch of the same publisher.
+/// This must not apply to administrators, because each node of a cluster generates its own epochs.
 #[tokio::test(start_paused = true)]
 async fn an_administrator_replaces_a_retained_message_from_another_node() {
     use sluice_storage::{Position, TableObserver, retained_row};
@@ -754,7 +758,8 @@ async fn an_administrator_replaces_a_retained_message_from_another_node() {
     }
 }
 
-/// RET-11: a subscriber gets its retained messages once storage accepts their copies again.
+/// RET-11: a subscriber gets its retained messages once storage accepts their copies again, unless
+/// it has unsubscribed meanwhile.
 #[tokio::test(start_paused = true)]
 async fn a_retained_replay_continues_after_a_storage_failure() {
     let node = Node::new(1 << 20);

@@ -17,7 +17,7 @@ static FAILED_WRITE_LOG: Throttle = Throttle::per_minute();
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct UnstoredRow {
     pub(super) epoch: u64,
-    /// The row ends the session.
+    /// Whether the row deletes the session.
     pub(super) is_end: bool,
 }
 

@@ -11,7 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 use super::tests::{Client, DISCONNECT, Node, SUBSCRIBE};
 use super::{IncomingConnection, PeerInfo};
 
-/// Longer than the pause between retries, shorter than the non-zero session expiry in these tests.
+/// Longer than the pause before a Will is retried, and shorter than the non-zero session expiry in
+/// these tests.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
 /// How long clients have to reconnect after a crash before their Wills are published.
 const GRACE: Duration = Duration::from_secs(600);
@@ -92,7 +93,8 @@ async fn a_will_that_was_cancelled_while_another_was_pending_is_not_published_af
     }
 }
 
-/// The row of a session must fit into a Kafka record, however low the packet limit is.
+/// The row of a session contains its pending Wills, and must fit into a Kafka record. A CONNECT
+/// with a further Will is therefore refused while they exceed `MAX_PENDING_BYTES`.
 #[tokio::test(start_paused = true)]
 async fn the_size_of_pending_wills_is_limited() {
     // An MQTT 5 CONNECT for the client `w`, with a Will of 60,000 bytes.
@@ -102,11 +104,12 @@ async fn the_size_of_pending_wills_is_limited() {
     let node = Node::new(1 << 20);
     node.reject_messages();
     let mut clients = Vec::new();
+    // Each take-over makes one Will pending. Three of them exceed the limit.
     for _ in 0..4 {
         clients.push(node.connect_with(5, &body).await);
     }
     assert_eq!(node.try_connect(5, &body).await.1, ReasonCode::ServerUnavailable as u8);
-    // A connection without a Will does not add to the row.
+    // A connection without a Will is still accepted.
     clients.push(node.connect(5, b'w').await);
     node.clear_faults();
     tokio::time::sleep(QUIET_PERIOD).await;
@@ -193,8 +196,8 @@ async fn a_clean_start_publishes_a_delayed_will_even_if_clocks_differ() {
     assert_eq!(subscriber.receive().await, b'1');
 }
 
-/// WIL-11: a client that returns in time after a crash cancels its Will even with a clean start.
-/// Another restart does not end the grace period.
+/// WIL-11: a client that reconnects in time after a crash cancels its Will even with a clean start.
+/// A second crash does not end the grace period.
 #[tokio::test(start_paused = true)]
 async fn a_clean_start_during_the_grace_period_cancels_the_will() {
     for crashes in [1, 2] {

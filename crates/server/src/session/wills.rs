@@ -1,4 +1,4 @@
-//! Publishes Wills.
+//! Publishes Wills. Messages from administrators and integrations are appended in the same way.
 //!
 //! From the decision to publish a Will until it is stored in the log, it is *pending*: the
 //! session's row contains it, and the session does not end. Therefore, neither a storage failure
@@ -37,7 +37,7 @@ pub(super) fn has_space(pending_wills: &[PendingWill]) -> bool {
     pending_wills.iter().map(bytes).sum::<usize>() <= MAX_PENDING_BYTES
 }
 
-/// Makes the session's Will pending, if the client may still publish it.
+/// Makes the session's Will pending, or drops it if the client may no longer publish it.
 pub(super) fn make_pending(session: &mut Session) {
     let Some(will) = session.will.take() else { return };
     metrics::LAST_WILL_CLIENTS.dec();
@@ -61,8 +61,9 @@ fn count_denied() {
 }
 
 /// Called when `session` replaces `old`. `session` already contains the pending Wills of `old`;
-/// this copies the list of those that are being published. If the client may no longer publish the
-/// Will of `old`, removes it and returns `true`: the session's row must then be stored again.
+/// this copies the list of those that are being published. If the Will of `old` has become pending
+/// but the client may no longer publish it, removes that Will and returns `true`: the session's row
+/// must then be stored again.
 pub(super) fn inherit(session: &mut Session, old: &Session) -> bool {
     session.wills_in_progress.clone_from(&old.wills_in_progress);
     if old.will.as_ref().is_none_or(|will| is_allowed(old, will)) {

@@ -34,7 +34,7 @@ impl BrokerState {
         values.into_iter().map(message).collect()
     }
 
-    /// Clients and subscriptions of the whole cluster.
+    /// Clients, subscriptions and retained messages of the whole cluster.
     fn cluster_counts(&mut self, sessions: u64) -> [(&'static str, u64); 7] {
         let count = |gauge: i64| u64::try_from(gauge).unwrap_or(0);
         // Every node reports its load. Skip this node's report (the first): the gauge is newer.

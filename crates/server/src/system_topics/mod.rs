@@ -33,7 +33,7 @@ type SystemMessage = (String, String);
 
 impl SystemTopics {
     pub fn new(dispatcher: Dispatcher) -> Self {
-        // No client has an empty id.
+        // No client has an empty ID, so none is mistaken for the publisher of these messages.
         let publisher = Publisher { client_id: ClientId::new(""), incarnation: 0, epoch: 0 };
         Self {
             dispatcher,
@@ -54,7 +54,7 @@ impl SystemTopics {
         all.filter(|message| matches(filter, message.view().topic)).collect()
     }
 
-    /// Publishes the state of the broker until the task is aborted.
+    /// Publishes the state of the broker every `interval`, until the task is aborted.
     pub async fn publish_state(
         self: Arc<Self>,
         monitoring: Arc<Monitoring>,

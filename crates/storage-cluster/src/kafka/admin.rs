@@ -1,4 +1,4 @@
-//! Creates, checks and deletes topics.
+//! Creates, checks, changes and deletes topics, and deletes old records.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -41,8 +41,8 @@ pub(super) enum TopicKind {
     Table,
     /// Commits and other state: compacted, with few but large records.
     State,
-    /// The queue of one APPLICATION client, shared group or integration. Its retention is
-    /// configurable (APP-3).
+    /// The queue of an APPLICATION client, of a shared group of such clients, or of an integration.
+    /// Its retention is configurable (APP-3).
     Application,
 }
 
@@ -118,7 +118,7 @@ impl TopicAdmin {
         count.ok_or_else(|| StorageError::Unavailable(format!("cannot look up topic {topic}")))
     }
 
-    /// Returns `None` if the topic does not exist, or if a partition has no leader yet.
+    /// Returns `None` if the topic does not exist, has an error, or a partition has no leader yet.
     fn partition_count(&self, topic: &str) -> Result<Option<u32>, StorageError> {
         let metadata = self.metadata(topic)?;
         let usable = metadata.topics().iter().find(|topic| {
@@ -197,6 +197,7 @@ impl TopicAdmin {
         let name = settings.topic_name(config);
         let topic = [(name.clone(), RequiredTopic { config, kind })];
         let live_brokers = self.broker_count(settings)?;
+        // Metadata lists only live brokers. The replicas of the log show whether there are more.
         let replicas = self.replica_count(&settings.topic_name(&settings.config.topics.log))?;
         create_with_fallback(&name, replicas, live_brokers, |brokers| {
             self.try_create(settings, &topic, brokers)
@@ -367,7 +368,8 @@ impl TopicAdmin {
     }
 }
 
-/// The inner error is the first topic that Kafka refused, and the reason.
+/// The outer error means that the request failed. The inner error is the first topic that Kafka
+/// refused, and the reason.
 type CreateResult = Result<Result<(), (String, RDKafkaErrorCode)>, StorageError>;
 
 /// Calls `create` with the larger of `replicas` and `live_brokers`. If Kafka refuses that many
@@ -495,7 +497,8 @@ impl TopicSpec {
 }
 
 impl TopicKind {
-    /// Settings without which the topic could lose messages or rows.
+    /// Settings without which the topic could lose messages or rows. They take precedence over the
+    /// configured properties.
     fn fixed_settings(self, settings: &KafkaSettings) -> Vec<(&'static str, String)> {
         let fixed: &[(&str, &str)] = match self {
             // Records must not be deleted by age or size.
