@@ -20,8 +20,9 @@ const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct IntegrationSettings {
     pub(super) filters: Vec<TopicFilter>,
-    /// The maximum number of messages in one request.
+    /// The maximum number of messages in one batch.
     pub(super) batch_messages: usize,
+    /// The maximum size of a batch. A larger message is sent on its own.
     pub(super) batch_bytes: usize,
     /// How long to wait for more messages if a batch is not full.
     pub(super) batch_wait: Duration,

@@ -47,7 +47,7 @@ pub(super) struct SharedStatus {
     /// Messages that were deliberately not sent, for example because of the `condition` setting.
     pub(super) skipped: AtomicU64,
     pub(super) rejected: AtomicU64,
-    /// Requests that were retried.
+    /// Failed requests for which a retry was scheduled.
     pub(super) retries: AtomicU64,
     /// When the broker received the oldest unsent message, or 0 if there is none.
     oldest_ms: AtomicU64,
@@ -108,7 +108,8 @@ impl SharedStatus {
         *self.progress.lock() = progress;
     }
 
-    /// Records that all messages below this sequence number have been sent.
+    /// Records that all messages below this sequence number have been sent, skipped or
+    /// rejected.
     pub(super) fn set_position(&self, position: u64) {
         self.progress.lock().position = position;
     }

@@ -101,7 +101,7 @@ struct IntegrationRows {
 pub(super) struct Store {
     tables: Arc<dyn TableStore>,
     state: Mutex<IntegrationRows>,
-    /// Notifies when an integration has changed.
+    /// Notifies when an integration is saved or deleted, but not when its dead letters change.
     pub(super) changed: watch::Sender<()>,
 }
 
@@ -380,7 +380,8 @@ mod tests {
         }
     }
 
-    /// Refuses a `put` above 384 KiB, like a cluster whose MQTT packets are limited to 64 KiB.
+    /// Refuses a `put` above 384 KiB, like a cluster with small Kafka records. This leaves room for
+    /// `BATCH_BYTES` (256 KiB) and one more row.
     struct SmallRecords(Arc<dyn TableStore>);
 
     impl TableStore for SmallRecords {

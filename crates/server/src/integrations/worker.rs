@@ -3,8 +3,11 @@
 //! The worker reads the durable queue in order, and distributes the messages among in-memory *send
 //! queues* by publisher and topic. Each send queue has at most one request in progress. Messages
 //! that the target has neither accepted nor rejected go to the front of the next batch, so messages
-//! of one publisher and topic stay in order. The integration's position advances only past
-//! *completed* messages: those that were delivered, skipped, or stored as dead letters.
+//! of one publisher and topic stay in order.
+//!
+//! The integration's *position* is the sequence number from which it resumes after a restart. It
+//! advances only past *completed* messages: those that were delivered, skipped, or stored as dead
+//! letters.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,7 +37,8 @@ const PAGE_BYTES: usize = 4 << 20;
 /// The pause before an empty queue is read again. It doubles up to the maximum.
 const POLL_MIN: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_millis(50);
-/// The delay before a failed request is retried. It doubles up to the maximum.
+/// The bounds of the delay before a failed request is retried. The delay is partly random, and its
+/// range doubles with each consecutive failure. A target can ask for a longer delay.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 /// The delay before retrying a failed write of dead letters.
@@ -65,7 +69,7 @@ pub(super) struct Worker {
     requests: JoinSet<(usize, SendResult)>,
 }
 
-/// Messages that wait for a request. There is one send queue for each parallel request.
+/// Messages that wait to be sent. There is one send queue for each parallel request.
 struct SendQueue {
     waiting: VecDeque<WaitingMessage>,
     /// When the next batch is sent even if it is not full.
@@ -207,7 +211,7 @@ impl Worker {
         self.pending.messages.len() < max && self.pending.bytes < MAX_PENDING_BYTES
     }
 
-    /// Reads the next messages of the queue. Returns how many were read.
+    /// Reads the next messages of the durable queue. Returns how many were read.
     async fn read(&mut self) -> Result<usize, StorageError> {
         let IntegrationQueue { key, incarnation, .. } = &self.queue;
         let after = self.pending.last_read_seq;
@@ -339,8 +343,8 @@ impl IntegrationSender {
     }
 
     /// Stores rejected messages as dead letters, and counts the outcomes. Returns `None` if the
-    /// integration stops before the dead letters are stored. The messages are then sent again
-    /// later.
+    /// integration stops before the dead letters are stored. All of `messages`, even the delivered
+    /// ones, are then sent again when it resumes.
     async fn record_outcomes(
         &self,
         messages: &[(u64, MessageRef)],
@@ -463,7 +467,8 @@ mod tests {
         }
     }
 
-    /// INT-3
+    /// INT-3: if each of the 500 dead letters counted the whole batch of more than 50 KB, they
+    /// would exceed their limit of 16 MiB, and the oldest would be deleted.
     #[tokio::test]
     async fn the_size_of_a_dead_letter_excludes_its_batch() {
         let storage = Memory::new(MemoryConfig::default());

@@ -23,7 +23,8 @@ pub struct ListenerConfig {
     /// Maximum number of connections to all listeners. Further clients wait in the listen backlog.
     /// `None` means no limit. At startup, the broker caps this value to fit the open file limit.
     pub max_connections: Option<usize>,
-    /// Maximum number of connections from one address to all listeners. Further ones are closed.
+    /// Maximum number of connections from one IPv4 address or IPv6 /64 network to all listeners.
+    /// Further ones are closed.
     pub max_connections_per_address: Option<usize>,
     /// Maximum rate of new connections to all listeners. Further ones are closed. Clients without
     /// an IP address, which use the UNIX socket, are exempt.
@@ -100,8 +101,8 @@ pub struct TlsConfig {
     pub min_version: TlsVersion,
     /// Names of cipher suites. An empty list enables all secure suites.
     pub cipher_suites: Vec<String>,
-    /// The server's certificates, of which there is at least one. The first is used for clients
-    /// that request no host name or an unknown one.
+    /// The server's certificates, of which there is at least one. A client that requests no host
+    /// name or an unknown one gets the first certificate whose key type it supports.
     pub identities: Vec<TlsIdentity>,
     pub client_auth: ClientAuth,
     pub ca_file: Option<PathBuf>,

@@ -97,7 +97,7 @@ impl ListenerLimit {
     }
 }
 
-/// Takes a permit, which [`ConnectionPermit`] releases on drop.
+/// Takes a permit without keeping a guard. Dropping the [`ConnectionPermit`] adds the permit back.
 async fn acquire(semaphore: &Semaphore) {
     // Acquiring fails only if the semaphore is closed, which never happens.
     if let Ok(permit) = semaphore.acquire().await {

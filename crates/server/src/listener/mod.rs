@@ -169,9 +169,10 @@ impl Listener {
 
     /// Accepts connections, and starts a handshake task for each.
     ///
-    /// At a connection limit, the loop pauses, and new connections wait in the listen backlog. The
-    /// permits that all listeners share are taken only after `accept`, so that an idle listener
-    /// holds none. One accepted connection may therefore be waiting for them.
+    /// At the total connection limit, this listener's limit or the handshake limit, the loop
+    /// pauses, and new connections wait in the listen backlog. The permits that all listeners share
+    /// are taken only after `accept`, so that an idle listener holds none. One accepted connection
+    /// may therefore be waiting for them.
     async fn accept_loop(self, sessions: Sessions) {
         loop {
             self.limit.reserve().await;

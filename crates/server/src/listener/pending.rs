@@ -126,8 +126,8 @@ pub(super) struct PendingConnection {
     handshake_permit: HandshakePermit,
 }
 
-/// Any transport except plain TCP. Plain TCP has its own code path, so that its idle connections
-/// need less memory.
+/// The byte stream of a TLS, WebSocket or UNIX connection. Plain TCP has its own code path, so that
+/// its idle connections need less memory.
 pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
@@ -139,8 +139,8 @@ struct Established<S> {
     address_permit: Option<Box<AddressPermit>>,
 }
 
-/// Performs the handshakes for a plain TCP connection, then passes it to `hibernation`. This
-/// task ends there, which frees the memory needed for the handshakes.
+/// Handles the PROXY header and the CONNECT of a plain TCP connection, then passes the connection
+/// to `hibernation`. This task ends there, which frees the memory needed for these steps.
 pub(super) async fn serve_tcp(
     stream: TcpStream,
     pending: Box<PendingConnection>,
@@ -162,7 +162,8 @@ pub(super) async fn serve_tcp(
     }
 }
 
-/// Like [`serve_tcp`], for all other transports.
+/// Like [`serve_tcp`], for all other transports. They cannot hibernate, so this starts a session
+/// task that runs until the connection ends.
 pub(super) async fn serve_other(
     accepted: Accepted,
     pending: Box<PendingConnection>,

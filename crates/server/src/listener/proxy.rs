@@ -156,6 +156,7 @@ mod tests {
             (b"PROXY TCP4 192.0.2.7 10.0.0.1 56789 1883\r\n".to_vec(), "192.0.2.7:56789"),
             (b"PROXY TCP6 2001:db8::7 ::1 5 1883\r\n".to_vec(), "[2001:db8::7]:5"),
             (v2(0x21, 0x11, &V4), "192.0.2.7:56789"),
+            // An optional field (TLV) follows the addresses.
             (v2(0x21, 0x11, &[&V4[..], &[4, 0, 1, 0]].concat()), "192.0.2.7:56789"),
             (v2(0x21, 0x21, &v6), "[::1]:80"),
         ];
@@ -192,9 +193,11 @@ mod tests {
             b"PROXY TCP4 192.0.2.7 10.0.0.1 66789 1\r\n".to_vec(),
             b"PROXY UDP4 192.0.2.7 10.0.0.1 1 1\r\n".to_vec(),
             [b"PROXY UNKNOWN ".to_vec(), vec![b'x'; 200]].concat(),
+            // Version 3, an unknown command, and UDP.
             v2(0x31, 0x11, &V4),
             v2(0x22, 0x11, &V4),
             v2(0x21, 0x12, &V4),
+            // Too short for IPv4, too short for IPv6, and too long.
             v2(0x21, 0x11, &V4[..11]),
             v2(0x21, 0x21, &V4),
             v2(0x21, 0x11, &[0; PROXY_HEADER_BYTES + 1]),

@@ -86,6 +86,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn one_source_cannot_use_up_the_limit_of_the_node() {
         let windows = |text| RateWindows::parse_counts(text);
+        // 10 connections per second for the node, and 4 for each source.
         let config = ConnectionRateConfig { node: windows("10:1"), source: windows("4:1") };
         let rate = ConnectionRate::new(&config);
         let allowed = |last_byte: u8, attempts: usize| {

@@ -6,13 +6,13 @@ use pkcs8::der::asn1::{AnyRef, GeneralizedTime, UtcTime};
 use pkcs8::der::{self, Decode, Tag, Tagged};
 use sluice_security::ClientCertificate;
 
-/// The certificate of a listener.
+/// A certificate of a listener or of the HTTP server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateInfo {
     /// The section of the configuration, for example `listener.ssl.config`.
     pub section: &'static str,
     pub file: PathBuf,
-    /// The common name.
+    /// The common names, separated by commas.
     pub subject: String,
     /// In seconds since 1970-01-01 UTC.
     pub not_before: u64,

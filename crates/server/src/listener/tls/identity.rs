@@ -107,8 +107,8 @@ fn certified_key(
 }
 
 /// Keys exported from Java key stores lack the public key, which ring requires for elliptic curves.
-/// This function adds the public key from the certificate. Returns `None` if `key` is another kind
-/// of key.
+/// This function adds the public key from the certificate. Returns `None` unless `key` is an
+/// elliptic curve key in PKCS #8 format that lacks its public key.
 fn add_public_key(
     key: &PrivateKeyDer<'_>,
     certificate: &CertificateDer<'_>,
@@ -155,7 +155,8 @@ fn der_value(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     [head, content].concat()
 }
 
-/// Reads the first private key in the file: PKCS #8 (plain or encrypted), PKCS #1 or SEC 1.
+/// Reads the file's first encrypted PKCS #8 key or, if there is none, its first plain key in
+/// PKCS #8, PKCS #1 or SEC 1 format.
 fn read_private_key(
     path: &Path,
     password: Option<&Secret>,

@@ -1,5 +1,5 @@
-//! A TLS client for the HTTP server of this node (`sluice health`). It accepts only the certificate
-//! in the server's certificate file, and ignores the host names in it.
+//! A TLS client for the HTTP server of this node (`sluice health`). It accepts only the first
+//! certificate in the server's certificate file, and ignores that certificate's host names.
 
 use std::io;
 use std::net::TcpStream;

@@ -36,7 +36,7 @@ pub(in crate::listener) struct ReloadableTls {
 
 #[derive(Debug)]
 struct LoadAttempt {
-    /// `None` for a missing file.
+    /// The version of each configured file, or `None` if the file is missing.
     versions: Vec<Option<FileVersion>>,
     has_failed: bool,
 }
@@ -73,8 +73,8 @@ impl ReloadableTls {
     fn reload(&self, force: bool) -> Result<(), Vec<TlsConfigError>> {
         let mut last_attempt = self.last_attempt.lock();
         let versions = file_versions(&self.config);
-        let is_retry = last_attempt.versions == versions && !force;
-        if is_retry && !last_attempt.has_failed {
+        let repeats_last_attempt = last_attempt.versions == versions && !force;
+        if repeats_last_attempt && !last_attempt.has_failed {
             return Ok(());
         }
         let result = load(&self.config);
@@ -86,8 +86,8 @@ impl ReloadableTls {
                 tracing::info!(section, "reloaded certificates");
                 Ok(())
             }
-            // The first attempt has logged its errors.
-            Err(errors) if is_retry => Err(errors),
+            // An earlier attempt has already logged the errors in these files.
+            Err(errors) if repeats_last_attempt => Err(errors),
             Err(errors) => {
                 for TlsConfigError { setting, text } in &errors {
                     tracing::warn!(

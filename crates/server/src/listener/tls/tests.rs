@@ -193,6 +193,7 @@ async fn the_certificate_matches_the_requested_name() {
     let identities =
         signed.iter().zip(["s", "a", "b"]).map(|(signed, stem)| authority.identity(stem, signed));
     let server = load(&authority.config(identities.collect())).unwrap();
+    // The first certificate is not valid for `c.example`, so the client aborts that handshake.
     for (name, trusted) in
         [("localhost", true), ("a.example", true), ("x.b.example", true), ("c.example", false)]
     {
@@ -391,7 +392,8 @@ fn all_file_errors_are_reported_together() {
     assert!(config_errors(&without_ca).iter().any(|error| error.setting == CA));
 }
 
-/// LISTEN-4: the verifier would ignore the second list, and accept the revoked certificate.
+/// LISTEN-4: if this file were allowed, the verifier would ignore its second list, and accept the
+/// revoked certificate.
 #[test]
 fn two_revocation_lists_from_one_ca_are_rejected() {
     let authority = TestAuthority::new();

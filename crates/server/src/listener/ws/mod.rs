@@ -21,7 +21,8 @@ use self::upgrade::Upgraded;
 use super::WsConfig;
 use super::networks::Networks;
 
-/// Maximum number of slices in one write: the frame header and the caller's slices.
+/// Maximum number of slices in one write: the frame header, and the up to 32 slices that an outbox
+/// writes at once.
 const MAX_SLICES: usize = 33;
 
 /// A data frame that is being sent.
@@ -120,8 +121,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Sends control frames if the write half is idle. Otherwise, they follow with its next write,
-    /// which also reports socket errors.
+    /// Sends control frames if the write half is idle. Otherwise, the write half sends them after
+    /// its current data frame. Ignores socket errors, because the next write reports them.
     fn try_send_control(&mut self, cx: &mut Context<'_>) {
         let is_writing = self.writer_waits || !self.frame.is_complete();
         if !self.control.is_empty() && !is_writing && self.poll_send_control(cx).is_ready() {

@@ -47,7 +47,7 @@ pub(super) enum CloseCause {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct DecodeOutcome {
-    /// Number of payload bytes, which are now at the start of the input.
+    /// Number of payload bytes from data frames. They are now at the start of the input.
     pub(super) payload_len: usize,
     /// The payload of the last ping. Earlier pings need no response (section 5.5.3).
     pub(super) ping: Option<Vec<u8>>,
@@ -59,9 +59,10 @@ pub(super) struct DecodeOutcome {
 #[derive(Debug)]
 pub(super) struct Decoder {
     max_payload_bytes: u64,
-    /// The header of the current frame: two bytes, up to eight for the length, and the mask.
+    /// The header of the current frame: two bytes, up to eight for the length, and four for the
+    /// mask.
     head: [u8; 14],
-    /// Number of bytes in `head`.
+    /// Number of bytes in `head` while the header is incomplete, and 0 once it is complete.
     head_len: usize,
     /// Payload bytes of the current frame that have not arrived yet. `None` while the header is
     /// incomplete.

@@ -57,8 +57,8 @@ proptest! {
             let opcode = if open { opcode::CONTINUATION } else { opcode::BINARY };
             bytes.extend(frame(if last { FINAL_BIT } else { 0 } | opcode, mask, &payload));
             open = !last;
-            bytes.extend(frame(0x89, mask, b"ping"));
-            bytes.extend(frame(0x8A, mask, b""));
+            bytes.extend(frame(FINAL_BIT | opcode::PING, mask, b"ping"));
+            bytes.extend(frame(FINAL_BIT | opcode::PONG, mask, b""));
             pings += 1;
             expected.extend(payload);
         }
@@ -119,7 +119,8 @@ fn nothing_is_decoded_after_a_close_frame() {
     assert_eq!(close_cause, Some(CloseCause::Closed(Vec::new())));
 }
 
-/// The example in RFC 6455 section 5.7, and headers with each form of the length.
+/// The masked example in RFC 6455 section 5.7, as a binary frame instead of a text frame, and
+/// headers with each form of the length.
 #[test]
 fn headers_follow_the_specification() {
     let hello = [0x82, 0x85, 0x37, 0xfa, 0x21, 0x3d, 0x7f, 0x9f, 0x4d, 0x51, 0x58];
