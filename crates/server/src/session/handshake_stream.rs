@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::read_buffer::ReadBuffer;
 
 /// How long a peer may take to receive the last packet that the broker sends before it closes the
-/// connection.
+/// connection. [`linger`] then waits at most this long again.
 pub(super) const LAST_PACKET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// After the last packet, at most this many bytes are read and discarded before the socket is
@@ -34,7 +34,8 @@ pub(super) enum NoPacket {
 
 impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
     /// Reads until the buffer begins with a whole packet, and returns its length. The client is not
-    /// authenticated yet, so its packets are also limited to [`CONNECT_BYTES`].
+    /// authenticated yet, so its packets are also limited to [`CONNECT_BYTES`]. `version` is `None`
+    /// for the CONNECT itself.
     pub(super) async fn next_packet(
         &mut self,
         version: Option<ProtocolVersion>,

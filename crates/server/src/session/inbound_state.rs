@@ -25,11 +25,12 @@ pub(super) enum ExchangeState {
     Repeated,
 }
 
-/// Only one connection of a session may append to the log. A new connection gets this permission
-/// just before it appends its claim. No record from an earlier connection to this node can
-/// therefore follow the claim in the log, so a message cannot arrive late and an old retained value
-/// cannot overwrite a newer one. The earlier connection's appends also complete before the claim,
-/// so the new connection never acknowledges a repeated QoS 2 packet before the original is durable.
+/// Only one connection of a session may append to the log. The older connection loses this
+/// permission before a new one appends its claim. No record from an earlier connection to this node
+/// can therefore follow the claim in the log, so a message cannot arrive late and an old retained
+/// value cannot overwrite a newer one. The earlier connection's appends also complete before the
+/// claim, so the new connection never acknowledges a repeated QoS 2 packet before the original is
+/// durable.
 #[derive(Debug, Default)]
 pub(super) struct InboundState {
     appending_epoch: Mutex<u64>,

@@ -217,7 +217,8 @@ mod tests {
         }
     }
 
-    /// In a cluster, opening the queue can take seconds.
+    /// An integration is edited while it opens its queue, which can take seconds in a cluster. The
+    /// test holds the session's lock to cause this delay.
     #[tokio::test(start_paused = true)]
     async fn a_starting_integration_does_not_restore_its_old_filters() {
         let node = Node::new(1 << 20);
@@ -231,7 +232,7 @@ mod tests {
         let stop = CancellationToken::new();
         let edit = async {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            // Keep the new revision from starting, because it would repair the filters.
+            // Keep the edited integration from starting, because that would repair the filters.
             stop.cancel();
             integrations.save(draft(Some(id.clone()), "new"), false).await.expect("it is stored");
             drop(locked);
@@ -242,7 +243,8 @@ mod tests {
         assert_eq!(filters.iter().map(TopicFilter::as_str).collect::<Vec<_>>(), ["new"]);
     }
 
-    /// INT-2: nothing runs the integration here, so each rewind stays pending.
+    /// INT-2: a rewind resends the messages since a given time, so a later time is a shorter
+    /// rewind. Nothing runs the integration here, so each rewind stays pending.
     #[tokio::test(start_paused = true)]
     async fn a_shorter_rewind_does_not_replace_a_pending_one() {
         let node = Node::new(1 << 20);

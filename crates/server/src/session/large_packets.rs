@@ -20,7 +20,7 @@ use super::conn::{Conn, EndReason};
 use super::read_buffer::ReadBuffer;
 
 /// The node-wide budget. If it is exhausted, readers wait in turn, and connections that hold memory
-/// but send almost nothing are closed.
+/// but send too slowly are closed.
 #[derive(Debug)]
 pub(super) struct LargePackets {
     budget: Budget,
@@ -58,7 +58,7 @@ impl Drop for WaitingReader<'_> {
 }
 
 /// Whether memory must now be reserved for the current packet. The buffer starts to grow when the
-/// packet is larger than [`READ_CHUNK_BYTES`], and more than half of that amount has arrived.
+/// packet is larger than [`READ_CHUNK_BYTES`], and more than `READ_CHUNK_BYTES / 2` has arrived.
 pub(super) fn must_reserve_memory(packet_len: usize, buffer: &ReadBuffer) -> bool {
     packet_len > READ_CHUNK_BYTES && buffer.unread().len() > READ_CHUNK_BYTES / 2
 }
@@ -176,7 +176,8 @@ mod tests {
     }
 
     /// IN-4: a client that would hold the memory for longer than 30 s is also disconnected when
-    /// others need it.
+    /// others need it. This one exceeds [`LARGE_PACKET_PACE_BYTES`] in each period of 5 s, but
+    /// needs more than [`LARGE_PACKET_PERIODS`] periods.
     #[tokio::test(start_paused = true)]
     async fn a_slow_large_packet_is_abandoned_when_others_need_memory() {
         let node = Node::new(1 << 20);

@@ -147,6 +147,7 @@ pub(super) fn publish_wills(context: &Arc<Context>, client_id: &ClientId, sessio
         let stored = wills::publish(context, client_id, pending);
         let context = Arc::clone(context);
         let client_id = client_id.clone();
+        // A shutdown waits until this token is dropped.
         let tracker_token = context.connections.token();
         task::spawn("will", async move {
             if stored.await {
@@ -218,7 +219,8 @@ pub(super) fn remove(context: &Arc<Context>, client_id: &ClientId, locked: &mut 
         context.history.clients.record(context.event(ClientEventKind::SessionRemoved, client_id));
     }
     session.expiry_s = 0;
-    // During the grace period after a restart, this time is in the future, and would delay the end.
+    // After a restart, `offline_since_ms` can be the end of the grace period for reconnecting. Such
+    // a time in the future would delay the end of the session.
     session.offline_since_ms = session.offline_since_ms.map(|ms| ms.min(clock::steady_ms()));
     if !disconnect(session) {
         handle_offline_session(context, client_id, locked, false);
@@ -372,7 +374,8 @@ pub(super) async fn store_again(context: &Arc<Context>, client_id: &ClientId, ro
 }
 
 /// On a single node, overwrites the row of a failed claim with the current state of the session.
-/// Retries until that is stored, because a restart would otherwise apply the claim.
+/// Retries until that is stored or the node stops. The claim may be in the log although it has
+/// failed, and a restart would then apply it.
 pub(super) async fn restore_row(context: &Arc<Context>, client_id: &ClientId) {
     while !store_current_row(context, client_id).await && !context.is_stopping() {
         if !context.rows_to_restore.lock().insert(client_id.clone()) {

@@ -16,7 +16,7 @@ use super::groups;
 use super::rows::{self, SessionRow};
 use super::table_observer::{self, SessionsObserver};
 
-/// The corrections after loading are written in chunks of this many rows.
+/// The maximum number of rows per write when [`load`] stores the rows that it has corrected.
 const ROWS_PER_WRITE: usize = 1000;
 
 /// The maximum number of rows per [`RowPage`].
@@ -71,6 +71,7 @@ pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), S
         .as_ref()
         .is_none_or(|directory| directory.peers.members().alive().count() == 1);
     let may_be_written = |row: &Row| row.table != Table::Subscriptions || is_only_node;
+    // Also keep a subscription that has been created again since its stale row was loaded.
     corrections.retain(|row| may_be_written(row) && !context.subscriptions.contains_row(row));
     for rows in corrections.chunks(ROWS_PER_WRITE) {
         context.put(rows.to_vec(), "sessions and subscriptions updated at startup");
@@ -99,7 +100,8 @@ fn subscription_resolver(context: &Arc<Context>) -> Resolver {
 }
 
 /// Loads one session. If its client was connected when the process ended, the client counts as
-/// offline after `will_grace`, and this returns the updated row for the caller to store.
+/// offline after `will_grace`, and this returns the updated row for the caller to store. A session
+/// that another node owns is not added to the registry, and its row is not updated.
 fn load_session(
     context: &Context,
     client_id: &ClientId,

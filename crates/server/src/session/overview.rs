@@ -380,6 +380,10 @@ impl Sessions {
         }
     }
 
+    pub fn config(&self) -> &Config {
+        &self.context.config
+    }
+
     // === retained messages ===
 
     /// Waits until all retained messages that were acknowledged before this call are visible. They
@@ -388,10 +392,6 @@ impl Sessions {
         const TIMEOUT: Duration = Duration::from_secs(2);
         let routed = self.context.progress.wait_routed(self.context.log.end(0).offset);
         drop(tokio::time::timeout(TIMEOUT, routed).await);
-    }
-
-    pub fn config(&self) -> &Config {
-        &self.context.config
     }
 
     pub fn retained(&self, topic: &str) -> Option<MessageRef> {

@@ -43,7 +43,7 @@ pub(super) async fn claim_session(
     let identity = claim.owner.clone();
     let has_connection = claim.offline_since_ms.is_none();
 
-    // Fence the older connection, so that none of its records follows the claim in the log.
+    // Stop the older connection from appending, so that none of its records follows the claim.
     if let Some(old) = locked.session() {
         old.inbound_state.set_appending_epoch(NO_EPOCH);
     }
@@ -224,7 +224,7 @@ pub(super) fn session_of_other_node(
     let mut exchanges = session.inbound_state.exchanges();
     for id in context.dedup.open_exchanges_of(client_id, session.incarnation) {
         // The QoS 2 message is in the log. But if it has the RETAIN flag, the row for the retained
-        // message may not have been stored.
+        // message may not have been stored. In this state, a repeated PUBLISH is stored again.
         exchanges.set(id, ExchangeState::InDoubt);
     }
     drop(exchanges);
@@ -252,8 +252,9 @@ fn complete_preliminary(
 }
 
 /// Completes a stored claim without a connection, for example because the CONNECT has failed. The
-/// session then belongs to this node, and its client is offline. If the claim exceeds a limit, the
-/// session ends, along with any session that existed before the claim.
+/// session then belongs to this node, and its client is offline. If the claim exceeds the limit on
+/// sessions or on APPLICATION clients, the session ends, along with any session that existed before
+/// the claim.
 fn complete_offline(
     context: &Arc<Context>,
     client_id: &ClientId,

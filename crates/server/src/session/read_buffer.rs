@@ -1,5 +1,6 @@
-//! Buffers bytes of one socket that are not decoded yet. An idle connection holds no memory: it
-//! takes a large buffer from a thread-local pool only while it reads.
+//! Buffers bytes of one socket that are not decoded yet. A connection takes a large buffer from a
+//! thread-local pool to read. While it waits for the socket, it keeps that buffer only if more than
+//! [`SMALL_PACKET_BYTES`] are undecoded, so an idle connection holds no memory.
 
 use std::cell::RefCell;
 use std::future::poll_fn;

@@ -15,8 +15,8 @@ const MAX_REJECTED_CLIENTS: u32 = 3;
 /// unready again.
 const REJECTION_TTL: Duration = Duration::from_secs(10);
 
-/// Clients rejected since the last successful connection because their sessions could not be
-/// claimed.
+/// Counts the clients that were rejected with 0x88 (Server unavailable) because their sessions
+/// could not be claimed. A successful claim resets the count.
 #[derive(Debug, Default)]
 pub(super) struct Rejections(Mutex<Option<RecentRejections>>);
 
@@ -74,7 +74,7 @@ mod tests {
         let rejections = Rejections::default();
         let reject = |name: &str| rejections.record(&ClientId::new(name));
         ["a", "b", "b", "b"].into_iter().for_each(reject);
-        assert_eq!(rejections.problem(), None, "one client alone does not make the node unready");
+        assert_eq!(rejections.problem(), None, "the attempts of client b count once");
         reject("c");
         assert!(rejections.problem().is_some());
         tokio::time::advance(REJECTION_TTL).await;

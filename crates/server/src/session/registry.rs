@@ -34,12 +34,12 @@ pub(super) fn memory_of(client_id: &ClientId, will: Option<&WillRow>) -> u64 {
     session_bytes(client_id.as_str().len() + will.map_or(0, WillRow::bytes))
 }
 
-/// The maximum time that a CONNECT waits for this node to process what the client sent on its
+/// How long a CONNECT may normally wait for this node to process what the client sent on its
 /// previous connection. Only a client that keeps sending, or an overloaded node, needs that long.
 const READ_WAIT: Duration = Duration::from_secs(1);
 
-/// The previous connection gets at least this long, even if the CONNECT has already used up
-/// [`READ_WAIT`] in the queue behind earlier CONNECTs.
+/// The time that the previous connection still gets if the CONNECT has used up [`READ_WAIT`] in the
+/// queue behind earlier CONNECTs (see [`Deadlines::extended_read`]).
 const MIN_READ_WAIT: Duration = Duration::from_millis(250);
 
 /// The deadlines for a CONNECT that takes over a session.
@@ -94,11 +94,13 @@ pub(super) struct Session {
     pub(super) pending_wills: Vec<PendingWill>,
     /// Epochs of the pending Wills that a task of this node is publishing.
     pub(super) wills_in_progress: Vec<u64>,
-    /// The permissions of the last connection. They also apply to the Will.
+    /// The permissions of the last connection. They also apply to the Will. `None` if the client is
+    /// anonymous, or if the session was rebuilt from its row.
     pub(super) grant: Option<Arc<Grant>>,
     /// The identity that owns the session. If `None`, any client may take it over.
     pub(super) owner: Option<Arc<str>>,
-    /// The open QoS 2 exchanges for the client's PUBLISHes. They outlive a connection.
+    /// Which connection may append to the log, and the open QoS 2 exchanges for the client's
+    /// PUBLISHes. They outlive a connection.
     pub(super) inbound_state: Arc<InboundState>,
     /// When the session's timer fires, as a [`clock::steady_ms`] time.
     pub(super) timer_ms: Option<u64>,

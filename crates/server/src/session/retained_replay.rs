@@ -34,7 +34,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(160);
 /// Pause before copies that could not be stored are appended again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A replay counts as short, and needs no permits, until it has found this many messages.
+/// A replay counts as short until it has found this many messages. After that, each of its steps
+/// needs a permit, which limits how many steps run at the same time.
 const SHORT_REPLAY: usize = 1024;
 /// Each search for a page counts as this many messages towards [`SHORT_REPLAY`], even if it finds
 /// none.
@@ -268,7 +269,7 @@ impl ReplayTask {
         let mut pause = POLL_INTERVAL;
         loop {
             let depth = self.context.queues.depth(&queue);
-            // Wait until the queue is half empty, so that each refill is large.
+            // Wait until at most half of `limit` is used, so that each refill is large.
             if depth <= limit / 2 {
                 space.copies = (limit - depth) as usize;
                 space.bytes = MAX_IN_FLIGHT_BYTES;
@@ -385,7 +386,8 @@ impl ReplayTask {
 }
 
 /// The time of receipt for a copy of `message`. A Message Expiry Interval counts from the original
-/// time. The queue's time to live counts from now, because the message may be older than that.
+/// time. A copy without one gets `now_ms`: the retained message may be older than the queue's time
+/// to live, and the copy would then expire at once.
 fn time_of_receipt(message: &MessageRef, now_ms: u64) -> u64 {
     if message.expires_at_ms().is_some() { message.batch().received_at_ms() } else { now_ms }
 }

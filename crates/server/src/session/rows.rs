@@ -54,7 +54,7 @@ pub(super) struct SessionRow {
     /// Session Expiry Interval in seconds. With 0, the session ends with its connection.
     pub(super) expiry_s: u32,
     /// When the connection ended, in milliseconds of wall-clock time, or `None` while the client is
-    /// connected.
+    /// connected. With the flag [`GRACE_PERIOD`], it is the end of that period instead.
     pub(super) offline_since_ms: Option<u64>,
     pub(super) will: Option<Box<WillRow>>,
     /// Wills of earlier connections that are not stored in the log yet. Their number is limited by
@@ -443,7 +443,7 @@ impl WillRow {
     }
 
     /// Returns a batch with the Will. Its expiry counts from now, the time of its publication
-    /// (MQTT-3.1.2-8).
+    /// (MQTT 5 section 3.1.3.2.4).
     pub(super) fn batch(&self, publisher: Arc<Publisher>) -> Arc<Batch> {
         let mut builder = BatchBuilder::new(publisher, clock::wall_ms());
         builder.push(&MessageView {
@@ -514,7 +514,8 @@ mod tests {
         SessionRow::decode(row.value.as_ref().expect("not a tombstone")).expect("the row is valid")
     }
 
-    /// SHR-5: if the transfer ended the session, its group messages would never be returned.
+    /// SHR-5: a claim that only moves a session to another node keeps it, whatever its expiry
+    /// interval. Otherwise, its messages would never be returned to their shared groups.
     #[test]
     fn a_transfer_keeps_a_session_whose_expiry_has_changed_meanwhile() {
         let client_id = ClientId::new("c");
@@ -528,8 +529,8 @@ mod tests {
         }
     }
 
-    /// SES-6, SES-8: a claim resumes a session that exists when it is stored, and otherwise
-    /// creates one.
+    /// SES-6, SES-8: a claim resumes the existing session. It creates a new one for a clean start,
+    /// or if the existing session ends with its connection.
     #[test]
     fn a_claim_resumes_the_existing_session() {
         let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
@@ -550,14 +551,14 @@ mod tests {
         assert_eq!(read(&left).version(), ProtocolVersion::V5);
         let has_left_after =
             |row| read(&resolved(Some(&left), 20, row).expect("the row is valid")).has_left_group();
-        assert!(has_left_after(first));
+        assert!(has_left_after(first), "an update without the flag does not clear it");
         assert!(has_left_after(claim(false, "b", 60)));
         assert!(!has_left_after(claim(true, "b", 60)));
     }
 
     /// SHR-5, INV-2: a starting node must replay messages into the queue of a session that has
     /// disconnected with an expiry interval of 0. It must not create a queue for a session that had
-    /// none, because that would return messages that the client has already received.
+    /// none: messages that the client has already received would go back to their shared groups.
     #[test]
     fn a_disconnect_with_an_expiry_of_0_keeps_the_queue() {
         for expiry_s in [0, 60] {

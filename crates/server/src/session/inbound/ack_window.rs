@@ -1,6 +1,9 @@
 //! Sends acknowledgements in the order of the packets (IN-2, INV-3), although appends
 //! complete in any order. No acknowledgement reports success before its message is stored durably
 //! (INV-1).
+//!
+//! An *exchange* lasts from a QoS 1 or 2 PUBLISH to its final acknowledgement. The *retained rows*
+//! of a batch are the table rows that store its messages with the RETAIN flag.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -78,7 +81,7 @@ pub(super) struct Append {
     pub(super) messages: usize,
     pub(super) qos0_messages: u64,
     pub(super) bytes: usize,
-    /// Number of QoS 1 and 2 messages, which count towards the broker's Receive Maximum (RM-3).
+    /// Number of new exchanges. They count towards the broker's Receive Maximum (RM-3).
     pub(super) exchanges: usize,
     /// Number of outcomes still expected: one for the batch, and one for its retained rows if they
     /// are stored separately. If it starts at 0, there is nothing to store, but the
@@ -92,6 +95,7 @@ pub(super) struct Append {
 
 impl AckWindow {
     pub(super) fn new(context: &Context, conn: &Arc<Conn>) -> Arc<Self> {
+        // QoS 2 exchanges that earlier connections have left open still count.
         let exchanges = conn.inbound_state.exchanges().len();
         Arc::new(Self {
             conn: Arc::clone(conn),
@@ -294,7 +298,7 @@ impl AppendCallback for AckWindow {
 
     /// Two connections of a client share their QoS 2 state, so their appends must not complete at
     /// the same time. They never do: the claim of the newer connection lies between them in the
-    /// log, and its callback does not allow parallel calls.
+    /// log, and the claim's callback does not allow parallel calls.
     fn may_run_in_parallel(&self) -> bool {
         true
     }

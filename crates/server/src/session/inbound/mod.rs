@@ -96,8 +96,8 @@ struct CurrentRead {
     /// Number of QoS 0 messages. They are counted as dropped if the batch is not stored, because
     /// the client does not resend them.
     qos0_messages: u64,
-    /// Number of QoS 1 and 2 messages, except repeated QoS 2 messages. They count towards the
-    /// broker's Receive Maximum.
+    /// Number of QoS 1 and 2 messages that count towards the broker's Receive Maximum: all except
+    /// repeated QoS 2 messages.
     exchanges: usize,
     /// The amount charged to the quota for the batch.
     charge: Charge,
@@ -149,8 +149,9 @@ impl Inbound {
         if let Some(id) = publish.packet_id {
             let is_stored =
                 matches!(exchange, Some(ExchangeState::Received | ExchangeState::Releasing));
-            // A duplicate is not stored again, unless it has the RETAIN flag: a QoS 1 message
-            // resent just before it may have replaced the retained message with an older value.
+            // If the first copy is in the log, a duplicate is stored only if it has the RETAIN
+            // flag: a QoS 1 message resent just before it may have replaced the retained message
+            // with an older value.
             if is_stored && !publish.retain {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
@@ -193,7 +194,8 @@ impl Inbound {
         current.has_duplicates = true;
     }
 
-    /// Returns the topic of an alias, or `None` if the packet contains its topic.
+    /// Returns the topic of the packet's alias, or `None` if the packet contains its topic. A
+    /// packet with both a topic and an alias defines that alias.
     fn resolve_alias(&mut self, publish: &Publish<'_>) -> Result<Option<Box<str>>, DecodeError> {
         let Some(alias) = publish.topic_alias else { return Ok(None) };
         if alias > self.context.config.topic_alias_max {
