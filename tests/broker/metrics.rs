@@ -72,6 +72,27 @@ fn every_metric_on_the_path_of_a_message_changes() {
     }
 }
 
+/// MET-1: the log stores a PUBREL like a message, but the metrics do not count it as one.
+#[test]
+fn a_qos2_message_is_counted_once() {
+    let broker = Broker::start();
+    let mut subscriber = Client::connect(&broker, &Connect::v5("subscriber"));
+    subscriber.subscribe("t", 1);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    // When the second message arrives, the dispatcher has read the PUBREL of the first.
+    for qos in [2, 1] {
+        publisher.publish("t", "payload", qos);
+        subscriber.take();
+    }
+    for series in [
+        "incomingPublishMsg_published_total{statsName=\"totalMsgs\"}",
+        "incomingPublishMsg_published_total{statsName=\"successfulMsgs\"}",
+        "incomingPublishMsg_consumed_total{consumerId=\"0\",statsName=\"totalMsgs\"}",
+    ] {
+        broker.await_metric(series, 2.0);
+    }
+}
+
 /// RM-5, MET-1: an acknowledgement with an unknown packet ID is counted.
 #[test]
 fn an_unknown_acknowledgement_is_counted() {
