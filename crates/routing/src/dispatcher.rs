@@ -264,7 +264,7 @@ impl Dispatcher {
     }
 
     /// Finds the recipients of all messages in a range of the batch. Returns the number of
-    /// messages.
+    /// messages, not counting PUBRELs.
     pub(super) fn match_messages(
         &self,
         batch: &LogBatch,
@@ -296,7 +296,7 @@ impl Dispatcher {
                 subscriptions = self.subscriptions.read();
             }
             for index in 0..publishes.len() {
-                messages += 1;
+                messages += u64::from(publishes.kind(index) != Kind::Release);
                 if self.is_new_message(publishes, index) {
                     for observer in observers.iter().flat_map(|observers| observers.iter()) {
                         observer.offer(publishes, index);

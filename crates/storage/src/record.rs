@@ -155,6 +155,12 @@ impl Batch {
         }
     }
 
+    /// Like `view(index).kind`, without the cost of validating the topic.
+    #[inline]
+    pub fn kind(&self, index: usize) -> Kind {
+        self.entries[index].kind()
+    }
+
     /// The size of topic, properties and payload.
     #[inline]
     pub fn message_bytes(&self, index: usize) -> usize {

@@ -78,7 +78,10 @@ pub(super) struct Append {
     pub(super) acks: Vec<OutgoingAck>,
     /// `acks` contains a PUBREC for a repeated message whose first copy is already in the log.
     pub(super) has_duplicates: bool,
+    /// Length of the batch, including PUBRELs. It counts towards `listener.read_ahead`.
     pub(super) messages: usize,
+    /// Number of PUBLISH packets in the batch, for the metrics.
+    pub(super) publishes: u64,
     pub(super) qos0_messages: u64,
     pub(super) bytes: usize,
     /// Number of new exchanges. They count towards the broker's Receive Maximum (RM-3).
@@ -271,8 +274,8 @@ impl AppendCallback for AckWindow {
             step = 7, client = %self.conn.client_id, append_id, ?outcome, "append completed"
         );
         match pending.failed {
-            None => metrics::PUBLISHED_SUCCESSFUL.add(append.messages as u64),
-            Some(_) => metrics::PUBLISHED_FAILED.add(append.messages as u64),
+            None => metrics::PUBLISHED_SUCCESSFUL.add(append.publishes),
+            Some(_) => metrics::PUBLISHED_FAILED.add(append.publishes),
         }
         if let (Some(AppendOutcome::NotStored), Some(quota)) = (pending.failed, &self.quota) {
             // Refund the quota (QUO-2). If the append is in doubt instead, the message may still be

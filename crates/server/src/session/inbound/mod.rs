@@ -93,6 +93,8 @@ struct CurrentRead {
     /// States of QoS 2 exchanges after this batch, the newest last. They take effect when the batch
     /// is passed to the log. A batch that never gets there therefore changes nothing.
     staged: Vec<(PacketId, ExchangeState)>,
+    /// Number of PUBLISH packets in the batch, which may also contain PUBRELs.
+    publishes: u64,
     /// Number of QoS 0 messages. They are counted as dropped if the batch is not stored, because
     /// the client does not resend them.
     qos0_messages: u64,
@@ -360,6 +362,7 @@ impl Inbound {
             properties: &publish.properties,
             payload: publish.payload,
         });
+        current.publishes += 1;
         let client = &self.publisher.client_id;
         tracing::trace!(step = 4, %client, topic, qos = publish.qos.bits(), "admitted");
         let Some(id) = publish.packet_id else {
@@ -451,7 +454,7 @@ impl Inbound {
     /// Submits the batch to the log, without waiting for the outcome. `bytes` is its size.
     fn append_batch(&self, batch: BatchBuilder, mut current: CurrentRead, bytes: usize) {
         let batch = batch.finish();
-        metrics::PUBLISHED_TOTAL.add(batch.len() as u64);
+        metrics::PUBLISHED_TOTAL.add(current.publishes);
         self.update_qos2_exchanges(&current.staged);
         let durability =
             if current.needs_sync { Durability::Durable } else { Durability::Unsynced };
@@ -488,6 +491,7 @@ impl Inbound {
             acks: current.acks,
             has_duplicates: current.has_duplicates,
             messages: batch.len(),
+            publishes: current.publishes,
             qos0_messages: current.qos0_messages,
             bytes,
             exchanges: current.exchanges,
