@@ -30,8 +30,8 @@ use super::{KafkaSettings, position};
 /// `LARGE_STATE_INTERVAL`.
 const LARGE_STATE_BYTES: usize = 4096;
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(200);
-/// A write to the table topics must complete within the row producer's timeout. These limits apply
-/// separately to its `immediate` rows and to its `after_commit` rows.
+/// Limits on one write to the table topics, so that it completes within the producer's timeout.
+/// They apply separately to each of the two queues in `UnwrittenRows`.
 const ROWS_PER_WRITE: usize = 4096;
 const BYTES_PER_WRITE: usize = 16 << 20;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -228,9 +228,9 @@ impl KafkaCheckpointer {
         }
     }
 
-    /// Writes the start commit again, until this node has a newer one. The table writer may have
-    /// deleted it just as this node rejoined. A starting node would then skip messages that this
-    /// node has not stored yet.
+    /// Writes the start commit again, until this node has a newer one. The table writer deletes
+    /// the commits of nodes that have left, and may have done so just as this node rejoined. A
+    /// starting node would then skip messages that this node has not stored in their queues yet.
     fn renew_start_commit(&self, state: &mut CheckpointerState, cancelled: &dyn Fn() -> bool) {
         // If an earlier run of this node has stored a newer commit, do not overwrite it.
         let earlier_run_was_ahead = self.peers.decided_below() > state.committed.position;
@@ -354,7 +354,8 @@ impl KafkaCheckpointer {
         true
     }
 
-    /// Deletes old data and checks Kafka's health, at most once per `MAINTENANCE_INTERVAL`.
+    /// Renews the start commit, deletes old data and checks Kafka's health, at most once per
+    /// `MAINTENANCE_INTERVAL`.
     fn maintain(&self, state: &mut CheckpointerState, cancelled: &dyn Fn() -> bool) {
         if state.last_maintenance.elapsed() < MAINTENANCE_INTERVAL {
             return;
@@ -463,7 +464,7 @@ mod tests {
 
     /// INV-5.
     #[test]
-    fn large_rows_make_table_writes_shorter() {
+    fn a_table_write_is_limited_by_row_count_position_and_size() {
         assert_eq!(rows_in_write(100, u64::MAX), ROWS_PER_WRITE);
         assert_eq!(rows_in_write(100, 7), 7);
         assert_eq!(rows_in_write(1 << 20, u64::MAX), 16);

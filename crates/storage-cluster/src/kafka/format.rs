@@ -1,4 +1,4 @@
-//! The format of records in Kafka.
+//! The format of records in the log topic, the table topics and the state topic.
 //!
 //! Each record has a header with its kind, the ID of the run (the node process) that wrote it, and
 //! a number. The payload depends on the kind:
@@ -36,7 +36,7 @@ use sluice_storage::{
 /// The queue from which a copy was moved, and its sequence number there.
 type SourceEntry = (Arc<SourceQueue>, u64);
 
-/// The version of all formats. Records of another version are rejected.
+/// The version byte of all formats in this module. Records of another version are rejected.
 const VERSION: u8 = 1;
 const HEADER_NAME: &str = "sluice";
 const HEADER_BYTES: usize = 18;
@@ -516,6 +516,7 @@ mod tests {
         assert_eq!(read.body(), batch.body());
         let row = |index| retained_row(&MessageRef::new(Arc::clone(&batch), index));
         assert_eq!(retained_rows(&payload, &read).expect("decodes"), [row(0), row(2)]);
+        // The count and the two indices take 12 bytes.
         for cut in 0..12 {
             assert!(
                 decode_messages(RecordKind::PublishesWithRetained, &payload[..cut]).is_err(),
@@ -531,6 +532,7 @@ mod tests {
         let headers = header.to_headers();
         let bytes = headers.get(0).value.expect("has a value").to_vec();
         assert_eq!(RecordHeader::decode(&bytes).expect("decodes"), header);
+        // Byte 0 is the version, and byte 1 the kind.
         for (at, value) in [(0, 2), (0, 0), (1, 0), (1, 10)] {
             let mut other = bytes.clone();
             other[at] = value;

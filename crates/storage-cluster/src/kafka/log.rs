@@ -34,7 +34,8 @@ pub(super) struct KafkaLog {
     pub(super) end_at_start: u64,
     /// Whether [`PublishLog::consumer`] has been called.
     pub(super) has_consumer: AtomicBool,
-    /// Collects the messages returned to shared groups while a backup is running.
+    /// While a backup is running, collects the messages that go back from a member of a shared
+    /// group to the group's backlog.
     pub(super) returned: Arc<Mutex<Weak<ReturnedMessages>>>,
 }
 

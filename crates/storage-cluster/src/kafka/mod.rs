@@ -1,8 +1,9 @@
 //! The publish log and the tables of a cluster, stored in Apache Kafka.
 //!
 //! Messages and table rows share one partition of the log topic (`tbmq.msg.all`), so every node
-//! applies them in the same order (docs/decisions/005). A position in the log identifies a message.
-//! A subscription applies to the messages that follow its row in the log.
+//! applies them in the same order (docs/decisions/005). A message is identified by the position of
+//! its batch in the log and its index in that batch. A subscription applies to the messages that
+//! follow its row in the log.
 //!
 //! Each table has a compacted topic of its own, to which the checkpointer copies rows from the log.
 //! The state topic (`tbmq.sys.state`) contains the commit of each node: the position up to which

@@ -409,7 +409,7 @@ impl KafkaStartup {
     /// queues yet.
     ///
     /// This also replaces a commit that is left over from an earlier membership. Once this node has
-    /// joined, other nodes would start from that commit, although its records may be deleted.
+    /// joined, other nodes would start from that commit, although that part of the log may be gone.
     fn write_start_commit(&self, committed: &Commit) -> Result<(), StorageError> {
         let key = format!("{}{}", commit_key_prefix(&self.settings), self.settings.node);
         self.write_state(key, encode_state(committed))

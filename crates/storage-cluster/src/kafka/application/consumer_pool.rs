@@ -1,8 +1,8 @@
 //! Reads application logs: the Kafka topics of APPLICATION clients and of their shared groups.
 //!
 //! All logs of a node share a few consumers. Each log that is read has its own partition queue in
-//! one of them. librdkafka fetches records into that queue until it is full, so nothing is fetched
-//! for a client that does not read.
+//! one of them. librdkafka fetches records into that queue until it is full, so fetching stops
+//! while a client does not read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -37,7 +37,7 @@ pub(super) struct ConsumerPool {
     control: Arc<SharedConsumer>,
     /// Selects the consumer for the next stream, round-robin.
     next_consumer: AtomicUsize,
-    /// How long to wait for a new topic to become readable.
+    /// How long to wait for a new topic to become readable, or for the list of all topics.
     command_timeout: Duration,
 }
 

@@ -18,7 +18,7 @@ use sluice_storage::{PacketIdRange, QueueState, SourceId, StorageError};
 use super::seq_set::SeqSet;
 use crate::kafka::format::{damaged, decode_state, encode_state};
 
-/// The window is not compacted while it has fewer records than this.
+/// [`DeliveryState::window`] is not compacted while it has fewer records than this.
 const MIN_RECORDS_TO_COMPACT: usize = 1024;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,9 +37,9 @@ pub(super) struct DeliveryState {
     compacted: SeqSet,
     /// The smallest length of `window` since it was last compacted.
     min_window_len: usize,
-    /// Acknowledged sequence numbers from `acked_below` on. There can be millions: `acked_below`
-    /// stops at a message that no member of a group may receive, and on nodes that do not read the
-    /// log.
+    /// Acknowledged sequence numbers from `acked_below` on. There can be millions, because
+    /// `acked_below` cannot pass a message that no member of a group is authorized to receive, nor
+    /// a record that this node has not read.
     acked: SeqSet,
     /// Unacknowledged sequence numbers whose PUBREC has arrived.
     received: BTreeSet<u64>,
@@ -170,9 +170,9 @@ impl DeliveryState {
         self.read_below - from - self.acked.count_in(from..seq)
     }
 
-    /// Records that retention has removed the records in `seqs`, so that they are counted only
-    /// once. Returns the number of those that were not acknowledged, except for known duplicates.
-    /// Earlier records stay, because the client may still acknowledge them.
+    /// Marks the records in `seqs` as removed by retention, so that they are counted only once.
+    /// Returns how many of them were not acknowledged, except for known duplicates. Earlier records
+    /// stay, because the client may still acknowledge them.
     pub(super) fn mark_removed(&mut self, seqs: Range<u64>) -> u64 {
         let mut removed = self.skip_unread(seqs.end);
         let first = self.window.partition_point(|record| record.seq < seqs.start);
@@ -440,7 +440,7 @@ mod tests {
         assert_eq!((state.acked_below(), state.depth(2 * FAR + 1)), (2 * FAR, 1));
     }
 
-    /// Nodes that do not coordinate a group remove entries of its backlog without reading them.
+    /// Only one node reads the backlog of a group. The others remove entries without reading them.
     #[test]
     fn consecutive_removals_do_not_grow_the_state() {
         let mut state = DeliveryState::new();

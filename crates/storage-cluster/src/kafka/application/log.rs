@@ -47,6 +47,7 @@ struct PendingSave {
     waiters: Vec<Waiter>,
     /// The task that saves the state is running.
     is_running: bool,
+    /// When the position was last committed to Kafka's consumer group.
     last_group_commit: Option<Instant>,
 }
 
@@ -76,7 +77,7 @@ pub(super) struct ApplicationLog {
     pub(super) topic: String,
     /// The epoch of the last connection that opened the log on this node, or 0 if none has.
     pub(super) epoch: AtomicU64,
-    /// The sequence number of the next record, as far as this node knows.
+    /// One past the sequence number of the last record, as far as this node knows.
     end: AtomicU64,
     pub(super) state: Mutex<DeliveryState>,
     pending_save: Mutex<PendingSave>,
@@ -427,7 +428,7 @@ impl ApplicationLog {
             let written = context.states.write(&self.session(), &value, durable).await;
             let outcome = match written {
                 Ok(()) => AppendOutcome::Stored(Position::default()),
-                // Another connection has taken over, or the session has ended.
+                // The state in Redis belongs to a newer connection, or to another session.
                 Err(StorageError::Fenced) => AppendOutcome::NotStored,
                 Err(error) => {
                     tracing::debug!(kafka_topic = self.topic, %error, "cannot save a delivery state");

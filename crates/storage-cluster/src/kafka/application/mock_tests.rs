@@ -31,6 +31,7 @@ impl Fixture {
         let servers = mock.bootstrap_servers();
         let mut settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
         configure(&mut settings);
+        // Nothing listens on this port: these tests never need a reply from Redis.
         let kind = RedisKind::Standalone(RedisAddress { host: "127.0.0.1".into(), port: 1 });
         let redis = Redis::start(RedisSettings { kind, ..RedisSettings::default() });
         let runtime = tokio::runtime::Handle::current();
@@ -165,7 +166,8 @@ async fn a_message_above_the_packet_limit_of_this_node_is_stored() {
     assert_eq!(appended, [Appended::Added { first_seq: 2, skipped: 1 }]);
 }
 
-/// APP-3: message 1 stays in the backlog until retention removes it. Message 2 was delivered.
+/// APP-3: no member of the group may receive message 1, so it stays in the backlog until retention
+/// removes it. Of the ten messages, only message 2 is delivered, so nine are lost or remain.
 #[tokio::test]
 async fn a_denied_message_that_retention_has_removed_is_counted_once() {
     let fixture = Fixture::new(|_| {});
@@ -184,6 +186,7 @@ async fn a_denied_message_that_retention_has_removed_is_counted_once() {
     fixture.log.set_stream(None);
 }
 
+/// No member of the group may receive the first message, so each read starts there.
 #[tokio::test]
 async fn retrying_a_denied_message_skips_the_delivered_messages_behind_it() {
     const LAST: u64 = 12_000;

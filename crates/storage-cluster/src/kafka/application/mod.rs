@@ -80,7 +80,8 @@ struct Inner {
     other_queues: Arc<dyn DurableQueues>,
     /// One log for each session and group that this node appends to or reads from.
     logs: Mutex<HashMap<QueueKey, Arc<ApplicationLog>, ahash::RandomState>>,
-    /// The queues of the last failed [`Self::append`]. Each stays until an append to it succeeds.
+    /// The queues of the last [`Self::append`] whose concurrent writes failed. They are retried one
+    /// at a time, and each is removed from the set when its retry succeeds.
     failed_queues: Mutex<HashSet<QueueKey>>,
     is_stopped: Arc<AtomicBool>,
 }
@@ -253,9 +254,9 @@ impl Inner {
         })
         .await?;
         let mut state = state.unwrap_or_else(DeliveryState::new);
-        // If Redis has lost the state, the consumer group still knows the client's approximate
-        // position. For an integration, the position in Redis takes precedence, because a rewind
-        // can move it to before the committed offset.
+        // The client's position is also committed to a Kafka consumer group, so it is roughly known
+        // even if Redis has lost the state. For an integration, the position in Redis takes
+        // precedence, because a rewind can move it to before the committed offset.
         if is_new || !log.queue.is_integration() {
             state.discard_below(bounds.committed.min(bounds.end));
         }
@@ -347,7 +348,7 @@ impl Inner {
         let Some(log) = self.forget(&queue, incarnation).or(existing) else { return };
         let dropped = log.depth();
         record_dropped(DropReason::SessionEnded, Direction::Outbound, queue.name(), "", dropped);
-        // Redis refuses a change with an outdated epoch, so use the highest one.
+        // Removing ignores the epoch.
         let session = SessionRef { queue: queue.clone(), incarnation, epoch: u64::MAX };
         let state_removed = self.context.states.remove(&session).await;
         let topic_removed = blocking(move || {
@@ -362,7 +363,7 @@ impl Inner {
 }
 
 /// The part of a topic's name that identifies a client. As in TBMQ (another MQTT broker), an ID
-/// with characters other than letters and digits is hashed.
+/// with characters other than ASCII letters and digits is hashed. So is an empty or long ID.
 fn client_topic_part(client_id: &str) -> String {
     let has_valid_length = (1..=MAX_PLAIN_CLIENT_ID_LEN).contains(&client_id.len());
     if has_valid_length && client_id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
@@ -487,7 +488,8 @@ impl DurableQueues for ApplicationQueues {
         let Some(log) = self.0.log(queue, incarnation) else { return };
         log.ack(&self.0.context, seqs, sent_below);
         if seqs.is_empty() {
-            // The connection has ended. Stop fetching until the next one opens the log.
+            // An empty `seqs` means that the connection has ended. Stop fetching until the next
+            // connection opens the log.
             let stream = log.stream();
             let close = move || stream.inspect(|stream| stream.close());
             self.0.context.runtime.spawn_blocking(close);

@@ -2,7 +2,7 @@
 //!
 //! A topic is left over if Kafka was unavailable when its session ended, or if the node died at
 //! that moment. The caller supplies the list of existing sessions and groups. This module
-//! recognizes Sluice's topics by name, so it never deletes another program's topic.
+//! ignores topics whose names do not follow Sluice's scheme, such as those of other programs.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -111,13 +111,13 @@ impl KafkaApplicationTopics {
         Ok(topics.into_iter().filter(|topic| prefixes.parse(topic).is_some()).collect())
     }
 
-    /// Deletes an orphaned topic, and the delivery state of its client.
+    /// Deletes an orphaned topic. For a client's topic, also deletes the delivery state.
     async fn delete_topic(&self, topic: String) -> Result<(), StorageError> {
         if let Some(ParsedTopic::Client(owner, incarnation)) = self.prefixes().parse(&topic) {
             // If the topic name contains a hash instead of the client ID, the delivery state cannot
             // be found. It then stays in Redis, where it takes about a hundred bytes.
             let queue = QueueKey::Application(ClientId::new(owner));
-            // Redis refuses a change with an outdated epoch, so use the highest one.
+            // Removing ignores the epoch.
             let session = SessionRef { queue, incarnation, epoch: u64::MAX };
             self.0.context.states.remove(&session).await?;
         }

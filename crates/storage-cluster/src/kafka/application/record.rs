@@ -97,6 +97,7 @@ mod tests {
             group: Some(5),
         };
         let body = batch.body();
+        // The length of the batch, as a varint of two bytes.
         let length = [body.len() as u8 | 0x80, (body.len() >> 7) as u8];
         // Version, source (four numbers), QoS with `HAS_GROUP`, retain, one subscription ID (count
         // and value), no expiry.
