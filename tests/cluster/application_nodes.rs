@@ -178,7 +178,7 @@ pub(crate) fn application_topics(servers: &str, prefix: &str) -> Vec<String> {
 
 /// The offset that the consumer group has committed, or `None` if the request fails. This happens
 /// until Kafka has chosen a coordinator for the group.
-fn committed_offset(servers: &str, prefix: &str, topic: &str) -> Option<Offset> {
+pub(crate) fn committed_offset(servers: &str, prefix: &str, topic: &str) -> Option<Offset> {
     let mut list = TopicPartitionList::new();
     list.add_partition(topic, 0);
     let committed = group_client(servers, prefix).committed_offsets(list, KAFKA_TIMEOUT).ok()?;

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rdkafka::Offset;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
     AppendOutcome, BatchBuilder, BoxFuture, MessageRef, Position, QueueAppend, QueueEntry,
@@ -14,6 +15,7 @@ use sluice_storage_cluster::{
 };
 use sluice_storage_testing::contract::{Backend, Factory, Options, batch_of, suite};
 
+use crate::application_nodes::{application_topics, committed_offset};
 use crate::redis_helpers::{copy, id_range, texts, wait_until};
 use crate::redis_server::RedisServer;
 use crate::services::services;
@@ -210,4 +212,43 @@ async fn the_final_send_position_of_an_application_log_is_used_only_once() {
     let queues = backend.stores().queues;
     let state = queues.open_with_epoch(&queue, 1, 9).await.unwrap();
     assert_eq!(state.sent_below, 11, "all messages may have been sent");
+}
+
+/// APP-2: every node removes moved entries from a log, but only the node that reads the log knows
+/// the client's position. The client resumes at the committed offset if Redis loses its state.
+#[tokio::test]
+async fn a_node_that_does_not_own_an_application_log_commits_no_position() {
+    let Some(services) = services() else { return };
+    let server = RedisServer::start();
+    let prefix = services.prefix();
+    let kafka_settings = KafkaSettings::new(KafkaConfig {
+        servers: services.kafka().to_owned(),
+        prefix: prefix.clone(),
+        ..KafkaConfig::default()
+    });
+    let redis = Redis::connect(server.settings()).await.unwrap();
+    let runtime = tokio::runtime::Handle::current();
+    let start_node = || {
+        let (states, devices) = (redis.delivery_states(), redis.queues());
+        ApplicationLogs::open(kafka_settings.clone(), states, devices, runtime.clone()).unwrap()
+    };
+    let (old_node, new_node) = (start_node(), start_node());
+    let (old, new) = (old_node.queues(), new_node.queues());
+    let queue = QueueKey::Application(ClientId::new("a"));
+    old.open_with_epoch(&queue, 1, 7).await.unwrap();
+    old.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
+    new.open_with_epoch(&queue, 1, 8).await.unwrap();
+    assert_eq!(texts(&*new, &queue).await, ["0", "1", "2"]);
+    new.ack(&queue, 1, &[1, 2, 3], 4);
+    new.ack(&queue, 1, &[], 4);
+    let is_listed = async || !application_topics(services.kafka(), &prefix).is_empty();
+    wait_until("the topic", is_listed).await;
+    let topic = application_topics(services.kafka(), &prefix).remove(0);
+    let committed = || committed_offset(services.kafka(), &prefix, &topic);
+    wait_until("the commit", async || committed() == Some(Offset::Offset(3))).await;
+
+    old.remove_entries(&queue, 1, &[2]).await.unwrap();
+    // A commit is asynchronous, so give it time to arrive.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(committed(), Some(Offset::Offset(3)));
 }
