@@ -444,7 +444,10 @@ impl ApplicationLog {
             for (callback, append_id) in waiters {
                 callback.on_complete(append_id, outcome);
             }
-            self.commit_to_consumer_group(&context);
+            // If Redis has refused the state, this node's position may be far behind the client's.
+            if matches!(outcome, AppendOutcome::Stored(_)) {
+                self.commit_to_consumer_group(&context);
+            }
             self.save_done.notify_waiters();
             if self.pending_save.lock().waiters.is_empty() {
                 drop(tokio::time::timeout(SAVE_INTERVAL, self.save_now.notified()).await);
