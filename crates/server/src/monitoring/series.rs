@@ -8,8 +8,8 @@ use super::report::Load;
 
 const FINE: Resolution = Resolution { step_ms: 5_000, steps_kept: 15 * 60 / 5 + 1 };
 const COARSE: Resolution = Resolution { step_ms: 60_000, steps_kept: 7 * 24 * 60 + 1 };
-/// Consecutive steps are averaged so that a series has at most this many values. It can have one
-/// more, because its start is rounded down to a multiple of the resulting step length.
+/// Consecutive steps are averaged so that the requested period fits into this many values. Rounding
+/// its start down to a multiple of the resulting step length can add one more value.
 const MAX_VALUES: u64 = 500;
 
 /// The resolution and the length of a recorded series.
@@ -180,6 +180,7 @@ mod tests {
         let mut recorder = Recorder::default();
         let day_ms = 24 * 3600 * 1000;
         let start_ms = 20_000 * day_ms;
+        // The number of connections equals the minute of the day, from 0 to 1439.
         for second in (0..day_ms / 1000).step_by(5) {
             let load = Load { connections: second / 60, ..Load::default() };
             recorder.add(start_ms + second * 1000, &load);
@@ -190,6 +191,7 @@ mod tests {
         assert_eq!(connections(&short), [Some(1439.0); 12]);
         let long = recorder.series(Duration::from_secs(24 * 3600), now_ms);
         assert_eq!(long.step_ms, 180_000);
+        // Each value covers three minutes, so the second one is the average of 3, 4 and 5.
         assert_eq!((connections(&long).len(), connections(&long)[1]), (480, Some(4.0)));
         let week = recorder.series(Duration::from_secs(7 * 24 * 3600), now_ms);
         assert!(connections(&week).len() <= MAX_VALUES as usize + 1);

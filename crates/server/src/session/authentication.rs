@@ -69,7 +69,8 @@ pub(super) fn peer_identity(peer: &PeerInfo) -> PeerIdentity {
     }
 }
 
-/// Authenticates the client of a CONNECT.
+/// Authenticates the client of a CONNECT. `displaced` completes if the listener evicts this
+/// connection to make room for a newer handshake.
 pub(super) async fn authenticate<R, W>(
     security: &Security,
     connect: &Connect,

@@ -1,5 +1,6 @@
 //! Background tasks that serve all sessions. They run timers, enforce keep alive, monitor the
 //! publish log and the wall clock, apply permission changes, and delete expired retained messages.
+//! [`start`] also starts the tasks of `groups.rs` and `cluster.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,8 +108,9 @@ async fn check_clock(context: Arc<Context>) {
 }
 
 /// Ends connections whose keep alive has expired (MQTT-3.1.2-22), whose messages have waited too
-/// long for the log (IN-7), or whose credentials have expired. Marks silent connections as idle, so
-/// that they can wait without a session task. Also updates gauges, and cleans up the rate limiters.
+/// long for the log (IN-7), or that have lost their permissions. Marks silent connections as idle,
+/// so that they can wait without a session task. Also updates gauges, and cleans up the rate
+/// limiters.
 async fn check_connections(context: Arc<Context>) {
     let append_timeout = context.config.append_timeout;
     loop {

@@ -29,7 +29,7 @@ static MEMORY_LOG: Throttle = Throttle::per_minute();
 static PLAN_LOG: Throttle = Throttle::per_minute();
 static QUEUE_LOG: Throttle = Throttle::per_minute();
 
-/// Claims the session after all earlier claims of the same client. When this returns, CONNACK is in
+/// Claims the session after all earlier claims of the same client. If this succeeds, CONNACK is in
 /// the outbox of the new connection.
 pub(super) async fn claim(
     context: &Arc<Context>,
@@ -62,7 +62,7 @@ async fn claim_exclusively(
     let mut locked = lock(context, &request, deadlines).await?;
     let permits = Permits::acquire(context, &request, locked.session().as_ref())?;
 
-    // Step 9: store the claim. From here on, the older connection appends nothing to the log.
+    // Step 9: store the claim. Unless it fails, the older connection appends no more to the log.
     let mut row = request.claim_row(&context.node.0);
     if context.is_cluster() {
         row.client = Some(Box::new(request.client_details()));
@@ -235,6 +235,7 @@ fn session_permit(
     }
     if let Some(existing) = existing {
         // Do not update the permit's byte count yet, because the claim may still be refused.
+        // A take-over can add the Will of the older connection to the pending Wills.
         let can_add_will = existing.pending_wills.len() < wills::MAX_PENDING_WILLS;
         return can_add_will
             .then(|| Arc::clone(&existing.permit))
@@ -254,8 +255,9 @@ fn session_permit(
     Ok(permit)
 }
 
-/// Like [`session_permit`], for `mqtt.application-clients-limit`. Returns `None` if the session
-/// does not belong to an APPLICATION client.
+/// Like [`session_permit`], for `mqtt.application-clients-limit`. If the existing session has no
+/// such permit, returns `None` for a DEVICE client, and for any client that resumes this session: a
+/// resumed session keeps its type.
 fn application_permit(
     context: &Arc<Context>,
     request: &ConnectRequest,
@@ -303,8 +305,8 @@ fn abandon_claim(context: &Arc<Context>, client_id: &ClientId, locked: &mut Lock
         session.will = None;
         session.offline_since_ms = Some(clock::steady_ms());
     }
-    let changed = true;
-    lifecycle::handle_offline_session(context, client_id, locked, changed);
+    let row_changed = true;
+    lifecycle::handle_offline_session(context, client_id, locked, row_changed);
 }
 
 /// Attaches the queue to the outbox, which delivers its messages from now on. `opened` is the state

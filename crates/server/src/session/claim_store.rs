@@ -144,8 +144,8 @@ impl<'a> ClaimStore<'a> {
         }
     }
 
-    /// Returns a claim that only moves the session to this node, so that this node can return its
-    /// messages to their shared groups. Returns `None` on a single node, which owns all sessions.
+    /// Creates a claim that only moves the session to this node, so that this node can return the
+    /// session's messages to their shared groups. `None` on a single node, which owns all sessions.
     pub(super) fn preliminary_claim(self, claim: &SessionRow) -> Option<SessionRow> {
         match self.mode {
             Mode::SingleNode => None,
@@ -162,8 +162,8 @@ impl<'a> ClaimStore<'a> {
         deadline: Instant,
     ) -> Result<ClaimOutcome, ClaimError> {
         let Self { context, client_id, .. } = self;
-        let is_full = |row: &SessionRow| !wills::has_space(&row.pending_wills);
-        if claim.will.is_some() && current.as_ref().is_some_and(is_full) {
+        let has_too_many_wills = |row: &SessionRow| !wills::has_space(&row.pending_wills);
+        if claim.will.is_some() && current.as_ref().is_some_and(has_too_many_wills) {
             return Err(ClaimError::Unavailable);
         }
         let claim = claim.expecting(current.as_ref().map(|current| current.epoch));

@@ -55,7 +55,7 @@ async fn expect_subscribed(node: Node, mut subscriber: Client) {
     tokio::time::sleep(QUIET_PERIOD).await;
     let node = node.restart();
     publish(&node, b'2').await;
-    // After a crash, every message with a reserved packet ID has the DUP flag.
+    // After a restart, every message with a reserved packet ID has the DUP flag.
     let body = node.connect(5, b's').await.expect(PUBLISH_QOS1_DUP).await;
     assert_eq!(body.last(), Some(&b'2'));
 }
@@ -145,8 +145,9 @@ impl PublishLog for PanickingLog {
     }
 }
 
-/// QTA-6: a clean start appends to the log to close the QoS 2 exchanges of the old session. At that
-/// point, the new session already has its connection.
+/// QTA-6: a clean start appends to the log to close the QoS 2 exchanges of the old session, and
+/// this append panics. The new session already has its connection by then, and must not stay
+/// connected.
 #[tokio::test(start_paused = true)]
 async fn a_panic_during_the_handshake_ends_the_session() {
     let panics = Arc::new(AtomicBool::new(false));

@@ -89,7 +89,7 @@ async fn reconcile(context: &Arc<Context>, directory: &Directory, client_id: &Cl
 }
 
 /// Takes over a session from a node that has left the cluster, failed or restarted. If the client
-/// was still connected to that node, it counts as offline from now on.
+/// was still connected to that node, marks it as offline.
 fn take_over(
     context: &Arc<Context>,
     directory: &Directory,
@@ -100,14 +100,14 @@ fn take_over(
     let was_connected = row.offline_since_ms.is_none();
     if was_connected {
         context.record_lost_connection(client_id, &row, clock::wall_ms());
-        // If the node has been restarted, its clients may reconnect soon. An offline time in the
-        // future delays their Wills by the grace period.
+        // If the previous owner has been restarted, its clients may reconnect soon. An offline time
+        // in the future delays their Wills by the grace period.
         let has_restarted = directory.peers.members().is_alive(&row.node);
         let grace_ms = if has_restarted { WILL_GRACE_MS } else { 0 };
         row.offline_since_ms = Some(clock::wall_ms() + grace_ms);
         row = row.with_grace_period(has_restarted);
     }
-    // The clock of the other node may have been ahead.
+    // Cap the offline time, because the clock of the previous owner may have been ahead.
     let latest_ms = clock::wall_ms() + WILL_GRACE_MS;
     row.offline_since_ms = row.offline_since_ms.map(|since_ms| since_ms.min(latest_ms));
     row.apply_pending_removal();
@@ -147,7 +147,8 @@ mod tests {
     use crate::session::rows::NEVER;
     use crate::session::tests::{Node, config};
 
-    /// The client was connected to the node `restarted`, which did not execute the command.
+    /// The row of a client that was connected to the node `restarted`. That node did not execute
+    /// the command to remove the session.
     fn row_with_pending_removal() -> SessionRow {
         let mut row = SessionRow::new(1, 1, "restarted", ProtocolVersion::V5, NEVER, None, None);
         row.command = Some(SessionCommand::Remove);
@@ -161,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pending_removal_ends_an_adopted_session_at_once() {
+    async fn a_pending_removal_ends_a_session_as_soon_as_it_is_taken_over() {
         let mut members = Members::default();
         members.apply(2, 7, &MembershipRecord::Joined { node: "restarted".into(), commit: 0 });
         let peers = Arc::new(Peers::new("n", 8, members, 0, 1000));
@@ -173,7 +174,7 @@ mod tests {
         assert_ends_before_the_grace_period(&mut locked);
     }
 
-    /// The restarted node can be the new owner of its own sessions.
+    /// A restarted node can be the new owner of its own sessions. It then loads them at startup.
     #[tokio::test(start_paused = true)]
     async fn a_pending_removal_ends_a_loaded_session_at_once() {
         let (node, client_id) = (Node::new(1 << 20), ClientId::new("c"));

@@ -11,8 +11,8 @@ use sluice_mqtt::TopicFilter;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The maximum time from CONNECT until its claim is stored. After that, the client gets CONNACK
-    /// 0x88 (v3: 3).
+    /// The maximum time to claim the session after the client has been authenticated. After that,
+    /// the client gets CONNACK 0x88 (v3: 3).
     pub claim_timeout: Duration,
     /// If the client is still connected to another node, the maximum time that a CONNECT waits
     /// until that connection has ended.
@@ -26,16 +26,17 @@ pub struct Config {
     /// The same limit in bytes. The last packet that is read may exceed it (IN-4).
     pub read_ahead_bytes: usize,
     /// Bytes of all connections that may await storage (IN-4). While the limit is reached,
-    /// connections are read in turn.
+    /// connections are read in turn. Buffers for large packets have a separate budget of this size.
     pub inbound_budget_bytes: usize,
     /// A publisher is disconnected if one of its appends has not completed within this time (IN-7).
+    /// This also limits other waits for the log, such as those of administrative requests.
     pub append_timeout: Duration,
     /// Publishers are paused while more bytes than this wait to be routed (IN-8).
     pub dispatch_lag_max_bytes: u64,
     /// Publishers are paused while the oldest record that waits to be routed is older than this
     /// (IN-8).
     pub dispatch_lag_max_age: Duration,
-    /// The broker's Receive Maximum (RM-1). A client that exceeds it is disconnected with 0x93.
+    /// The broker's Receive Maximum (RM-1). A v5 client that exceeds it is disconnected with 0x93.
     pub receive_maximum: u16,
     /// Server Keep Alive for v5 clients that request a longer keep alive, or none. `None` means no
     /// limit.
@@ -53,7 +54,7 @@ pub struct Config {
     /// API. If not, such a subscription is refused with 0x8F (v3: 0x80).
     pub allow_unregistered_app_shares: bool,
     /// Maximum number of subscriptions of one client, if limited. Further subscriptions are refused
-    /// with 0x97.
+    /// with 0x97 (v3: 0x80).
     pub max_subscriptions_per_client: Option<usize>,
     /// The same for subscriptions whose filter contains `+`.
     pub max_plus_filters: Option<usize>,

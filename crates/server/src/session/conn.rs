@@ -46,7 +46,8 @@ pub(crate) enum EndReason {
     KeepAlive,
     /// An administrator or this node ended the connection, with this reason code.
     Server(ReasonCode),
-    /// A message could not be stored, or it is unknown whether it was stored.
+    /// A message could not be stored, it is unknown whether it was stored, or the session's queue
+    /// could not be opened.
     StorageFailed,
 }
 
@@ -90,8 +91,8 @@ impl fmt::Display for EndReason {
     }
 }
 
-/// A connection after its CONNACK. It is shared by its session task, the registry and the
-/// keep-alive check.
+/// A connection that has claimed its session. It is shared by its session task, the registry and
+/// the keep-alive check.
 pub(super) struct Conn {
     pub(super) client_id: ClientId,
     /// The incarnation of the connection's session.
@@ -127,7 +128,8 @@ pub(super) struct Conn {
     /// The broker has paused reading. Meanwhile the keep alive does not expire (IN-5).
     read_paused: AtomicBool,
     /// The client has recently published or acknowledged a message, or has sent PINGREQs at short
-    /// intervals. An active connection does not hibernate.
+    /// intervals. An active connection does not hibernate, so a failed attempt to hibernate also
+    /// sets this flag.
     is_active: AtomicBool,
     /// When the oldest pending append began, in milliseconds since `started`, plus one. 0 means
     /// that no append is pending.
@@ -137,7 +139,7 @@ pub(super) struct Conn {
     read_requests: AtomicU32,
     /// The newest of these requests that is complete.
     completed_read_requests: AtomicU32,
-    /// Why another task ended the connection. Only the first reason is kept.
+    /// The reason that was passed to [`Self::end`]. Only the first reason is kept.
     end_reason: Mutex<Option<Box<EndReason>>>,
     /// Notified when `completed_read_requests` or `end_reason` changes.
     changed: Notify,
@@ -167,9 +169,9 @@ impl ApplicationGauges {
 }
 
 impl Owner for Conn {
-    /// Ends the session task, which could otherwise wait for a client that keeps its side open. If
-    /// the socket fails instead, the task notices that itself, after it has read the remaining
-    /// packets, such as a DISCONNECT.
+    /// Ends the session task after the outbox was closed. The task could otherwise wait for a
+    /// client that keeps its side open. If the socket fails while the outbox is open, the task
+    /// notices that itself, after it has read the remaining packets, such as a DISCONNECT.
     fn write_side_ended(&self) {
         self.end(EndReason::Closed);
     }

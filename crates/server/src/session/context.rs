@@ -228,7 +228,8 @@ impl Context {
         self.tables.put(vec![row], Durability::Durable, Arc::new(callback), 0);
     }
 
-    /// Stores a row. Returns its position, or `None` if the append has failed or is in doubt.
+    /// Stores a row, and waits for the result. Returns its position, or `None` if the append has
+    /// failed, is in doubt, or has timed out.
     pub(super) async fn put_durably(&self, row: Row) -> Option<Position> {
         let (callback, mut pending) = pending_append();
         self.tables.put(vec![row], Durability::Durable, callback, 0);

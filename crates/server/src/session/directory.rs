@@ -70,7 +70,8 @@ impl Drop for ClaimInProgress<'_> {
     }
 }
 
-/// Work that the log reader thread defers to a task. It contains each session only once.
+/// Work for the task in `cluster.rs`, mostly from the thread that reads the log. Sets and maps hold
+/// each session only once.
 #[derive(Debug, Default)]
 pub(super) struct PendingWork {
     /// Sessions whose local state this node has to reconcile with their rows in the log.

@@ -58,9 +58,9 @@ impl Drop for EndOnPanic {
     }
 }
 
-/// Ends the connection after a panic. Otherwise, the session would stay connected, keep its
-/// permits, and never publish its Will. A new task does the work, because it has to wait, and
-/// because a second panic during unwinding would abort the process.
+/// Ends the connection after a panic. Otherwise, the session would stay connected, keep counting
+/// towards the session limits, and never publish its Will. A new task does the work, because it has
+/// to wait, and because a second panic during unwinding would abort the process.
 pub(super) fn end_after_panic(
     context: &Arc<Context>,
     conn: &Arc<Conn>,
@@ -77,7 +77,7 @@ pub(super) fn end_after_panic(
         conn.outbox.close(None);
         lifecycle::disconnected(&context, &conn, end).await;
         metrics::CLIENT_DISCONNECTS.inc();
-        // This comes last, because the panic may have left the batch inconsistent.
+        // This comes last, because the panic may have left the batch in `inbound` inconsistent.
         if let Some(mut inbound) = inbound {
             inbound.abandon();
         }

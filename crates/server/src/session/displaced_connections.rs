@@ -22,7 +22,7 @@ pub(super) struct DisplacedConnection {
 }
 
 /// Client connections on other nodes whose sessions this node has claimed. Each is kept until its
-/// node has read the claim or has failed, which takes seconds.
+/// node has read the claim, or has left, failed or restarted. This takes seconds.
 #[derive(Debug, Default)]
 pub(super) struct DisplacedConnections(Mutex<Vec<DisplacedConnection>>);
 

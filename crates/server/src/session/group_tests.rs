@@ -173,7 +173,8 @@ async fn a_former_member_that_has_reconnected_returns_its_messages() {
 }
 
 /// SHR-5: the node crashes after it has assigned a message to a member whose session has a queue,
-/// but an expiry interval of 0. After the restart, the other member receives the message.
+/// but an expiry interval of 0, set either by DISCONNECT or by a CONNECT that resumes the session.
+/// After the restart, the other member receives the message.
 #[tokio::test(start_paused = true)]
 async fn a_crash_loses_no_message_of_a_session_that_is_about_to_end() {
     let delay = Duration::from_secs(1);
@@ -266,8 +267,8 @@ async fn a_former_member_returns_a_message_that_was_moving_to_it() {
     assert_eq!(node.connect(5, b'b').await.receive().await, b'm');
 }
 
-/// `groups::run` removes unused backlogs even if it never pauses, because each of its passes
-/// delivers messages of another group.
+/// Each pass of `groups::run` delivers messages of the group `g`, so the task never pauses. It must
+/// still remove the backlog of the group `h`, whose only member has made a clean start.
 #[tokio::test(start_paused = true)]
 async fn a_busy_backlog_does_not_postpone_the_removal_of_an_unused_one() {
     let delay = Duration::from_secs(1);

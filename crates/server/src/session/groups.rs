@@ -1,6 +1,6 @@
 //! The session side of shared subscriptions (docs/decisions/010). When a session ends or its client
-//! disconnects, it *returns* its unacknowledged messages: they go back to their groups. A task
-//! delivers waiting messages to members that can take them.
+//! disconnects, it *returns* the unacknowledged messages of its shared subscriptions: they go back
+//! to their groups. A task, [`run`], delivers waiting messages to members that can take them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ const DENIED_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// returned.
 const STORAGE_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Offline members return their messages one after another. Meanwhile, backlogs are delivered at
-/// this interval, or a busy one would overflow.
+/// this interval. Otherwise, the backlog of a busy group would overflow.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of one pass over all waiting messages.
@@ -39,7 +39,8 @@ const BACKLOG_INTERVAL: Duration = Duration::from_millis(100);
 enum PassResult {
     /// Messages were delivered, and more may be waiting.
     Delivered,
-    /// Messages are waiting, but no connected member can take them now.
+    /// Messages are waiting, but no connected member can take them now, or an offline member could
+    /// not return them.
     MembersBusy,
     /// No messages are waiting that a connected member could take.
     NothingWaiting,
@@ -151,7 +152,7 @@ async fn deliver_waiting(context: &Context) -> Result<PassResult, StorageError> 
 }
 
 /// Moves messages of an offline member back to its groups. Returns `true` if none are left, if the
-/// client has reconnected, or if the session is not on this node. The client is then no longer
+/// client has reconnected, or if this node no longer owns the session. The client is then no longer
 /// listed as offline. `has_left` means that the client has left a group, and that the dispatcher
 /// has read its UNSUBSCRIBE.
 async fn return_messages_of_offline_member(
@@ -249,7 +250,8 @@ pub(super) fn must_return_messages(
     if session.group_return.is_some() {
         return true;
     }
-    // An empty queue proves nothing: assigned messages can still be on their way through the log.
+    // A persistent session may have messages even if its queue is empty: messages that were
+    // assigned to it can still be on their way through the log.
     let handle = context.session_handles.by_client(client_id.as_str());
     let may_have_messages = context.is_cluster()
         || handle.is_some_and(|handle| handle.is_persistent())
@@ -323,7 +325,7 @@ async fn wait_for_assigned_messages(context: &Context) {
     }
 }
 
-/// Returns all messages of a session that ends, and retries while storage fails.
+/// Moves the messages of a session that ends back to its groups, and retries while storage fails.
 async fn return_all(context: &Context, member: MemberQueue) {
     context.groups.wait_for_planned_moves().await;
     wait_for_assigned_messages(context).await;

@@ -86,7 +86,8 @@ async fn a_flush_sends_a_queued_pong() {
     assert_eq!(client.await.unwrap(), Message::Pong("hello".into()));
 }
 
-/// A close frame is answered, and a protocol violation is reported with its close code.
+/// The broker sends a close frame in three cases: to answer the client's, when it closes the
+/// connection itself, and after a protocol violation.
 #[tokio::test]
 async fn the_connection_ends_with_a_close_frame() {
     let (mut ws, client) = pair(|mut client: Client| {
@@ -122,6 +123,7 @@ async fn a_frame_may_arrive_byte_by_byte() {
     let (mut ws, client) = pair(|client: Client| {
         let mut socket = client.get_ref().try_clone().unwrap();
         socket.set_nodelay(true).unwrap();
+        // A final binary frame: its two-byte header, a mask of four zeros, and the payload 1, 2, 3.
         for byte in [0x82, 0x83, 0, 0, 0, 0, 1, 2, 3] {
             socket.write_all(&[byte]).unwrap();
         }

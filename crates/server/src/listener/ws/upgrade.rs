@@ -55,7 +55,8 @@ struct UpgradeRequest {
     protocol: String,
     /// The value of `Sec-WebSocket-Accept`.
     accept: String,
-    /// Addresses that proxies have added. The last one is from the nearest proxy.
+    /// The addresses in `X-Forwarded-For`, or else in `X-Real-IP`. The nearest proxy has added the
+    /// last one.
     forwarded_for: Vec<String>,
     /// Whether a proxy has forwarded the request. Unlike `forwarded_for`, this also considers the
     /// `Forwarded` header.
