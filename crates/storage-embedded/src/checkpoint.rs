@@ -135,8 +135,8 @@ impl CheckpointTrigger {
     }
 }
 
-/// The database is synced early after this many bytes of log, so that the segment files that hold
-/// them can be reused. The extra sync is cheaper than zero-filling new segment files.
+/// The database is synced early after this many bytes of log, because a segment file can be reused
+/// only after such a sync. The extra sync is cheaper than zero-filling new segment files.
 const SYNC_BYTES: u64 = 128 << 20;
 
 #[derive(Debug)]
@@ -206,7 +206,7 @@ impl Checkpointer {
         let started = Instant::now();
         let mut progress = self.progress.lock();
         // After a panic, only the log has the changes that the checkpoint was writing. Another
-        // checkpoint would keep the next start from replaying them.
+        // checkpoint would mark them as stored, and the next start would not replay them.
         if std::mem::replace(&mut progress.is_unfinished, true) {
             return Err(StorageError::Unavailable(PANIC_PROBLEM.into()));
         }

@@ -1,6 +1,6 @@
-//! The entries of one queue in packed form. A chunk holds hundreds of entries, and is stored as one
-//! record in the database. Most entries are a pointer into the log and take a few bytes, so a long
-//! queue needs little memory, and storing or trimming it is cheap.
+//! The entries of one queue in packed form. A chunk typically holds hundreds of entries, and is
+//! stored as one record in the database. Most entries are a pointer into the log and take a few
+//! bytes, so a long queue needs little memory, and storing or trimming it is cheap.
 //!
 //! The last chunk of a queue may be *open*: it receives further entries, and a checkpoint rewrites
 //! it if it has grown. All others are *closed*. A chunk is deleted when all its entries are
@@ -334,6 +334,7 @@ struct OpenChunk {
     count: usize,
     next_seq: u64,
     previous: DeltaBase,
+    /// The database may contain a version of this chunk.
     maybe_stored: bool,
     /// How many bytes of the body are in the database, and how many a checkpoint is writing.
     stored_bytes: usize,
@@ -412,8 +413,8 @@ impl OpenChunk {
     }
 }
 
-/// Visits the entries of a chunk in order until `visit` returns `false`. Returns `false` if it
-/// stopped early.
+/// Visits the entries of a chunk in order until `visit` returns `false`. In that case, this
+/// function also returns `false`. `first` is the chunk's key.
 pub(super) fn visit_chunk(
     first: u64,
     record: &[u8],

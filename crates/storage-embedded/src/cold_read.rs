@@ -19,8 +19,7 @@ use super::wal::{FrameKind, Wal};
 /// whole batch in memory.
 const COPY_RATIO: usize = 4;
 
-/// Log frames of at least this size are in memory only once, however many sessions send them at the
-/// same time.
+/// Sessions that read a log frame of at least this size at the same time share one copy of it.
 const SHARED_FRAME_BYTES: usize = 64 << 10;
 
 /// The large frames that sessions are sending, by offset. The weak references point to a frame's
@@ -79,7 +78,7 @@ pub(super) struct PageRead {
     pub(super) found: Vec<QueuedMessage>,
     /// Requested entries below this sequence number that are not in `found` could not be read.
     pub(super) end: u64,
-    /// What could not be read, with file and position.
+    /// Describes each piece of data that could not be read, and where it is.
     pub(super) damage: Vec<String>,
 }
 

@@ -48,6 +48,8 @@ struct ReadBack {
 }
 
 impl Consumer {
+    /// Passes rows of retained messages to the `TableObserver`. The module `applier` leaves this to
+    /// the consumer, so that it happens after all earlier messages are routed.
     fn apply_rows(&self, offset: u64, rows: &[Row]) {
         rows.iter().for_each(|row| self.tables.notify_observer(offset, row));
     }

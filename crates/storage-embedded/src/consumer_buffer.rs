@@ -53,7 +53,7 @@ struct BufferState {
     committed: u64,
     /// The dispatcher's encoded state at that commit.
     dispatcher_state: Arc<Vec<u8>>,
-    /// A checkpoint has asked for a newer commit, so the next commit must not be skipped.
+    /// The next commit must not be skipped: it is the first one, or a checkpoint has asked for it.
     state_wanted: bool,
     opened: bool,
 }
@@ -189,9 +189,9 @@ impl ConsumerBuffer {
     }
 
     /// Whether the caller should encode the dispatcher's state and call [`Self::commit`].
-    /// Otherwise, the commit at `position` is skipped. The state is wanted if a checkpoint has
-    /// asked for it, or if the consumer has caught up and `may_encode` is set. `may_encode` is
-    /// false if the state is large and was encoded recently.
+    /// Otherwise, the commit at `position` is skipped. The state is wanted for the first commit,
+    /// if a checkpoint has asked for it, or if the consumer has caught up and `may_encode` is set.
+    /// `may_encode` is false if the state is large and was encoded recently.
     pub(super) fn wants_state(&self, position: u64, may_encode: bool) -> bool {
         let mut state = self.state.lock();
         // A checkpoint may have moved the commit to the end of the log.
@@ -300,7 +300,8 @@ mod tests {
         assert_eq!(idle_buffer().lag(100), (100, 0));
     }
 
-    /// Each group of rows arrives while the consumer handles the previous one.
+    /// Most table rows advance the end of the log without adding an item. Here, each group of rows
+    /// arrives while the consumer handles the previous one.
     #[test]
     fn a_stream_of_table_rows_is_not_lag() {
         let buffer = idle_buffer();

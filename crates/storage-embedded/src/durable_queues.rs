@@ -204,7 +204,7 @@ impl EmbeddedQueues {
         incarnation: u64,
         since_ms: u64,
     ) -> Result<(), StorageError> {
-        // Usually, even the first message is not old enough.
+        // Read only one message at first, because usually there is nothing to remove.
         let mut max_messages = 1;
         loop {
             let page =

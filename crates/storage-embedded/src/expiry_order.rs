@@ -12,7 +12,7 @@ const SCAN_DIVISOR: u64 = 8;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpiryOrder {
-    /// The latest expiry time of all entries.
+    /// The latest expiry time of the entries added so far, even if they have left the queue.
     latest_ms: u64,
     /// No out-of-order entry expires before this time. An entry is out of order if it expires
     /// earlier than one ahead of it in the queue.

@@ -50,7 +50,7 @@ pub(super) fn space_of(keyspace: &str) -> Option<Space> {
 /// journal only after all keyspaces have written their part. Without this limit, a keyspace that
 /// rarely changes would keep all journals, and each start would read them.
 const FLUSH_BYTES: u64 = 16 << 20;
-/// How long a clean shutdown waits for the memtables to be written.
+/// How long a clean shutdown or a restore waits for the memtables to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -439,6 +439,7 @@ mod tests {
     fn a_rarely_written_keyspace_keeps_no_journals() {
         let folder = tempfile::tempdir().expect("a folder");
         let database = FjallDatabase::open(folder.path(), 1 << 20).expect("opens");
+        // Random bytes, so that compression cannot shrink the journals.
         let mut noise = 1_u64;
         let random = std::iter::repeat_with(|| {
             noise = noise.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

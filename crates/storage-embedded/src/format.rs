@@ -1,5 +1,6 @@
-//! Encodes and decodes the metadata of log frames, and provides helpers for database records. Both
-//! start with a version, and an unknown version is an error. All numbers are little endian.
+//! Encodes and decodes the metadata of log frames, and provides helpers for database records.
+//! Metadata and records start with a version, and an unknown version is an error. All numbers are
+//! little endian.
 
 use std::sync::Arc;
 
@@ -390,13 +391,14 @@ mod tests {
         assert_eq!(read_rows(&body).expect("reads"), rows);
     }
 
-    /// STO-11: the error for an unknown version names the version.
+    /// STO-14: the error for an unknown version names the version.
     #[test]
     fn the_error_names_an_unsupported_version() {
         let mut metadata = queue_frame(&client(), 7).to_vec();
         metadata[0] = 9;
         let refused = read_queue_frame(&metadata).expect_err("refused").to_string();
         assert!(refused.contains("queue frame: unsupported version 9"), "{refused}");
+        // Truncated metadata is an error, too.
         for len in 0..metadata.len() {
             assert!(read_queue_frame(&queue_frame(&client(), 7)[..len]).is_err(), "cut at {len}");
         }

@@ -22,8 +22,8 @@ use super::queue_meta::{
     ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta,
 };
 
-/// The maximum number of entries in `Queue::trimmed`: one per packet ID. Beyond it, the oldest are
-/// counted as dropped.
+/// The number of packet IDs. Once `Queue::trimmed` has this many entries, each further entry that
+/// `trim_oldest` adds displaces the oldest one, which is counted as dropped.
 const MAX_TRIMMED: usize = 65_535;
 /// Memory use of an entry without its message.
 const ENTRY_MEMORY_BYTES: usize = 96;
@@ -44,7 +44,7 @@ pub(super) struct Queue {
     /// A previous checkpoint has stored all entries below this sequence number. The next regular
     /// one evicts their messages from memory.
     stored_below: u64,
-    /// The first unacknowledged entry, according to the database.
+    /// The floor as of the latest write to the database, which may be unfinished or have failed.
     stored_floor: u64,
     /// Entries removed from a full queue (by the limit, or because they had expired) while they may
     /// have been in flight. They are counted as dropped only if the client never acknowledges them.
@@ -58,8 +58,8 @@ pub(super) struct Queue {
     expiries: ExpiryOrder,
     /// The queue is full and may contain expired entries. The next checkpoint removes them.
     scan_due: bool,
-    /// The number of entries acknowledged since the last checkpoint. After a crash, they would be
-    /// in the queue again.
+    /// The number of entries that a client has acknowledged, or an integration has sent, since the
+    /// last checkpoint. After a crash, they would be sent again.
     pub(super) acked: u64,
     /// The queue differs from the database.
     pub(super) dirty: bool,
@@ -73,11 +73,11 @@ pub(super) struct Queue {
     lost: u64,
 }
 
-/// An empty queue frees its buffer if the capacity exceeds this many entries.
+/// When `Queue::hot` becomes empty, it is freed if its capacity exceeds this many entries.
 const KEPT_CAPACITY: usize = 4096;
-/// A checkpoint shrinks a buffer that is mostly unused, but not below this many entries.
+/// A checkpoint shrinks `Queue::hot` if it is mostly unused, but not below this many entries.
 const IDLE_CAPACITY: usize = 16;
-/// When memory is short, each queue may keep this many bytes of messages in memory.
+/// Under `MemoryPressure::High`, each queue may keep this many bytes of messages in memory.
 const HOT_BYTES_UNDER_PRESSURE: usize = 16 << 10;
 /// If an integration is more than this many messages behind, new ones are evicted from memory at
 /// once. They would be evicted anyway before the integration reads them, and evicting many of them
@@ -857,6 +857,7 @@ mod tests {
             queue.reserve(PacketIdRange { first_seq, first_id: PacketId::MIN, count: 10 });
         }
         let kept: Vec<u64> = queue.meta.id_ranges.iter().map(|range| range.first_seq).collect();
+        // Entries 10 and 41 need the first two ranges, and future entries (from 85) the others.
         assert_eq!(kept, [1, 41, 81, 91]);
     }
 }

@@ -1,6 +1,9 @@
 //! The Redis masters, the hash slots that they own, and the connections to them. In this module,
 //! "slot" always means a Redis hash slot.
 //!
+//! A failover can lose the writes that have not reached a replica. This node therefore keeps its
+//! *recent writes*, and *replays* them on a new master before it sends new ones.
+//!
 //! The cluster connection of the `redis` crate cannot replace this module, because it reconnects by
 //! itself. After a failover, new writes would reach the new master before this node has replayed
 //! its recent ones there, and a WAIT could use a different connection from the writes that it must

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::BackupError;
 
-/// A backup is cancelled if the log grows by more bytes than this while it is being copied.
+/// A backup is cancelled if the log grows by more bytes than this before all segments are copied.
 const GROWTH_MAX: u64 = 8 << 30;
 
 #[derive(Debug)]

@@ -114,7 +114,7 @@ fn check_replaceable(folder: &Path) -> Result<(), BackupError> {
 struct RestoredFolder {
     folder: PathBuf,
     database: FjallDatabase,
-    /// The file that is being written.
+    /// The most recent file of the backup. `None` before the first one.
     file: Option<File>,
     /// Rows that are not committed to the database yet.
     rows: WriteBatch,

@@ -64,7 +64,7 @@ async fn an_incomplete_data_folder_is_rejected() {
     }
 }
 
-/// STO-11: the error for an unsupported record version names the version.
+/// STO-14: the error for an unsupported record version names the version.
 #[tokio::test]
 async fn the_error_names_an_unsupported_record_version() {
     for (space, key, expected) in [
