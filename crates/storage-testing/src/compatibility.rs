@@ -9,9 +9,9 @@ use std::path::Path;
 /// release.
 const WRITE_VARIABLE: &str = "SLUICE_TESTS_WRITE_DATA";
 
-/// Compares the records in `folder` with `samples`, which the current code has encoded. A relative
-/// path starts at the test's crate. The folder has one file for each release. Each line contains
-/// the name of a record and its bytes in hexadecimal.
+/// Compares the records in `folder` with `samples`, which the current code has encoded. `folder`
+/// may be relative to the test's crate, and has one file for each release. Each line contains the
+/// name of a record and its bytes in hexadecimal.
 ///
 /// `read` receives the name and the bytes of a record. It decodes the record according to its name,
 /// and returns a string with all of its fields. A stored record and the sample with the same name

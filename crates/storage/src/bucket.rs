@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(bucket.take(100), 10);
         assert_eq!(bucket.take(1), 0);
         tokio::time::advance(Duration::from_millis(550)).await;
-        assert_eq!(bucket.take(100), 5, "the second window has 5 of 15 left");
+        assert_eq!(bucket.take(100), 5, "the first window has regained 5, the second has 5 left");
         tokio::time::advance(Duration::from_secs(4)).await;
         assert_eq!(bucket.take(100), 1);
     }

@@ -6,7 +6,8 @@ use super::queue_key::QueueKey;
 use super::traits::{AddressedCopy, Position};
 
 /// Identifies a routing decision about one message: which member of a shared group receives it, or
-/// that the rate limit of DEVICE queues has refused a copy of it.
+/// that the rate limit of DEVICE queues has refused a copy of it. It also serves to identify a
+/// message of a shared group by its location in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupDecision {
     /// The position of the message's batch.
@@ -22,6 +23,8 @@ pub struct GroupDecision {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SourceQueue {
     pub queue: QueueKey,
+    /// The incarnation of the queue. For a member without a durable queue, this is the epoch of its
+    /// connection in a cluster, and a log offset on a single node (see [`MovedFrom::returned`]).
     pub incarnation: u64,
     /// For the queue of a session in a cluster: the message is moved only if the connection with
     /// this epoch is still the session's latest.
@@ -33,6 +36,8 @@ pub struct SourceQueue {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MovedFrom {
     pub from: Arc<SourceQueue>,
+    /// The sequence number of the entry. If the copy was never queued, the highest bit is set, and
+    /// the other bits identify the copy and the reason for the move.
     pub seq: u64,
     /// The hash of the filter of the message's shared group.
     pub group: u64,
@@ -69,7 +74,7 @@ pub enum CopyOrigin {
     /// The copy records a decision: which member of a shared group was selected, that the message
     /// waits in the backlog of the group, or that a rate limit has refused the copy.
     Decided(GroupDecision),
-    /// A message for a shared group was moved from another queue.
+    /// A message for a shared group was moved from another queue, or a member has given it back.
     Moved(MovedFrom),
 }
 

@@ -26,8 +26,8 @@ pub trait NodeReports: Send + Sync {
     /// Deletes the report of a node that no longer exists.
     fn remove<'a>(&'a self, node: &'a str) -> BoxFuture<'a, Result<(), StorageError>>;
 
-    /// Takes a node out of service, or puts it back (`None`). The setting applies only to the given
-    /// `run` of the node, so a restart also returns the node to service.
+    /// Takes a node out of service, or puts it back if `run` is `None`. The request applies only to
+    /// the given run of the node, so a restart also returns the node to service.
     fn set_drain_request<'a>(
         &'a self,
         node: &'a str,

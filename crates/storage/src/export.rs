@@ -24,7 +24,7 @@ pub trait ClusterExport: Send + Sync {
     /// Returns a log offset above all records that any node has stored so far. This call blocks.
     fn log_end(&self) -> Result<u64, StorageError>;
 
-    /// Returns the offset up to which this node has read the log.
+    /// Returns the offset below which this node has read all records of the log.
     fn read_to(&self) -> u64;
 
     /// A counter that increases whenever this node notices a restart or failover of Redis.
@@ -68,7 +68,8 @@ pub struct ReturnedMessages(Mutex<Collected>);
 struct Collected {
     /// Each message with the hash of its group's filter.
     messages: Vec<(u64, MessageRef)>,
-    /// The entries collected so far, for deduplication: several nodes can return the same entry.
+    /// The queue and the sequence number of each entry collected so far. This detects duplicates:
+    /// several nodes can return the same entry.
     entries: HashSet<(Arc<SourceQueue>, u64)>,
     bytes: usize,
 }

@@ -2,10 +2,10 @@
 
 use super::traits::StorageError;
 
-/// Reads the fields of a record in order. Numbers are little-endian. `record` is the name of the
-/// record type, for error messages.
+/// Reads the fields of a record in order. Numbers are little-endian.
 #[derive(Debug)]
 pub struct FieldReader<'a> {
+    /// The name of the record type, for error messages.
     record: &'static str,
     rest: &'a [u8],
 }

@@ -23,8 +23,8 @@ pub struct Peers {
     fenced: watch::Sender<Option<String>>,
     failures: Mutex<FailureDetector>,
     started: Instant,
-    /// Whether this run has read its own `Joined` record. From then on, it is fenced as soon as it
-    /// is no longer a member.
+    /// Whether `members` reflects this run's `Joined` record. From then on, the run is fenced as
+    /// soon as it is no longer a live member.
     joined: AtomicBool,
     has_seen_other_heartbeat: AtomicBool,
     /// The offset of this node's last stored commit. The next heartbeat reports it.
@@ -37,8 +37,8 @@ pub struct Peers {
 
 impl Peers {
     /// `members` is the state at the position where this node starts to read the log. An earlier
-    /// run of this node has routed everything below `decided_below`. Another node has failed after
-    /// `timeout_ms` without a heartbeat.
+    /// run of this node has routed everything below `decided_below`. Another node counts as failed
+    /// after `timeout_ms` without a heartbeat.
     pub fn new(
         node: &str,
         run: u64,
@@ -116,7 +116,7 @@ impl Peers {
         self.fenced.borrow().is_some()
     }
 
-    /// Whether another node has sent a heartbeat since this one started.
+    /// Whether another node has sent a heartbeat since this node started.
     pub fn has_seen_other_heartbeat(&self) -> bool {
         self.has_seen_other_heartbeat.load(Ordering::Acquire)
     }
@@ -139,7 +139,8 @@ impl Peers {
         }
     }
 
-    /// Applies a record that `run` has written at `position`. Every record counts as a heartbeat.
+    /// Applies a record that `run` has written at `position`. For failure detection, every
+    /// membership record counts as a heartbeat.
     pub fn apply(&self, position: u64, run: u64, record: &MembershipRecord) {
         let now_ms = self.now_ms();
         match run == self.run {

@@ -23,7 +23,7 @@ pub(super) struct SharedLogEntry {
     /// Identifies the append within that run.
     pub(super) number: u64,
     pub(super) record: SharedRecord,
-    /// Set if the record has no effect because its writer had already been declared failed.
+    /// Set if the record has no effect because its writer's run was no longer a live member.
     pub(super) is_void: bool,
     /// The cluster members after this record.
     pub(super) members: Arc<Members>,
@@ -35,7 +35,7 @@ pub(super) enum SharedRecord {
         item: LogItem,
         retained: Vec<Row>,
     },
-    /// Rows that are not durable are lost in a restart.
+    /// Table rows. If they are not durable, a node that starts later does not load them.
     Rows {
         rows: Vec<Row>,
         is_durable: bool,
@@ -166,9 +166,9 @@ impl SharedLog {
         state.commits.entry(node.to_owned()).or_insert_with(|| commit.clone());
     }
 
-    /// Returns how far an earlier run of the node routed the log, and the commit to start from.
-    /// The commit to start from is the oldest commit of any member, because every member has routed
-    /// everything below it.
+    /// Returns how far an earlier run of the node routed the log, and the commit to start from. The
+    /// newest commit lists the members. The node starts from the oldest of their commits, because
+    /// every member has routed everything below it.
     pub(super) fn start_commit(&self, node: &str) -> (u64, SimulatedCommit) {
         let state = self.state.lock();
         let routed_below = state.commits.get(node).map_or(0, |commit| commit.position);
@@ -184,8 +184,8 @@ impl SharedLog {
     // === tables ===
 
     /// The rows of a table that have taken effect below `end`, in log order. Rows that no node has
-    /// read yet are passed to `resolve`, with their position and the earlier rows of the table. It
-    /// returns `None` if a row has no effect.
+    /// read yet are passed to `resolve`, with their position and the earlier rows of the table.
+    /// `resolve` returns `None` if a row has no effect.
     pub(super) fn table(
         &self,
         table: Table,

@@ -16,7 +16,7 @@ use super::shared_log::SharedRecord;
 #[derive(Default)]
 pub(super) struct SimulatedObservers {
     by_table: BTreeMap<Table, Arc<dyn TableObserver>>,
-    /// A resolver decides whether a row takes effect if several nodes write to its table.
+    /// For each table that several nodes write, decides which rows take effect.
     resolvers: BTreeMap<Table, Resolver>,
 }
 
@@ -148,7 +148,7 @@ impl TableStore for LogStores {
     }
 
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
-        // `load` stops at the commit, and the `read` task applies only rows written after the node
+        // `load` stops at the commit, and `NodeLog::read` applies only rows written after the node
         // started. Apply the subscriptions in between.
         if table == Table::Subscriptions {
             let from = self.0.committed.position;

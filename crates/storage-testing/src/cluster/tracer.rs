@@ -48,7 +48,7 @@ fn describe_batch(batch: &Batch) -> String {
 }
 
 /// Returns `None` for heartbeats. `is_void` means that the record has no effect, because its writer
-/// had been declared failed.
+/// was no longer a live member.
 pub(super) fn describe_record(
     position: u64,
     record: &SharedRecord,

@@ -81,7 +81,8 @@ pub async fn application_queues_survive_restarts(factory: &dyn Factory) {
     }
 }
 
-/// SHR-5: removing entries does not change `sent_below`, so unsent messages are not sent with DUP.
+/// SHR-5: removing entries does not change the send position (`sent_below`), so messages that were
+/// never sent do not get the DUP flag.
 pub async fn application_queues_keep_their_send_position(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let [key, _] = queue_keys();
@@ -90,6 +91,7 @@ pub async fn application_queues_keep_their_send_position(factory: &dyn Factory) 
     harness.route(&key, 3).await;
     assert_eq!(texts(&harness.queue(&key, 3).await), ["a", "b", "c", "d"]);
     harness.reserve(&key, 3, id_range(1, 1, 4)).await;
+    // The connection ends after it has sent only "a".
     harness.stores.queues.ack(&key, 3, &[], 2);
     harness.stores.queues.remove_entries(&key, 3, &[3]).await.expect("the entry can be removed");
     assert_eq!(harness.open(&key, 3).await.sent_below, 2);

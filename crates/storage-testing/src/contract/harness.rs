@@ -318,6 +318,7 @@ impl Harness {
     }
 
     /// Reads as [`Self::drain`] does, and appends the messages to the queue like the dispatcher.
+    /// Returns one result for each batch.
     pub async fn route(&mut self, queue: &QueueKey, incarnation: u64) -> Vec<Appended> {
         let mut results = Vec::new();
         while self.read <= self.last_published {

@@ -125,7 +125,8 @@ pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
         subscription_ids: Arc::from(ids),
         origin: CopyOrigin::Retained,
     };
-    // One copy of a retained message, and one of a message that is moved from a group's queue.
+    // One copy of a retained message, and one of a message that is moved from a group's queue. The
+    // large numbers test the encoding; 268,435,455 is the highest subscription ID.
     let from = SourceQueue {
         queue: QueueKey::DeviceGroup(Arc::from("g/+")),
         incarnation: 9,
@@ -194,14 +195,14 @@ pub async fn a_second_consumer_of_a_partition_panics(factory: &dyn Factory) {
     assert!(std::panic::catch_unwind(second).is_err());
 }
 
-/// IN-8: a record counts towards the lag until it is committed.
+/// IN-8: a record counts towards the lag while it is unread or being routed. A commit ends this.
 pub async fn lag_includes_unprocessed_records(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     assert_eq!(harness.stores.log.lag().0, 0);
     harness.publish(&["one"]).await;
     assert!(harness.stores.log.lag().0 > 0, "the lag includes unread records");
     harness.drain().await;
-    assert!(harness.stores.log.lag().0 > 0, "the lag includes uncommitted records");
+    assert!(harness.stores.log.lag().0 > 0, "the lag includes records being routed");
     harness.commit("");
     assert_eq!(harness.stores.log.lag().0, 0);
     assert_eq!(harness.stores.log.problem(), None);

@@ -237,9 +237,11 @@ pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
     let queue = client("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     harness.reserve(&queue, 1, id_range(1, 1, 9)).await;
+    // The connection has sent 1 to 3. The client acknowledges 2, and the connection ends.
     harness.stores.queues.ack(&queue, 1, &[2], 4);
     harness.stores.queues.ack(&queue, 1, &[], 4);
-    // The read waits for the acknowledgements. In Redis, the next append could overtake them.
+    // This read waits for the acknowledgements. Otherwise, the next append could overtake them in
+    // Redis.
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 3]);
     harness.publish(&["d", "e"]).await;
     harness.route(&queue, 1).await;
@@ -265,7 +267,7 @@ pub async fn messages_marked_as_sent_are_never_dropped(factory: &dyn Factory) {
     harness.stores.queues.mark_sent(&queue, 1, 3);
     // A call with another incarnation has no effect.
     harness.stores.queues.mark_sent(&queue, 2, 5);
-    // The read waits for `mark_sent`. In Redis, the next append could overtake that call.
+    // This read waits for `mark_sent`. Otherwise, the next append could overtake it in Redis.
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 2]);
     harness.publish(&["c", "d", "e"]).await;
     harness.route(&queue, 1).await;
@@ -334,6 +336,7 @@ pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
     entries[2].group = Some(u64::MAX - 7);
     harness.enqueue(&queue, 1, entries.clone()).await;
     harness.reserve(&queue, 1, id_range(1, 1, 8)).await;
+    // The connection ends after it has sent 1 and 2.
     harness.stores.queues.ack(&queue, 1, &[], 3);
     let page = harness.page(&queue, 1, 0, 9).await;
     let groups: Vec<Option<u64>> = page.messages.iter().map(|queued| queued.group).collect();

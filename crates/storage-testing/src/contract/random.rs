@@ -88,7 +88,7 @@ async fn read_all(harness: &Harness, queue: &QueueKey) -> Vec<(u64, String, bool
 /// Performs one random operation on both the engine and the model.
 async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &mut Xorshift) {
     match rng.below(12) {
-        // Publish a batch.
+        // Publish a batch, and usually route it.
         0..4 => {
             let texts = model.publish(1 + rng.below(4));
             let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
@@ -144,8 +144,8 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
     }
 }
 
-/// DEV-8, INV-2: messages are neither lost nor duplicated, and keep their sequence numbers, PUBRECs
-/// and packet IDs.
+/// DEV-8, INV-2: messages are neither lost nor queued twice, and keep their sequence numbers,
+/// PUBRECs and packet IDs. Only a crash may bring back an acknowledged message.
 pub async fn queues_survive_random_crashes(factory: &dyn Factory) {
     for seed in 1..=factory.seeds() {
         let options = Options { seed, ..Options::default() };

@@ -26,6 +26,7 @@ pub async fn commit_and_state_match_after_a_crash(factory: &dyn Factory) {
         // the log consumer, such as table rows.
         assert!(harness.committed.position >= commits[index].0);
         commits.truncate(index + 1);
+        // The state is the number of the last committed message, or empty before the first commit.
         let next = found.parse::<u64>().map_or(0, |state| state + 1);
         let next = (next <= n).then(|| next.to_string());
         let replayed = harness.drain().await;
@@ -54,7 +55,7 @@ pub async fn the_replay_restores_a_queue_lost_in_a_crash(factory: &dyn Factory) 
         if n % 11 == 10 {
             harness.crash().await;
             harness.route(&queue, 1).await;
-            assert_eq!(harness.queue(&queue, 1).await, expected, "after crash {n}");
+            assert_eq!(harness.queue(&queue, 1).await, expected, "after the crash in round {n}");
         }
     }
     harness.restart().await;
@@ -132,7 +133,8 @@ pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
     assert!(harness.open(&queue, 1).await.sent_below >= 4);
 }
 
-/// Requests to open and remove queues keep their order relative to messages, even after a crash.
+/// A crash undoes neither the new incarnation of a queue nor the removal of a queue. The replay
+/// does not add the messages of the previous incarnation to the new one.
 pub async fn opened_and_removed_queues_survive_crashes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let (kept, gone) = (client("kept"), client("gone"));

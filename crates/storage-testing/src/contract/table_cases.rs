@@ -17,7 +17,8 @@ fn observe(harness: &Harness, table: Table) -> Arc<RecordedRows> {
     seen
 }
 
-/// A row is applied before its put completes.
+/// The table's observer receives a row before its put completes. Retained rows are an exception;
+/// see [`retained_rows_wait_for_the_consumer`].
 pub async fn a_put_is_applied_before_it_completes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let seen = observe(&harness, Table::Sessions);

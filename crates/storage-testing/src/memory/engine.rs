@@ -57,6 +57,7 @@ pub(super) type QueuesByKey = BTreeMap<QueueKey, Arc<MemoryQueue>>;
 struct Snapshot {
     /// The snapshot includes all records below this offset.
     applied_below: u64,
+    /// The offset of the last commit, and the consumer's state.
     commit: (u64, Vec<u8>),
     queues: QueuesByKey,
     rows: Arc<RowsByKey>,
@@ -77,6 +78,7 @@ impl Rng {
         Self(self.below(u64::MAX) << 31 ^ self.below(u64::MAX))
     }
 
+    /// A random number below `bound` and below 2^31. Returns 0 if `bound` is 0.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
         // The high bits of this generator are more random than the low ones.
@@ -90,6 +92,7 @@ pub(super) struct EngineState {
     pub(super) faults: Faults,
     /// The maximum number of unsent messages in a DEVICE queue.
     pub(super) limit: u64,
+    /// The time to live of queued messages that have no expiry of their own.
     pub(super) ttl_ms: u64,
     pub(super) stopped: bool,
     pending: VecDeque<SubmittedAppend>,
@@ -190,7 +193,7 @@ impl Engine {
     }
 }
 
-/// Completes pending appends in order, after the configured delay.
+/// Completes pending appends in order, after a random delay of up to [`Faults::delay`].
 pub(super) async fn complete_appends(engine: Arc<Engine>) {
     loop {
         engine.work.notified().await;
@@ -340,7 +343,7 @@ impl EngineState {
         }
     }
 
-    /// Durable rows of the tables that routing uses, from an offset on.
+    /// The durable rows of subscriptions and retained messages, from an offset on.
     pub(super) fn routing_rows_from(&self, from: u64) -> Vec<(u64, Row)> {
         let first = self.log.partition_point(|logged| logged.offset < from);
         let mut found = Vec::new();
@@ -361,7 +364,7 @@ impl EngineState {
 
     // === crashes ===
 
-    /// Saves a snapshot that a crash can restore.
+    /// Saves a snapshot that a crash can restore, and removes the records that no snapshot needs.
     pub(super) fn snapshot(&mut self) {
         self.snapshots.push_back(Snapshot {
             applied_below: self.end,
@@ -423,7 +426,8 @@ impl EngineState {
         let durable_len = self.log.iter().rposition(|logged| logged.durable).map_or(0, |at| at + 1);
         let keep = durable_len as u64 + self.rng.below((self.log.len() - durable_len) as u64 + 1);
         self.log.truncate(keep as usize);
-        // The offsets of removed records are not used again, and one more is skipped.
+        // The offsets of removed records are not used again. Skip one more, as an engine may do
+        // after an incomplete last write.
         self.end += 1;
     }
 

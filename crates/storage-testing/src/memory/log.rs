@@ -136,6 +136,7 @@ impl EngineState {
                     let retained = rows.iter().filter(|row| row.table == Table::Retained);
                     let rows: Vec<Row> = retained.cloned().collect();
                     if !rows.is_empty() {
+                        // The earlier items must be routed before these rows are applied.
                         if !items.is_empty() {
                             reached_end = false;
                             break;

@@ -17,6 +17,7 @@ pub(crate) struct MemoryQueue {
     /// The last message that was appended from each log incarnation and partition. Messages up to
     /// this one are duplicates.
     last_sources: BTreeMap<(u64, u32), SourceId>,
+    /// The reserved packet IDs, by the first sequence number of each range.
     id_ranges: BTreeMap<u64, PacketIdRange>,
     /// The QoS 2 entries for which the client has sent PUBREC.
     received: BTreeSet<u64>,
@@ -27,7 +28,8 @@ pub(crate) struct MemoryQueue {
     pub(crate) sent_below: u64,
     /// The connection has ended after it reported `sent_below`, so no later entry was sent.
     sent_below_exact: bool,
-    /// After a crash, all entries below this sequence number count as sent.
+    /// The end of the reserved ranges at the last crash or failover. Entries below it count as
+    /// sent, unless `sent_below` is exact.
     maybe_sent_below: u64,
     /// The queue's removal was requested, but is not stored yet.
     pub(crate) removal_pending: bool,
@@ -75,6 +77,7 @@ impl MemoryQueue {
         self.next_seq = self.next_seq.max(next_seq);
     }
 
+    /// Counts all entries as dropped, because the queue is removed or replaced.
     pub(crate) fn count_discarded(&self) {
         let lost = self.entries.len() + self.trimmed.len();
         dropped(DropReason::SessionEnded, Direction::Outbound, lost as u64);
@@ -156,6 +159,7 @@ impl MemoryQueue {
         self.received.extend(unacked);
     }
 
+    /// Adds a range and removes those that it overlaps. Ignores a range that no entry can need.
     pub(crate) fn reserve(&mut self, range: PacketIdRange) {
         if range.count > 0 && end_seq(&range) > self.lowest_unacked() {
             self.id_ranges.retain(|_, known| {

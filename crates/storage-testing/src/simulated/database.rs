@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use sluice_storage::StorageError;
 use sluice_storage_io::{Database, Rows, Space, Visit, Write, WriteBatch};
 
-/// The previous values of the keys that a batch has changed, in order.
+/// The keys that a batch has changed, in order, each with its key space and its previous value.
 type Undo = Vec<(Space, Vec<u8>, Option<Vec<u8>>)>;
 type KeyValues = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
 

@@ -73,7 +73,9 @@ type SharedInode = Arc<Mutex<Inode>>;
 
 #[derive(Clone, Debug, Default)]
 struct Inode {
+    /// The contents that a read returns.
     data: Vec<u8>,
+    /// The contents on the disk, without the pending changes.
     durable: Vec<u8>,
     /// Changes since the last sync, in order.
     pending: Vec<FileChange>,
@@ -282,7 +284,8 @@ impl SimDisk {
         self.state.lock().faults.write_bytes_left = Some(bytes);
     }
 
-    /// The next `count` syncs fail, and a random part of their data becomes durable.
+    /// The next `count` calls of [`DiskFile::sync`] fail, and a random part of their data becomes
+    /// durable.
     pub fn fail_syncs(&self, count: u64) {
         self.state.lock().faults.syncs_to_fail = count;
     }
@@ -292,12 +295,13 @@ impl SimDisk {
         self.state.lock().faults.bytes_max = bytes_max;
     }
 
-    /// The number of successful file syncs so far.
+    /// The number of successful calls of [`DiskFile::sync`] so far.
     pub fn syncs(&self) -> u64 {
         self.state.lock().syncs
     }
 
-    /// The most recent operations. At least the last 32,768 are kept.
+    /// The most recent successful changes and syncs, except `grow` and `truncate`. At least the
+    /// last 32,768 are kept.
     pub fn trace(&self) -> Vec<SimOp> {
         self.state.lock().trace.clone()
     }

@@ -39,7 +39,8 @@ impl FailureDetector {
         self.own_heartbeats = Some(OwnHeartbeats { first_ms, last_ms: now_ms });
     }
 
-    /// Returns `None` if the log is unavailable.
+    /// The time since which this node has read back its heartbeats without interruption. `None` if
+    /// the log is unavailable.
     fn log_available_since(&self, now_ms: u64) -> Option<u64> {
         let own = self.own_heartbeats?;
         (now_ms.saturating_sub(own.last_ms) <= self.own_timeout_ms).then_some(own.first_ms)
@@ -66,6 +67,8 @@ impl FailureDetector {
 mod tests {
     use super::*;
 
+    /// Once per second in `from..to` (milliseconds), the detector receives its own heartbeat and
+    /// those of `live_runs`.
     fn receive_heartbeats(detector: &mut FailureDetector, from: u64, to: u64, live_runs: &[u64]) {
         for now in (from..to).step_by(1000) {
             detector.received_own(now);
@@ -97,6 +100,6 @@ mod tests {
         assert!(detector.failed([1].into_iter(), 35_500).is_empty());
         receive_heartbeats(&mut detector, 36_000, 37_000, &[]);
         assert_eq!(detector.failed([1].into_iter(), 36_000), [1]);
-        assert!(detector.failed([7].into_iter(), 36_000).is_empty(), "node 7 has just joined");
+        assert!(detector.failed([7].into_iter(), 36_000).is_empty(), "run 7 has just joined");
     }
 }

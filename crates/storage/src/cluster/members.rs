@@ -35,8 +35,8 @@ pub struct Member {
     pub tables_written_below: u64,
     /// The position at which the node left or failed.
     pub left_at: Option<u64>,
-    /// Whether the node failed rather than shut down cleanly. This is not stored, so nodes that
-    /// start later do not see it.
+    /// Whether the node failed rather than shut down cleanly. Commits do not store this field, so
+    /// it is `true` only on nodes that have read the `Failed` record themselves.
     #[serde(skip)]
     pub failed: bool,
 }
@@ -126,7 +126,8 @@ impl Members {
         finished.map(|(name, _)| name.as_str())
     }
 
-    /// Whether the run belongs to a node that is alive. Records of other runs are ignored.
+    /// Whether the run belongs to a node that is alive. If it does not, the run's table rows,
+    /// addressed copies, Wills and reports of failures are ignored.
     pub fn is_active(&self, run: u64) -> bool {
         self.nodes.values().any(|member| member.run == run && member.left_at.is_none())
     }
@@ -145,7 +146,7 @@ impl Members {
         self.nodes.get(node).is_some_and(|member| member.left_at.is_none())
     }
 
-    /// All nodes, including those that have left or failed.
+    /// All nodes, including departed ones whose work may not have been taken over yet.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.nodes.keys().map(String::as_str)
     }
@@ -155,7 +156,7 @@ impl Members {
     }
 
     /// The node that copies table rows from the log to the table topics (compacted Kafka topics),
-    /// and deletes old records.
+    /// and deletes old log records. This is the first live node by name.
     pub fn table_writer(&self) -> Option<&str> {
         self.alive().next().map(|(name, _)| name)
     }
@@ -183,7 +184,8 @@ impl Members {
     }
 
     /// Returns the position below which the node has routed and queued all messages, or 0 if the
-    /// node has not reported a commit beyond the last membership change.
+    /// node has not reported a commit beyond the last membership change. Such a change can give the
+    /// node more sessions, whose messages it has not queued yet.
     pub fn completed_below(&self, node: &str) -> u64 {
         let commit = self.nodes.get(node).map_or(0, |member| member.commit);
         if commit > self.changed { commit } else { 0 }
@@ -253,7 +255,8 @@ mod tests {
         assert_eq!(Members::default().owner(7, "b", 1), None);
     }
 
-    /// Log records are kept until the work of every departed node has been taken over.
+    /// A departed node stays listed until its work has been taken over, so that its commit keeps
+    /// the log records from being deleted.
     #[test]
     fn a_node_is_kept_until_its_work_is_taken_over() {
         let mut members = three_nodes();
