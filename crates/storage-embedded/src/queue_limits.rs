@@ -98,7 +98,8 @@ impl SizeExtents {
 
     /// If the total size exceeds `max_bytes`, halves the oldest extent until it is a small part of
     /// that limit. An extent that was filled under a higher limit may contain the whole queue.
-    /// `first_seq` is the extent's first message. Its messages are assumed to have equal sizes.
+    /// `first_seq` is the first message that the limit may remove. The messages of the extent are
+    /// assumed to have equal sizes.
     pub(super) fn split_oldest(&mut self, first_seq: u64, max_bytes: u64) {
         while self.bytes > max_bytes
             && let Some(oldest) = self.extents.front_mut()
@@ -121,7 +122,7 @@ impl SizeExtents {
         self.pop()
     }
 
-    /// Removes extents whose messages are all acknowledged.
+    /// Removes the extents whose messages are all below `floor`, the first unacknowledged one.
     pub(super) fn forget_below(&mut self, floor: u64) {
         while self.extents.front().is_some_and(|oldest| oldest.end <= floor) {
             self.pop();

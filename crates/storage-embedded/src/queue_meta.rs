@@ -1,4 +1,5 @@
-//! The stored state of a queue, and the types that describe changes to it.
+//! The stored state of a queue, and the types that describe changes to it. The `queue` module
+//! explains *hot* entries and *chunks*.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -32,11 +33,12 @@ pub(super) struct QueueMeta {
     pub(super) last_sources: Vec<SourceId>,
     /// The reserved packet IDs.
     pub(super) id_ranges: VecDeque<PacketIdRange>,
+    /// The sequence numbers of all entries that are in the queue, sent or not.
     pub(super) unacked: Ranges,
     /// QoS 2 entries whose PUBREC is stored. After a crash, an entry that is listed here can be
     /// missing until the log replay adds it again.
     pub(super) received: BTreeSet<u64>,
-    /// The size of the messages, per range of sequence numbers. Only APPLICATION queues track it.
+    /// The size of the messages, per range of sequence numbers. Empty for DEVICE queues.
     pub(super) extents: SizeExtents,
 }
 
@@ -47,7 +49,7 @@ pub(super) struct CounterDelta {
     pub(super) hot_bytes: isize,
     /// Change in the size of chunks that are not stored yet.
     pub(super) unstored_chunk_bytes: isize,
-    /// Entries removed by the queue limit.
+    /// Entries to count as `QueueLimitExceeded`. For an integration, this includes its age limit.
     pub(super) dropped: u64,
     /// Expired entries that a checkpoint has removed.
     pub(super) expired: u64,

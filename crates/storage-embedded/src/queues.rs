@@ -31,11 +31,13 @@ const SHARDS: usize = 64;
 /// A crash puts the messages acknowledged since the last checkpoint back into the queue, and the
 /// subscriber must read them again before it receives new ones.
 const EARLY_CHECKPOINT_DIVISOR: u64 = 32;
-/// For queues that are limited by size, a checkpoint starts early after this many acknowledgements.
+/// For queues that are limited by size, a checkpoint starts early when more than this many messages
+/// have been acknowledged (or sent by an integration) since the last one.
 const EARLY_CHECKPOINT_ACKS: u64 = 300;
-/// A scan for expired entries reads this many at a time.
+/// The scan of a full DEVICE queue for expired entries reads this many at a time.
 const EXPIRY_SCAN_PAGE: usize = 16_384;
-/// The page size for APPLICATION queues. It is smaller, because a scan reads a page of each queue.
+/// The same for APPLICATION queues. It is smaller, because their periodic scan reads at least one
+/// page of each queue, even if nothing has expired.
 const UNREAD_SCAN_PAGE: usize = 1024;
 /// Fixed seeds make simulations reproducible. Hash flooding remains impractical, because an
 /// attacker needs a persistent session for each colliding client ID.
@@ -50,7 +52,7 @@ pub(super) struct Queues {
     hot_bytes: AtomicI64,
     /// The bytes in chunks that no checkpoint has stored yet.
     unstored_chunk_bytes: AtomicI64,
-    /// Removed queues, with their numbers. The next checkpoint deletes their entries.
+    /// Removed queues, with their numbers. The next checkpoint deletes them from the database.
     removed: Mutex<Vec<(QueueKey, u64)>>,
     /// Full queues, with their numbers. The next checkpoint removes their expired entries.
     expiry_scans: Mutex<Vec<(QueueKey, u64)>>,
@@ -409,7 +411,7 @@ impl Queues {
         Ok(plan)
     }
 
-    /// Which of these entries are still unacknowledged, and whether their PUBREC has arrived.
+    /// Which of these entries are still unacknowledged, and whether their PUBREC is stored.
     /// Returns `None` if the queue no longer exists.
     pub(super) fn unacknowledged(
         &self,
@@ -572,6 +574,8 @@ impl Queues {
         queue.cold_page(after, EXPIRY_SCAN_PAGE)
     }
 
+    /// Ends the scan of a full queue: calls [`Queue::expire`] with the expiry times of its cold
+    /// entries.
     pub(super) fn expire(&self, key: &QueueKey, queue_number: u64, cold: &[Expiry], now_ms: u64) {
         let (QueueLimit::Messages(limit), _) = self.settings.limits_of(key) else { return };
         self.update(key, queue_number, |queue| (queue.expire(cold, now_ms, limit), true));
@@ -619,7 +623,8 @@ impl Queues {
         self.removed.lock().extend(removed);
     }
 
-    /// All queues that differ from the database.
+    /// Takes the keys of the queues that the next checkpoint must visit, either to store their
+    /// changes or to evict their messages from memory.
     pub(super) fn take_dirty(&self) -> Vec<QueueKey> {
         let mut all = Vec::new();
         for shard in &self.shards {

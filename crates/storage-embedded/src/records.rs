@@ -21,6 +21,7 @@ pub(super) struct Checkpoint {
     /// The incarnation of the log.
     pub(super) log: u64,
     /// The database contains the changes to tables and queues from all frames below this offset.
+    /// For subscriptions and retained messages, it contains those below `committed` instead.
     pub(super) applied: u64,
     /// The log offset of the dispatcher's last commit, and its state at that offset.
     pub(super) committed: u64,

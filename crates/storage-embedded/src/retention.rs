@@ -39,7 +39,8 @@ const SWEEP_STEP_BYTES: usize = 4 << 20;
 /// The progress of segment removal, carried from one checkpoint to the next.
 #[derive(Debug, Default)]
 pub(super) struct RetentionProgress {
-    /// A synced checkpoint covers the log below this offset.
+    /// A synced checkpoint covers the log below this offset, and its stored commit shows that the
+    /// dispatcher has routed all messages there.
     pub(super) checkpointed_below: u64,
     copying: Option<SegmentCopy>,
     sweep: RelocatedSweep,
@@ -59,7 +60,7 @@ struct SegmentCopy {
 
 #[derive(Debug, Default)]
 struct RelocatedSweep {
-    /// Bytes relocated since the last sweep began.
+    /// Bytes relocated since the last sweep began. At startup, all relocated messages count.
     added_bytes: u64,
     /// Bytes that the last sweep kept, because queues still pointed to them.
     kept_bytes: u64,
@@ -141,7 +142,7 @@ impl Checkpointer {
 
     /// Returns whether the segment can be removed: no queue needs it, or all needed messages are
     /// copied. Copies messages only if the log has `excess` bytes above its limit, or if an earlier
-    /// call has begun to copy this segment.
+    /// call has begun to copy this segment. Clears `database_synced` if it copies anything.
     fn prepare_removal(
         &self,
         range: Range<u64>,

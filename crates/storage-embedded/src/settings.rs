@@ -15,8 +15,8 @@ pub struct EmbeddedSettings {
     pub checkpoint_every: Duration,
     /// How often a checkpoint also syncs the database.
     pub sync_every: Duration,
-    /// Limits for messages that wait for the dispatcher in memory. Older ones are read from the
-    /// log.
+    /// Limits for the messages that wait for the dispatcher in memory. An item is one append to the
+    /// log, usually a batch. Above either limit, the oldest items are read from the log instead.
     pub consumer_buffer_bytes: usize,
     pub consumer_buffer_items: usize,
     /// Approximate limits for one batch that the dispatcher reads.

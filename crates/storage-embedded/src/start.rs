@@ -47,6 +47,7 @@ struct RecoveredEngine {
     tables: Arc<Tables>,
     queues: Arc<Queues>,
     checkpoint: Checkpoint,
+    /// The members of shared groups that the dispatcher chose after its last stored commit.
     decided: GroupDecisions,
 }
 
@@ -251,7 +252,8 @@ async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
     }
 }
 
-/// Loads the last checkpoint, and replays the log after it.
+/// Loads the last checkpoint, and replays the log from there, or from the dispatcher's stored
+/// commit if that is earlier.
 fn recover(
     disk: Arc<dyn Disk>,
     database: &dyn Database,

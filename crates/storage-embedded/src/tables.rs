@@ -18,8 +18,8 @@ use super::format::rows_frame;
 use super::records::{read_row, row_record};
 use super::wal::{Decoded, Frame, FrameKind, Wal};
 
-/// The tables that routing uses. After a crash, the dispatcher needs them as they were at its last
-/// commit.
+/// The tables that routing uses. After a crash, the dispatcher routes the log again from its last
+/// commit, so it needs these tables as they were at that commit.
 pub(super) const ROUTING_TABLES: [Table; 2] = [Table::Subscriptions, Table::Retained];
 
 /// Changed rows by key: the offset in the log, and the value (`None`: deleted).
@@ -62,9 +62,9 @@ fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> u64 {
     (key.len() + value.map_or(0, Bytes::len) + ROW_OVERHEAD_BYTES) as u64
 }
 
-/// A retained Will can reach the log after messages from the client's next connection, and must not
-/// replace them. This happens if it is retried, or published again after a crash. On a single node,
-/// no other retained message can be late.
+/// A retained Will that is retried, or published again after a crash, can be *late*: it reaches the
+/// log after messages from the client's next connection, which it must not replace. On a single
+/// node, no other retained message can be late.
 fn is_retained_will(row: &Row) -> bool {
     let is_will = |value: &Bytes| {
         retained_message(value).is_ok_and(|message| message.view().kind == Kind::Will)
@@ -193,6 +193,7 @@ impl Tables {
         self.dirty_bytes.fetch_sub(freed_bytes, Ordering::Relaxed);
     }
 
+    /// Visits the rows in the database and in memory, except those in `after_commit`.
     pub(super) fn load(
         &self,
         database: &dyn Database,

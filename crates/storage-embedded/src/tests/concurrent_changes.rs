@@ -97,6 +97,7 @@ fn open(disk: SimDisk, database: Arc<HookedDatabase>) -> Node {
 
 impl Node {
     fn crash(self) -> Node {
+        // The database keeps all its batches, even the unsynced ones.
         let (disk, inner) = (self.disk.crash(), self.database.inner.crash(usize::MAX));
         drop((self.stores, self.embedded));
         open(disk, Arc::new(HookedDatabase { inner, hook: Mutex::default() }))
@@ -128,7 +129,8 @@ fn queue_append(batch: &LogBatch) -> QueueAppend {
 }
 
 /// DEV-8: during a checkpoint, the dispatcher appends a message to a queue, and then commits a log
-/// position after this message. After a crash, either both are stored or neither.
+/// position after this message. The checkpoint has already written the queue, so it must not store
+/// this commit: after a crash, the message would not be routed again.
 #[tokio::test]
 async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     let node = open(SimDisk::new(3), Arc::default());
@@ -167,6 +169,7 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     let node = open(SimDisk::new(4), Arc::default());
     let old_incarnation = 7;
     node.stores.queues.open(&client("c"), old_incarnation).await.expect("opens");
+    // The checkpoint will write this row before the queues, which triggers the hook.
     let rows = vec![Row { table: Table::Settings, key: "k".into(), value: None }];
     let outcomes = Arc::new(AppendOutcomes::default());
     let callback = Arc::<AppendOutcomes>::clone(&outcomes);
@@ -211,8 +214,9 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     }
 }
 
-/// STO-3: a clean start replaces a long queue after a checkpoint has written it. The checkpoint
-/// then deletes the old queue's list of chunks, so it must not keep the record that refers to it.
+/// STO-3: a new session replaces a long queue after a checkpoint has written it. The checkpoint
+/// then deletes the old queue's list of chunks (the records that store its entries), so it must not
+/// keep the queue record that refers to this list.
 #[tokio::test]
 async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     let node = open(SimDisk::new(5), Arc::default());
@@ -226,7 +230,8 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     }
     node.stores.queues.append(vec![queue_append(&batch)]).await.expect("appends");
     consumer.commit(batch.end, &mut Vec::new);
-    // The hook's frame must start at the end of the log, so switch to a segment that has space.
+    // The large batch has filled its segment. Start a new one now, so that the hook's frame gets
+    // the offset that `wal.end()` returns below.
     node.publish(&["not routed"]).await;
 
     let kind = FrameKind::QueueOpen;
@@ -297,8 +302,8 @@ async fn a_replayed_pubrec_does_not_affect_a_later_queue() {
     assert_eq!(found, [("new".to_owned(), false)]);
 }
 
-/// A checkpoint that panics loses the changes that it has taken. If a later checkpoint succeeded,
-/// the next start would not replay them from the log.
+/// After a checkpoint has panicked, only the log has the changes that it was about to write. If a
+/// later checkpoint succeeded, the next start would not replay these changes.
 #[tokio::test]
 async fn no_checkpoint_follows_one_that_panicked() {
     let node = open(SimDisk::new(3), Arc::default());

@@ -69,7 +69,7 @@ async fn an_incomplete_data_folder_is_rejected() {
 async fn the_error_names_an_unsupported_record_version() {
     for (space, key, expected) in [
         (Space::Meta, CHECKPOINT_KEY.to_vec(), "checkpoint record: unsupported version 9"),
-        // The key of the queue: its kind, and the client ID.
+        // The key of the queue: the byte `c` for a DEVICE client, and the client ID "c".
         (Space::Queues, b"cc".to_vec(), "queue record: unsupported version 9"),
     ] {
         let engine = Harness::new(settings());
@@ -222,6 +222,7 @@ async fn the_send_position_is_ignored_after_a_crash() {
     let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
     engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, 100);
     engine.outcomes.stored(100).await;
+    // An empty acknowledgement reports that the connection closed. It has sent only message 1.
     engine.stores.queues.ack(&engine.queue, 1, &[], 2);
     engine.checkpoint();
     let state = engine.stores.queues.open(&engine.queue, 1).await.expect("opens");
@@ -261,6 +262,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     // segment 4. The damaged header loses no messages, because recovery reconstructs it.
     let corrupted = numbers_in_segment(0).nth(3).expect("a frame");
     let at = offsets[corrupted as usize - 1] - segments[0].base + SEGMENT_HEADER_BLOCK;
+    // Byte 40 is after the frame's header of 32 bytes.
     engine.disk.damage(&segment_file(segments[0].base), at as usize + 40);
     let first_truncated = numbers_in_segment(1).nth(9).expect("a frame");
     let cut_at = offsets[first_truncated as usize - 1] - segments[1].base + SEGMENT_HEADER_BLOCK;
@@ -277,6 +279,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     let Harness { disk, database, settings, embedded, .. } = engine;
     drop(embedded);
     let mut engine = Harness::with_storage(disk, database, settings);
+    // Startup finds the missing segment and the damaged header. It does not read old frames.
     let damage = engine.stores.log.damage().expect("the damage is reported at startup");
     assert!(damage.contains("in 2 place(s)") && damage.contains(".wal"), "{damage}");
     let _guard = DAMAGE_COUNTER_LOCK.lock().await;
@@ -302,7 +305,7 @@ async fn a_damaged_chunk_blocks_neither_checkpoints_nor_its_queue() {
     settings.retain_bytes = 40 << 10;
     let mut engine = Harness::new(settings);
     engine.open_queue().await;
-    // Each checkpoint closes one chunk.
+    // Each checkpoint stores the 100 new entries as one chunk (one record in the database).
     for batch in numbers(1..201).chunks(100) {
         engine.publish(&batch.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>()).await;
         engine.route().await;

@@ -110,6 +110,7 @@ impl Harness {
         self.enqueue_with(batch, None).await;
     }
 
+    /// Adds the messages of the batch to the queue. Without `expires_at_ms`, they do not expire.
     pub(super) async fn enqueue_with(&self, batch: &LogBatch, expires_at_ms: Option<u64>) {
         let mut entries = entries(batch);
         if expires_at_ms.is_some() {

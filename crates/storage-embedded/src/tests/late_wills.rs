@@ -10,6 +10,7 @@ use sluice_storage::{
 
 use super::harness::{Harness, settings};
 
+/// Rejects each row that it is asked to accept. The engine asks only about retained Wills.
 struct EverythingIsLate;
 
 impl TableObserver for EverythingIsLate {

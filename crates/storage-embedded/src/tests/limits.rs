@@ -3,6 +3,9 @@
 //! A queue entry is *hot* while its message is in memory, and *cold* after that. The message is
 //! evicted by the second checkpoint after it was queued, so many tests write two checkpoints in a
 //! row.
+//!
+//! An `ack` without sequence numbers reports that the connection has closed. Its last argument is
+//! the first message that was not sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -260,7 +263,8 @@ async fn lowering_the_limit_of_an_application_client_keeps_the_newest_messages()
 }
 
 /// APP-3, SHR-4: expired messages leave a queue that nobody reads, even without a size limit.
-/// Messages that a connection has read or sent stay, because the connection counts them.
+/// Messages that a connection has read or sent stay, because the connection may still deliver them,
+/// or count them as dropped itself.
 #[tokio::test(start_paused = true)]
 async fn expired_messages_leave_an_application_queue_that_nobody_reads() {
     let expired = || dropped_so_far(DropReason::MessageExpired, Direction::Outbound);
@@ -283,7 +287,8 @@ async fn expired_messages_leave_an_application_queue_that_nobody_reads() {
         engine.checkpoint();
         let before = expired();
         engine.stores.queues.read(&key, 1, 0, 2, 1 << 20).await.expect("reads");
-        // APPLICATION queues are scanned once per minute. The two messages that were read stay.
+        // APPLICATION queues are scanned once per minute. The two messages that were read stay, and
+        // so does the valid one.
         tokio::time::sleep(Duration::from_secs(61)).await;
         engine.checkpoint();
         assert_eq!(engine.stores.queues.depth(&key), 3, "{key}");
@@ -344,10 +349,11 @@ async fn expired_messages_leave_a_full_queue_first() {
 }
 
 /// INV-2: after many acknowledgements, a checkpoint starts early. Otherwise, a crash would restore
-/// the acknowledged messages, and they could push the queue over its limit.
+/// the acknowledged messages, and the subscriber would have to read them before any new ones.
 #[tokio::test(start_paused = true)]
 async fn acknowledgements_do_not_wait_for_the_regular_checkpoint() {
     let mut settings = settings();
+    // A checkpoint starts early above 1/32 of this limit, that is, above 10 acknowledgements.
     settings.queue_limit = 320;
     let mut engine = Harness::new(settings);
     engine.open_queue().await;
@@ -372,6 +378,7 @@ async fn entries_that_were_sent_before_a_crash_do_not_count_towards_the_limit() 
     engine.open_queue().await;
     engine.publish(&["1", "2", "3"]).await;
     engine.route().await;
+    // After a crash, every entry with a reserved packet ID counts as sent.
     let range = PacketIdRange { first_seq: 1, first_id: sluice_mqtt::PacketId::MIN, count: 100 };
     engine.last_append_id += 1;
     let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
@@ -397,6 +404,7 @@ async fn a_trimmed_entry_in_flight_counts_as_dropped_only_if_never_acknowledged(
     engine.open_queue().await;
     engine.publish(&["1", "2"]).await;
     engine.route().await;
+    // Entries with a reserved packet ID may be in flight.
     let first_id = sluice_mqtt::PacketId::MIN;
     let range = PacketIdRange { first_seq: 1, first_id, count: 2 };
     engine.last_append_id += 1;

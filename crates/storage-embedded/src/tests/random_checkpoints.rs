@@ -3,6 +3,9 @@
 //!
 //! A checkpoint runs on its own thread, and pauses before each scan and each write to the database.
 //! The test thread runs only during these pauses, so a seed always leads to the same interleaving.
+//!
+//! A *chunk* is a database record with several entries of a queue. Each queue has a list of its
+//! chunks. A short list is part of the queue's record, and a long one is a separate record.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -338,8 +341,9 @@ impl Scenario {
         }
     }
 
-    /// Messages can arrive after a thread has read the range of the log, and before it adds them to
-    /// chunks. They are then stored inline.
+    /// Messages can arrive after a thread has read the log's offset range, and before it adds the
+    /// queue's entries to chunks. The chunks then contain these messages instead of pointers into
+    /// the log. Here, `set_position` adds the entries to chunks.
     async fn publish_with_outdated_log_range(&mut self, index: usize) {
         let outdated = log_range(&self.node.embedded.checkpointer.wal);
         self.publish().await;

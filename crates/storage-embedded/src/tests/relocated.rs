@@ -131,6 +131,7 @@ async fn messages_before_a_chunk_without_a_first_pointer_are_relocated() {
     let outdated = log_range(&engine.embedded.checkpointer.wal);
     engine.publish(&["513"]).await;
     engine.route().await;
+    // This adds the entries to chunks. Message 513 is outside the outdated range.
     engine.embedded.checkpointer.queues.set_position(&engine.queue, 1, 1, &outdated);
     engine.checkpoint();
     assert!(engine.database.bytes(Space::Relocated) > 0);
