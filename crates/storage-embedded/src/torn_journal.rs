@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_complete_journal_is_not_changed() {
+    fn a_complete_journal_keeps_all_its_batches() {
         let folder = tempfile::tempdir().expect("a folder");
         truncate(folder.path()).expect("succeeds without a journal");
         write(folder.path());

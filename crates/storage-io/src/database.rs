@@ -9,12 +9,13 @@ use sluice_storage::{StorageError, Table};
 /// A separate key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Space {
-    /// The record that describes the last checkpoint. With fjall, also the rows of other spaces
-    /// whose keys are too long for it.
+    /// The record that describes the last checkpoint. Also the rows of other spaces whose keys are
+    /// too long for fjall.
     Meta,
     /// Queue records, by queue key.
     Queues,
-    /// Chunks of queue entries, by queue number and first sequence number.
+    /// Queue entries, packed into *chunks* of consecutive entries. The key consists of a number
+    /// that identifies the queue, and the sequence number of the chunk's first entry.
     Entries,
     /// Messages that queues still need, copied here before their log segment was removed. The key
     /// is their offset in the log.

@@ -12,7 +12,8 @@ use sluice_storage::{AppendCallback, AppendOutcome};
 use sluice_telemetry::task;
 use tokio::runtime::Handle;
 
-/// The average number of appends in a job. A job takes roughly 0.1 ms.
+/// The average number of appends in a *job*: a list of callbacks that one thread runs in order. A
+/// job takes roughly 0.1 ms.
 const APPENDS_PER_JOB: usize = 16;
 /// With fewer jobs than this, waking another thread is not worth the cost.
 const JOBS_MIN: usize = 4;

@@ -15,9 +15,9 @@
 //! *incarnation* (a random number that identifies the log), so frames that were copied from
 //! elsewhere are not accepted.
 //!
-//! `synced` distinguishes a torn tail from damage. It records the offset up to which the log was
-//! durable when the frame was written. An unreadable frame counts as damaged if a later frame or
-//! segment header says that it was durable. Otherwise, it is a torn tail.
+//! `synced` records the offset up to which the log was durable when the frame or header was
+//! written. An unreadable frame counts as damaged if a later frame or segment header says that it
+//! was durable. Otherwise, it is a *torn tail*: a write that a crash has interrupted.
 
 /// Size of the header block. Frames start after it, so writing them cannot tear the header.
 pub(super) const HEADER_BLOCK: u64 = 4096;
@@ -64,7 +64,8 @@ pub(super) struct SegmentHeader {
     /// The base of the previous segment, or 0 for the first one.
     pub(super) previous: u64,
     /// If this is not 0, the previous segment is valid only below this offset, and all segments
-    /// between it and this one are invalid. If it is 0, the previous segment ends with a seal.
+    /// between it and this one are invalid. If it is 0, the previous segment (if any) ends with a
+    /// seal.
     pub(super) previous_end: u64,
     /// The log was durable up to this offset when the header was written.
     pub(super) synced: u64,

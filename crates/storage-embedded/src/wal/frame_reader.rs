@@ -12,6 +12,7 @@ use super::types::FrameKind;
 
 pub(super) struct FrameReader {
     file: Arc<dyn DiskFile>,
+    /// The log offset of the segment's first frame.
     pub(super) base: u64,
     /// The end of the readable range.
     pub(super) end: u64,

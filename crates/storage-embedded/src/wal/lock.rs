@@ -12,7 +12,7 @@ use sluice_storage::StorageError;
 /// While the folder is in use, `LOCK` contains this text, followed by the file's creation time.
 const IN_USE: &str = "in use, created at ";
 
-/// Other users must not read the folder, because it contains messages and password hashes.
+/// Only the owner and the group may read the folder: it contains messages and password hashes.
 const FOLDER_MODE: u32 = 0o750;
 /// Missing parents get the default permissions, as with `mkdir -p`. The umask restricts them.
 const PARENT_MODE: u32 = 0o777;

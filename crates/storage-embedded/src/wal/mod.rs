@@ -183,7 +183,8 @@ impl Wal {
         self.inner.segments.scan(from, to, visit)
     }
 
-    /// The end of the log. It never decreases, not even after a restart.
+    /// The end of the log. It never decreases while the log is open. After a crash, it can be lower
+    /// than before (see [`Self::lost_tail`]), but not lower than `replay_from`.
     pub fn end(&self) -> u64 {
         self.inner.segments.end()
     }

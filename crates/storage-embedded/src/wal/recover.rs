@@ -77,7 +77,7 @@ pub(super) fn recover(
     }
     let end = if header.previous_end == 0 { base } else { header.previous_end };
     // `replay_from` can be above `end`, because a checkpoint may cover `Durability::Unsynced`
-    // frames that were lost in a crash. The end of the log must not decrease.
+    // frames that were lost in a crash. The end of the log must not be below the checkpoint.
     segments.set_end(end.max(replay_from));
     Ok(RecoveredLog { segments, prepared, damage, lost_tail: end..base })
 }
@@ -106,7 +106,8 @@ fn create_segment(disk: &dyn Disk, header: SegmentHeader) -> Result<PreparedSegm
     })
 }
 
-/// Opens all segments, in order of their base offset. Removes unfinished files.
+/// Returns all segments in order of their base offset, and the damage in their headers. Removes
+/// unfinished files, and those that were kept for reuse.
 fn find_segments(
     disk: &Arc<dyn Disk>,
     replay_from: u64,

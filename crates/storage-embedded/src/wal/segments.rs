@@ -20,7 +20,7 @@ const OPEN_FILES_MAX: usize = 16;
 /// How many files of removed segments are kept for reuse. Reuse saves the time that it takes to
 /// fill a new file with zeros.
 const SPARES_MAX: usize = 4;
-/// The size of the first read. Most frames need no second one.
+/// How many bytes `read` fetches from disk at first. Only a larger frame needs a second access.
 const FIRST_READ_BYTES: usize = 4096;
 /// Stands in for the end of the segment that is being written.
 const NO_END_YET: u64 = u64::MAX;
@@ -54,6 +54,7 @@ struct Segment {
     base: u64,
     /// [`NO_END_YET`] while the segment is being written.
     end: u64,
+    /// `None` while the file is not open.
     file: Option<Arc<dyn DiskFile>>,
     last_used: u64,
 }

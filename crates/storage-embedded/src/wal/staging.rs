@@ -18,7 +18,7 @@ const PARTS_MAX: usize = 1024;
 /// The maximum number of bytes per write system call. The kernel locks the file during a call, so a
 /// long call would delay other access to it.
 const CALL_BYTES_MAX: usize = 4 << 20;
-/// The buffer keeps this capacity between writes.
+/// The buffer keeps at most this capacity between writes.
 const KEEP_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]

@@ -82,8 +82,8 @@ pub enum SyncMode {
     /// Sync after each group of frames that contains a durable one.
     #[default]
     Always,
-    /// Never sync. **Unsafe**: a power failure loses acknowledged messages. A process crash does
-    /// not. Intended for development and load tests.
+    /// Never sync after writing frames. **Unsafe**: a power failure loses acknowledged messages. A
+    /// process crash does not. Intended for development and load tests.
     Never,
 }
 

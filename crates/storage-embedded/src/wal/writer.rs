@@ -372,7 +372,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes and syncs the frame that ends the segment (`KIND_SEAL`) or the log (`KIND_CLOSE`).
+    /// Writes the frame that ends the segment (`KIND_SEAL`) or the log (`KIND_CLOSE`), and syncs it
+    /// unless syncing is disabled.
     fn write_end_marker(&mut self, kind: u8) -> io::Result<()> {
         let marker =
             FrameHeader { data_crc: 0, synced: self.synced, metadata_len: 0, body_len: 0, kind };
@@ -452,7 +453,8 @@ impl Writer {
         }
     }
 
-    /// Marks the end of the log, so that the next start knows that nothing is missing.
+    /// Marks the end of the log. The marker's `synced` field shows that the last synced frames were
+    /// durable, so recovery reports damage in them instead of discarding them as a torn tail.
     pub(super) fn close(&mut self) {
         if self.active.valid_end.is_none()
             && let Err(error) = self.write_end_marker(format::KIND_CLOSE)

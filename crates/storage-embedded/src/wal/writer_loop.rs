@@ -15,7 +15,7 @@ use super::group_commit::GroupCommit;
 use super::types::{Applier, FrameKind};
 use super::writer::{Submission, Writer};
 
-/// The group's buffer keeps this capacity. Any excess is freed after the group is written.
+/// After a group is written, its buffer keeps space for at most this many submissions.
 const KEPT_CAPACITY: usize = 4096;
 /// A group whose frame bodies reach this size is written without waiting for more messages.
 const FULL_GROUP_BYTES: usize = 16 << 10;
@@ -36,8 +36,8 @@ struct WaitingSubmissions {
     durable: usize,
     last_durable_at: Option<Instant>,
     /// Whether the group must be written without waiting for more messages. This is the case if it
-    /// is full, or contains a frame other than `Publishes`, which may hold up a session or the
-    /// dispatcher.
+    /// is full, or contains a frame other than `Publishes`: a session or the dispatcher may be
+    /// waiting for such a frame.
     urgent: bool,
     /// Whether the loop is asleep or about to sleep, and must be woken.
     sleeping: bool,

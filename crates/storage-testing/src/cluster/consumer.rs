@@ -46,8 +46,9 @@ struct Inner {
     entries: VecDeque<(u64, UnroutedEntry)>,
     /// The node has read everything below this position.
     read_to: u64,
-    /// The end of the last batch.
+    /// The end of the last batch that was given to the dispatcher.
     delivered_to: u64,
+    /// The messages that await routing, including those that the dispatcher has already taken.
     lag: VecDeque<UnroutedBatch>,
 }
 

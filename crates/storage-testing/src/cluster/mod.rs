@@ -2,9 +2,9 @@
 //! production. All of them run in one process.
 //!
 //! The simulated services give exactly the guarantees of Kafka and Redis, and no more. Other nodes
-//! see a record after a delay, a request can be executed even though its response is lost, and most
-//! records have no effect if their node has been declared failed. The queues can lose their newest
-//! writes, which the nodes then replay (docs/decisions/013).
+//! see a record after a delay, a request can be executed even though its response is lost, and some
+//! records, such as table rows and Wills, have no effect if their node has been declared failed.
+//! The queues can lose their newest writes, which the nodes then replay (docs/decisions/013).
 //!
 //! In this diagram, `write` and `read` are tasks of each node:
 //!
@@ -55,7 +55,8 @@ const MAX_LATE_REQUEST_DELAY: Duration = Duration::from_secs(2);
 pub struct LinkFaults {
     /// Each request and each response takes up to this long.
     pub delay: Duration,
-    /// How many requests to the log per thousand get no response. Half of these are stored.
+    /// How many requests with messages or table rows, per thousand, get no response from the log.
+    /// Half of these are stored.
     pub in_doubt_per_mille: u32,
     /// This traffic waits until the fault is removed.
     pub blocked: &'static [Traffic],

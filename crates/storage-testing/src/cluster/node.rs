@@ -47,7 +47,8 @@ pub(super) struct NodeLog {
     shared: Arc<SharedLog>,
     link: Arc<Link>,
     pub(super) peers: Arc<Peers>,
-    /// The commit from which the node has started.
+    /// The commit from which the node has started. A *commit* records how far a node has routed the
+    /// log.
     pub(super) committed: SimulatedCommit,
     /// The end of the log when the node loaded its tables.
     pub(super) end_at_start: u64,
@@ -77,6 +78,7 @@ struct Unsent {
 impl NodeLog {
     /// Reads the committed log positions of all nodes, and joins the cluster.
     pub(super) async fn join(shared: Arc<SharedLog>, name: &str, mut rng: Rng) -> Arc<Self> {
+        // The *run* distinguishes this start of the node from its other ones.
         let run = 1 + rng.below(1 << 30);
         let link = Arc::new(Link::new(rng));
         let (decided_below, committed) = shared.start_commit(name);

@@ -1,8 +1,8 @@
 //! Sends one node's calls to the simulated queue server, in order.
 //!
-//! A call that acknowledges messages, records a PUBREC or removes a queue must not be lost, so it
-//! is repeated until it is answered. A call that has a deadline is repeated only until then, and
-//! fails afterwards.
+//! Some calls must not be lost, such as those that acknowledge messages, record a PUBREC or remove
+//! a queue. They are repeated until they are answered. The others have a deadline: they are
+//! repeated only until then, and fail afterwards.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::Traffic;
 use super::queue_server::{QueueRead, ServerReply, ServerWrite};
 use super::queues::NodeQueues;
 
-/// How long a caller waits for a reply.
+/// The time until a call reaches its deadline, and the time limit for each transfer over the link.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) enum ServerRequest {

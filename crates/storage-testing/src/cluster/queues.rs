@@ -58,7 +58,8 @@ struct UnreplicatedWrite {
     repeated: u64,
 }
 
-/// For each queue and incarnation, the sequence number at which the replay starts.
+/// For each queue and incarnation, the sequence number at which the replay of `writes` starts. The
+/// replayed entries must get the same numbers as on the old master.
 fn replay_starts(writes: &VecDeque<UnreplicatedWrite>) -> BTreeMap<(QueueKey, u64), ReplayStart> {
     let mut replay_starts = BTreeMap::new();
     for UnreplicatedWrite { write, next_seq, repeated, .. } in writes.iter().rev() {

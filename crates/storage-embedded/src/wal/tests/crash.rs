@@ -105,7 +105,8 @@ impl Scenario {
         }
     }
 
-    /// Writes until the power fails, and returns the state of the disk at that moment.
+    /// Recovers the log, checks it against the model, and writes until the power fails. Returns the
+    /// state of the disk at that moment.
     async fn write_until_crash(&mut self, disk: &SimDisk) -> SimDisk {
         let crash_in = self.pick(60);
         disk.crash_in(crash_in);
@@ -144,6 +145,7 @@ impl Scenario {
             if let Some(image) = disk.crashed() {
                 break image;
             }
+            // Sometimes a checkpoint lets the log remove old segments.
             if !offsets.is_empty() && self.pick(4) == 0 {
                 let offset = offsets[self.pick(offsets.len() as u64) as usize];
                 if offset > self.model.checkpoint {
@@ -169,6 +171,7 @@ fn run(seed: u64, faults: bool) {
         .start_paused(true)
         .build()
         .expect("a runtime");
+    // The seed is inverted, so that these random numbers differ from the disk's.
     let random = Random(!seed);
     let mut scenario = Scenario { random, model: Model::default(), faults };
     let mut disk = SimDisk::new(seed);

@@ -56,7 +56,7 @@ async fn after_a_failed_sync_the_segment_is_abandoned() {
     disk.fail_syncs(1);
     store(&wal, &callback, 2..4, 100).await;
     assert_eq!(callback.get(2), Some(AppendOutcome::InDoubt));
-    assert_eq!(wal.problem(), None, "the first write to a new segment succeeded");
+    assert_eq!(wal.problem(), None, "the log has switched to a new segment");
     store(&wal, &callback, 4..6, 100).await;
     assert!(callback.offset(4) >= wal.segments()[1].base);
     for round in 0..20 {
@@ -147,7 +147,7 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
 async fn damage_is_reported_with_any_segment_size() {
     let disk = SimDisk::new(1);
     let config = WalConfig { segment_bytes: 4097, ..small_segments() };
-    // The second start creates its segment after the first one.
+    // Open the log twice, because the base of the first segment is always a multiple of 8.
     drop(open_at(&disk.disk(), config.clone(), 0).expect("opens"));
     let (wal, _) = open_at(&disk.disk(), config.clone(), 0).expect("opens again");
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
