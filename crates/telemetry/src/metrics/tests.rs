@@ -269,10 +269,13 @@ fn meaning(reason: DropReason) -> &'static str {
             "The retained message limit was reached, or a client sent too much before CONNACK."
         }
         DropReason::InflightWindowExceeded => {
-            "Too many messages waited in memory for a client without a persistent session."
+            "Too many messages waited in memory for a client without a persistent session, or the \
+             message waited too long."
         }
         DropReason::ChannelNotWritable => "The subscriber does not read fast enough.",
-        DropReason::QueueLimitExceeded => "The queue of a session or shared subscription was full.",
+        DropReason::QueueLimitExceeded => {
+            "The queue of a session, shared subscription or integration was full."
+        }
         DropReason::MessageExpired => "The message expired before it was delivered.",
         DropReason::SessionEnded => "The session ended while the message waited for its client.",
         DropReason::DeliveryFailed => {
