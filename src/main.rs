@@ -31,7 +31,7 @@ struct Cli {
 }
 
 /// These arguments can precede or follow the commands that read the configuration. They are not
-/// global, because the other commands ignore them.
+/// global, because the other commands would then list them in their help, but ignore them.
 #[derive(Args, Default)]
 struct ConfigArgs {
     /// YAML file with the settings to change (see docs/configuration.md).

@@ -49,7 +49,8 @@ pub fn run(config: Config) -> Result<(), BoxError> {
     let runtime = builder.enable_all().build()?;
     task::set_exit_on_essential_panic(true);
     let result = runtime.block_on(run_until_signal(config));
-    // A task can panic when the runtime cancels another task that it waits for.
+    // While the runtime shuts down, a task can panic because a task that it waits for is cancelled.
+    // This must not turn a clean shutdown into a failure.
     task::set_exit_on_essential_panic(false);
     // After a signal during startup, a thread may still be waiting for Kafka.
     runtime.shutdown_background();

@@ -53,6 +53,8 @@ impl Node {
         let (committed, consumer) = stores.log.consumer(PARTITION);
         let dispatcher = dispatcher(config, stores, &committed)?;
         let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
+        // `security` loads the settings table. It passes each row on to `incomplete_marker`, which
+        // passes all rows but its own to the shared subscriptions.
         let incomplete_marker =
             IncompleteMarker::new(Arc::clone(dispatcher.subscriptions.shared()) as _);
         security.load(Arc::clone(&incomplete_marker) as _)?;

@@ -44,7 +44,7 @@ pub struct ClusterBackups {
     pub tables: Arc<dyn TableStore>,
     pub peers: Arc<Peers>,
     pub backlogs: Arc<GroupBacklogs>,
-    /// Every commit waits this long for the Redis replicas.
+    /// Every commit of a node's log position waits this long for the Redis replicas.
     pub replica_lag: Duration,
 }
 
@@ -52,6 +52,7 @@ impl ClusterBackups {
     /// Starts a backup, and returns the function that writes it, which blocks. Returns `None` if
     /// another backup is running on this node.
     pub fn start(self) -> Option<impl FnOnce(&mut dyn Write) -> Result<(), BackupError>> {
+        // Collects the messages that members of shared groups return to their groups from now on.
         let returned = self.export.collect_returned()?;
         let redis_master_changes = self.export.redis_master_changes();
         Some(move |out: &mut dyn Write| {
@@ -221,6 +222,7 @@ impl ClusterBackups {
     }
 }
 
+/// Identifies a shared group. This must be the hash that routing stores in `QueuedMessage::group`.
 fn group_hash(filter: &str) -> u64 {
     xxh3_64(filter.as_bytes())
 }

@@ -3,7 +3,8 @@
 use sluice_settings::{Reader, host_and_port, items};
 use sluice_storage_cluster::{KafkaConfig, TopicConfig, Topics};
 
-/// Kafka allows 249 characters in a topic name. This limit leaves space for a prefix or suffix.
+/// The limit for a configured name, and separately for the prefix. Kafka allows 249 characters in
+/// the whole topic name, which is not checked here.
 const MAX_NAME_BYTES: usize = 200;
 
 pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {

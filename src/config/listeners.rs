@@ -52,9 +52,9 @@ fn connection_rate(r: &mut Reader<'_>) -> ConnectionRateConfig {
         })
     };
     let node = windows("listener.connection-rate.config");
-    let source = windows("listener.connection-rate.per-ip-config");
+    let per_address = windows("listener.connection-rate.per-ip-config");
     if r.flag("listener.connection-rate.enabled") {
-        ConnectionRateConfig { node, source }
+        ConnectionRateConfig { node, source: per_address }
     } else {
         ConnectionRateConfig::default()
     }

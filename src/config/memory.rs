@@ -32,8 +32,9 @@ fn cgroup_limits(root: &Path) -> Vec<u64> {
         } else {
             continue;
         };
-        // The file may be missing, because a container sees its own cgroup as the root. The value
-        // "max" does not parse, and so sets no limit.
+        // The file may be missing: in a container, `path` can be the path on the host, while the
+        // container's own cgroup is mounted directly at `mount`. The value "max" does not parse,
+        // and so sets no limit.
         let limit = |cgroup: &Path| {
             let text = read_to_string(root.join(mount).join(cgroup).join(file)).ok()?;
             text.trim().parse::<u64>().ok()

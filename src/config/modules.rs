@@ -37,6 +37,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
         system_topics_interval: Some(r.seconds("mqtt.sys-topics.interval-seconds", 0..=3600))
             .filter(|interval| !interval.is_zero()),
         plan_file: r.text("license.file").map(PathBuf::from),
+        // `from_settings` fills this in.
         settings: Arc::default(),
     };
     check(r, &config);
@@ -108,6 +109,7 @@ fn session(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> session::Config {
             "clients",
             u32::MAX.into(),
         ),
+        // In MQTT, an expiry interval of `u32::MAX` means "never", so it cannot be a limit.
         max_session_expiry_secs: r.limit(
             "mqtt.client-session-expiry.max-expiry-interval",
             "s",
@@ -127,6 +129,7 @@ fn session(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> session::Config {
             lease_return: Some(r.millis("mqtt.rate-limits.total.lease-return-ms", 0..=3_600_000))
                 .filter(|period| !period.is_zero()),
         },
+        // Only a plan sets this, when the broker starts.
         new_sessions_until_ms: None,
         disconnects_logged_per_minute: r.limit("logging.disconnects-per-minute", "lines", 60_000),
     }
@@ -163,7 +166,7 @@ fn routing(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_routing::Con
 
 /// Reads a limit. If the setting is `auto`, the limit is `auto_total`, and one client may use half
 /// of it. If an operator has set a number, one client may use the whole limit, because that client
-/// may be a bridge. Returns `None` if there is no limit.
+/// may be a bridge that forwards the data of many devices. Returns `None` if there is no limit.
 fn limit_or_auto(
     r: &mut Reader<'_>,
     key: &str,

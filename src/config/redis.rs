@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn client_settings_are_ignored_by_default() {
+    fn the_client_name_and_timeout_apply_only_if_the_default_client_config_is_disabled() {
         let env = [("REDIS_CLIENT_READ_TIMEOUT", "900"), ("REDIS_CLIENT_NAME", "n")];
         let read = settings(&env);
         let defaults = RedisSettings::default();

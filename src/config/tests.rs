@@ -58,6 +58,7 @@ fn an_invalid_placeholder_in_a_secret_is_reported_without_its_name() {
         assert!(found.contains(key) && found.contains("`$${`"), "{key}: {found}");
         assert!(!found.contains("hidden"), "{key}: {found}");
     }
+    // If the placeholder is the whole value, it is not part of a secret, so its name is shown.
     assert_error("server.port: ${MY_PORT}\n", &[], &["MY_PORT is not set"]);
     assert_error("redis.password: ${MY_PASSWORD}\n", &[], &["MY_PASSWORD is not set"]);
 }
@@ -114,6 +115,7 @@ fn tls_to_kafka_requires_the_cargo_feature() {
         ["security.protocol:SASL_SSL", "sasl.mechanism:SCRAM-SHA-256", "sasl.mechanism:OAUTHBEARER"]
     {
         assert_error("", &[cluster, (key, pair)], &[pair, "--features kafka-tls"]);
+        // Embedded storage does not connect to Kafka.
         valid("", &[(key, pair)]);
     }
     valid("", &[cluster, (key, "security.protocol:SASL_PLAINTEXT;sasl.mechanism:PLAIN")]);
@@ -161,7 +163,7 @@ fn the_service_id_defaults_to_the_host_name() {
 }
 
 #[test]
-fn a_variable_without_effect_is_reported() {
+fn a_variable_that_the_file_overrides_causes_a_warning() {
     let loaded = valid("server:\n  port: 9000\n", &[("HTTP_BIND_PORT", "9001")]);
     assert_eq!(loaded.config.admin.bind.port(), 9000);
     assert_eq!(loaded.warnings.len(), 1);
@@ -455,7 +457,7 @@ fn an_excessive_queue_limit_aborts_startup() {
 }
 
 #[test]
-fn contradictory_settings_are_rejected() {
+fn contradictory_settings_and_unknown_choices_are_rejected() {
     let none = "listener: {tcp: {enabled: false}, ws: {enabled: false}}\n";
     assert_error(none, &[], &["listener.tcp.enabled", "at least one listener"]);
     valid("listener.tcp.enabled: false\n", &[]);
@@ -547,6 +549,7 @@ fn an_invalid_number_is_rejected_with_the_allowed_range() {
                 "{key} = {value}: {found:?}"
             );
         }
+        // These values are valid for some settings. Any error must name the key.
         for value in ["0", "1", "65535", "65536", "4294967295", "18446744073709551615"] {
             if let Err(errors) = try_load(&format!("{key}: {value}\n"), &[]) {
                 let text = errors.to_string();

@@ -38,7 +38,8 @@ pub(super) struct ConfigFile {
     current: BTreeMap<String, Setting>,
     /// The settings to append, as lines of YAML.
     pub(super) added: Vec<String>,
-    /// Describes each imported setting for which the operator has set another value.
+    /// Describes the imported settings for which the operator has set another value, except for
+    /// those in `access_conflicts`.
     pub(super) conflicts: Vec<String>,
     /// The conflicts that stop the import. See [`breaks_access_control`].
     pub(super) access_conflicts: Vec<String>,
@@ -71,7 +72,8 @@ impl ConfigFile {
         self.path == Path::new(SERVICE_CONFIG_FILE)
     }
 
-    /// Decides which settings to append. A value that the operator has set always wins.
+    /// Decides which settings to append. If the operator has set another value, keeps that value
+    /// and records a conflict.
     pub(super) fn merge(&mut self, imported: &[(String, String)]) {
         let mut imported: BTreeMap<String, String> = imported.iter().cloned().collect();
         let is_new = self.text.is_none();
@@ -195,7 +197,8 @@ impl ConfigFile {
         })
     }
 
-    /// Appends the settings. If the file is new, makes the user who runs the broker its owner.
+    /// Appends the settings. If root has just created the file, makes the user who runs the broker
+    /// its owner.
     fn append(&self, mut file: &File, config: &Config) -> io::Result<()> {
         if self.text.is_none()
             && let Some(owner) = FolderOwner::required_for(&config.storage.embedded.path)

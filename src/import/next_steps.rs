@@ -68,7 +68,8 @@ pub(super) fn preparation(file: &ConfigFile, config: &Config) -> String {
     text
 }
 
-/// Returns where the data is, and the command that starts Sluice.
+/// Returns the last sections of the report: the data folder, the environment variables that must
+/// stay set, and the command that starts Sluice.
 pub(super) fn start(file: &ConfigFile, config: &Config) -> String {
     let command = if file.is_for_service() {
         "sudo systemctl start sluice".to_owned()

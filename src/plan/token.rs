@@ -32,7 +32,7 @@ struct PlanClaims {
     exp: u64,
 }
 
-/// Returns the plan in a token that was signed with the private key for `key`.
+/// Checks the token's signature with `key`, and returns its plan, even if that has expired.
 pub(super) fn verify(token: &str, key: &PublicKey) -> Result<Plan, PlanError> {
     if token.len() > MAX_TOKEN_BYTES {
         return Err(malformed("it is too long"));

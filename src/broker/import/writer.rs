@@ -1,6 +1,8 @@
-//! Writes the rows, messages and queues of an import, or of a restored cluster backup. The broker
-//! is not running, so this module does the work of the dispatcher: it reads the log, and adds the
-//! messages to their queues.
+//! Writes the rows, messages and queues of an import. The broker is not running, so this module
+//! does the work of the dispatcher: it reads the log, and adds the messages to their queues.
+//!
+//! The restore of a cluster's backup also writes its rows here, but fills its queues with
+//! `restored_queues`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +44,8 @@ pub(super) struct ImportWriter {
     dispatcher_state: Vec<u8>,
     /// All records before this position have been processed.
     position: Position,
-    /// When the import started. Imported messages count as received at this time.
+    /// When the import started. Imported messages count as received at this time, and sessions
+    /// without a known disconnect time count as offline since then.
     now_ms: u64,
     /// QoS 2 messages whose publishers had not sent PUBREL yet. The dispatcher routes them when the
     /// broker starts.
@@ -155,7 +158,7 @@ impl ImportWriter {
     }
 
     /// Deletes the backlogs of all shared groups. From the next commit on, the state of the
-    /// dispatcher contains only the backlogs in `new`.
+    /// dispatcher contains only the backlogs in `new`, each given by its key and incarnation.
     pub(super) fn replace_backlogs(&mut self, new: &[(QueueKey, u64)]) -> Result<(), BoxError> {
         let state =
             std::mem::replace(&mut self.dispatcher_state, dispatcher_state_with_backlogs(new));
