@@ -280,6 +280,13 @@ mod tests {
         }
     }
 
+    /// Without the revocation list, Sluice would accept certificates that the old broker rejected.
+    #[test]
+    fn an_empty_crl_setting_stops_the_import_even_if_the_old_file_is_unreadable() {
+        let key = "listener.ssl.config.credentials.pem.crl_file";
+        assert!(breaks_access_control(key, "", "/nowhere/revoked.crl"));
+    }
+
     #[test]
     fn a_systemd_environment_file_is_parsed() {
         let found: Vec<_> = parse_env_file("# A=1\n\nB=x=y\n C = \"two words\"\n").collect();
