@@ -240,7 +240,7 @@ fn breaks_access_control(key: &str, own: &str, imported: &str) -> bool {
         "allow-anonymous" | "allow_anonymous" => imported != "true" && own != "false",
         "client_auth" => imported == "required",
         // Compare contents: the operator may have copied the file to a folder that Sluice can read.
-        "ca_file" | "crl_file" => fs::read(own).ok() != fs::read(imported).ok(),
+        "ca_file" | "crl_file" => own.is_empty() || fs::read(own).ok() != fs::read(imported).ok(),
         "bind_address" => {
             !address(imported).is_some_and(|it| it.is_unspecified())
                 && !address(own).is_some_and(|it| it.is_loopback())
