@@ -258,6 +258,7 @@ async fn scan(
     let page = blocking(api, move |api| {
         let clients = api.sessions.clients_after(&paging.cursor.unwrap_or_default(), size);
         let next_cursor = clients.last().filter(|_| clients.len() == size).map(ToString::to_string);
+        // Integrations have sessions too, but they are not MQTT clients.
         let clients = clients.iter().filter(|client_id| !is_integration(client_id.as_str()));
         let views = clients.filter_map(|client_id| api.sessions.view_blocking(client_id));
         let found =
@@ -287,7 +288,8 @@ async fn session_page(
             ("subscriptionsCount", |view| SortKey::Number(view.subscriptions as u64)),
         ],
     )?;
-    // Counting subscriptions is slow. Unless they are the sort key, count them only for the page.
+    // Summaries omit the number of subscriptions and the lag, which are slow to look up. Look them
+    // up only for the sessions on the page, unless the number is the sort key.
     let needs_count = paging.sort_property.as_deref() == Some("subscriptionsCount");
     blocking(api, move |api| {
         api.sessions.each_summary(&mut |mut view| {

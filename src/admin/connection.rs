@@ -218,8 +218,8 @@ impl Connected<IncomingStream<'_, LimitedListener>> for ConnectionInfo {
 // === streams ===
 
 /// A stream that fails if the connection has to be closed for a new one, or if the next complete
-/// request does not arrive within [`REQUEST_TIMEOUT`] after the last response, even if parts of the
-/// request keep arriving.
+/// request does not arrive within [`REQUEST_TIMEOUT`], even if parts of it keep arriving. The time
+/// starts when the connection is accepted, and again after each response.
 pub(super) struct HttpConnection {
     stream: Box<dyn Transport>,
     timer: Pin<Box<Sleep>>,
@@ -328,7 +328,7 @@ mod tests {
     }
 
     /// Opens `connections` connections, spread over `addresses` addresses. Each has an anonymous
-    /// request that never ends.
+    /// request that never ends, like a login that waits for its password check.
     async fn flood(
         all: &Arc<Connections>,
         addresses: usize,
@@ -345,6 +345,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_logins_do_not_evict_a_new_connection_of_another_address() {
         const LIMIT: usize = limits::ADMIN_CONNECTIONS;
+        // With `LIMIT` addresses, each has one connection, so the oldest is evicted. The second
+        // flood must then end before the health check has become the oldest.
         for (addresses, later_logins) in [(16, 2 * LIMIT), (LIMIT, LIMIT / 2)] {
             let all = Arc::new(Connections::default());
             let _earlier = flood(&all, addresses, LIMIT).await;
@@ -360,7 +362,7 @@ mod tests {
         const LIMIT: usize = limits::ADMIN_CONNECTIONS;
         for addresses in [1, 16, LIMIT] {
             let all = Arc::new(Connections::default());
-            // The flood also comes from this address.
+            // A long download. The flood also comes from its address.
             let mut backup = Client::connect(&all, 1).await;
             let request = backup.info.start_request();
             backup.info.mark_authenticated();

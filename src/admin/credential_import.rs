@@ -24,7 +24,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct ImportBody {
-    /// CSV with one credential per line, and at most 1000 lines. Fields can be quoted. Spaces
+    /// CSV with up to 1000 credentials, one per line. Fields can be quoted. Blank lines and spaces
     /// around fields without quotation marks are ignored.
     file: String,
     mapping: Mapping,
@@ -93,7 +93,8 @@ struct ImportResult {
 /// Creates or changes credentials of type MQTT_BASIC. The name identifies a credential, and
 /// defaults to a combination of the user name and the client ID. If several lines have the same
 /// name, the last one wins. Empty fields do not change existing values, except that an empty list
-/// of regular expressions allows all topics. If a line is invalid, nothing is imported.
+/// of regular expressions removes the existing ones: all topics are then allowed, unless the
+/// credential has `rules`. If a line is invalid, nothing is imported.
 ///
 /// Each password takes 20 to 30 ms to hash, so do not send more than 100 at once.
 /// `sluice ctl credentials import` splits large files.
@@ -170,8 +171,8 @@ impl Mapping {
                 ColumnType::Username => credential.username = non_empty(field),
                 ColumnType::ClientType => credential.client_type = parse_client_type(&field)?,
                 ColumnType::Password | ColumnType::PasswordHash if field.is_empty() => {
-                    // Keep the empty value: with `None`, the import would create a credential that
-                    // requires no password.
+                    // An empty password is an error for a new credential. With `None`, the import
+                    // would instead create a credential that requires no password.
                     credential.password.get_or_insert(ImportedPassword::Plain(field));
                 }
                 ColumnType::Password | ColumnType::PasswordHash if has_password(&credential) => {

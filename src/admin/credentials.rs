@@ -99,7 +99,8 @@ pub(super) struct CredentialView {
     #[schema(value_type = String)]
     client_type: ClientType,
     credentials_type: &'static str,
-    /// The key of the credential: `username|…`, `client_id|…`, `mixed|…|…`, `scram|…` or `ssl|…`.
+    /// What identifies the client: `username|…`, `client_id|…`, `mixed|…|…` (both), `scram|…` or
+    /// `ssl|…` (the common name of a certificate).
     credentials_id: String,
     has_password: bool,
     /// A JSON object that is encoded as a string, as in TBMQ. It does not contain the password.

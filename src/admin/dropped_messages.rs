@@ -46,9 +46,9 @@ pub(super) struct DroppedQuery {
     exact: bool,
     /// `INBOUND` or `OUTBOUND`.
     direction: Option<String>,
-    /// Only rows with messages that were dropped between `startTime` and `endTime`, in milliseconds
-    /// since 1970-01-01 UTC.
+    /// Only rows whose `lastTs` is at or after this time, in milliseconds since 1970-01-01 UTC.
     start_time: Option<u64>,
+    /// Only rows whose `firstTs` is at or before this time.
     end_time: Option<u64>,
 }
 

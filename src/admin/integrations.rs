@@ -1,4 +1,5 @@
-//! Integrations, which send messages to other systems.
+//! Integrations, which send messages to other systems (*targets*). A message that a target rejects
+//! is stored as a *dead letter*.
 
 use std::sync::Arc;
 
@@ -319,8 +320,8 @@ async fn types(_: Viewer) -> Json<Vec<&'static str>> {
     Json(Integrations::types().to_vec())
 }
 
-/// Connects to the target, and returns what would be sent for an example message. Nothing is saved
-/// or sent.
+/// Connects to the target, and returns what would be sent for an example message. The message is
+/// not sent, and the integration is not saved.
 #[utoipa::path(post, path = "/api/integration/check", tag = "integrations",
     request_body = IntegrationBody,
     responses((status = 200, body = Value), (status = 400, body = ErrorBody)))]

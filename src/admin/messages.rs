@@ -203,7 +203,7 @@ struct LiveQuery {
 
 /// Streams newly published messages from the whole cluster as server-sent events named `message`.
 /// At most 50 are sent per second; an event named `skipped` reports how many were left out. The
-/// stream ends when the token expires.
+/// stream ends when the token is no longer valid.
 #[utoipa::path(get, path = "/api/live/messages", tag = "messages", params(LiveQuery),
     responses((status = 200, description = "a stream of events", body = String,
         content_type = "text/event-stream"), (status = 400, body = ErrorBody)))]

@@ -88,7 +88,7 @@ async fn overview(State(api): State<Arc<Api>>, _: Viewer) -> Json<OverviewBody> 
 }
 
 /// Streams `/api/overview` as server-sent events named `metrics`: at once, and then every five
-/// seconds. The stream ends when the token expires.
+/// seconds. The stream ends when the token is no longer valid.
 #[utoipa::path(get, path = "/api/live/metrics", tag = "monitoring",
     responses((status = 200, description = "a stream of events", body = String,
         content_type = "text/event-stream")))]
@@ -149,7 +149,7 @@ fn build_overview(api: &Api) -> OverviewBody {
 }
 
 /// Removes HTTP response bodies from the errors of integrations. Viewers may not read them, and all
-/// roles get the same overview.
+/// roles get the same overview. A status that cannot be decoded is removed entirely.
 fn hide_response_bodies(node: &mut NodeReport) {
     node.integrations.retain(|_, reported| {
         let Ok(mut status) = StatusView::deserialize(&*reported) else { return false };

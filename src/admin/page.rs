@@ -1,6 +1,6 @@
 //! Returns lists in pages, with TBMQ's parameters: `pageSize`, `page`, `textSearch`,
-//! `sortProperty`, `sortOrder`. Only the entries up to the end of the page are kept in memory,
-//! never the whole list.
+//! `sortProperty`, `sortOrder`. A `Pager` keeps only the entries up to the end of the requested
+//! page in memory.
 
 use serde::{Deserialize, Serialize};
 use sluice_limits::{PAGE_ENTRIES, PAGED_ENTRIES_MAX};
@@ -26,7 +26,7 @@ pub(super) struct PageParams {
     pub(super) text_search: Option<String>,
     /// The property to sort by.
     pub(super) sort_property: Option<String>,
-    /// `ASC` or `DESC`.
+    /// `ASC` (default) or `DESC`.
     pub(super) sort_order: Option<String>,
 }
 
@@ -216,6 +216,7 @@ mod tests {
         for bad in [
             paging(0, 0, "ASC"),
             paging(1001, 0, "ASC"),
+            // This page starts just after the first `PAGED_ENTRIES_MAX` entries.
             paging(1000, 100, "ASC"),
             paging(1, 0, "x"),
         ] {

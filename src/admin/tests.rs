@@ -113,6 +113,7 @@ async fn info_and_metrics_are_available() {
 #[tokio::test]
 async fn disabled_and_unknown_endpoints_return_404() {
     let server = start(Config { prometheus: false, ..config() }).await;
+    // This server has no `Api`, so it does not serve the web console at `/`.
     for path in ["/actuator/prometheus", "/", "/actuator/env"] {
         assert_eq!(get(server.address, path).await.0, 404, "{path}");
     }

@@ -13,6 +13,7 @@ use crate::config::Config;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until an administrator account exists, creating it if this node is responsible for that.
+/// Then loads the credentials file, and logs who can connect anonymously.
 pub(super) async fn prepare(
     node: &Node,
     config: &Config,
@@ -35,6 +36,8 @@ pub(super) async fn prepare(
     Ok(())
 }
 
+/// A listener can have its own `allow_anonymous` setting. The others use the default,
+/// `SECURITY_ALLOW_ANONYMOUS`.
 fn log_anonymous_access(config: &Config, is_authentication_enabled: bool) {
     let listener = &config.listener;
     let security = &config.security;

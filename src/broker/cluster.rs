@@ -21,9 +21,10 @@ const RECORD_OVERHEAD: usize = 64 * 1024;
 pub(super) struct ClusterStorage {
     /// The publish log and the tables.
     kafka: Kafka,
-    /// The queues of APPLICATION clients, in Kafka topics.
+    /// The queues of APPLICATION clients, their shared groups, and integrations, in Kafka topics.
     applications: ApplicationLogs,
-    /// DEVICE queues and token buckets.
+    /// DEVICE queues, what APPLICATION clients have acknowledged, token buckets, the event history,
+    /// drop statistics and node reports.
     redis: Redis,
     node_name: String,
 }

@@ -70,7 +70,8 @@ fn with_stores<T>(
     }
 }
 
-/// Fails if `length` exceeds the queue limit, because the queue would drop its oldest messages.
+/// Fails if `length` exceeds the limit of DEVICE queues, because the queue would drop its oldest
+/// messages.
 fn check_queue_length(config: &Config, queue: &QueueKey, length: usize) -> Result<(), BoxError> {
     let limit = config.storage.device_queue_messages;
     if length <= limit {
@@ -116,6 +117,7 @@ async fn wait_until_alone(peers: &Peers) -> Result<(), BoxError> {
     let is_other = |name: &&str| *name != &**peers.node();
     let other_node =
         |members: &Members| members.alive().map(|(name, _)| name).find(is_other).map(str::to_owned);
+    // A heartbeat shows that the other node has not crashed, so waiting longer would not help.
     let alone_or_other_is_alive = members
         .wait_for(|members| other_node(members).is_none() || peers.has_seen_other_heartbeat());
     drop(timeout(OTHER_NODES_TIMEOUT, alone_or_other_is_alive).await);
@@ -133,6 +135,8 @@ async fn store(
 ) -> Result<Vec<String>, BoxError> {
     let Import { credentials, other_credentials, blocks, sessions, retained, .. } = import;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
+    // `marker` sees the settings table while `security` loads it. It passes the other rows on to
+    // `SharedSubscriptions`, which the import does not use.
     let marker = IncompleteMarker::new(Arc::<SharedSubscriptions>::default());
     security.load(Arc::clone(&marker) as _)?;
     let is_repeated = match marker.incomplete() {
@@ -235,6 +239,8 @@ fn refuse_conflicts(security: &Security, drafts: &[CredentialDraft]) -> Result<(
     Ok(())
 }
 
+/// Stores the credentials for certificates and SCRAM, and the blocked clients. A credential
+/// replaces an existing one with the same name.
 async fn store_credentials_and_blocks(
     security: &Security,
     other_credentials: Vec<CredentialDraft>,
