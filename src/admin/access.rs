@@ -81,8 +81,9 @@ pub(super) struct JsonBody<T>(pub(super) T);
 /// A query string. Errors are returned as an [`ApiError`].
 pub(super) struct QueryParams<T>(pub(super) T);
 
-/// Reads the whole request before it is handled. The connection then counts as busy: at the
-/// connection limit, the idle connections of its address are closed first.
+/// Reads the whole request, and only then marks the connection as busy and runs the handler. At the
+/// connection limit, idle connections are closed before busy ones, and a client must not gain this
+/// protection by sending its request slowly.
 pub(super) async fn buffer_request(
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     request: Request,
@@ -97,15 +98,15 @@ pub(super) async fn buffer_request(
     let _guard = connection.start_request();
     // A login is cancelled if its client disconnects. Otherwise, anybody could fill the queue for
     // password hashing with abandoned logins.
-    let is_change = !head.method.is_safe() && head.uri.path() != "/api/auth/login";
+    let must_complete = !head.method.is_safe() && head.uri.path() != "/api/auth/login";
     let response = next.run(Request::from_parts(head, Body::from(body)));
-    if is_change { run_to_completion(response).await } else { response.await }
+    if must_complete { run_to_completion(response).await } else { response.await }
 }
 
 /// Runs a handler to completion even if the client disconnects. Otherwise, a change could be stored
 /// in part, or without its entry in the audit log.
 async fn run_to_completion(handler: impl Future<Output = Response> + Send + 'static) -> Response {
-    // The connection limit does not cover handlers whose clients have disconnected.
+    // These handlers can outlive their connections, so they need a limit of their own.
     static RUNNING: Semaphore = Semaphore::const_new(ADMIN_CONNECTIONS);
     let permit = RUNNING.acquire().await;
     let handled = task::spawn("REST request", async move {
@@ -123,7 +124,8 @@ fn token(parts: &Parts) -> &str {
     token.map_or("", |(_, token)| token.trim())
 }
 
-/// Returns the account for the request's token, and marks the connection as authenticated.
+/// Returns the account for the request's token. Also marks the connection as authenticated, so that
+/// it is closed last at the connection limit.
 fn authenticate(parts: &Parts, api: &Api) -> Result<Arc<Account>, ApiError> {
     let account = api.security.account_of(token(parts)).ok_or_else(ApiError::unauthorized)?;
     if let Some(ConnectInfo(connection)) = parts.extensions.get::<ConnectInfo<ConnectionInfo>>() {

@@ -42,13 +42,15 @@ struct CheckReply {
     allowed: bool,
     /// The name of the credential whose rules apply, or null if there is none.
     credential: Option<String>,
-    /// The rule that allows or denies the operation, or null if none matches.
+    /// The rule that allows or denies the operation, or null if no rule decides, for example
+    /// because a broker setting forbids the topic.
     rule: Option<String>,
     explanation: String,
 }
 
-/// Returns whether a client with a stored credential may publish or subscribe to a topic, and which
-/// rule allows or denies it. The password is not checked.
+/// Returns whether a client may publish or subscribe to a topic, and which rule decides this. Works
+/// for anonymous clients, and for those with a password or SCRAM credential. The password is not
+/// checked.
 #[utoipa::path(post, path = "/api/access-check", tag = "credentials", request_body = CheckBody,
     responses((status = 200, body = CheckReply), (status = 400, body = ErrorBody)))]
 async fn check(

@@ -136,11 +136,11 @@ fn base_document() -> OpenApi {
         .description(Some(
             "Paths and names are compatible with TBMQ where it has the same feature.",
         ));
-    let bearer = SecurityRequirement::new("bearer", Vec::<String>::new());
+    let requirement = SecurityRequirement::new("bearer", Vec::<String>::new());
     OpenApiBuilder::new()
         .info(info.build())
         .components(Some(components))
-        .security(Some([bearer]))
+        .security(Some([requirement]))
         .build()
 }
 

@@ -37,13 +37,14 @@ struct ProviderBody {
     #[serde(rename = "enabledBySettings")]
     enabled_by_settings: bool,
     /// The zero-based position in the list. Enabled providers come first, in the order in which
-    /// they are tried.
+    /// they are tried. `SCRAM` is the last of them, and is used only by clients that select it.
     position: u64,
 }
 
 #[derive(Deserialize, ToSchema)]
 struct SelectionBody {
-    /// The types of the providers to enable, in the order in which they are tried.
+    /// The types of the providers to enable, in the order in which they are tried. The position of
+    /// `SCRAM` has no effect: it is used only by clients that select it.
     enabled: Vec<String>,
 }
 
@@ -98,7 +99,8 @@ async fn reset(State(api): State<Arc<Api>>, by: Administrator) -> Result<StatusC
     Ok(StatusCode::OK)
 }
 
-/// Enables an authentication provider on all nodes. It is tried after the others.
+/// Enables an authentication provider on all nodes. It is tried after the providers that are
+/// already enabled.
 #[utoipa::path(post, path = "/api/mqtt/auth/provider/{id}/enable", tag = "providers",
     params(("id" = String, Path)),
     responses((status = 200), (status = 400, body = ErrorBody)))]

@@ -24,7 +24,8 @@ use super::connection::{ConnectionInfo, RequestGuard};
 use super::error::{ApiError, ErrorBody};
 use crate::cluster_backup::ClusterBackups;
 
-/// How many chunks of up to 1 MiB are buffered for the connection.
+/// How many chunks are buffered for the connection. A chunk is the data of one write to a
+/// [`BodyWriter`], usually about 1 MiB.
 const BUFFERED_CHUNKS: usize = 2;
 /// The backup is cancelled if the client reads nothing for this long. A limit is needed because old
 /// data cannot be deleted from the disk while a backup is running.

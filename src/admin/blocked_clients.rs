@@ -69,7 +69,7 @@ struct BlockParams {
 pub(super) struct UnauthorizedView {
     client_id: String,
     ip_address: String,
-    /// The time of the latest connection attempt, in milliseconds since 1970-01-01 UTC.
+    /// The time of the latest rejected attempt, in milliseconds since 1970-01-01 UTC.
     ts: u64,
     username: Option<String>,
     password_provided: bool,
@@ -137,7 +137,8 @@ async fn block(
     Ok(Json((&block).into()))
 }
 
-/// Unblocks clients by deleting their entry from the block list.
+/// Deletes the entry with this type and value from the block list. For `REGEX`, deletes the entries
+/// for all values of `regexMatchTarget`.
 #[utoipa::path(delete, path = "/api/blockedClient", tag = "blocked clients", params(BlockParams),
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn unblock(
