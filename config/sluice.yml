@@ -300,9 +300,9 @@ queue:
 
 # MQTT connections.
 listener:
-  # [KB, 1 to 4194304, default 1280] A client is "not writable" while more data than this waits to
-  # be sent to it. Its QoS 0 messages are then dropped and counted. QoS 1 and 2 messages wait in the
-  # queue of a persistent session, or else in memory (`mqtt.flow-control`). For payloads above 1
+  # [KB, 1 to 4194304, default 1280] A client becomes "not writable" when more data than this waits
+  # to be sent to it. Its QoS 0 messages are then dropped and counted. QoS 1 and 2 messages wait in
+  # the queue of a persistent session, or else in memory (`mqtt.flow-control`). For payloads above 1
   # KiB, Sluice counts the allocated memory, which can exceed the payload size.
   write_buffer_high_water_mark: "${NETTY_WRITE_BUFFER_HIGH_WATER_MARK:1280}"
   # [KB, 1 to 4194304, default 640] The client becomes writable again when less data than this is

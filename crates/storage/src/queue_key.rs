@@ -23,7 +23,8 @@ pub enum QueueKey {
     /// moment. The name is the group's complete filter, including `$share/`. Limited like `Device`
     /// (SHR-3).
     DeviceGroup(Arc<str>),
-    /// The queue of a persistent APPLICATION session. It is limited by size and age (APP-3).
+    /// The queue of a persistent APPLICATION session or of an integration. It is limited by size
+    /// and age (APP-3).
     Application(ClientId),
     /// The backlog of a shared group of APPLICATION clients. Limited like `Application` (SHR-4).
     ApplicationGroup(Arc<str>),

@@ -1,12 +1,13 @@
 //! The format in which messages are stored.
 //!
-//! A batch contains the messages of one read from a publisher's socket under one header, so the
-//! log, the dispatcher and the outboxes do their work once per batch. Layout, little endian:
+//! A batch contains messages under one header, typically all those of one read from a publisher's
+//! socket. The log, the dispatcher and the outboxes can then do their work once per batch. Layout,
+//! little endian:
 //!
 //! ```text
-//! version u8 · reserved u8 · id length u16 · session incarnation u64 · epoch u64 · received ms u64
-//!          · client ID · message …
-//! message: flags u8 · packet ID u16 · expiry s u32 (if flagged) · topic length u16
+//! batch:   version u8 · reserved u8 · client ID length u16 · session incarnation u64
+//!          · epoch u64 · received ms u64 · client ID · message …
+//! message: flags u8 · packet ID u16 (0: none) · expiry s u32 (if flagged) · topic length u16
 //!          · properties length u32 · payload length u32 · topic · properties · payload
 //! ```
 //! `properties` are the MQTT 5 properties that are forwarded unchanged and in order: payload
@@ -59,7 +60,7 @@ impl Publisher {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Publish,
-    /// A Will. A second Will with the same client and epoch is ignored.
+    /// A Will. The dispatcher ignores a second Will with the same client and epoch.
     Will,
     /// PUBREL: ends the QoS 2 exchange of its packet ID.
     Release,
@@ -95,7 +96,7 @@ pub struct MessageView<'a> {
     pub retain: bool,
     /// The publisher's packet ID. Set for its QoS 1 and 2 messages, and for PUBRELs.
     pub packet_id: Option<PacketId>,
-    /// The Message Expiry Interval in seconds, counted from `received_at_ms`.
+    /// The Message Expiry Interval in seconds, counted from [`Batch::received_at_ms`].
     pub expiry_s: Option<u32>,
     pub topic: &'a str,
     pub properties: &'a [u8],
@@ -476,6 +477,7 @@ mod tests {
         let batch = builder.finish();
         let parts: usize = (0..batch.len()).map(|index| batch.payload_memory(index)).sum();
         let whole = allocated(batch.body.len());
+        // The shares exceed the three large payloads, but not the body plus the five entries.
         assert!(
             parts > 27_000 && parts <= whole + 5 * size_of::<BatchEntry>(),
             "{parts} of {whole}"

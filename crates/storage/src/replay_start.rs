@@ -1,6 +1,6 @@
 //! Determines the first sequence number to use when a node replays its recent writes to a queue
 //! after a Redis failover. The entries must get the same sequence numbers as before, because packet
-//! ids are derived from them.
+//! IDs are derived from them.
 
 /// The sequence number of the first replayed entry. It is calculated by working back from the
 /// newest write.

@@ -107,8 +107,9 @@ pub enum LogItem {
     Publishes(Arc<Batch>),
     /// Copies that a node has created and addressed to one queue or session: retained messages, and
     /// messages of a shared group for the selected member. `incarnation` is that of the queue or
-    /// session. Routing also records copies that a rate limit has refused in this way. A record
-    /// without any copies fences a client's queue, or deletes a group's backlog.
+    /// session. Routing also uses such a record to note that a rate limit has refused a copy. A
+    /// record without any copies deletes a group's backlog, or fences a client's queue: it
+    /// invalidates late writes to that queue (docs/decisions/010).
     Addressed { to: QueueKey, incarnation: u64, batch: Arc<Batch>, copies: Arc<[AddressedCopy]> },
 }
 
@@ -159,8 +160,9 @@ pub struct Committed {
     /// Which members of shared groups were picked for the messages after that position. The
     /// decisions are in log order, each with the position of the record that contains it. The same
     /// messages will be routed again, and must go to the same members. An entry can occur twice if
-    /// its first append was in doubt. On a single node, this also lists the
-    /// [returns](crate::MovedFrom::returned) after that position, even those of earlier messages.
+    /// its first append was in doubt. On a single node, this also lists the messages that members
+    /// [gave back](crate::MovedFrom::returned) to their groups after that position, even if the
+    /// messages were published before it.
     pub decided: Vec<(Position, GroupDecision)>,
 }
 
@@ -188,8 +190,9 @@ pub trait PublishLog: Send + Sync {
         append_id: u64,
     );
 
-    /// The maximum size of a message's topic, properties and payload. Only messages that do not
-    /// come from a listener can exceed it.
+    /// The maximum size of a message's topic, properties and payload. A message that a listener
+    /// accepts always fits. Others may not, such as a message from an administrator, or a retained
+    /// message from before the packet size limit was lowered.
     fn max_message_bytes(&self) -> usize {
         usize::MAX
     }
@@ -219,7 +222,7 @@ pub trait PublishLog: Send + Sync {
         unreachable!("the caller must check `supports_append_retaining` first")
     }
 
-    /// Appends copies that this node has created for one queue.
+    /// Appends a [`LogItem::Addressed`]: this node's copies for one queue or session.
     fn append_addressed(
         &self,
         to: QueueKey,
@@ -491,8 +494,8 @@ pub struct QueuedMessage {
 pub struct Page {
     /// Unacknowledged messages in the order of their sequence numbers.
     pub messages: Vec<QueuedMessage>,
-    /// The sequence number after the queue's last entry. The reader has reached the end when its
-    /// last message is `next_seq - 1`.
+    /// The sequence number after the queue's last entry. The reader has reached the end if
+    /// `messages` is empty, or if its last message is `next_seq - 1`.
     pub next_seq: u64,
 }
 
@@ -528,8 +531,8 @@ pub struct IntegrationProgress {
     pub lost: u64,
 }
 
-/// The durable queues of persistent clients and shared groups. APPLICATION queues are limited by
-/// size and age instead of a number of messages (APP-3).
+/// The durable queues of persistent clients, shared groups and integrations. DEVICE queues are
+/// limited by their number of messages, and APPLICATION queues by size and age (APP-3).
 ///
 /// * A queue contains each message ([`SourceId`]) only once. An entry is visible to `read` when the
 ///   future of `append` resolves. It becomes durable no later than the consumer commit that covers
@@ -615,8 +618,8 @@ pub trait DurableQueues: Send + Sync {
     }
 
     /// Reads messages above the sequence number `after`: up to `max_messages` and about
-    /// `max_bytes`, but at least one. A page may be shorter than requested. Only `next_seq` shows
-    /// whether it reaches the end.
+    /// `max_bytes`, but at least one if there is any. A page may be shorter than requested even if
+    /// more messages follow: see [`Page::next_seq`].
     fn read(
         &self,
         queue: &QueueKey,

@@ -63,8 +63,8 @@ pub fn expiry_ms() -> u64 {
 }
 
 /// From now on, [`expiry_ms`] follows a wall clock that was set forward by `forward_ms`. Call this
-/// when all messages that were queued before the change have expired. Without this call, messages
-/// queued after the change would expire `forward_ms` too late.
+/// once the default time to live of the messages queued before the jump has passed. Without this
+/// call, messages queued after the jump would expire `forward_ms` too late.
 pub fn accept_forward_jump(forward_ms: i64) {
     EXPIRY_FORWARD_MS.store(forward_ms, Ordering::Relaxed);
 }
@@ -79,8 +79,8 @@ mod simulated {
     /// The time right after that call.
     const START_MS: u64 = 1_700_000_000_000;
 
-    /// From now on, the wall clock follows Tokio's clock, starting at a fixed time. Each call starts
-    /// again at this time, so that repeated simulations see the same times.
+    /// From now on, all three clocks follow Tokio's clock, starting at a fixed time. Each call
+    /// starts again at this time, so that repeated simulations see the same times.
     pub fn follow_tokio() {
         *START.write() = Some(Instant::now());
     }

@@ -26,7 +26,8 @@ const ROWS_MAX: usize = 100_000;
 /// Rows are removed when their last drop is this old.
 const RETENTION_MS: u64 = 7 * 24 * 3600 * 1000;
 const SHARDS: usize = 16;
-/// Maximum number of rows in a shard. Further drops are counted without client and topic.
+/// Maximum number of rows in a shard. Until the next merge empties a full shard, drops that would
+/// need a new row in it are counted without client and topic.
 const SHARD_ROWS_MAX: usize = 1024;
 /// Maximum length of client ID and topic together. If they are longer, the drop is counted without
 /// client and topic.
@@ -44,8 +45,9 @@ struct DropKey {
     direction: Direction,
 }
 
-/// Messages dropped for one client, on one topic, for one reason. If client and topic are empty,
-/// the row counts all drops for this reason that have no row of their own.
+/// Messages dropped for one client, on one topic, for one reason and in one direction. If client
+/// and topic are empty, the row counts the drops of this reason and direction that have no row of
+/// their own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DroppedRow {
     pub client: Box<str>,
@@ -53,8 +55,9 @@ pub struct DroppedRow {
     pub reason: DropReason,
     pub direction: Direction,
     pub count: u64,
-    /// Milliseconds since 1970-01-01 UTC, with a precision of one second.
+    /// The time of the first drop, in milliseconds since the Unix epoch. Accurate to one second.
     pub first_ms: u64,
+    /// Like `first_ms`, for the last drop.
     pub last_ms: u64,
 }
 

@@ -1,5 +1,5 @@
-//! Named points in the code at which a test can kill or stop the process. Release builds contain
-//! none of this.
+//! Named points in the code at which a test can kill or stop the process, or cause a panic. In
+//! release builds, they do nothing.
 //!
 //! With `SLUICE_FAIL_POINT=queue.appended:200:FILE`, the process aborts when it reaches the fail
 //! point `queue.appended` for the 200th time or later, provided that `FILE` exists. If `FILE`

@@ -154,7 +154,8 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
         fields: R,
     ) -> fmt::Result {
         let mut text = String::new();
-        let mut visitor = TextVisitor(DefaultVisitor::new(Writer::new(&mut text), true));
+        let text_is_empty = true;
+        let mut visitor = TextVisitor(DefaultVisitor::new(Writer::new(&mut text), text_is_empty));
         fields.record(&mut visitor);
         visitor.0.finish()?;
         for char in text.chars() {

@@ -89,7 +89,8 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_uses_up_the_allowance_for_the_minute() {
+    fn the_allowance_refills_gradually_after_a_burst() {
+        // The allowance grows by one line every 15 seconds, up to four lines.
         let throttle = Throttle::bursts(4);
         let written = |now_ms| (0..10).filter(|_| throttle.ready_at(now_ms).is_some()).count();
         assert_eq!([written(1), written(1), written(15_001), written(90_000)], [4, 0, 1, 4]);

@@ -71,6 +71,7 @@ pub(super) struct Family {
     pub(super) help: &'static str,
     pub(super) kind: MetricType,
     pub(super) labels: Vec<&'static str>,
+    /// Empty if [`metrics_of`] creates all series of the family for each scrape.
     series: Vec<&'static Series>,
 }
 
