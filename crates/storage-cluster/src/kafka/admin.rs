@@ -67,7 +67,7 @@ pub(super) fn await_broker(
     let callbacks = HealthCallbacks(Arc::clone(health));
     let client: BaseConsumer<HealthCallbacks> =
         BaseConsumer::from_config_and_context(&settings.admin(), callbacks).map_err(|error| {
-            StorageError::Rejected(format!("invalid settings of the Kafka client: {error}"))
+            StorageError::Rejected(format!("invalid Kafka client settings: {error}"))
         })?;
     let deadline = Instant::now() + FIRST_CONTACT_TIMEOUT;
     let log_topic = settings.topic_name(&settings.config.topics.log);

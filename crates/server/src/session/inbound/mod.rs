@@ -152,8 +152,8 @@ impl Inbound {
             let is_stored =
                 matches!(exchange, Some(ExchangeState::Received | ExchangeState::Releasing));
             // If the first copy is in the log, a duplicate is stored only if it has the RETAIN
-            // flag: a QoS 1 message resent just before it may have replaced the retained message
-            // with an older value.
+            // flag. The client may have just resent an earlier QoS 1 message, which replaced the
+            // retained message with an older value.
             if is_stored && !publish.retain {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
