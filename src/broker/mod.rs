@@ -116,7 +116,7 @@ struct Broker {
     health: health::Health,
     /// In a cluster, how many clients are disconnected per second at shutdown. 0: all at once.
     disconnects_per_second: usize,
-    drain_timeout: Duration,
+    shutdown_timeout: Duration,
 }
 
 impl Broker {
@@ -140,7 +140,7 @@ impl Broker {
         if let Some(incomplete) = loaded.incomplete_import_or_restore() {
             // Leave the cluster cleanly. Otherwise, the next restore would have to wait until this
             // node is declared failed.
-            engine.stop(config.service.drain_timeout).await?;
+            engine.stop(config.service.shutdown_timeout).await?;
             return Err(incomplete.into());
         }
         let node = loaded.start().await;
@@ -256,7 +256,7 @@ impl Broker {
                 EngineKind::Embedded => 0,
                 EngineKind::Cluster => config.service.disconnects_per_second,
             },
-            drain_timeout: config.service.drain_timeout,
+            shutdown_timeout: config.service.shutdown_timeout,
         })
     }
 
@@ -292,10 +292,10 @@ impl Broker {
         // Aborting the history task would lose the events that it is storing.
         self.stop_history.cancel();
         let history = Arc::clone(self.node.sessions().history());
-        self.node.stop(self.drain_timeout).await;
+        self.node.stop(self.shutdown_timeout).await;
         drop(self.history.await);
         history::flush(&history, &self.event_logs).await;
-        self.engine.stop(self.drain_timeout).await?;
+        self.engine.stop(self.shutdown_timeout).await?;
         drop(self.stop_admin);
         self.admin.await?;
         Ok(())

@@ -60,7 +60,7 @@ pub struct ServiceConfig {
     pub worker_threads: Option<usize>,
     /// How long a shutdown waits for connections to end. In a cluster, it then waits up to this
     /// long for each store of queues to finish its writes.
-    pub drain_timeout: Duration,
+    pub shutdown_timeout: Duration,
     /// How fast a cluster node disconnects its clients when it is drained or shuts down.
     pub disconnects_per_second: usize,
 }

@@ -54,7 +54,7 @@ fn service(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> ServiceConfig {
             "clients per second",
             0..=1_000_000,
         ),
-        drain_timeout: r.millis("actors.system.disconnect-wait-timeout-ms", 0..=600_000),
+        shutdown_timeout: r.millis("actors.system.disconnect-wait-timeout-ms", 0..=600_000),
     }
 }
 
