@@ -103,8 +103,7 @@ storage:
 # The log that stores all published messages.
 queue:
   # [ms, 1 to 3600000, default 30000] Time allowed for storing a published message. After that, the
-  # publisher receives an error, or is disconnected if Sluice does not know whether the message was
-  # stored.
+  # publisher is disconnected without an acknowledgement, because the message may still be stored.
   append-timeout-ms: "${QUEUE_APPEND_TIMEOUT_MS:30000}"
   dispatch-lag:
     # [bytes, 1 to 1125899906842624, default 1073741824] Publishers are paused while the stored
