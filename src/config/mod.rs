@@ -59,7 +59,7 @@ pub struct ServiceConfig {
     /// Threads of the runtime; `None`: one per processor.
     pub worker_threads: Option<usize>,
     /// How long a shutdown waits for connections to end. In a cluster, it then waits up to this
-    /// long for each store of queues to finish its writes.
+    /// long for the pending writes of APPLICATION queues, and as long again for those to Redis.
     pub shutdown_timeout: Duration,
     /// How fast a cluster node disconnects its clients when it is drained or shuts down.
     pub disconnects_per_second: usize,

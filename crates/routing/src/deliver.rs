@@ -632,8 +632,8 @@ impl Dispatcher {
         let needs_log = |copy: &&MessageCopy| is_remote || copy.is_queued();
         let copies: Vec<&MessageCopy> =
             copies.iter().filter(|copy| copy.group.is_some()).filter(needs_log).collect();
-        // A member of several groups gets a copy for each, so its copies can be larger than their
-        // item. Split them like a publisher's batches, or Kafka's record limit may reject them.
+        // A member of several groups gets a copy for each, so the copies can outgrow the original
+        // log record. Split them like a publisher's batches, or Kafka may reject them as too large.
         let (mut bytes, mut count) = (0, 0);
         let by_record = copies.chunk_by(move |a, b| {
             bytes += source_of(batch, a).1.message_bytes(a.index as usize);

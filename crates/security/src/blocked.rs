@@ -13,7 +13,7 @@ use sluice_limits as limits;
 use sluice_storage::{Position, Row, StorageError, Table, TableObserver};
 use tokio::sync::Notify;
 
-use super::credential::{blocking_regex, decode, encode};
+use super::credential::{blocklist_regex, decode, encode};
 
 /// How many expired blocks are deleted at a time, which limits the size of the write. The others
 /// are deleted the next time.
@@ -60,7 +60,7 @@ impl Block {
                 Some(format!("{:?} is not an IP address", self.value))
             }
             (BlockType::Regex, None) => Some("regexMatchTarget is required for type REGEX".into()),
-            (BlockType::Regex, Some(_)) => blocking_regex(&self.value).err(),
+            (BlockType::Regex, Some(_)) => blocklist_regex(&self.value).err(),
             (BlockType::ClientId | BlockType::Username | BlockType::IpAddress, _) => None,
         }
     }
@@ -120,7 +120,7 @@ impl BlockList {
         let id = block.id();
         self.remove(&id);
         let expression = match block.kind {
-            BlockType::Regex => blocking_regex(&block.value).ok(),
+            BlockType::Regex => blocklist_regex(&block.value).ok(),
             BlockType::ClientId | BlockType::Username | BlockType::IpAddress => None,
         };
         let mut inner = self.inner.write();

@@ -288,9 +288,9 @@ pub(super) fn anchored_regex(text: &str) -> Result<regex::Regex, String> {
     compile_anchored(text, false)
 }
 
-/// Like [`anchored_regex`], but a dot also matches a line break. Otherwise, a client could evade a
-/// block by adding a line break to its name.
-pub(super) fn blocking_regex(text: &str) -> Result<regex::Regex, String> {
+/// Like [`anchored_regex`], but for the list of blocked clients. A dot also matches a line break,
+/// so that a client cannot evade a block by adding one to its name.
+pub(super) fn blocklist_regex(text: &str) -> Result<regex::Regex, String> {
     compile_anchored(text, true)
 }
 

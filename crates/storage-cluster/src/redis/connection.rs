@@ -26,6 +26,7 @@ use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSetting
 /// That replica may have been promoted to master, which Sentinel announces within this time.
 const PROMOTION_DELAY: Duration = Duration::from_secs(4);
 
+/// Identifies a *term*: the time for which one Redis process is the master without interruption.
 /// A hash of the `run_id` and `master_replid` that a Redis server reports. All bytes zero: no term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct MasterTerm(pub(super) [u8; 8]);

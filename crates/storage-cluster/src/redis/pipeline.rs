@@ -262,7 +262,7 @@ impl Call {
                 seqs.sort_unstable();
                 seqs.dedup();
                 cmd.arg(&epoch).arg(*sent_below);
-                // The script stores the term in which the position became final (`lua/ack.lua`).
+                // `lua/ack.lua` stores the `MasterTerm` in which the position became final.
                 match kind {
                     // Just after a failover, Redis may not know about a newer connection that has
                     // sent more.
@@ -374,7 +374,7 @@ fn pack_seqs(seqs: &[u64]) -> Vec<u8> {
     packed
 }
 
-/// The error of Redis when an ACL denies a command in a script. `lua/core.lua` raises it, too.
+/// Redis returns this error if an ACL denies a command in a script. `lua/core.lua` raises it, too.
 const ACL_FAILURE: &str = "ACL failure in script";
 
 /// Parts of the errors with which Redis refuses a command, also inside a script, until the cluster
