@@ -151,7 +151,7 @@ impl CopyMemory {
 
 impl ClusterRouting {
     pub fn new(peers: Arc<Peers>) -> Self {
-        Self { picked_below: peers.decided_below(), peers, state: Mutex::default() }
+        Self { picked_below: peers.earlier_run_commit(), peers, state: Mutex::default() }
     }
 
     fn is_this_node(&self, node: &str) -> bool {

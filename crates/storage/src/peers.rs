@@ -32,18 +32,18 @@ pub struct Peers {
     /// The compacted Kafka topics contain all table rows below this offset. The next heartbeat
     /// reports it, if this node is the table writer.
     tables_written_below: AtomicU64,
-    decided_below: u64,
+    earlier_run_commit: u64,
 }
 
 impl Peers {
     /// `members` is the state at the position where this node starts to read the log. An earlier
-    /// run of this node has routed everything below `decided_below`. Another node counts as failed
-    /// after `timeout_ms` without a heartbeat.
+    /// run of this node has routed everything below `earlier_run_commit`. Another node counts as
+    /// failed after `timeout_ms` without a heartbeat.
     pub fn new(
         node: &str,
         run: u64,
         members: Members,
-        decided_below: u64,
+        earlier_run_commit: u64,
         timeout_ms: u64,
     ) -> Self {
         Self {
@@ -57,14 +57,14 @@ impl Peers {
             has_seen_other_heartbeat: AtomicBool::new(false),
             commit: AtomicU64::new(0),
             tables_written_below: AtomicU64::new(0),
-            decided_below,
+            earlier_run_commit,
         }
     }
 
     /// An earlier run of this node has routed all messages below this offset. This includes picking
     /// the members of shared groups that receive them.
-    pub fn decided_below(&self) -> u64 {
-        self.decided_below
+    pub fn earlier_run_commit(&self) -> u64 {
+        self.earlier_run_commit
     }
 
     pub fn node(&self) -> &Arc<str> {

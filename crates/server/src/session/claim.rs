@@ -21,7 +21,7 @@ use super::ownership::{StoredClaim, claim_session};
 use super::registry::{Deadlines, Locked, Session, memory_of};
 use super::request::ConnectRequest;
 use super::session_counter::SessionPermit;
-use super::session_index::ExceededLimit;
+use super::session_index::SessionLimit;
 use super::{groups, lifecycle, wills};
 
 // These throttle the log lines about rejected clients.
@@ -231,7 +231,7 @@ fn session_permit(
             let text = "rejecting new sessions: mqtt.sessions-max-bytes is reached";
             tracing::warn!(suppressed, "{text}");
         }
-        return Err(ExceededLimit::Sessions.reject());
+        return Err(SessionLimit::Sessions.reject());
     }
     if let Some(existing) = existing {
         // Do not update the permit's byte count yet, because the claim may still be refused.
@@ -242,15 +242,15 @@ fn session_permit(
             .ok_or(ReasonCode::ServerUnavailable);
     }
     if context.config.new_sessions_until_ms.is_some_and(|until_ms| clock::wall_ms() >= until_ms)
-        && !store.is_counted_elsewhere(ExceededLimit::Sessions)
+        && !store.is_counted_elsewhere(SessionLimit::Sessions)
     {
         // The plan is the signed license file (docs/limits.md).
         if let Some(suppressed) = PLAN_LOG.ready() {
             tracing::error!(suppressed, "rejecting new sessions: the plan has expired");
         }
-        return Err(ExceededLimit::Sessions.reject());
+        return Err(SessionLimit::Sessions.reject());
     }
-    let permit = store.acquire_permit(ExceededLimit::Sessions)?;
+    let permit = store.acquire_permit(SessionLimit::Sessions)?;
     permit.set_bytes(bytes);
     Ok(permit)
 }
@@ -271,7 +271,7 @@ fn application_permit(
         return Ok(None);
     }
     let store = ClaimStore::new(context, &request.client_id);
-    store.acquire_permit(ExceededLimit::Applications).map(Some)
+    store.acquire_permit(SessionLimit::Applications).map(Some)
 }
 
 /// In a cluster, opens the session's queue before CONNACK. The queue is on another server, so

@@ -16,7 +16,7 @@ use super::directory::{ClaimInProgress, ClaimResult, Directory};
 use super::registry::{Locked, Session};
 use super::rows::SessionRow;
 use super::session_counter::SessionPermit;
-use super::session_index::ExceededLimit;
+use super::session_index::SessionLimit;
 use super::{groups, lifecycle, rows, wills};
 
 /// How often to check whether the client has disconnected from another node.
@@ -29,7 +29,7 @@ pub(super) enum ClaimError {
     Unavailable,
     /// The session belongs to another identity.
     AnotherUser,
-    Limit(ExceededLimit),
+    Limit(SessionLimit),
 }
 
 impl ClaimError {
@@ -281,11 +281,11 @@ impl ClaimStore<'_> {
 
     /// In a cluster, whether the client already has a session that counts towards `limit`. Callers
     /// need this for sessions on other nodes, for which this node has no permit.
-    pub(super) fn is_counted_elsewhere(self, limit: ExceededLimit) -> bool {
+    pub(super) fn is_counted_elsewhere(self, limit: SessionLimit) -> bool {
         let Mode::Cluster(directory) = self.mode else { return false };
         match limit {
-            ExceededLimit::Sessions => directory.epoch(self.client_id).is_some(),
-            ExceededLimit::Applications => {
+            SessionLimit::Sessions => directory.epoch(self.client_id).is_some(),
+            SessionLimit::Applications => {
                 directory.get(self.client_id).is_some_and(|row| row.is_application())
             }
         }
@@ -294,12 +294,12 @@ impl ClaimStore<'_> {
     /// Returns a permit that counts the session towards `limit`, unless the limit is reached.
     pub(super) fn acquire_permit(
         self,
-        limit: ExceededLimit,
+        limit: SessionLimit,
     ) -> Result<Arc<SessionPermit>, ReasonCode> {
         let Self { context, .. } = self;
         let (counter, max) = match limit {
-            ExceededLimit::Sessions => (&context.session_counter, context.config.sessions_limit),
-            ExceededLimit::Applications => {
+            SessionLimit::Sessions => (&context.session_counter, context.config.sessions_limit),
+            SessionLimit::Applications => {
                 (&context.application_counter, context.config.application_clients_limit)
             }
         };

@@ -13,7 +13,7 @@ use super::config::Config;
 use super::displaced_connections::DisplacedConnections;
 use super::registry::all_clients;
 use super::rows::{SessionCommand, SessionRow};
-use super::session_index::{ExceededLimit, SessionIndex};
+use super::session_index::{SessionIndex, SessionLimit};
 
 /// The result of a successful claim by this node.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(super) struct ClaimResult {
     /// In a cluster: the claim has ended a session that was a member of shared groups.
     pub(super) was_member: bool,
     /// In a cluster: the limit that the claim exceeds. The claim has to be withdrawn.
-    pub(super) exceeded_limit: Option<ExceededLimit>,
+    pub(super) exceeded_limit: Option<SessionLimit>,
 }
 
 impl ClaimResult {
@@ -117,7 +117,7 @@ impl Directory {
     }
 
     /// Whether the limit is reached, as of the last log record read.
-    pub(super) fn is_full(&self, limit: ExceededLimit) -> bool {
+    pub(super) fn is_full(&self, limit: SessionLimit) -> bool {
         self.index.lock().is_full(limit)
     }
 

@@ -17,17 +17,17 @@ use super::session_counter::session_bytes;
 
 /// A limit on the number of sessions: of all clients, or of APPLICATION clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ExceededLimit {
+pub(super) enum SessionLimit {
     Sessions,
     Applications,
 }
 
-impl ExceededLimit {
+impl SessionLimit {
     /// Counts a rejected client in the metrics, and returns the reason code for its CONNACK.
     pub(super) fn reject(self) -> ReasonCode {
         match self {
-            ExceededLimit::Sessions => metrics::LIMITED_SESSIONS.inc(),
-            ExceededLimit::Applications => metrics::LIMITED_APPLICATIONS.inc(),
+            SessionLimit::Sessions => metrics::LIMITED_SESSIONS.inc(),
+            SessionLimit::Applications => metrics::LIMITED_APPLICATIONS.inc(),
         }
         ReasonCode::QuotaExceeded
     }
@@ -130,10 +130,10 @@ impl SessionIndex {
         range.take(max).map(|entry| entry.0.client_id.clone()).collect()
     }
 
-    pub(super) fn is_full(&self, limit: ExceededLimit) -> bool {
+    pub(super) fn is_full(&self, limit: SessionLimit) -> bool {
         match limit {
-            ExceededLimit::Sessions => self.sessions.is_full(),
-            ExceededLimit::Applications => self.applications.is_full(),
+            SessionLimit::Sessions => self.sessions.is_full(),
+            SessionLimit::Applications => self.applications.is_full(),
         }
     }
 
@@ -144,17 +144,17 @@ impl SessionIndex {
         client_id: &ClientId,
         session: &SessionRow,
         (position, row): (u64, Bytes),
-    ) -> (Option<SessionRow>, Option<ExceededLimit>) {
+    ) -> (Option<SessionRow>, Option<SessionLimit>) {
         let before = self.take(client_id);
         let counted = before.as_ref().filter(|before| before.is_counted);
         let application = session.is_application();
         let exceeded_limit = if counted.is_none() && self.sessions.is_full() {
-            Some(ExceededLimit::Sessions)
+            Some(SessionLimit::Sessions)
         } else if application
             && !counted.is_some_and(|before| before.application)
             && self.applications.is_full()
         {
-            Some(ExceededLimit::Applications)
+            Some(SessionLimit::Applications)
         } else {
             None
         };
@@ -218,7 +218,7 @@ mod tests {
         row.with_application(application)
     }
 
-    fn claim(index: &mut SessionIndex, name: &str, row: SessionRow) -> Option<ExceededLimit> {
+    fn claim(index: &mut SessionIndex, name: &str, row: SessionRow) -> Option<SessionLimit> {
         let value = row.row(&id(name)).value.expect("not a tombstone");
         index.claim(&id(name), &row, (row.epoch, value)).1
     }
@@ -240,18 +240,18 @@ mod tests {
     #[test]
     fn the_first_claims_in_the_log_are_accepted() {
         let mut index = limited(2, 9);
-        let exceeded_limit: Vec<Option<ExceededLimit>> = ["a", "b", "c", "d"]
+        let exceeded_limit: Vec<Option<SessionLimit>> = ["a", "b", "c", "d"]
             .iter()
             .zip(1..)
             .map(|(name, at)| claim(&mut index, name, row(at, false)))
             .collect();
-        let too_many = Some(ExceededLimit::Sessions);
+        let too_many = Some(SessionLimit::Sessions);
         assert_eq!(exceeded_limit, [None, None, too_many, too_many]);
         assert_eq!(claim(&mut index, "a", row(5, false)), None, "its session exists");
         // An update to the row of a rejected claim does not make it count.
         let again = row(3, false);
         index.update(&id("c"), &again, (3, again.row(&id("c")).value.expect("not a tombstone")));
-        assert!(index.remove(&id("b")).is_some() && !index.is_full(ExceededLimit::Sessions));
+        assert!(index.remove(&id("b")).is_some() && !index.is_full(SessionLimit::Sessions));
         let session = row(6, false);
         let found = index.claim(
             &id("c"),
@@ -259,7 +259,7 @@ mod tests {
             (6, session.row(&id("c")).value.expect("not a tombstone")),
         );
         assert_eq!(found, (Some(row(3, false)), None), "another session has ended");
-        assert!(index.remove(&id("d")).is_some() && index.is_full(ExceededLimit::Sessions));
+        assert!(index.remove(&id("d")).is_some() && index.is_full(SessionLimit::Sessions));
     }
 
     /// When a session changes to the APPLICATION type, it counts towards both limits.
@@ -268,7 +268,7 @@ mod tests {
         let mut index = limited(3, 1);
         assert_eq!(claim(&mut index, "a", row(1, true)), None);
         assert_eq!(claim(&mut index, "b", row(2, false)), None);
-        assert_eq!(claim(&mut index, "b", row(3, true)), Some(ExceededLimit::Applications));
+        assert_eq!(claim(&mut index, "b", row(3, true)), Some(SessionLimit::Applications));
         assert_eq!(claim(&mut index, "a", row(4, true)), None, "it is already counted");
         assert_eq!(claim(&mut index, "a", row(5, false)), None);
         assert_eq!(claim(&mut index, "b", row(6, true)), None, "client a is a DEVICE client now");

@@ -233,7 +233,7 @@ impl KafkaCheckpointer {
     /// starting node would then skip messages that this node has not stored in their queues yet.
     fn renew_start_commit(&self, state: &mut CheckpointerState, cancelled: &dyn Fn() -> bool) {
         // If an earlier run of this node has stored a newer commit, do not overwrite it.
-        let earlier_run_was_ahead = self.peers.decided_below() > state.committed.position;
+        let earlier_run_was_ahead = self.peers.earlier_run_commit() > state.committed.position;
         if !state.is_start_commit || earlier_run_was_ahead || self.peers.is_fenced() {
             return;
         }
@@ -370,8 +370,8 @@ impl KafkaCheckpointer {
         self.delete_old_log_records(state);
     }
 
-    /// Deletes the commits of nodes that have left for good. The next start would otherwise read
-    /// the log from their outdated positions.
+    /// Deletes the commits of nodes that have left, once other nodes have taken over their work.
+    /// The next start would otherwise read the log from their outdated positions.
     fn delete_old_commits(&self, state: &mut CheckpointerState) {
         let members = self.peers.members();
         let current: BTreeSet<String> = members.names().map(str::to_owned).collect();

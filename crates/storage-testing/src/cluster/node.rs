@@ -81,9 +81,9 @@ impl NodeLog {
         // The *run* distinguishes this start of the node from its other ones.
         let run = 1 + rng.below(1 << 30);
         let link = Arc::new(Link::new(rng));
-        let (decided_below, committed) = shared.start_commit(name);
+        let (earlier_run_commit, committed) = shared.start_commit(name);
         let members = (*committed.members).clone();
-        let peers = Peers::new(name, run, members, decided_below, FAILURE_TIMEOUT_MS);
+        let peers = Peers::new(name, run, members, earlier_run_commit, FAILURE_TIMEOUT_MS);
         peers.record_commit(committed.position, committed.position);
         let joined = MembershipRecord::Joined { node: name.to_owned(), commit: committed.position };
         sleep(link.random_delay(MAX_COMMIT_READ_TIME)).await;
