@@ -64,6 +64,23 @@ async fn after_a_failed_sync_the_segment_is_abandoned() {
     }
 }
 
+/// STO-3: after a failed sync, a restarted broker can still read the frames from the page cache. It
+/// must store them before it relies on them, although the kernel no longer treats them as unwritten.
+#[tokio::test(start_paused = true)]
+async fn frames_that_are_replayed_after_a_failed_sync_survive_a_power_failure() {
+    for seed in 0..20 {
+        let disk = SimDisk::new(seed);
+        let (wal, callback) = started(&disk).await;
+        store(&wal, &callback, 0..2, 100).await;
+        disk.fail_syncs(u64::MAX);
+        store(&wal, &callback, 2..4, 600).await;
+        drop(wal);
+        disk.fail_syncs(0);
+        assert_eq!(append_ids(&open(&disk).1), [0, 1, 2, 3], "after the restart, seed {seed}");
+        assert_eq!(append_ids(&open(&disk.crash()).1), [0, 1, 2, 3], "seed {seed}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_log_recovers_from_failed_syncs_without_traffic() {
     let disk = SimDisk::new(1);
