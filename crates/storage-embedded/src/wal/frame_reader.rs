@@ -31,6 +31,8 @@ pub(super) enum FrameRead {
         metadata: Bytes,
         body: Bytes,
         end: u64,
+        /// The log was durable up to this offset when the frame was written.
+        synced: u64,
     },
     /// The frame that ends a segment (`KIND_SEAL`) or the log (`KIND_CLOSE`).
     EndMarker(u8),
@@ -78,7 +80,13 @@ impl FrameReader {
         };
         let metadata = data.slice(..metadata_len);
         let body = data.slice(metadata_len..);
-        Ok(FrameRead::Frame { kind, metadata, body, end: at + header.frame_len() })
+        Ok(FrameRead::Frame {
+            kind,
+            metadata,
+            body,
+            end: at + header.frame_len(),
+            synced: header.synced,
+        })
     }
 
     /// Returns at least `len` bytes from `at` on, or fewer if the readable range ends before that.

@@ -4,8 +4,8 @@
 //! An unreadable frame counts as a torn tail (a write that a crash has interrupted), unless the
 //! `synced` field of a later frame or segment header shows that it was already durable. In that
 //! case, the log refuses to open, and reports the file and the offset. With `SyncMode::Always`,
-//! replayed frames are synced before the log opens, because after a process crash they may exist
-//! only in the page cache.
+//! replayed frames are made durable before the log opens, because after a process crash or a failed
+//! sync they may exist only in the page cache.
 
 use std::io;
 use std::ops::Range;
@@ -52,10 +52,11 @@ pub(super) fn recover(
         )));
     }
     let (mut valid, mut abandoned) = link_segments(&**disk, all, replay_from, &mut damage)?;
-    let frames_end = replay_segments(&mut valid, &mut abandoned, replay_from, replay)?;
+    let stops = replay_segments(&mut valid, &mut abandoned, replay_from, replay)?;
     if config.sync == SyncMode::Always {
-        valid.iter().try_for_each(SegmentReader::sync)?;
+        make_durable(&valid[valid.len() - stops.len()..], &stops)?;
     }
+    let frames_end = stops.last().map(|stop| stop.at);
     let mut header = SegmentHeader {
         base,
         capacity: config.segment_bytes,
@@ -220,15 +221,15 @@ fn follows_seal(header: &SegmentHeader) -> bool {
 }
 
 /// Replays all segments from the one that contains `replay_from`, and moves invalid ones to
-/// `abandoned`. Returns the end of the last valid frame, or `None` if the log has no segments.
+/// `abandoned`. Returns where the frames of each replayed segment end.
 fn replay_segments(
     valid: &mut Vec<SegmentReader>,
     abandoned: &mut Vec<SegmentReader>,
     replay_from: u64,
     replay: ReplayCallback<'_>,
-) -> Result<Option<u64>, StorageError> {
+) -> Result<Vec<Stop>, StorageError> {
     let first_after = valid.partition_point(|segment| segment.header.base <= replay_from);
-    let mut frames_end = None;
+    let mut stops = Vec::new();
     for index in first_after.saturating_sub(1)..valid.len() {
         let segment = &valid[index];
         let next = valid.get(index + 1).map(|next| next.header);
@@ -240,7 +241,7 @@ fn replay_segments(
             }
             if offset >= replay_from { replay(offset, kind, metadata, body) } else { Ok(()) }
         })?;
-        frames_end = Some(stop.at);
+        stops.push(stop);
         match stop.reason {
             StopReason::Limit => {}
             StopReason::Sealed if next.is_some() => {}
@@ -251,11 +252,21 @@ fn replay_segments(
             StopReason::Closed | StopReason::Broken => {
                 check_torn_tail(&valid[index..], stop)?;
                 abandoned.extend(valid.drain(index + 1..));
-                return Ok(frames_end);
+                break;
             }
         }
     }
-    Ok(frames_end)
+    Ok(stops)
+}
+
+/// Stores the replayed frames that are not known to be durable. `stops` has one entry per segment.
+fn make_durable(replayed: &[SegmentReader], stops: &[Stop]) -> Result<(), StorageError> {
+    let synced = stops.iter().map(|stop| stop.synced).max().unwrap_or(0);
+    for (segment, stop) in replayed.iter().zip(stops) {
+        let seal_bytes = if stop.reason == StopReason::Sealed { format::FRAME_HEADER } else { 0 };
+        segment.make_durable(synced.max(segment.header.base)..stop.at + seal_bytes as u64)?;
+    }
+    Ok(())
 }
 
 /// The offset below which the frames of a segment are valid. `next` is the header of its successor.

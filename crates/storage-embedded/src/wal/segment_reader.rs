@@ -1,7 +1,8 @@
 //! Reads the frames of one segment during recovery, or to check it for damage.
 
 use std::cell::OnceCell;
-use std::io;
+use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use sluice_storage_io::{Disk, DiskFile};
 
 use super::format::{self, BadHeader, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::frame_reader::{FrameRead, FrameReader};
+use super::staging::write_all;
 use super::types::FrameKind;
 
 /// The size of one read from disk.
@@ -34,6 +36,8 @@ struct OpenFile {
 pub(super) struct Stop {
     pub(super) at: u64,
     pub(super) reason: StopReason,
+    /// The segment's header and the frames before `at` show that the log was durable up to here.
+    pub(super) synced: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,15 +106,19 @@ impl SegmentReader {
         Ok(self.file.get_or_init(|| file))
     }
 
-    /// Syncs the segment if recovery has read its frames. After a process crash, they may exist
-    /// only in the page cache.
-    pub(super) fn sync(&self) -> Result<(), StorageError> {
-        match self.file.get() {
-            Some(OpenFile { file, .. }) => {
-                file.sync().map_err(|error| self.unavailable("cannot sync", &error))
-            }
-            None => Ok(()),
+    /// Writes the bytes at these log offsets again, unchanged, and syncs the segment. A sync alone
+    /// is not enough: after a failed sync, the kernel can keep data in the page cache that it will
+    /// never write.
+    pub(super) fn make_durable(&self, offsets: Range<u64>) -> Result<(), StorageError> {
+        let OpenFile { file, .. } = self.file()?;
+        for from in offsets.clone().step_by(READ_BYTES) {
+            let at = from - self.header.base + HEADER_BLOCK;
+            let mut bytes = vec![0; (offsets.end - from).min(READ_BYTES as u64) as usize];
+            let len = file.read_at(&mut bytes, at).map_err(|error| self.unreadable(&error))?;
+            write_all(&**file, &mut [IoSlice::new(&bytes[..len])], at, &mut false)
+                .map_err(|error| self.unavailable("cannot write", &error))?;
         }
+        file.sync().map_err(|error| self.unavailable("cannot sync", &error))
     }
 
     /// Cuts the file off at the log offset `end`.
@@ -145,10 +153,12 @@ impl SegmentReader {
     ) -> Result<Stop, StorageError> {
         let mut frames = self.frames()?;
         let mut at = self.header.base;
+        let mut synced = self.header.synced;
         while at < limit {
             let reason = match frames.frame(at).map_err(|error| self.unreadable(&error))? {
-                FrameRead::Frame { kind, metadata, body, end } => {
+                FrameRead::Frame { kind, metadata, body, end, synced: frame_synced } => {
                     visit(at, end, kind, metadata, body)?;
+                    synced = synced.max(frame_synced);
                     at = end;
                     continue;
                 }
@@ -159,9 +169,9 @@ impl SegmentReader {
                 FrameRead::EndMarker(_) => StopReason::Closed,
                 FrameRead::Invalid(_) => StopReason::Broken,
             };
-            return Ok(Stop { at, reason });
+            return Ok(Stop { at, reason, synced });
         }
-        Ok(Stop { at, reason: StopReason::Limit })
+        Ok(Stop { at, reason: StopReason::Limit, synced })
     }
 
     fn frames(&self) -> Result<FrameReader, StorageError> {

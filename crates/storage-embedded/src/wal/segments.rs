@@ -197,7 +197,9 @@ impl Segments {
         at: u64,
     ) -> Result<Option<(FrameKind, Bytes, Bytes, u64)>, StorageError> {
         match reader.frame(at).map_err(|error| self.read_error(reader.base, &error))? {
-            FrameRead::Frame { kind, metadata, body, end } => Ok(Some((kind, metadata, body, end))),
+            FrameRead::Frame { kind, metadata, body, end, .. } => {
+                Ok(Some((kind, metadata, body, end)))
+            }
             FrameRead::EndMarker(_) => Ok(None),
             FrameRead::UnknownKind(kind) => {
                 Err(self.damaged(reader.base, at, &format!("unknown frame kind {kind}")))

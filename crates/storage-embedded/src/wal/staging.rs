@@ -126,7 +126,7 @@ impl Staging {
     }
 }
 
-fn write_all(
+pub(super) fn write_all(
     file: &dyn DiskFile,
     mut slices: &mut [IoSlice<'_>],
     mut at: u64,

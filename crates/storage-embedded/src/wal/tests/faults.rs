@@ -65,7 +65,7 @@ async fn after_a_failed_sync_the_segment_is_abandoned() {
 }
 
 /// STO-3: after a failed sync, a restarted broker can still read the frames from the page cache. It
-/// must store them before it relies on them, although the kernel no longer treats them as unwritten.
+/// must write them again before it relies on them, because the kernel will not.
 #[tokio::test(start_paused = true)]
 async fn frames_that_are_replayed_after_a_failed_sync_survive_a_power_failure() {
     for seed in 0..20 {
