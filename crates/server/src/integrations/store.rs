@@ -426,4 +426,16 @@ mod tests {
         store.add_dead_letters("id", &[letter(501, 1 << 20)]).await.expect("it is stored");
         assert_eq!(store.dead_letter_count("id"), 501);
     }
+
+    /// INT-3: only the stored part of a reason counts towards the size limit.
+    #[tokio::test]
+    async fn a_long_reason_does_not_evict_older_dead_letters() {
+        let storage = Memory::new(MemoryConfig::default());
+        let store = Store::load(storage.stores().tables).expect("an empty table");
+        store.add_dead_letters("id", &[dead_letter(1)]).await.expect("it is stored");
+        let long = DeadLetter { reason: "ä".repeat(MAX_DEAD_LETTER_BYTES / 2), ..dead_letter(2) };
+        store.add_dead_letters("id", &[long]).await.expect("it is stored");
+        assert_eq!(store.dead_letter_count("id"), 2);
+        assert_eq!(store.dead_letters("id")[1].reason, "ä".repeat(MAX_REASON_CHARS));
+    }
 }
