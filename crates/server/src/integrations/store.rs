@@ -86,8 +86,13 @@ pub struct DeadLetter {
 }
 
 impl DeadLetter {
+    fn stored_reason(&self) -> &str {
+        let end = self.reason.char_indices().nth(MAX_REASON_CHARS);
+        end.map_or(self.reason.as_str(), |(index, _)| &self.reason[..index])
+    }
+
     fn bytes(&self) -> usize {
-        self.reason.len() + self.message.batch().memory()
+        self.stored_reason().len() + self.message.batch().memory()
     }
 }
 
@@ -285,7 +290,7 @@ impl Store {
         let is_new = |letter: &DeadLetter| new.iter().any(|new| std::ptr::eq(new, letter));
         let additions = kept.iter().filter(|letter| is_new(letter)).map(|letter| {
             let stored = DeadLetterRow {
-                reason: letter.reason.chars().take(MAX_REASON_CHARS).collect(),
+                reason: letter.stored_reason().to_owned(),
                 failed_ms: letter.failed_ms,
                 batch: letter.message.detached().batch().body().to_vec(),
             };
