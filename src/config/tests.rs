@@ -529,6 +529,26 @@ fn kafka_settings_of_tbmq_are_supported() {
     }
 }
 
+#[test]
+fn a_topic_name_must_fit_into_kafkas_limit_with_its_prefix() {
+    let prefix = "p".repeat(60);
+    // Sluice appends a client ID or a filter, and a number, to the last two names.
+    for (section, max) in
+        [("msg-all", 249), ("app-persisted-msg", 99), ("app-persisted-msg-shared", 130)]
+    {
+        let key = format!("queue.kafka.{section}.topic");
+        let env = [("TB_KAFKA_PREFIX", prefix.as_str())];
+        let name = "n".repeat(max - prefix.len());
+        valid(&format!("{key}: {name}\n"), &env);
+        let parts = [
+            format!("queue.kafka.kafka-prefix = \"{prefix}\""),
+            format!("{key} = \"{name}x\""),
+            format!("expected at most {max} characters"),
+        ];
+        assert_error(&format!("{key}: {name}x\n"), &env, &parts.each_ref().map(String::as_str));
+    }
+}
+
 /// PAR-7, QTA-3: the error contains the key and the range.
 #[test]
 fn an_invalid_number_is_rejected_with_the_allowed_range() {
