@@ -119,7 +119,9 @@ queue:
       # [host:port,host:port,…, default localhost:9092] Addresses of all Kafka brokers.
       servers: "${TB_KAFKA_SERVERS:localhost:9092}"
     # [letters, digits, dot, _ and -, default empty] Prefix for the names of all topics, consumer
-    # groups and transactional IDs, so that several clusters can share Kafka.
+    # groups and transactional IDs, so that several clusters can share Kafka. The prefix and a topic
+    # name can have 249 characters together, but only 99 for `app-persisted-msg` and 130 for
+    # `app-persisted-msg-shared`, because Sluice appends to these names.
     kafka-prefix: "${TB_KAFKA_PREFIX:}"
     default:
       # [name:value;name:value;…, default empty] Settings for all Kafka clients, mainly for TLS and

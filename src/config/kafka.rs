@@ -3,55 +3,82 @@
 use sluice_settings::{Reader, host_and_port, items};
 use sluice_storage_cluster::{KafkaConfig, TopicConfig, Topics};
 
-/// The limit for a configured name, and separately for the prefix. Kafka allows 249 characters in
-/// the whole topic name, which is not checked here.
+const PREFIX_KEY: &str = "queue.kafka.kafka-prefix";
+
+/// The limit for a configured name, and separately for the prefix.
 const MAX_NAME_BYTES: usize = 200;
+/// Kafka's limit for the whole name of a topic.
+const MAX_TOPIC_BYTES: usize = 249;
+/// The longest `.<client ID>.<incarnation>` that is appended for an APPLICATION client.
+const CLIENT_SUFFIX_BYTES: usize = 1 + 128 + 1 + 20;
+/// The longest `.<filter>-<hash>.<incarnation>` that is appended for a shared subscription.
+const GROUP_SUFFIX_BYTES: usize = 1 + 64 + 1 + 32 + 1 + 20;
 
 pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
+    let prefix = name_part(r, PREFIX_KEY);
     KafkaConfig {
         servers: r.read("queue.kafka.bootstrap.servers", "host:port,host:port,…", |text| {
             let are_servers = items(text).all(|server| host_and_port(server).is_some());
             (!text.is_empty() && are_servers).then(|| text.to_owned())
         }),
-        prefix: topic_name(r, "queue.kafka.kafka-prefix"),
         common: r.pairs("queue.kafka.default.config"),
         consumer: r.pairs("queue.kafka.default.consumer.config"),
         producer: r.pairs("queue.kafka.default.producer.config"),
         admin: r.pairs("queue.kafka.admin.config"),
         command_timeout: r.seconds("queue.kafka.admin.command-timeout", 1..=3600),
         topics: Topics {
-            log: topic(r, "msg-all"),
-            retained: topic(r, "retained-msg"),
-            sessions: topic(r, "client-session"),
-            subscriptions: topic(r, "client-subscriptions"),
-            credentials: topic(r, "client-credentials"),
-            blocked: topic(r, "blocked-client"),
-            settings: topic(r, "settings"),
-            integrations: topic(r, "integrations"),
-            state: topic(r, "state"),
-            application: topic(r, "app-persisted-msg"),
+            log: topic(r, "msg-all", &prefix, 0),
+            retained: topic(r, "retained-msg", &prefix, 0),
+            sessions: topic(r, "client-session", &prefix, 0),
+            subscriptions: topic(r, "client-subscriptions", &prefix, 0),
+            credentials: topic(r, "client-credentials", &prefix, 0),
+            blocked: topic(r, "blocked-client", &prefix, 0),
+            settings: topic(r, "settings", &prefix, 0),
+            integrations: topic(r, "integrations", &prefix, 0),
+            state: topic(r, "state", &prefix, 0),
+            application: topic(r, "app-persisted-msg", &prefix, CLIENT_SUFFIX_BYTES),
             // These topics share the producer and consumer settings of `application`.
             application_shared: TopicConfig {
-                name: topic_name(r, "queue.kafka.app-persisted-msg-shared.topic"),
+                name: topic_name(
+                    r,
+                    "queue.kafka.app-persisted-msg-shared.topic",
+                    &prefix,
+                    GROUP_SUFFIX_BYTES,
+                ),
                 properties: r.pairs("queue.kafka.app-persisted-msg-shared.topic-properties"),
                 ..TopicConfig::default()
             },
         },
+        prefix,
     }
 }
 
-fn topic(r: &mut Reader<'_>, section: &str) -> TopicConfig {
+fn topic(r: &mut Reader<'_>, section: &str, prefix: &str, suffix_bytes: usize) -> TopicConfig {
     let key = |setting: &str| format!("queue.kafka.{section}.{setting}");
     TopicConfig {
-        name: topic_name(r, &key("topic")),
+        name: topic_name(r, &key("topic"), prefix, suffix_bytes),
         properties: r.pairs(&key("topic-properties")),
         consumer: r.pairs(&key("additional-consumer-config")),
         producer: r.pairs(&key("additional-producer-config")),
     }
 }
 
+/// Reads a topic name, which must leave room for the prefix and for a suffix of `suffix_bytes`.
+fn topic_name(r: &mut Reader<'_>, key: &str, prefix: &str, suffix_bytes: usize) -> String {
+    let name = name_part(r, key);
+    let max = MAX_TOPIC_BYTES - suffix_bytes;
+    if prefix.len() + name.len() > max {
+        let text = format!(
+            "expected at most {max} characters together, so that the whole topic name fits into \
+             Kafka's limit of {MAX_TOPIC_BYTES}"
+        );
+        r.report_error(&[PREFIX_KEY, key], &text);
+    }
+    name
+}
+
 /// Reads a topic name or prefix.
-fn topic_name(r: &mut Reader<'_>, key: &str) -> String {
+fn name_part(r: &mut Reader<'_>, key: &str) -> String {
     r.read(key, "letters, digits, dot, _ and -", |text| {
         let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         (text.len() <= MAX_NAME_BYTES && text.chars().all(is_valid)).then(|| text.to_owned())

@@ -58,6 +58,7 @@ const APPLICATION_SHARD: usize = usize::MAX;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 // Parts of topic names. Kafka allows at most 249 characters for the whole name.
+// `src/config/kafka.rs` reserves room for these lengths.
 /// Longer client IDs are hashed.
 const MAX_PLAIN_CLIENT_ID_LEN: usize = 128;
 const CLIENT_DIGEST_BYTES: usize = 32;
