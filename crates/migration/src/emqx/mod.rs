@@ -106,3 +106,25 @@ fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
             .into(),
     );
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_name_with_rules_as_user_and_as_client_is_listed_once() {
+        let rules = r#"{allow, {user, "a"}, all, ["t"]}.
+                       {allow, {user, "b"}, all, ["t"]}.
+                       {allow, {client, "a"}, all, ["t"]}."#;
+        let sources = json!([{ "type": "file", "rules": rules }]);
+        let config = json!({ "authorization": { "sources": sources } });
+        let archive = Archive { config, ..Archive::default() };
+        let rules = Rules::read(&archive, &mut Vec::new()).expect("the rules are valid");
+        let mut import = Import::default();
+        note_differences(&archive, &rules, &mut import);
+        let note = &import.notes[0];
+        assert!(note.ends_with("without a password: a, b; not imported"), "{note}");
+    }
+}
