@@ -80,6 +80,7 @@ fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
         .filter(|names| !known.contains(names))
         .filter_map(|(username, client_id)| username.or(client_id))
         .collect();
+    without_credential.sort_unstable();
     without_credential.dedup();
     if !without_credential.is_empty() {
         import.notes.push(format!(
