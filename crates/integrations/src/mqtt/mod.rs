@@ -51,8 +51,8 @@ pub(crate) struct MqttTarget {
 struct RemoteBroker {
     /// Identifies this bridge in the [`ORIGIN`] user property, which it adds to every message that
     /// it sends or receives. It is random, because bridges of different brokers can have the same
-    /// client ID. It changes whenever the integration restarts, so a message from before the
-    /// restart can cross the bridge once more.
+    /// client ID. It changes whenever the integration restarts, so a message that the bridge
+    /// received before the restart can be sent back to the other broker once.
     origin_id: String,
     endpoint: Endpoint,
     connect: Connect,
