@@ -248,7 +248,7 @@ fn open_disk(
     settings.wal.retry_after = Duration::from_millis(50);
     settings.checkpoint_every = Duration::from_millis(rng.between(5, 400));
     settings.sync_every = Duration::from_millis(rng.between(5, 1000));
-    settings.retain_bytes = rng.between(32, 512) << 10;
+    settings.max_log_bytes = rng.between(32, 512) << 10;
     settings.consumer_buffer_items = rng.between(1, 64) as usize;
     settings.batch_messages = rng.between(1, 64) as usize;
     settings.hot_bytes = rng.between(4, 256) << 10;

@@ -155,7 +155,7 @@ pub(super) struct Checkpointer {
     pub(super) sync_every: Duration,
     /// If the log is larger than this, its oldest segments are removed. Messages that queues still
     /// need are first copied into the database.
-    pub(super) retain_bytes: u64,
+    pub(super) max_log_bytes: u64,
     pub(super) progress: Mutex<CheckpointProgress>,
 }
 

@@ -106,7 +106,7 @@ impl Checkpointer {
         // Raise the limit by the size of the largest integration queue. Such a queue often contains
         // most of the messages in the log, so relocating them would free no space.
         let max_bytes =
-            self.retain_bytes.saturating_add(self.queues.largest_integration_queue_bytes());
+            self.max_log_bytes.saturating_add(self.queues.largest_integration_queue_bytes());
         loop {
             let segments = self.wal.segments();
             let excess = total_bytes(&segments).saturating_sub(max_bytes);

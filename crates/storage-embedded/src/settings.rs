@@ -45,7 +45,7 @@ pub struct EmbeddedSettings {
     /// Size limit of the log. Above it, messages that queues still need are copied out of the
     /// oldest segments, which are then removed. Messages that have not been dispatched yet always
     /// stay (IN-8). The size of the largest integration queue is added to this limit.
-    pub retain_bytes: u64,
+    pub max_log_bytes: u64,
     /// fjall's block cache. A small one is enough: only consecutive pages of a queue read the same
     /// block twice.
     pub cache_bytes: u64,
@@ -73,7 +73,7 @@ impl Default for EmbeddedSettings {
             shared_ttl: Some(Duration::from_secs(SECONDS_PER_WEEK)),
             hot_bytes: 64 << 20,
             row_bytes: 256 << 20,
-            retain_bytes: 1 << 30,
+            max_log_bytes: 1 << 30,
             cache_bytes: 4 << 20,
             bucket: Vec::new(),
             device_bucket: Vec::new(),

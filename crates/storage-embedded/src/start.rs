@@ -122,7 +122,7 @@ pub(super) fn build(
         problem: Arc::new(Mutex::new(None)),
         damage: Arc::default(),
         sync_every: settings.sync_every,
-        retain_bytes: settings.retain_bytes,
+        max_log_bytes: settings.max_log_bytes,
         progress: Mutex::new(progress),
     });
     remove_lost_qos_0_entries(&checkpointer)?;

@@ -57,7 +57,7 @@ async fn restore_and_read(bytes: &[u8]) -> Vec<(u64, String)> {
 #[tokio::test]
 async fn later_changes_are_not_part_of_a_backup() {
     let mut settings = settings();
-    settings.retain_bytes = 20 << 10;
+    settings.max_log_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
     engine.open_queue().await;
     // Some of these messages stay in the log, and others are copied out of removed segments.

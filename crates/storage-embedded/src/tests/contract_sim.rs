@@ -71,7 +71,7 @@ impl Factory for Sim {
             config.wal.segment_bytes = 2 << 10;
             config.checkpoint_every = Duration::from_millis(1);
             config.sync_every = Duration::from_millis(10);
-            config.retain_bytes = 6 << 10;
+            config.max_log_bytes = 6 << 10;
             let disk = SimDisk::new(options.seed);
             let database = Arc::new(MemoryDatabase::default());
             let rng = options.seed;

@@ -302,7 +302,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
 #[tokio::test]
 async fn a_damaged_chunk_blocks_neither_checkpoints_nor_its_queue() {
     let mut settings = settings();
-    settings.retain_bytes = 40 << 10;
+    settings.max_log_bytes = 40 << 10;
     let mut engine = Harness::new(settings);
     engine.open_queue().await;
     // Each checkpoint stores the 100 new entries as one chunk (one record in the database).
@@ -334,7 +334,7 @@ async fn a_damaged_chunk_blocks_neither_checkpoints_nor_its_queue() {
 async fn qos_0_messages_lost_in_a_power_failure_are_not_damage() {
     let key = QueueKey::Application(ClientId::new("$integration/1"));
     let mut settings = settings();
-    settings.retain_bytes = 40 << 10;
+    settings.max_log_bytes = 40 << 10;
     let mut engine = Harness::new(settings.clone());
     engine.queue = key.clone();
     engine.open_queue().await;

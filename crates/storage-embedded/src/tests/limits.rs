@@ -431,7 +431,7 @@ async fn a_trimmed_entry_in_flight_counts_as_dropped_only_if_never_acknowledged(
 #[tokio::test]
 async fn segments_are_removed_when_they_are_no_longer_needed() {
     let mut settings = settings();
-    settings.retain_bytes = 20 << 10;
+    settings.max_log_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
     engine.open_queue().await;
     let filler = "x".repeat(500);

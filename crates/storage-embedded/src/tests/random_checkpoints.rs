@@ -109,7 +109,7 @@ impl Node {
     fn open(disk: SimDisk, database: MemoryDatabase, random: &mut Random) -> Self {
         let mut settings = settings();
         settings.queue_limit = QUEUE_LIMIT;
-        settings.retain_bytes = 48 << 10;
+        settings.max_log_bytes = 48 << 10;
         if random.below(3) == 0 {
             // A crash can then discard several checkpoints.
             settings.sync_every = Duration::from_secs(3600);

@@ -77,7 +77,7 @@ async fn fill_queues_and_log(engine: &mut Harness, queues: &[QueueKey]) {
 #[tokio::test]
 async fn a_message_in_many_queues_is_relocated_once() {
     let mut settings = settings();
-    settings.retain_bytes = 20 << 10;
+    settings.max_log_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
     let queues = queues();
     fill_queues_and_log(&mut engine, &queues).await;
@@ -96,7 +96,7 @@ async fn a_message_in_many_queues_is_relocated_once() {
 #[tokio::test]
 async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
     let mut settings = settings();
-    settings.retain_bytes = 20 << 10;
+    settings.max_log_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
     engine.open_queue().await;
     for n in 1..=MESSAGES {
@@ -120,7 +120,7 @@ async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
 #[tokio::test]
 async fn messages_before_a_chunk_without_a_first_pointer_are_relocated() {
     let mut settings = settings();
-    settings.retain_bytes = 20 << 10;
+    settings.max_log_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
     engine.open_queue().await;
     // These messages fill exactly one chunk, and several segments.
@@ -143,7 +143,7 @@ async fn messages_before_a_chunk_without_a_first_pointer_are_relocated() {
 #[tokio::test]
 async fn relocated_messages_are_deleted_when_no_queue_needs_them() {
     let mut settings = settings();
-    settings.retain_bytes = 20 << 10;
+    settings.max_log_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
     let queues = queues();
     fill_queues_and_log(&mut engine, &queues).await;
@@ -166,7 +166,7 @@ async fn relocated_messages_are_deleted_when_no_queue_needs_them() {
 #[tokio::test]
 async fn the_messages_of_an_integration_stay_in_the_log() {
     let mut settings = settings();
-    settings.retain_bytes = 80 << 10;
+    settings.max_log_bytes = 80 << 10;
     let mut engine = Harness::new(settings);
     let queues = [QueueKey::Application(ClientId::new("$integration/1"))];
     engine.stores.queues.open(&queues[0], 1).await.expect("opens");
