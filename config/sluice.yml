@@ -611,9 +611,9 @@ mqtt:
     # that, the session is taken over as if there had been no DISCONNECT.
     disconnect-wait-ms: "${MQTT_CONNECT_DISCONNECT_WAIT_MS:500}"
   pre-connect-queue:
-    # [packets, 0 to 65535, default 1000] Maximum number of packets that a client can send before it
-    # receives CONNACK. Clients that send more are refused with 0x97 (MQTT 3.x: return code 3), and
-    # their packets are counted as dropped (`Quota exceeded`).
+    # [packets, 0 to 65535, default 1000] Maximum number of packets that can arrive together with
+    # the CONNECT. Clients that send more are refused with 0x97 (MQTT 3.x: return code 3), and their
+    # packets are counted as dropped (`Quota exceeded`).
     max-size: "${MQTT_PRE_CONNECT_QUEUE_MAX_SIZE:1000}"
   # [messages, 1 to 65535, default 1000] Maximum number of QoS 1 and 2 messages that a client can
   # send before Sluice has acknowledged them (Receive Maximum). MQTT 5 clients that send more are

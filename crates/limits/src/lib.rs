@@ -23,9 +23,9 @@
 //!
 //! TLS adds up to 64 KiB of outbound and 34 KiB of inbound records.
 //!
-//! An idle connection releases its buffers and needs about 1.9 KB. All connections together hold
-//! at most `listener.inbound_budget_bytes` of inbound messages, plus the same amount for incomplete
-//! packets that are larger than one read.
+//! An idle connection releases its buffers; over plain TCP, it needs about 1.9 KB. All connections
+//! together hold at most `listener.inbound_budget_bytes` of inbound messages, plus the same amount
+//! for incomplete packets that are larger than one read.
 //!
 //! *Delayed messages* are QoS 1 and 2 messages that wait in memory for a client without a durable
 //! queue. They may exceed the high-water mark, by up to [`DEFAULT_DELAYED_BYTES`] per client and
