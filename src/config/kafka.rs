@@ -5,8 +5,6 @@ use sluice_storage_cluster::{KafkaConfig, TopicConfig, Topics};
 
 const PREFIX_KEY: &str = "queue.kafka.kafka-prefix";
 
-/// The limit for a configured name, and separately for the prefix.
-const MAX_NAME_BYTES: usize = 200;
 /// Kafka's limit for the whole name of a topic.
 const MAX_TOPIC_BYTES: usize = 249;
 /// The longest `.<client ID>.<incarnation>` that is appended for an APPLICATION client.
@@ -81,6 +79,6 @@ fn topic_name(r: &mut Reader<'_>, key: &str, prefix: &str, suffix_bytes: usize) 
 fn name_part(r: &mut Reader<'_>, key: &str) -> String {
     r.read(key, "letters, digits, dot, _ and -", |text| {
         let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-        (text.len() <= MAX_NAME_BYTES && text.chars().all(is_valid)).then(|| text.to_owned())
+        text.chars().all(is_valid).then(|| text.to_owned())
     })
 }
