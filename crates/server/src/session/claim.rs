@@ -62,7 +62,7 @@ async fn claim_exclusively(
     let mut locked = lock(context, &request, deadlines).await?;
     let permits = Permits::acquire(context, &request, locked.session().as_ref())?;
 
-    // Step 9: store the claim. Unless it fails, the older connection appends no more to the log.
+    // Step 9: store the claim. If this succeeds, the older connection can no longer append.
     let mut row = request.claim_row(&context.node.0);
     if context.is_cluster() {
         row.client = Some(Box::new(request.client_details()));

@@ -277,7 +277,10 @@ fn meaning(reason: DropReason) -> &'static str {
             "The queue of a session, shared subscription or integration was full."
         }
         DropReason::MessageExpired => "The message expired before it was delivered.",
-        DropReason::SessionEnded => "The session ended while the message waited for its client.",
+        DropReason::SessionEnded => {
+            "The subscriber's session or shared subscription ended while the message waited, or \
+             the publisher's connection ended before a QoS 0 message reached the publish log."
+        }
         DropReason::DeliveryFailed => {
             "The topic is reserved or has too many levels, Kafka rejected the message, or an \
              integration deleted its oldest dead letter to make space for a new one."
