@@ -411,6 +411,40 @@ mod tests {
         assert_eq!(record().expect("reads"), None);
     }
 
+    /// After a failed sync, the kernel can drop batches that a checkpoint regards as stored. Only a
+    /// restart replays them from the log.
+    #[test]
+    fn a_database_that_lost_committed_batches_stays_failed_until_a_restart() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let database = FjallDatabase::open(folder.path(), 1 << 20).expect("opens");
+        let fail = || assert!(database.write(|_| Err(fjall::Error::Poisoned)).is_err());
+        put(&database, b"1", b"one");
+        put(&database, b"2", b"two");
+        database.commit(WriteBatch::default()).expect("commits");
+        fail();
+        database.reopen_if_failed().expect("reopens, because nothing is lost");
+
+        put(&database, b"3", b"three");
+        database.sync().expect("syncs");
+        // Reopening has removed the unwritten end of the journal.
+        let synced_bytes = journal_bytes(folder.path());
+        put(&database, b"4", b"four");
+        fail();
+        let journal = File::options().write(true).open(folder.path().join("0.jnl"));
+        journal.expect("opens").set_len(synced_bytes).expect("loses the last batch");
+        for _ in 0..2 {
+            let error = database.reopen_if_failed().expect_err("a batch is lost");
+            assert!(error.to_string().contains("restart the node"), "{error}");
+            assert!(database.sync().is_err());
+            assert!(database.get(Space::Entries, b"4").is_err());
+        }
+
+        database.close();
+        let database = FjallDatabase::open(folder.path(), 1 << 20).expect("opens again");
+        assert_eq!(database.get(Space::Entries, b"3").expect("reads"), Some(b"three".to_vec()));
+        assert_eq!(database.get(Space::Entries, b"4").expect("reads"), None);
+    }
+
     /// STO-3: opening a damaged state folder fails, so the node does not start with an empty state.
     #[test]
     fn a_damaged_state_folder_is_refused() {

@@ -200,6 +200,27 @@ mod tests {
         assert_eq!(previous_found, 0, "without its first sector, the journal has no batches");
     }
 
+    /// After a failed sync, valid batches may exist only in the page cache, marked as clean. A test
+    /// cannot cause that, so this one counts the bytes that are written.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn the_valid_batches_are_written_again_unchanged() {
+        let written_bytes = || -> u64 {
+            let counters = std::fs::read_to_string("/proc/thread-self/io").expect("reads");
+            let count = counters.lines().find_map(|line| line.strip_prefix("wchar: "));
+            count.expect("a counter").parse().expect("a number")
+        };
+        let folder = tempfile::tempdir().expect("a folder");
+        write(folder.path());
+        truncate(folder.path()).expect("removes the unwritten end");
+        let journal = newest_journal(folder.path()).expect("lists").expect("a journal");
+        let batches = std::fs::read(&journal).expect("reads");
+        let before = written_bytes();
+        truncate(folder.path()).expect("succeeds");
+        assert_eq!(written_bytes() - before, batches.len() as u64);
+        assert_eq!(std::fs::read(&journal).expect("reads"), batches);
+    }
+
     #[test]
     fn a_read_error_is_not_mistaken_for_the_end_of_the_journal() {
         // A folder can be opened, but reading it fails.
