@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fjall::config::PinningPolicy;
-use fjall::{AbstractTree, Keyspace, KeyspaceCreateOptions, PersistMode, Readable};
-use parking_lot::RwLock;
+use fjall::{AbstractTree, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, SeqNo};
+use parking_lot::{Mutex, RwLock};
 use sluice_storage::{StorageError, Table};
 use sluice_storage_io::{Database, Rows, Space, Visit, Write, WriteBatch};
 use tokio::time::Instant;
@@ -53,17 +53,26 @@ const FLUSH_BYTES: u64 = 16 << 20;
 /// How long a clean shutdown or a restore waits for the memtables to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
+const LOST_PROBLEM: &str =
+    "the state database has lost recent changes; restart the node to replay them from the log";
+
 #[derive(Debug)]
 pub(super) struct FjallDatabase {
     path: PathBuf,
     cache_bytes: u64,
     state: RwLock<DatabaseState>,
+    /// A lower bound of the last batch's sequence number, unless `sync` has stored that batch. It
+    /// is higher than the numbers of all earlier batches.
+    unsynced: Mutex<Option<SeqNo>>,
 }
 
 enum DatabaseState {
     Open(OpenDatabase),
     /// After a failed write, fjall refuses all further ones. The database must be opened again.
     Failed,
+    /// Committed batches were missing after reopening. Checkpoints regard them as stored, so
+    /// another checkpoint would keep the next start from replaying their changes.
+    Lost,
     Closed,
 }
 
@@ -79,6 +88,7 @@ impl std::fmt::Debug for DatabaseState {
         f.write_str(match self {
             DatabaseState::Open(_) => "Open",
             DatabaseState::Failed => "Failed",
+            DatabaseState::Lost => "Lost",
             DatabaseState::Closed => "Closed",
         })
     }
@@ -90,7 +100,7 @@ impl FjallDatabase {
             create(path, cache_bytes)?;
         }
         let state = RwLock::new(DatabaseState::Open(OpenDatabase::new(path, cache_bytes)?));
-        Ok(Self { path: path.to_path_buf(), cache_bytes, state })
+        Ok(Self { path: path.to_path_buf(), cache_bytes, state, unsynced: Mutex::new(None) })
     }
 
     fn with_open<T>(
@@ -100,6 +110,7 @@ impl FjallDatabase {
         match &*self.state.read() {
             DatabaseState::Open(open) => call(open).map_err(|error| self.storage_error(&error)),
             DatabaseState::Failed => Err(unavailable("the state database is being reopened")),
+            DatabaseState::Lost => Err(unavailable(LOST_PROBLEM)),
             DatabaseState::Closed => Err(unavailable("the state database is closed")),
         }
     }
@@ -203,6 +214,11 @@ impl OpenDatabase {
         self.keyspaces.values().all(|keyspace| keyspace.tree.sealed_memtable_count() == 0)
     }
 
+    /// Unlike `Database::seqno`, this does not count flushes and compactions.
+    fn highest_seqno(&self) -> Option<SeqNo> {
+        self.keyspaces.values().filter_map(|keyspace| keyspace.tree.get_highest_seqno()).max()
+    }
+
     fn space(&self, space: Space) -> &Keyspace {
         &self.keyspaces[&space]
     }
@@ -284,14 +300,24 @@ impl Database for FjallDatabase {
                     None => batch.remove(open.space(space), key),
                 }
             }
-            batch.commit()?;
+            if !batch.is_empty() {
+                let mut unsynced = self.unsynced.lock();
+                let seqno = open.database.seqno();
+                batch.commit()?;
+                *unsynced = Some(seqno);
+            }
             let unflushed = open.unflushed.fetch_add(bytes, Ordering::Relaxed) + bytes;
             if unflushed >= FLUSH_BYTES { open.flush_memtables() } else { Ok(()) }
         })
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        self.write(|open| open.database.persist(PersistMode::SyncAll))
+        self.write(|open| {
+            let mut unsynced = self.unsynced.lock();
+            open.database.persist(PersistMode::SyncAll)?;
+            *unsynced = None;
+            Ok(())
+        })
     }
 
     fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError> {
@@ -304,12 +330,17 @@ impl Database for FjallDatabase {
     }
 
     fn reopen_if_failed(&self) -> Result<(), StorageError> {
-        if !matches!(*self.state.read(), DatabaseState::Failed) {
+        if matches!(*self.state.read(), DatabaseState::Open(_) | DatabaseState::Closed) {
             return Ok(());
         }
         let mut state = self.state.write();
         if matches!(*state, DatabaseState::Failed) {
-            *state = DatabaseState::Open(OpenDatabase::new(&self.path, self.cache_bytes)?);
+            let open = OpenDatabase::new(&self.path, self.cache_bytes)?;
+            let is_complete = open.highest_seqno() >= *self.unsynced.lock();
+            *state = if is_complete { DatabaseState::Open(open) } else { DatabaseState::Lost };
+        }
+        if matches!(*state, DatabaseState::Lost) {
+            return Err(unavailable(LOST_PROBLEM));
         }
         Ok(())
     }

@@ -13,11 +13,13 @@
 
 use std::fs::OpenOptions;
 use std::io::{self, BufReader, Read, Seek};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
 
 const SUFFIX: &str = ".jnl";
+const READ_BYTES: usize = 1 << 20;
 // The tags of the entries in fjall's journal.
 const TAG_START: u8 = 1;
 const TAG_ITEM: u8 = 2;
@@ -30,14 +32,21 @@ const ITEM_HEADER_BYTES: usize = 1 + 1 + 8 + 2 + 4 + 4;
 
 /// Truncates the newest journal after its last complete batch. fjall syncs each journal before it
 /// creates the next one.
+///
+/// Also writes the remaining batches again, unchanged, and syncs them. After a failed sync, the
+/// kernel can keep data in the page cache that it will never write. fjall would append behind that
+/// hole, and a power failure would then lose all later batches.
 pub(super) fn truncate(folder: &Path) -> io::Result<()> {
     let Some(path) = newest_journal(folder)? else { return Ok(()) };
     let file = OpenOptions::new().read(true).write(true).open(&path)?;
     let valid = valid_len(&file)?;
-    if valid == file.metadata()?.len() {
-        return Ok(());
-    }
     file.set_len(valid)?;
+    let mut buffer = vec![0; READ_BYTES];
+    for at in (0..valid).step_by(READ_BYTES) {
+        let bytes = &mut buffer[..(valid - at).min(READ_BYTES as u64) as usize];
+        file.read_exact_at(bytes, at)?;
+        file.write_all_at(bytes, at)?;
+    }
     file.sync_all()
 }
 
@@ -63,7 +72,7 @@ fn newest_journal(folder: &Path) -> io::Result<Option<PathBuf>> {
 /// The length of the journal up to the first missing or incomplete batch. Fails if the disk cannot
 /// be read, because valid batches may follow.
 fn valid_len(file: impl Read + Seek) -> io::Result<u64> {
-    let mut journal = BufReader::with_capacity(1 << 20, file);
+    let mut journal = BufReader::with_capacity(READ_BYTES, file);
     let mut valid = 0;
     loop {
         match read_batch(&mut journal) {
@@ -125,7 +134,6 @@ fn read_item(journal: &mut impl Read, hash: &mut Xxh3) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use std::fs::File;
-    use std::os::unix::fs::FileExt;
 
     use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 
