@@ -58,6 +58,7 @@ struct DiskState {
 #[derive(Debug, Default)]
 struct DiskFaults {
     writes_to_fail: u64,
+    writes_find_no_space: bool,
     /// This many bytes can be written before one write fails.
     write_bytes_left: Option<u64>,
     syncs_to_fail: u64,
@@ -279,6 +280,12 @@ impl SimDisk {
         self.state.lock().faults.writes_to_fail = count;
     }
 
+    /// All further writes find the disk full. On a copy-on-write file system, even overwriting
+    /// needs space.
+    pub fn fill_up(&self) {
+        self.state.lock().faults.writes_find_no_space = true;
+    }
+
     /// Accepts `bytes` more bytes, which may cut a write short, and then fails one write.
     pub fn fail_write_after(&self, bytes: u64) {
         self.state.lock().faults.write_bytes_left = Some(bytes);
@@ -394,6 +401,9 @@ impl DiskFile for SimFile {
         let mut bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
         let mut state = self.disk.state.lock();
         state.tick();
+        if state.faults.writes_find_no_space {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         if state.faults.writes_to_fail > 0 {
             state.faults.writes_to_fail -= 1;
             return Err(io::Error::other("simulated write error"));

@@ -81,6 +81,61 @@ async fn frames_that_are_replayed_after_a_failed_sync_survive_a_power_failure() 
     }
 }
 
+/// STO-3: the kernel can evict the data of a failed sync after the replay has read it.
+#[tokio::test(start_paused = true)]
+async fn the_log_does_not_open_if_an_unsynced_frame_changes_after_its_replay() {
+    let disk = SimDisk::new(1);
+    let (wal, callback) = started(&disk).await;
+    store(&wal, &callback, 0..1, 100).await;
+    disk.fail_syncs(u64::MAX);
+    store(&wal, &callback, 1..2, 100).await;
+    let base = wal.first();
+    drop(wal);
+    disk.fail_syncs(0);
+    let opened = Wal::open(disk.disk(), small_segments(), 0, &mut |offset, _, metadata, _| {
+        if append_id_of(&metadata) == 1 {
+            disk.damage(&format::file_name(base), (offset - base + HEADER_BLOCK) as usize + 100);
+        }
+        Ok(())
+    });
+    assert!(matches!(opened, Err(StorageError::Unavailable(_))), "{opened:?}");
+    assert_eq!(append_ids(&open(&disk).1), [0], "the next start succeeds");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_disk_during_the_rewrite_is_reported_with_advice() {
+    let disk = SimDisk::new(1);
+    let (wal, callback) = started(&disk).await;
+    store(&wal, &callback, 0..1, 100).await;
+    let image = disk.crash();
+    image.fill_up();
+    let error = open_at(&image.disk(), small_segments(), 0).expect_err("it is full").to_string();
+    assert!(error.contains("the disk is full") && error.contains("do not delete"), "{error}");
+}
+
+/// STO-3: if the next segment does not say where its predecessor ends, only the seal does.
+#[tokio::test(start_paused = true)]
+async fn a_seal_that_is_replayed_after_a_failed_sync_survives_a_power_failure() {
+    for seed in 0..20 {
+        let disk = SimDisk::new(seed);
+        let (wal, callback) = started(&disk).await;
+        store(&wal, &callback, 0..1, 3000).await;
+        // After a full disk, the log creates the next segment in advance.
+        disk.limit(Some(0));
+        store(&wal, &callback, 1..2, 3000).await;
+        disk.limit(None);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        // The seal is written but not synced, and the next segment's second header is not written.
+        disk.fail_syncs(1);
+        disk.fail_write_after(format::FRAME_HEADER as u64);
+        store(&wal, &callback, 2..3, 3000).await;
+        assert!(wal.problem().is_some_and(|text| text.contains("simulated write error")));
+        drop(wal);
+        assert_eq!(append_ids(&open(&disk).1), [0], "after the restart, seed {seed}");
+        assert_eq!(append_ids(&open(&disk.crash()).1), [0], "seed {seed}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn the_log_recovers_from_failed_syncs_without_traffic() {
     let disk = SimDisk::new(1);
