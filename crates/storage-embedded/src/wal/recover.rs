@@ -17,7 +17,7 @@ use sluice_storage_io::Disk;
 use super::ReplayCallback;
 use super::format::{self, SegmentHeader};
 use super::next_segment::{self, PreparedSegment};
-use super::segment_reader::{SegmentReader, Stop, StopReason};
+use super::segment_reader::{DO_NOT_DELETE, SegmentReader, Stop, StopReason};
 use super::segments::Segments;
 use super::types::{SegmentDamage, SegmentInfo, SyncMode, WalConfig};
 
@@ -100,7 +100,7 @@ fn create_segment(disk: &dyn Disk, header: SegmentHeader) -> Result<PreparedSegm
         }
         StorageError::Unavailable(format!(
             "cannot create a log segment in {}: the disk is full; enlarge it or free at least {} \
-             MiB, but do not delete files in the data folder: they contain acknowledged messages",
+             MiB, but {DO_NOT_DELETE}",
             disk.location(),
             (format::HEADER_BLOCK + header.capacity).div_ceil(1 << 20)
         ))
@@ -263,8 +263,9 @@ fn replay_segments(
 fn make_durable(replayed: &[SegmentReader], stops: &[Stop]) -> Result<(), StorageError> {
     let synced = stops.iter().map(|stop| stop.synced).max().unwrap_or(0);
     for (segment, stop) in replayed.iter().zip(stops) {
-        let seal_bytes = if stop.reason == StopReason::Sealed { format::FRAME_HEADER } else { 0 };
-        segment.make_durable(synced.max(segment.header.base)..stop.at + seal_bytes as u64)?;
+        // The seal must survive too. Recovery keeps the segment after it even if that is empty, and
+        // its header does not say where this one ends.
+        segment.make_durable(synced.max(segment.header.base)..stop.end_with_seal())?;
     }
     Ok(())
 }

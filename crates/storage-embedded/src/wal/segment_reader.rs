@@ -16,6 +16,9 @@ use super::types::FrameKind;
 
 /// The size of one read from disk.
 const READ_BYTES: usize = 4 << 20;
+/// Advice for an operator whose disk is full.
+pub(super) const DO_NOT_DELETE: &str =
+    "do not delete files in the data folder: they contain acknowledged messages";
 
 #[derive(Debug)]
 pub(super) struct SegmentReader {
@@ -38,6 +41,13 @@ pub(super) struct Stop {
     pub(super) reason: StopReason,
     /// The segment's header and the frames before `at` show that the log was durable up to here.
     pub(super) synced: u64,
+}
+
+impl Stop {
+    /// The end of the frames that were read, including the seal if there is one.
+    pub(super) fn end_with_seal(&self) -> u64 {
+        if self.reason == StopReason::Sealed { self.at + FRAME_HEADER as u64 } else { self.at }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,7 +118,7 @@ impl SegmentReader {
 
     /// Writes the bytes at these log offsets again, unchanged, and syncs the segment. A sync alone
     /// is not enough: after a failed sync, the kernel can keep data in the page cache that it will
-    /// never write.
+    /// never write. The range must start at a frame boundary.
     pub(super) fn make_durable(&self, offsets: Range<u64>) -> Result<(), StorageError> {
         let OpenFile { file, .. } = self.file()?;
         for from in offsets.clone().step_by(READ_BYTES) {
@@ -118,7 +128,17 @@ impl SegmentReader {
             write_all(&**file, &mut [IoSlice::new(&bytes[..len])], at, &mut false)
                 .map_err(|error| self.unavailable("cannot write", &error))?;
         }
-        file.sync().map_err(|error| self.unavailable("cannot sync", &error))
+        file.sync().map_err(|error| self.unavailable("cannot sync", &error))?;
+        // The kernel may have evicted such data between the replay and the rewrite.
+        let stop = self.walk_range(offsets.clone(), &mut |_, _, _, _, _| Ok(()))?;
+        if stop.end_with_seal() < offsets.end {
+            return Err(StorageError::Unavailable(format!(
+                "{}: unsynced data at offset {} was lost during recovery; start the broker again",
+                self.location(),
+                stop.at
+            )));
+        }
+        Ok(())
     }
 
     /// Cuts the file off at the log offset `end`.
@@ -141,7 +161,12 @@ impl SegmentReader {
     }
 
     fn unavailable(&self, what: &str, error: &io::Error) -> StorageError {
-        StorageError::Unavailable(format!("{what} {}: {error}", self.location()))
+        let why = if error.kind() == io::ErrorKind::StorageFull {
+            format!("the disk is full; enlarge it or free some space, but {DO_NOT_DELETE}")
+        } else {
+            error.to_string()
+        };
+        StorageError::Unavailable(format!("{what} {}: {why}", self.location()))
     }
 
     /// Calls `visit` for each complete frame that starts below the log offset `limit`. The
@@ -151,8 +176,16 @@ impl SegmentReader {
         limit: u64,
         visit: &mut dyn FnMut(u64, u64, FrameKind, Bytes, Bytes) -> Result<(), StorageError>,
     ) -> Result<Stop, StorageError> {
+        self.walk_range(self.header.base..limit, visit)
+    }
+
+    fn walk_range(
+        &self,
+        offsets: Range<u64>,
+        visit: &mut dyn FnMut(u64, u64, FrameKind, Bytes, Bytes) -> Result<(), StorageError>,
+    ) -> Result<Stop, StorageError> {
         let mut frames = self.frames()?;
-        let mut at = self.header.base;
+        let Range { start: mut at, end: limit } = offsets;
         let mut synced = self.header.synced;
         while at < limit {
             let reason = match frames.frame(at).map_err(|error| self.unreadable(&error))? {
