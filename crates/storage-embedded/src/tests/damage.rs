@@ -363,6 +363,36 @@ async fn qos_0_messages_lost_in_a_power_failure_are_not_damage() {
     assert_eq!(engine.stores.log.damage(), None);
 }
 
+/// INT-1: a failed sync also loses such messages, although the log continues in a new segment.
+#[tokio::test]
+async fn qos_0_messages_lost_in_a_failed_sync_are_not_damage() {
+    let key = QueueKey::Application(ClientId::new("$integration/1"));
+    let mut engine = Harness::new(settings());
+    engine.queue = key.clone();
+    engine.open_queue().await;
+    engine.publish(&["1"]).await;
+    engine.route().await;
+    let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
+    let log = Arc::clone(&engine.stores.log);
+    log.append(batch_of("p", &["2"], None), Durability::Unsynced, Arc::clone(&callback) as _, 100);
+    engine.outcomes.stored(100).await;
+    engine.route().await;
+    engine.disk.fail_syncs(1);
+    log.append(batch_of("p", &["9"], None), Durability::Durable, callback, 101);
+    assert_eq!(engine.outcomes.outcome(101).await, AppendOutcome::InDoubt);
+    engine.publish(&["3"]).await;
+    engine.route().await;
+    engine.checkpoint();
+    let (disk, database) = (engine.disk.crash(), Arc::new(engine.database.crash(0)));
+    drop(engine);
+
+    let mut engine = Harness::with_storage(disk, database, settings());
+    engine.queue = key;
+    assert_eq!(engine.stores.queues.depth(&engine.queue), 2);
+    assert_eq!(engine.read().await, [numbers(1..2), numbers(3..4)].concat());
+    assert_eq!(engine.stores.log.damage(), None);
+}
+
 /// Adds 100 KB of messages that no queue needs to the log.
 async fn fill_log(engine: &mut Harness) {
     let filler = "x".repeat(500);
