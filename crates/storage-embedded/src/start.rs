@@ -2,6 +2,7 @@
 //! background loops.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -125,7 +126,9 @@ pub(super) fn build(
         max_log_bytes: settings.max_log_bytes,
         progress: Mutex::new(progress),
     });
-    remove_lost_qos_0_entries(&checkpointer)?;
+    for lost in wal.lost_tails() {
+        remove_lost_qos_0_entries(&checkpointer, lost)?;
+    }
     checkpointer.report_damaged_segments();
     let stores = create_stores(&checkpointer, driver, &settings, decided);
     wal.start(Box::new(frame_applier(&checkpointer)), driver)?;
@@ -139,12 +142,14 @@ pub(super) fn build(
     Ok((embedded, stores))
 }
 
-/// Integrations also queue QoS 0 messages, which are not synced. A power failure can lose such a
-/// message after a checkpoint has stored its entry. This removes such entries, because reading them
-/// would report damage.
-fn remove_lost_qos_0_entries(checkpointer: &Checkpointer) -> Result<(), StorageError> {
-    let Checkpointer { database, queues, wal, .. } = checkpointer;
-    let lost = wal.lost_tail();
+/// Integrations also queue QoS 0 messages, which are not synced. A power failure or a failed sync
+/// can lose such a message although a checkpoint stores its entry. This removes the entries that
+/// point into `lost`, because reading them would report damage.
+fn remove_lost_qos_0_entries(
+    checkpointer: &Checkpointer,
+    lost: &Range<u64>,
+) -> Result<(), StorageError> {
+    let Checkpointer { database, queues, .. } = checkpointer;
     for key in queues.integration_keys() {
         let found = queues.shard(&key).queues.get(&key).and_then(|queue| {
             let keys = queue.chunks().pointing_into(lost.start, lost.end)?;

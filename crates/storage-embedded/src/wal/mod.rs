@@ -74,7 +74,7 @@ struct Inner {
     segments: Arc<Segments>,
     problem: Arc<Mutex<Option<String>>>,
     damage: Vec<SegmentDamage>,
-    lost_tail: Range<u64>,
+    lost_tails: Vec<Range<u64>>,
     retry_after: Duration,
     group_commit_interval: Duration,
     /// Holds the writer until `start` moves it into the loop.
@@ -117,7 +117,7 @@ impl Wal {
             segments,
             problem,
             damage: recovered.damage,
-            lost_tail: recovered.lost_tail,
+            lost_tails: recovered.lost_tails,
             retry_after,
             group_commit_interval,
             writer: Mutex::new(Some(writer)),
@@ -184,7 +184,7 @@ impl Wal {
     }
 
     /// The end of the log. It never decreases while the log is open. After a crash, it can be lower
-    /// than before (see [`Self::lost_tail`]), but not lower than `replay_from`.
+    /// than before (see [`Self::lost_tails`]), but not lower than `replay_from`.
     pub fn end(&self) -> u64 {
         self.inner.segments.end()
     }
@@ -243,10 +243,10 @@ impl Wal {
         &self.inner.damage
     }
 
-    /// The offsets between the last recovered frame and the new segment. A power failure may have
-    /// destroyed unsynced frames in this range. These offsets are never used again.
-    pub fn lost_tail(&self) -> Range<u64> {
-        self.inner.lost_tail.clone()
+    /// The gaps that recovery found after segments without a seal. A power failure or a failed sync
+    /// may have destroyed unsynced frames in these ranges. These offsets are never used again.
+    pub fn lost_tails(&self) -> &[Range<u64>] {
+        &self.inner.lost_tails
     }
 
     /// Writes all submitted frames, reports their outcomes and ends the writer's loop. If the log

@@ -30,8 +30,8 @@ pub(super) struct RecoveredLog {
     pub(super) prepared: PreparedSegment,
     /// Damage in segments that were not replayed.
     pub(super) damage: Vec<SegmentDamage>,
-    /// The offsets between the last valid frame and the new segment.
-    pub(super) lost_tail: Range<u64>,
+    /// The offsets between the last valid frame of each unsealed segment and the next segment.
+    pub(super) lost_tails: Vec<Range<u64>>,
 }
 
 pub(super) fn recover(
@@ -80,7 +80,12 @@ pub(super) fn recover(
     // `replay_from` can be above `end`, because a checkpoint may cover `Durability::Unsynced`
     // frames that were lost in a crash. The end of the log must not be below the checkpoint.
     segments.set_end(end.max(replay_from));
-    Ok(RecoveredLog { segments, prepared, damage, lost_tail: end..base })
+    let successors = valid.iter().skip(1).map(|segment| &segment.header).chain([&header]);
+    let lost_tails = successors
+        .filter(|next| next.previous_end != 0)
+        .map(|next| next.previous_end..next.base)
+        .collect();
+    Ok(RecoveredLog { segments, prepared, damage, lost_tails })
 }
 
 /// Creates the segment that is written next. On a nearly full disk, a small segment lets the broker
