@@ -168,6 +168,9 @@ pub(crate) fn finish_restore(folder: &Path) -> io::Result<()> {
     if !restored.exists() {
         return Ok(());
     }
+    // The name `restored` must be durable before the old data is deleted. The restore may have
+    // stopped before it synced the name.
+    sync_folder(folder)?;
     for part in PARTS {
         let new = restored.join(part);
         let old = folder.join(part);
