@@ -139,8 +139,11 @@ impl FileWriter {
             None => self.create_file(new_bytes)?,
         };
         // If this fails, the state of the file is unknown, so the next call begins a new one.
-        current.file.write_all(lines)?;
-        current.file.sync_data()?;
+        if let Err(error) = current.file.write_all(lines).and_then(|()| current.file.sync_data()) {
+            // After a failed sync, the lines can be readable although they never reach the disk.
+            current.file.set_len(current.bytes).ok();
+            return Err(error);
+        }
         current.bytes += new_bytes;
         let path = is_new.then(|| current.path.clone());
         self.current = Some(current);
@@ -154,6 +157,7 @@ impl FileWriter {
             let entry = entry?;
             if entry.path().extension().is_some_and(|suffix| suffix == PART_EXTENSION) {
                 remove_unfinished_line(&entry.path())?;
+                OpenOptions::new().write(true).open(entry.path())?.sync_data()?;
                 complete(&entry.path())?;
             }
         }
@@ -185,7 +189,7 @@ impl FileWriter {
             return Ok(());
         }
         self.lock = None;
-        fs::create_dir_all(&self.folder)?;
+        create_folder(&self.folder)?;
         let file = File::create(path)?;
         file.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => {
@@ -207,8 +211,19 @@ impl Drop for FileWriter {
     }
 }
 
-fn check_writable(folder: &Path) -> io::Result<()> {
+/// Creates the folder and any missing parents, and makes their names durable.
+fn create_folder(folder: &Path) -> io::Result<()> {
+    let missing = folder.ancestors().take_while(|path| !path.exists()).count();
     fs::create_dir_all(folder)?;
+    for parent in folder.ancestors().skip(1).take(missing) {
+        // The last ancestor of a relative path is empty.
+        File::open(parent.join("."))?.sync_all()?;
+    }
+    Ok(())
+}
+
+fn check_writable(folder: &Path) -> io::Result<()> {
+    create_folder(folder)?;
     let path = folder.join(".check");
     File::create(&path)?;
     // A concurrent check may have removed the file already.
