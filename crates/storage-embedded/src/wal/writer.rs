@@ -388,8 +388,8 @@ impl Writer {
 
     // === errors ===
 
-    /// After a failed write, tries to save the earlier frames with `Durability::Unsynced`, which
-    /// may not be on disk yet. If this sync fails too, they are lost.
+    /// After a failed write, syncs the earlier frames, because the `Durability::Unsynced` ones may
+    /// not be on disk yet. If this sync fails too, they are lost.
     fn sync_earlier_frames(&mut self) {
         if self.config.sync == SyncMode::Always
             && self.synced < self.active.at
