@@ -905,9 +905,9 @@ security:
       cert-file: "${SECURITY_MQTT_HTTP_CERT_FILE:}"
       # [text, default empty] PEM file with the private key of the client certificate.
       key-file: "${SECURITY_MQTT_HTTP_KEY_FILE:}"
-      # [ms, 10 to 60000, default 5000] Time limit for a request. After three failed requests in a
-      # row, Sluice does not call the service for one second, and refuses clients that depend on it
-      # with 0x88 (MQTT 3.x: return code 3).
+      # [ms, 10 to 60000, default 5000] Time limit for a request. If three requests in a row time
+      # out or cannot connect, Sluice does not call the service for one second, and refuses clients
+      # that depend on it with 0x88 (MQTT 3.x: return code 3).
       read-timeout-ms: "${SECURITY_MQTT_HTTP_READ_TIMEOUT_MS:5000}"
       # [requests, 1 to 10000, default 100] Maximum number of concurrent requests. Up to 4096 more
       # clients (2048 per address) wait for up to 10 seconds. Others are refused with 0x89 (MQTT
