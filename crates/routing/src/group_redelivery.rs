@@ -37,7 +37,7 @@ const PAGE_MESSAGES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
 /// How many messages one *pass* (a call of [`GroupRedelivery::deliver_backlogs`]) moves out of all
 /// backlogs together. This must stay below the number of moves that a commit stores
-/// (`decisions::MAX_STORED`), so that a repeated page is recognized.
+/// (`decisions::MAX_STORED`), so that duplicates of these moves are detected even after a restart.
 const MAX_MOVES_PER_PASS: usize = 2048;
 /// How many backlogs are delivered at once, and so share a round trip through the log.
 const CONCURRENT_BACKLOGS: usize = 64;
@@ -508,6 +508,8 @@ impl Dispatcher {
                 pass.moves_left.fetch_sub(plan.moved_seqs().len(), Ordering::Relaxed);
                 let is_almost_empty = page.next_seq.saturating_sub(last.seq + 1) <= count as u64;
                 if is_almost_empty && !plan.has_waiting {
+                    // Hold the group's new messages in memory, so that the backlog can become
+                    // empty (see `held_messages`).
                     self.group_state.held.lock().request(&backlog.filter);
                 }
                 return self.execute(&from, plan).await.map(Some);

@@ -86,7 +86,9 @@ impl fmt::Display for EndReason {
             EndReason::TakenOver => f.write_str("session taken over by another connection"),
             EndReason::KeepAlive => f.write_str("keep alive expired"),
             EndReason::Server(reason) => f.write_str(reason.text()),
-            EndReason::StorageFailed => f.write_str("message could not be stored"),
+            EndReason::StorageFailed => {
+                f.write_str("message could not be stored, or queue could not be opened")
+            }
         }
     }
 }

@@ -23,7 +23,7 @@ pub(super) fn log_disconnect(context: &Context, conn: &Conn, end: EndReason) {
     match end {
         EndReason::ProtocolError(_) => metrics::CONNECTION_ERROR.inc(),
         EndReason::StorageFailed => {
-            return tracing::warn!(%client_id, "closing connection: a message could not be stored");
+            return tracing::warn!(%client_id, reason = %end, "closing connection: storage failed");
         }
         EndReason::Closed
         | EndReason::Disconnect(_)
