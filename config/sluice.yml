@@ -1052,6 +1052,6 @@ redis:
   replica-lag-ms: "${REDIS_REPLICA_LAG_MS:5000}"
 
 cache:
-  # [text without braces, default empty] Prefix of all keys in Redis, so that several clusters can
-  # share Redis.
+  # [text without braces, at most 200 bytes, default empty] Prefix of all keys in Redis, so that
+  # several clusters can share Redis.
   cache-prefix: "${CACHE_PREFIX:}"

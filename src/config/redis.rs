@@ -20,7 +20,8 @@ pub(super) fn read(r: &mut Reader<'_>) -> RedisSettings {
     } else {
         RedisSettings { client_name, connect_timeout, read_timeout, ..defaults }
     };
-    let prefix = r.read("cache.cache-prefix", "text without braces", |text| {
+    let format = format!("text without braces, at most {MAX_PREFIX_BYTES} bytes");
+    let prefix = r.read("cache.cache-prefix", format, |text| {
         // In a Redis Cluster, braces would form a hash tag, which determines the hash slot of a
         // key.
         (text.len() <= MAX_PREFIX_BYTES && !text.contains(['{', '}'])).then_some(text)
