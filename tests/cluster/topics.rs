@@ -123,7 +123,7 @@ async fn log_records_are_deleted_when_no_node_needs_them() {
 
 /// STO-7: the error says that no Kafka broker is responding.
 #[tokio::test]
-async fn a_start_without_kafka_fails_with_a_clear_error() {
+async fn opening_storage_without_kafka_fails_with_a_clear_error() {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let settings = KafkaSettings::new(KafkaConfig {
         servers: free.to_string(),
