@@ -1,6 +1,6 @@
-//! The REST API for shared subscriptions. It manages the definitions that administrators create for
-//! APPLICATION clients (TBMQ calls them *entities*), and lists the shared groups, which clients
-//! form by subscribing to `$share/…`.
+//! The REST API for shared subscriptions. It lists the shared groups, which clients form by
+//! subscribing to `$share/…`. It also manages the optional definitions with which administrators
+//! configure these groups (TBMQ calls them *entities*).
 
 use std::sync::Arc;
 

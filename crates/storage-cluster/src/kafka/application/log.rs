@@ -1,4 +1,4 @@
-//! The log of one APPLICATION client or shared group: a Kafka topic with its messages.
+//! The log of one APPLICATION client, shared group or integration: a Kafka topic with its messages.
 //!
 //! The log keeps the client's delivery state in memory and saves it in Redis. Acknowledgements are
 //! collected, and saved once per `SAVE_INTERVAL`. Received PUBRECs, reserved packet IDs and
