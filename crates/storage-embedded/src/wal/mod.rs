@@ -6,7 +6,8 @@
 //! interpret the contents of frames.
 //!
 //! The log consists of files, its *segments*. A frame's *offset* is its byte position in the whole
-//! log. Offsets have gaps: each segment reserves a range of them, and may not use all of it.
+//! log. Offsets have gaps: each segment reserves a range of them, and may not use all of it. A
+//! complete segment ends with a *seal*, a frame that says that the log continues in the next one.
 
 mod completion;
 mod format;

@@ -195,7 +195,7 @@ pub async fn a_second_consumer_of_a_partition_panics(factory: &dyn Factory) {
     assert!(std::panic::catch_unwind(second).is_err());
 }
 
-/// IN-8: a record counts towards the lag while it is unread or being routed. A commit ends this.
+/// IN-8: the lag includes records that are unread or being routed, but not committed ones.
 pub async fn lag_includes_unprocessed_records(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     assert_eq!(harness.stores.log.lag().0, 0);
