@@ -226,6 +226,9 @@ async fn a_node_that_does_not_own_an_application_log_commits_no_position() {
         prefix: prefix.clone(),
         ..KafkaConfig::default()
     });
+    // This creates the topic of the publish log, from which new topics take their replica count.
+    let settings = kafka_settings.clone();
+    let _kafka = tokio::task::spawn_blocking(move || Kafka::open(settings)).await.unwrap().unwrap();
     let redis = Redis::connect(server.settings()).await.unwrap();
     let runtime = tokio::runtime::Handle::current();
     let start_node = || {
