@@ -48,6 +48,9 @@ const FUNCTIONS: [&str; 11] = [
     "uint",
 ];
 
+/// The names that the result of `type(...)` can be compared with. CEL parses them as variables.
+const TYPE_NAMES: [&str; 9] =
+    ["bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint"];
 /// The variables available in expressions.
 pub(crate) const VARIABLES: [&str; 13] = [
     "topic",
@@ -162,7 +165,8 @@ impl Expression {
         }
         let program = compile(text)?;
         let used = program.references();
-        if let Some(unknown) = used.variables().into_iter().find(|name| !VARIABLES.contains(name)) {
+        let is_known = |name: &&str| VARIABLES.contains(name) || TYPE_NAMES.contains(name);
+        if let Some(unknown) = used.variables().into_iter().find(|name| !is_known(name)) {
             return Err(unknown_variable(unknown));
         }
         let variables = VARIABLES.into_iter().filter(|name| used.has_variable(name)).collect();
@@ -415,6 +419,7 @@ mod tests {
             "string(1) == '1' && bytes('a').size() == 1",
             "'abc'.contains('b') && 'abc'.startsWith('a') && 'abc'.endsWith('c')",
             "'a' in ['a'] && !has({'a': 1}.b)",
+            "type(topic) == string && type([]) == list && type({}) != null_type",
         ] {
             assert!(is_true(text), "{text}");
         }
