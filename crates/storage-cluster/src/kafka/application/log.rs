@@ -431,7 +431,7 @@ impl ApplicationLog {
                 // The state in Redis belongs to a newer connection, or to another session.
                 Err(StorageError::Fenced) => AppendOutcome::NotStored,
                 Err(error) => {
-                    tracing::debug!(kafka_topic = self.topic, %error, "cannot save a delivery state");
+                    tracing::debug!(kafka_topic = self.topic, %error, "cannot save delivery state");
                     {
                         let mut pending = self.pending_save.lock();
                         pending.is_changed = true;
