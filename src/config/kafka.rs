@@ -26,13 +26,13 @@ pub(super) fn read(r: &mut Reader<'_>) -> KafkaConfig {
         command_timeout: r.seconds("queue.kafka.admin.command-timeout", 1..=3600),
         topics: Topics {
             log: topic(r, "msg-all", &prefix, 0),
-            retained: topic(r, "retained-msg", &prefix, 0),
-            sessions: topic(r, "client-session", &prefix, 0),
-            subscriptions: topic(r, "client-subscriptions", &prefix, 0),
-            credentials: topic(r, "client-credentials", &prefix, 0),
-            blocked: topic(r, "blocked-client", &prefix, 0),
-            settings: topic(r, "settings", &prefix, 0),
-            integrations: topic(r, "integrations", &prefix, 0),
+            retained: table_topic(r, "retained-msg", &prefix),
+            sessions: table_topic(r, "client-session", &prefix),
+            subscriptions: table_topic(r, "client-subscriptions", &prefix),
+            credentials: table_topic(r, "client-credentials", &prefix),
+            blocked: table_topic(r, "blocked-client", &prefix),
+            settings: table_topic(r, "settings", &prefix),
+            integrations: table_topic(r, "integrations", &prefix),
             state: topic(r, "state", &prefix, 0),
             application: topic(r, "app-persisted-msg", &prefix, CLIENT_SUFFIX_BYTES),
             // These topics share the producer and consumer settings of `application`.
@@ -59,6 +59,18 @@ fn topic(r: &mut Reader<'_>, section: &str, prefix: &str, suffix_bytes: usize) -
         consumer: r.pairs(&key("additional-consumer-config")),
         producer: r.pairs(&key("additional-producer-config")),
     }
+}
+
+/// All tables are written by one producer, which uses the settings of the state topic.
+fn table_topic(r: &mut Reader<'_>, section: &str, prefix: &str) -> TopicConfig {
+    let topic = topic(r, section, prefix, 0);
+    if !topic.producer.is_empty() {
+        r.warnings.push(format!(
+            "queue.kafka.{section}.additional-producer-config has no effect: set \
+             queue.kafka.state.additional-producer-config instead"
+        ));
+    }
+    topic
 }
 
 /// Reads a topic name, which must leave room for the prefix and for a suffix of `suffix_bytes`.

@@ -170,6 +170,14 @@ fn a_variable_that_the_file_overrides_causes_a_warning() {
     assert!(loaded.warnings[0].contains("HTTP_BIND_PORT"), "{:?}", loaded.warnings);
 }
 
+#[test]
+fn producer_settings_for_a_table_topic_cause_a_warning() {
+    let loaded = valid("", &[("TB_KAFKA_RETAINED_MSG_ADDITIONAL_PRODUCER_CONFIG", "linger.ms:5")]);
+    let expected = "queue.kafka.retained-msg.additional-producer-config has no effect: set \
+                    queue.kafka.state.additional-producer-config instead";
+    assert_eq!(loaded.warnings, [expected]);
+}
+
 /// A single warning lists all ignored keys, without duplicates.
 #[test]
 fn a_tbmq_file_is_accepted_with_one_warning() {
