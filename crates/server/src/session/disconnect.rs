@@ -32,9 +32,9 @@ pub(super) fn log_disconnect(context: &Context, conn: &Conn, end: EndReason) {
         | EndReason::KeepAlive
         | EndReason::Server(_) => {}
     }
-    if let Some(omitted) = context.disconnect_log.as_ref().and_then(Throttle::ready) {
-        let omitted = (omitted > 0).then_some(omitted);
-        tracing::info!(%client_id, %peer, reason = %end, omitted, "client disconnected");
+    if let Some(suppressed) = context.disconnect_log.as_ref().and_then(Throttle::ready) {
+        let suppressed = (suppressed > 0).then_some(suppressed);
+        tracing::info!(%client_id, %peer, reason = %end, suppressed, "client disconnected");
     }
 }
 
