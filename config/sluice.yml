@@ -160,7 +160,8 @@ queue:
       # topics and of the `app-persisted-msg-shared` topics.
       additional-consumer-config: "${TB_KAFKA_APP_PERSISTED_MSG_ADDITIONAL_CONSUMER_CONFIG:}"
       # [name:value;name:value;…, default empty] Additional settings for the producer of these
-      # topics and of the `app-persisted-msg-shared` topics.
+      # topics and of the `app-persisted-msg-shared` topics. `linger.ms` has no effect, because
+      # Sluice collects messages while the previous request is in flight.
       additional-producer-config: "${TB_KAFKA_APP_PERSISTED_MSG_ADDITIONAL_PRODUCER_CONFIG:}"
     app-persisted-msg-shared:
       # [letters, digits, dot, _ and -, default tbmq.msg.app.shared] Prefix for the topics in which

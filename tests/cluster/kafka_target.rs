@@ -9,8 +9,10 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::message::Headers;
+use rdkafka::mocking::MockCluster;
 use serde_json::{Value, json};
 use sluice_integrations::{Message, Outcome, Target, TargetRestrictions, open};
+use sluice_storage_testing::slow_kafka::{ROUND_TRIP, assert_no_busy_loop};
 
 use crate::services::services;
 
@@ -156,4 +158,25 @@ async fn a_small_size_limit_rejects_only_the_messages_that_exceed_it() {
         return;
     }
     panic!("the messages were not delivered");
+}
+
+/// The mock cluster stands in for a Kafka that is far away, or has stalled.
+#[tokio::test]
+async fn parallel_requests_wait_for_a_slow_kafka_without_a_busy_loop() {
+    const LEADER: i32 = 9;
+    let mock = MockCluster::new(LEADER).unwrap();
+    mock.create_topic("slow", 1, 1).unwrap();
+    mock.partition_leader("slow", 0, Some(LEADER)).unwrap();
+    let target = target(json!({"bootstrapServers": mock.bootstrap_servers(), "topic": "slow"}));
+    let messages = vec![message("t", "text".into()); 100];
+    let deliver_after = async |delay| {
+        tokio::time::sleep(delay).await;
+        let outcomes = target.deliver(&messages).await.unwrap();
+        assert_eq!(outcomes, vec![Outcome::Delivered; messages.len()]);
+    };
+    // Connects to the leader.
+    deliver_after(Duration::ZERO).await;
+    mock.broker_round_trip_time(LEADER, ROUND_TRIP).unwrap();
+    tokio::join!(deliver_after(Duration::ZERO), deliver_after(ROUND_TRIP / 5));
+    assert_no_busy_loop(LEADER);
 }

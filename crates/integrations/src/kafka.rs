@@ -1,4 +1,9 @@
 //! Sends messages to a topic of a Kafka cluster.
+//!
+//! An idempotent producer of librdkafka sends nothing to a partition while five or more of its
+//! records are in flight, and waits for them in a busy loop. The target therefore sends in *rounds*:
+//! parallel requests enqueue their records, the producer is flushed, and nothing is enqueued until
+//! Kafka has answered.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,13 +11,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rdkafka::bindings::rd_kafka_flush;
 use rdkafka::client::ClientContext;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer};
 use serde_json::{Value, json};
-use tokio::sync::oneshot;
+use tokio::sync::{RwLock, oneshot};
 
 use crate::batch::{PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
@@ -33,6 +39,8 @@ const OTHER_PROPERTIES: &str = "clientConfiguration.otherProperties";
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long Kafka may take to store a message.
 const DELIVERY_TIMEOUT_MS: &str = "30000";
+/// The producer's `linger.ms`: far longer than it takes to enqueue the records of a round.
+const LINGER_UNTIL_FLUSH_MS: i32 = 100;
 /// librdkafka's default for `batch.size`.
 const DEFAULT_BATCH_BYTES: usize = 1_000_000;
 /// The size of an empty record in a Kafka batch.
@@ -46,6 +54,13 @@ pub(crate) struct KafkaTarget {
     /// The producer's `batch.size`. It is lowered when Kafka refuses a batch as too large, because
     /// librdkafka neither knows the topic's `max.message.bytes` nor splits such a batch.
     batch_bytes: AtomicUsize,
+    /// Shared while records are enqueued, and exclusive while they are in flight. The lock is fair,
+    /// so requests that have waited for the same round share the next one.
+    round: RwLock<()>,
+    /// Only an idempotent producer needs rounds.
+    is_idempotent: bool,
+    /// How long a request waits for others to join its round.
+    linger: Duration,
     topic: Template,
     key: Template,
     headers: Vec<(String, Template)>,
@@ -206,6 +221,8 @@ impl KafkaTarget {
         let key = settings.text(KEY).unwrap_or("${clientId}");
         let key = settings.checked(KEY, Template::parse(key));
         let headers = read_headers(settings);
+        // By default, there is no wait, because messages already arrive in batches.
+        let linger_ms = settings.number("clientConfiguration.linger", 0, 0..=60_000);
         configure_producer(settings, &mut config);
         configure_security(settings, &mut config);
         let format = Format::read(settings);
@@ -231,9 +248,21 @@ impl KafkaTarget {
             }
             Err(error) => settings.error(OTHER_PROPERTIES, error.to_string()),
         }
+        let is_idempotent = config.get("enable.idempotence") != Some("false");
         let batch_bytes = config.get("batch.size").and_then(|text| text.parse().ok());
         let batch_bytes = AtomicUsize::new(batch_bytes.unwrap_or(DEFAULT_BATCH_BYTES));
-        Some(Self { config, producer: Mutex::default(), batch_bytes, topic, key, headers, format })
+        Some(Self {
+            config,
+            producer: Mutex::default(),
+            batch_bytes,
+            round: RwLock::default(),
+            is_idempotent,
+            linger: Duration::from_millis(linger_ms),
+            topic,
+            key,
+            headers,
+            format,
+        })
     }
 
     fn prepare(&self, view: &View<'_>) -> Result<Option<KafkaRecord>, String> {
@@ -275,6 +304,10 @@ impl KafkaTarget {
         &self,
         items: &[PreparedMessage<'_, KafkaRecord>],
     ) -> (Vec<Option<Outcome>>, Option<KafkaError>) {
+        let enqueuing = self.round.read().await;
+        if !self.linger.is_zero() {
+            tokio::time::sleep(self.linger).await;
+        }
         let producer = match self.producer() {
             Ok(producer) => producer,
             Err(error) => return (vec![None; items.len()], Some(error)),
@@ -296,14 +329,38 @@ impl KafkaTarget {
                 reports.add(index, Err(error));
             }
         }
-        // This cannot fail, because `reports` keeps the channel's sender alive.
-        finished.await.ok();
+        drop(enqueuing);
+        self.finish_round(producer, finished).await;
         let mut results = reports.results.lock();
         if results.needs_smaller_batches {
             // Shrink the batches to a quarter at once, because each step costs a retry.
             self.batch_bytes.fetch_min(batch_bytes / 4, Ordering::Relaxed);
         }
         (std::mem::take(&mut results.outcomes), results.error.take())
+    }
+
+    /// Sends the enqueued records, and waits until the caller's records are `reported`.
+    async fn finish_round(
+        &self,
+        producer: Arc<DeliveryProducer>,
+        mut reported: oneshot::Receiver<()>,
+    ) {
+        let mut in_flight = None;
+        if self.is_idempotent {
+            tokio::select! {
+                biased;
+                // Another request of this round has flushed the producer.
+                _ = &mut reported => return,
+                guard = self.round.write() => in_flight = Some(guard),
+            }
+        }
+        flush(producer).await;
+        // A record for a missing topic fails only after seconds. It must not delay other topics.
+        if self.topic.has_expressions() {
+            drop(in_flight);
+        }
+        // This cannot fail, because the caller keeps the channel's sender alive.
+        reported.await.ok();
     }
 
     /// Tests the connection by fetching metadata, and checks that `topic` exists. This blocks.
@@ -398,9 +455,6 @@ fn configure_producer(settings: &mut ConfigReader<'_>, config: &mut ClientConfig
         "clientConfiguration.compression",
         &["none", "gzip", "snappy", "lz4", "zstd"].map(|name| (name, name)),
     );
-    // The default is short, because messages already arrive in batches, and lingering delays the
-    // next batch.
-    let linger_ms = settings.number("clientConfiguration.linger", 1, 0..=60_000);
     let batch_bytes = settings.number("clientConfiguration.batchSize", 0, 0..=100_000_000);
     let acks = settings.choice(
         "clientConfiguration.acks",
@@ -420,7 +474,9 @@ fn configure_producer(settings: &mut ConfigReader<'_>, config: &mut ClientConfig
     config
         .set("client.id", client_id)
         .set("compression.type", compression)
-        .set("linger.ms", linger_ms.to_string())
+        .set("linger.ms", LINGER_UNTIL_FLUSH_MS.to_string())
+        // How long records without a key go to the same partition. The default is twice `linger.ms`.
+        .set("sticky.partitioning.linger.ms", "2")
         .set("acks", acks)
         // Prevents duplicates and reordering when a request is retried.
         .set("enable.idempotence", (acks == "all").to_string());
@@ -469,6 +525,20 @@ fn configure_security(settings: &mut ConfigReader<'_>, config: &mut ClientConfig
             config.set(name, pem);
         }
     }
+}
+
+/// Sends the enqueued records now. Returns when they are reported, or after
+/// [`LINGER_UNTIL_FLUSH_MS`].
+///
+/// [`Producer::flush`] is not reliable here. It calls `rd_kafka_flush` with a timeout of zero, so
+/// the flush often ends before librdkafka's thread has noticed it.
+async fn flush(producer: Arc<DeliveryProducer>) {
+    // SAFETY: the pointer is valid while `producer` exists, and the function is thread-safe.
+    #[expect(unsafe_code, reason = "rdkafka has no safe way to flush with a timeout")]
+    let flush =
+        move || unsafe { rd_kafka_flush(producer.client().native_ptr(), LINGER_UNTIL_FLUSH_MS) };
+    // The delivery reports show whether the records were sent.
+    drop(tokio::task::spawn_blocking(flush).await);
 }
 
 /// Drops the producer on a separate thread, because dropping it blocks until librdkafka has

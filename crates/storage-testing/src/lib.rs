@@ -4,11 +4,13 @@
 //! * [`memory`] and [`cluster`]: in-memory engines that can inject faults.
 //! * [`simulated`]: a disk and a database on which tests run the embedded engine.
 //! * [`compatibility`]: checks that the records of earlier releases can still be read.
+//! * [`slow_kafka`]: checks that producers sleep while they wait for Kafka.
 
 pub mod cluster;
 pub mod compatibility;
 pub mod contract;
 pub mod memory;
 pub mod simulated;
+pub mod slow_kafka;
 
 pub use memory::{Faults, Memory, MemoryConfig};

@@ -4,10 +4,8 @@
 //! as it is large enough, or when the linger time has passed since the previous send. After an idle
 //! period, a record is sent at once.
 //!
-//! The `linger.ms` of librdkafka does not achieve this. When an idempotent producer has five
-//! requests in flight and the linger time of another record has passed, librdkafka polls the socket
-//! in a busy loop, so a stalled Kafka broker keeps a whole CPU core busy. Therefore librdkafka only
-//! gets records that it can send immediately.
+//! librdkafka only gets records that it can send immediately, because it would wait for its turn in
+//! a busy loop (see [`super::flush`]).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -23,6 +23,7 @@ mod blocking_writer;
 mod checkpointer;
 mod consumer_queue;
 mod export;
+mod flush;
 mod format;
 mod health;
 mod heartbeat;

@@ -16,6 +16,7 @@ use sluice_storage::{AppendCallback, AppendOutcome, Batch, StorageError};
 use tokio::time::Instant;
 
 use super::accumulator::RecordAccumulator;
+use super::flush::{LINGER_UNTIL_FLUSH, flush};
 use super::format::{RecordHeader, RecordKind};
 use super::health::{KafkaHealth, log_line, unavailable};
 use super::pending_appends::PendingAppends;
@@ -29,9 +30,6 @@ const POLL_TIMEOUT: Duration = Duration::from_micros(100_100);
 /// waits longer before it sends a request. At its highest throughput, a node routes this much in a
 /// few tens of milliseconds.
 const READ_BACKLOG_BYTES: u64 = 2 << 20;
-/// The value for librdkafka's own `linger.ms`: just long enough to pass all records of one request
-/// to librdkafka.
-const ENQUEUE_TIME: Duration = Duration::from_micros(50);
 /// Estimated size of a record's header, key length and so on in a request.
 const RECORD_OVERHEAD: usize = 128;
 /// How long to wait for the last delivery reports of a producer that is being replaced.
@@ -189,7 +187,7 @@ impl LogWriter {
         let number = |key| config.get(key).and_then(|value| value.parse::<f64>().ok());
         let linger = Duration::from_secs_f64(number("linger.ms").unwrap_or(0.0).max(0.0) / 1000.0);
         let max_request_bytes = number("batch.size").unwrap_or(0.0).max(1.0) as usize;
-        config.set("linger.ms", (ENQUEUE_TIME.as_secs_f64() * 1000.0).to_string());
+        config.set("linger.ms", LINGER_UNTIL_FLUSH.as_millis().to_string());
         let writer = Self {
             config,
             topic,
@@ -262,11 +260,7 @@ impl LogWriter {
         if request.is_empty() {
             return;
         }
-        let started = Instant::now();
-        // Build the headers first, so that all records are enqueued within `ENQUEUE_TIME`.
-        let headers: Vec<_> =
-            request.iter().map(|(_, record)| record.header.to_headers()).collect();
-        for ((_, record), headers) in request.iter().zip(headers) {
+        for (_, record) in request {
             let number = record.header.number;
             let opaque = pack_opaque(number, record.is_rows);
             let sent = producer.send(
@@ -274,7 +268,7 @@ impl LogWriter {
                     .partition(0)
                     .key(record.content.key())
                     .payload(record.content.payload())
-                    .headers(headers),
+                    .headers(record.header.to_headers()),
             );
             if let Err((error, _)) = sent {
                 tracing::debug!(%error, topic = self.topic, "the producer rejected a record");
@@ -282,13 +276,7 @@ impl LogWriter {
                 self.accumulator.answered();
             }
         }
-        // librdkafka's thread woke up for the first record, saw that `linger.ms` had not elapsed,
-        // and went back to sleep for a millisecond. Wait until `linger.ms` has elapsed, then wake
-        // the thread with a non-blocking flush, so that it sends all records now, in one request.
-        while started.elapsed() < ENQUEUE_TIME {
-            std::hint::spin_loop();
-        }
-        drop(producer.flush(Duration::ZERO));
+        flush(producer);
     }
 
     /// Sets the number of bytes that have been read but not yet routed.
@@ -364,7 +352,43 @@ impl LogWriter {
 
 #[cfg(test)]
 mod tests {
+    use rdkafka::mocking::MockCluster;
+    use sluice_storage_testing::contract::{AppendOutcomes, batch_of};
+    use sluice_storage_testing::slow_kafka::{ROUND_TRIP, assert_no_busy_loop};
+
     use super::*;
+    use crate::{KafkaConfig, KafkaSettings};
+
+    #[test]
+    fn a_request_of_many_records_waits_for_kafka_without_a_busy_loop() {
+        const LEADER: i32 = 7;
+        let mock = MockCluster::new(LEADER).expect("creates a mock cluster");
+        mock.create_topic("log", 1, 1).expect("creates a topic");
+        mock.partition_leader("log", 0, Some(LEADER)).expect("sets the leader");
+        let servers = mock.bootstrap_servers();
+        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
+        let writer = LogWriter::new(settings.log_producer(), "log".into(), 1, 1000, Arc::default());
+        let writer = writer.expect("creates a producer");
+        let write = |records: u64| {
+            let outcomes = Arc::<AppendOutcomes>::default();
+            for append_id in 0..records {
+                let content = RecordContent::Batch(batch_of("p", &["text"], None));
+                let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+                writer.append(RecordKind::Publishes, content, callback, append_id);
+            }
+            assert!(writer.accumulator.wait());
+            let producer = writer.producer.read();
+            let producer = producer.as_ref().expect("has a producer");
+            writer.send_request(producer);
+            producer.flush(60 * ROUND_TRIP).expect("Kafka answers");
+            assert_eq!(outcomes.all().len() as u64, records);
+        };
+        // Connects to the leader.
+        write(1);
+        mock.broker_round_trip_time(LEADER, ROUND_TRIP).expect("slows the broker down");
+        write(2000);
+        assert_no_busy_loop(LEADER);
+    }
 
     /// A message may be rejected only if it is known not to be stored (docs/decisions/021).
     #[test]

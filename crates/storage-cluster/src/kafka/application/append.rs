@@ -17,6 +17,25 @@ const MAX_REJECTIONS: usize = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// While an append is unconfirmed, the node checks at this interval whether its topic still exists.
 const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long to wait for a flush after its records are stored. It normally ends at once, but it also
+/// waits for older records that are stuck because their topic was deleted.
+const FLUSH_END_TIMEOUT: Duration = Duration::from_millis(5);
+
+/// An append whose entries are not all stored yet.
+struct PendingAppend<'a> {
+    append: &'a QueueAppend,
+    log: Arc<ApplicationLog>,
+    /// The number of entries that were given to the producer.
+    enqueued: usize,
+    result: &'a mut Appended,
+}
+
+enum BatchResult {
+    /// All messages are stored, except those that Kafka will never accept.
+    Done,
+    /// The topic was deleted.
+    NoTopic,
+}
 
 impl Inner {
     /// Returns the log of a session. Returns `None` if the session has ended: its topic no longer
@@ -71,36 +90,64 @@ impl Inner {
             let Some(log) = self.get_or_load_log(&append.queue, append.incarnation).await? else {
                 continue;
             };
+            let pending = PendingAppend { append, log, enqueued: 0, result };
             if failed_queues.contains(&append.queue) {
-                let delivery = self.send(append, &log);
-                *result = self.finish_append(append, &log, &delivery).await?;
+                self.append_in_rounds(vec![pending]).await?;
                 self.failed_queues.lock().remove(&append.queue);
             } else {
-                concurrent.push((append, log, result));
+                concurrent.push(pending);
             }
         }
-        let deliveries: Vec<_> =
-            concurrent.iter().map(|(append, log, _)| self.send(append, log)).collect();
-        for ((append, log, result), delivery) in concurrent.into_iter().zip(deliveries) {
-            *result = self.finish_append(append, &log, &delivery).await.inspect_err(|_| {
-                let queues = appends.iter().map(|append| append.queue.clone());
-                *self.failed_queues.lock() = queues.collect();
-            })?;
-        }
+        self.append_in_rounds(concurrent).await.inspect_err(|_| {
+            let queues = appends.iter().map(|append| append.queue.clone());
+            *self.failed_queues.lock() = queues.collect();
+        })?;
         Ok(appended)
     }
 
-    fn send(&self, append: &QueueAppend, log: &ApplicationLog) -> Arc<PendingDelivery> {
-        let records: Vec<_> = append.entries.iter().map(|entry| log_record(log, entry)).collect();
-        self.producer.send(&log.topic, &records)
+    /// In each round, sends one Kafka batch to every log and waits for the results. librdkafka
+    /// would wait in a busy loop to send a second batch (see [`crate::kafka::flush`]).
+    async fn append_in_rounds(
+        self: &Arc<Self>,
+        mut appends: Vec<PendingAppend<'_>>,
+    ) -> Result<(), StorageError> {
+        while !appends.is_empty() {
+            let batches: Vec<_> = appends.iter_mut().map(|next| self.enqueue_batch(next)).collect();
+            let flush = self.producer.flush();
+            for (pending, (entries, delivery)) in appends.iter_mut().zip(batches) {
+                *pending.result = match self.finish_batch(entries, &pending.log, &delivery).await? {
+                    BatchResult::Done => all_skipped(pending.append, &pending.log),
+                    BatchResult::NoTopic => Appended::NoQueue,
+                };
+            }
+            // A flush that is still running would send the first records of the next round early.
+            drop(tokio::time::timeout(FLUSH_END_TIMEOUT, flush).await);
+            appends.retain(|pending| {
+                pending.enqueued < pending.append.entries.len()
+                    && *pending.result != Appended::NoQueue
+            });
+        }
+        Ok(())
     }
 
-    async fn finish_append(
+    /// Enqueues as many of the unsent entries as fit into one Kafka batch, and returns them.
+    fn enqueue_batch<'a>(
+        &self,
+        pending: &mut PendingAppend<'a>,
+    ) -> (&'a [QueueEntry], Arc<PendingDelivery>) {
+        let unsent = &pending.append.entries[pending.enqueued..];
+        let records = unsent.iter().map(|entry| log_record(&pending.log, entry));
+        let batch = self.producer.take_batch(records);
+        pending.enqueued += batch.len();
+        (&unsent[..batch.len()], self.producer.enqueue(&pending.log.topic, &batch))
+    }
+
+    async fn finish_batch(
         self: &Arc<Self>,
-        append: &QueueAppend,
+        entries: &[QueueEntry],
         log: &Arc<ApplicationLog>,
         delivery: &PendingDelivery,
-    ) -> Result<Appended, StorageError> {
+    ) -> Result<BatchResult, StorageError> {
         let result = tokio::select! {
             biased;
             result = self.producer.result(delivery) => result,
@@ -109,12 +156,12 @@ impl Inner {
         match result {
             AppendResult::Stored { last_seq } => {
                 log.extend_to(last_seq + 1);
-                Ok(all_skipped(append, log))
+                Ok(BatchResult::Done)
             }
             AppendResult::NoTopic => self.forget_if_deleted(log).await,
             AppendResult::Failed => Err(log.append_failed()),
             AppendResult::Denied => Err(log.append_denied()),
-            AppendResult::Rejected => self.append_one_by_one(append, log).await,
+            AppendResult::Rejected => self.append_one_by_one(entries, log).await,
         }
     }
 
@@ -140,27 +187,28 @@ impl Inner {
     async fn forget_if_deleted(
         self: &Arc<Self>,
         log: &ApplicationLog,
-    ) -> Result<Appended, StorageError> {
+    ) -> Result<BatchResult, StorageError> {
         if self.topic_exists(log).await? {
             return Err(log.append_failed());
         }
         tracing::info!(kafka_topic = log.topic, "a topic was deleted, dropping messages for it");
         self.forget(&log.queue, log.incarnation);
-        Ok(Appended::NoQueue)
+        Ok(BatchResult::NoTopic)
     }
 
     /// Kafka rejects whole batches, so this appends the messages one at a time to find the
     /// offending one. That message is dropped, and all others are stored (IN-9).
     async fn append_one_by_one(
         self: &Arc<Self>,
-        append: &QueueAppend,
+        entries: &[QueueEntry],
         log: &Arc<ApplicationLog>,
-    ) -> Result<Appended, StorageError> {
-        for entry in &append.entries {
+    ) -> Result<BatchResult, StorageError> {
+        for entry in entries {
             let record = [log_record(log, entry)];
             let mut rejections = 0;
             loop {
-                let delivery = self.producer.send(&log.topic, &record);
+                let delivery = self.producer.enqueue(&log.topic, &record);
+                self.producer.flush();
                 match self.producer.result(&delivery).await {
                     AppendResult::Stored { last_seq } => {
                         log.extend_to(last_seq + 1);
@@ -180,7 +228,7 @@ impl Inner {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
-        Ok(all_skipped(append, log))
+        Ok(BatchResult::Done)
     }
 }
 

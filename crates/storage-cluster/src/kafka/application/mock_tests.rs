@@ -12,6 +12,7 @@ use sluice_storage::{
     Appended, MessageRef, Position, QueueAppend, QueueEntry, QueueKey, SourceId, StorageError,
 };
 use sluice_storage_testing::contract::batch_of;
+use sluice_storage_testing::slow_kafka::{ROUND_TRIP, assert_no_busy_loop};
 
 use super::ApplicationLogs;
 use super::log::ApplicationLog;
@@ -27,7 +28,11 @@ struct Fixture {
 
 impl Fixture {
     fn new(configure: impl FnOnce(&mut KafkaSettings)) -> Self {
-        let mock = MockCluster::new(1).expect("creates a mock cluster");
+        Self::with_brokers(1, configure)
+    }
+
+    fn with_brokers(brokers: i32, configure: impl FnOnce(&mut KafkaSettings)) -> Self {
+        let mock = MockCluster::new(brokers).expect("creates a mock cluster");
         let servers = mock.bootstrap_servers();
         let mut settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
         configure(&mut settings);
@@ -103,6 +108,27 @@ impl Fixture {
             seqs.extend(page.messages.iter().map(|message| message.seq));
         }
     }
+}
+
+#[tokio::test]
+async fn an_append_of_several_kafka_batches_keeps_its_order_and_needs_no_busy_loop() {
+    const LEADER: i32 = 8;
+    let fixture = Fixture::with_brokers(LEADER, |settings| {
+        settings.config.producer.push(("batch.size".into(), "100000".into()));
+    });
+    fixture.mock.partition_leader(&fixture.log.topic, 0, Some(LEADER)).expect("sets the leader");
+    // Connects to the leader.
+    fixture.append(1, 1).await.expect("appends");
+    fixture.mock.broker_round_trip_time(LEADER, ROUND_TRIP).expect("slows the broker down");
+    let appended = fixture.append(150, 1000).await.expect("appends");
+    assert_no_busy_loop(LEADER);
+    assert_eq!(appended, [Appended::Added { first_seq: 152, skipped: 150 }]);
+
+    fixture.mock.broker_round_trip_time(LEADER, Duration::ZERO).expect("speeds the broker up");
+    fixture.open_stream();
+    // The reader would skip a message that is out of order as a duplicate.
+    assert_eq!(fixture.read_all().await, Vec::from_iter(1..=151));
+    fixture.log.set_stream(None);
 }
 
 /// Kafka's metadata lacks the topic. The mock cluster has no controller that could confirm this,

@@ -75,7 +75,7 @@ pub struct ApplicationLogs {
 struct Inner {
     settings: KafkaSettings,
     admin: TopicAdmin,
-    producer: ApplicationProducer,
+    producer: Arc<ApplicationProducer>,
     context: LogContext,
     /// The store of all other queues.
     other_queues: Arc<dyn DurableQueues>,
@@ -100,7 +100,7 @@ impl ApplicationLogs {
         let consumers = Arc::new(ConsumerPool::new(&settings, &health)?);
         let inner = Arc::new(Inner {
             admin: TopicAdmin::new(&settings, Arc::clone(&health))?,
-            producer: ApplicationProducer::new(producer_config, Arc::clone(&health))?,
+            producer: Arc::new(ApplicationProducer::new(producer_config, Arc::clone(&health))?),
             context: LogContext { states, consumers: Arc::clone(&consumers), runtime },
             other_queues,
             logs: Mutex::default(),

@@ -15,8 +15,10 @@ use rdkafka::message::{DeliveryResult, Message};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext, PurgeConfig};
 use sluice_storage::StorageError;
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use crate::kafka::flush::{LINGER_UNTIL_FLUSH, flush};
 use crate::kafka::health::{KafkaHealth, log_line, unavailable};
 
 /// How often `serve_reports` checks whether it must stop, and whether the producer has had a fatal
@@ -25,6 +27,8 @@ use crate::kafka::health::{KafkaHealth, log_line, unavailable};
 const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
 /// How long a replaced producer may take to report its last deliveries.
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
+/// An upper bound for the bytes that a record without key and headers adds to its payload.
+const RECORD_OVERHEAD: usize = 32;
 
 pub(super) struct LogRecord {
     pub(super) payload: Vec<u8>,
@@ -160,6 +164,8 @@ fn is_rejection(reason: &str) -> bool {
 
 pub(super) struct ApplicationProducer {
     config: ClientConfig,
+    /// The producer's `batch.size`.
+    max_batch_bytes: usize,
     health: Arc<KafkaHealth>,
     /// `None` after shutdown, and while a replacement cannot be created.
     producer: RwLock<Option<BaseProducer<ApplicationDeliveryReports>>>,
@@ -172,11 +178,14 @@ pub(super) struct ApplicationProducer {
 
 impl ApplicationProducer {
     pub(super) fn new(
-        config: ClientConfig,
+        mut config: ClientConfig,
         health: Arc<KafkaHealth>,
     ) -> Result<Self, StorageError> {
+        config.set("linger.ms", LINGER_UNTIL_FLUSH.as_millis().to_string());
+        let max_batch_bytes = config.get("batch.size").and_then(|bytes| bytes.parse().ok());
         let producer = Self {
             config,
+            max_batch_bytes: max_batch_bytes.unwrap_or(usize::MAX),
             health,
             producer: RwLock::new(None),
             generation: AtomicU64::new(0),
@@ -192,8 +201,22 @@ impl ApplicationProducer {
             .map_err(|error| unavailable("cannot create a Kafka producer", &error))
     }
 
-    /// Starts sending records to a topic.
-    pub(super) fn send(&self, topic: &str, records: &[LogRecord]) -> Arc<PendingDelivery> {
+    /// Takes records until a Kafka batch is full. The first one is taken whatever its size.
+    pub(super) fn take_batch(&self, records: impl Iterator<Item = LogRecord>) -> Vec<LogRecord> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        for record in records {
+            bytes += record.payload.len() + RECORD_OVERHEAD;
+            if bytes > self.max_batch_bytes && !batch.is_empty() {
+                break;
+            }
+            batch.push(record);
+        }
+        batch
+    }
+
+    /// Enqueues records for a topic. Call [`Self::flush`] to send them.
+    pub(super) fn enqueue(&self, topic: &str, records: &[LogRecord]) -> Arc<PendingDelivery> {
         let producer = self.producer.read();
         let delivery = PendingDelivery::new(records.len(), self.generation.load(Ordering::Acquire));
         for (index, LogRecord { payload, time_ms }) in records.iter().enumerate() {
@@ -215,6 +238,16 @@ impl ApplicationProducer {
             break;
         }
         delivery
+    }
+
+    /// Starts sending the enqueued records. The task ends when the flush does.
+    pub(super) fn flush(self: &Arc<Self>) -> JoinHandle<()> {
+        let this = Arc::clone(self);
+        tokio::task::spawn_blocking(move || {
+            if let Some(producer) = &*this.producer.read() {
+                flush(producer);
+            }
+        })
     }
 
     /// Waits until the records are stored or have failed. Cancel safe: yes.
