@@ -17,8 +17,10 @@ use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel}
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Header, OwnedHeaders};
 use rdkafka::producer::{BaseRecord, Producer, ProducerContext, ThreadedProducer};
+use rdkafka::types::RDKafkaRespErr;
 use serde_json::{Value, json};
 use tokio::sync::{RwLock, oneshot};
+use tokio::task::JoinHandle;
 
 use crate::batch::{PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
@@ -39,8 +41,11 @@ const OTHER_PROPERTIES: &str = "clientConfiguration.otherProperties";
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long Kafka may take to store a message.
 const DELIVERY_TIMEOUT_MS: &str = "30000";
-/// The producer's `linger.ms`: far longer than it takes to enqueue the records of a round.
+/// The `linger.ms` of an idempotent producer: far longer than it takes to enqueue a round.
 const LINGER_UNTIL_FLUSH_MS: i32 = 100;
+/// How long to wait for a flush after a request's records are reported. It normally ends at once,
+/// but it also waits for records that are stuck because their topic is missing.
+const FLUSH_END_TIMEOUT: Duration = Duration::from_millis(5);
 /// librdkafka's default for `batch.size`.
 const DEFAULT_BATCH_BYTES: usize = 1_000_000;
 /// The size of an empty record in a Kafka batch.
@@ -221,9 +226,10 @@ impl KafkaTarget {
         let key = settings.text(KEY).unwrap_or("${clientId}");
         let key = settings.checked(KEY, Template::parse(key));
         let headers = read_headers(settings);
-        // By default, there is no wait, because messages already arrive in batches.
-        let linger_ms = settings.number("clientConfiguration.linger", 0, 0..=60_000);
-        configure_producer(settings, &mut config);
+        // The default is short, because messages already arrive in batches, and lingering delays the
+        // next batch.
+        let linger_ms = settings.number("clientConfiguration.linger", 1, 0..=60_000);
+        let is_idempotent = configure_producer(settings, &mut config, linger_ms);
         configure_security(settings, &mut config);
         let format = Format::read(settings);
         for (name, value) in settings.pairs(OTHER_PROPERTIES) {
@@ -248,7 +254,6 @@ impl KafkaTarget {
             }
             Err(error) => settings.error(OTHER_PROPERTIES, error.to_string()),
         }
-        let is_idempotent = config.get("enable.idempotence") != Some("false");
         let batch_bytes = config.get("batch.size").and_then(|text| text.parse().ok());
         let batch_bytes = AtomicUsize::new(batch_bytes.unwrap_or(DEFAULT_BATCH_BYTES));
         Some(Self {
@@ -305,7 +310,7 @@ impl KafkaTarget {
         items: &[PreparedMessage<'_, KafkaRecord>],
     ) -> (Vec<Option<Outcome>>, Option<KafkaError>) {
         let enqueuing = self.round.read().await;
-        if !self.linger.is_zero() {
+        if self.is_idempotent && !self.linger.is_zero() {
             tokio::time::sleep(self.linger).await;
         }
         let producer = match self.producer() {
@@ -345,21 +350,30 @@ impl KafkaTarget {
         producer: Arc<DeliveryProducer>,
         mut reported: oneshot::Receiver<()>,
     ) {
-        let mut in_flight = None;
-        if self.is_idempotent {
-            tokio::select! {
-                biased;
-                // Another request of this round has flushed the producer.
-                _ = &mut reported => return,
-                guard = self.round.write() => in_flight = Some(guard),
+        // `reported` cannot fail, because the caller keeps the channel's sender alive.
+        if !self.is_idempotent {
+            reported.await.ok();
+            return;
+        }
+        let in_flight = tokio::select! {
+            biased;
+            // Another request of this round has flushed the producer.
+            _ = &mut reported => return,
+            guard = self.round.write() => guard,
+        };
+        let mut flushed = flush(producer);
+        tokio::select! {
+            _ = &mut flushed => {}
+            _ = &mut reported => {
+                // A flush that is still running would send the next round's first records early.
+                drop(tokio::time::timeout(FLUSH_END_TIMEOUT, flushed).await);
+                return;
             }
         }
-        flush(producer).await;
-        // A record for a missing topic fails only after seconds. It must not delay other topics.
+        // A record for a missing topic fails only after seconds. It must not hold up other topics.
         if self.topic.has_expressions() {
             drop(in_flight);
         }
-        // This cannot fail, because the caller keeps the channel's sender alive.
         reported.await.ok();
     }
 
@@ -449,7 +463,12 @@ fn reads_files_or_runs_code(name: &str) -> bool {
         || matches!(last_part, Some("file" | "location" | "path"))
 }
 
-fn configure_producer(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
+/// Returns whether the producer is idempotent.
+fn configure_producer(
+    settings: &mut ConfigReader<'_>,
+    config: &mut ClientConfig,
+    linger_ms: u64,
+) -> bool {
     let client_id = settings.text("clientConfiguration.clientIdPrefix").unwrap_or("sluice");
     let compression = settings.choice(
         "clientConfiguration.compression",
@@ -471,19 +490,22 @@ fn configure_producer(settings: &mut ConfigReader<'_>, config: &mut ClientConfig
     ] {
         settings.value(ignored);
     }
+    let is_idempotent = acks == "all";
+    let producer_linger_ms = if is_idempotent { LINGER_UNTIL_FLUSH_MS as u64 } else { linger_ms };
     config
         .set("client.id", client_id)
+        .set("linger.ms", producer_linger_ms.to_string())
+        // How long records without a key go to one partition. The default is twice `linger.ms`.
+        .set("sticky.partitioning.linger.ms", (2 * linger_ms).to_string())
         .set("compression.type", compression)
-        .set("linger.ms", LINGER_UNTIL_FLUSH_MS.to_string())
-        // How long records without a key go to the same partition. The default is twice `linger.ms`.
-        .set("sticky.partitioning.linger.ms", "2")
         .set("acks", acks)
         // Prevents duplicates and reordering when a request is retried.
-        .set("enable.idempotence", (acks == "all").to_string());
+        .set("enable.idempotence", is_idempotent.to_string());
     // 0 keeps the default of librdkafka.
     if batch_bytes > 0 {
         config.set("batch.size", batch_bytes.to_string());
     }
+    is_idempotent
 }
 
 fn needs_openssl(config: &ClientConfig) -> bool {
@@ -527,18 +549,17 @@ fn configure_security(settings: &mut ConfigReader<'_>, config: &mut ClientConfig
     }
 }
 
-/// Sends the enqueued records now. Returns when they are reported, or after
+/// Starts sending the enqueued records. The task ends when all of them are reported, or after
 /// [`LINGER_UNTIL_FLUSH_MS`].
 ///
 /// [`Producer::flush`] is not reliable here. It calls `rd_kafka_flush` with a timeout of zero, so
 /// the flush often ends before librdkafka's thread has noticed it.
-async fn flush(producer: Arc<DeliveryProducer>) {
+fn flush(producer: Arc<DeliveryProducer>) -> JoinHandle<RDKafkaRespErr> {
     // SAFETY: the pointer is valid while `producer` exists, and the function is thread-safe.
     #[expect(unsafe_code, reason = "rdkafka has no safe way to flush with a timeout")]
     let flush =
         move || unsafe { rd_kafka_flush(producer.client().native_ptr(), LINGER_UNTIL_FLUSH_MS) };
-    // The delivery reports show whether the records were sent.
-    drop(tokio::task::spawn_blocking(flush).await);
+    tokio::task::spawn_blocking(flush)
 }
 
 /// Drops the producer on a separate thread, because dropping it blocks until librdkafka has
