@@ -1,9 +1,9 @@
 //! Sends messages to a topic of a Kafka cluster.
 //!
 //! An idempotent producer of librdkafka sends nothing to a partition while five or more of its
-//! records are in flight, and waits for them in a busy loop. The target therefore sends in *rounds*:
-//! parallel requests enqueue their records, the producer is flushed, and nothing is enqueued until
-//! Kafka has answered.
+//! records are in flight, and waits for them in a busy loop. The target therefore sends in
+//! *rounds*: parallel requests enqueue their records, the producer is flushed, and the next round
+//! begins when Kafka has answered. docs/decisions/012 lists the cases in which the loop remains.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -226,8 +226,8 @@ impl KafkaTarget {
         let key = settings.text(KEY).unwrap_or("${clientId}");
         let key = settings.checked(KEY, Template::parse(key));
         let headers = read_headers(settings);
-        // The default is short, because messages already arrive in batches, and lingering delays the
-        // next batch.
+        // The default is short, because messages already arrive in batches, and lingering delays
+        // the next batch.
         let linger_ms = settings.number("clientConfiguration.linger", 1, 0..=60_000);
         let is_idempotent = configure_producer(settings, &mut config, linger_ms);
         configure_security(settings, &mut config);
@@ -370,7 +370,8 @@ impl KafkaTarget {
                 return;
             }
         }
-        // A record for a missing topic fails only after seconds. It must not hold up other topics.
+        // Kafka is slow, or a topic is missing. A record for a missing topic fails only after
+        // seconds, so if there can be other topics, let the next round begin.
         if self.topic.has_expressions() {
             drop(in_flight);
         }

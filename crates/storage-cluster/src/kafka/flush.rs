@@ -2,8 +2,8 @@
 //!
 //! An idempotent producer of librdkafka sends nothing to a partition while five or more of its
 //! *records* are in flight. If further records are due meanwhile, it polls the socket in a busy
-//! loop. A request that is split in two therefore takes two round trips, and keeps a core busy during
-//! the first. To prevent this, a producer lingers until all records are enqueued, and is
+//! loop. A request that is split in two therefore takes two round trips, and keeps a core busy
+//! during the first. To prevent this, a producer lingers until all records are enqueued, and is
 //! then flushed.
 
 use std::time::Duration;
@@ -21,9 +21,10 @@ pub(super) const LINGER_UNTIL_FLUSH: Duration = Duration::from_millis(100);
 /// the flush often ends before librdkafka's thread has noticed it.
 pub(super) fn flush<C: ProducerContext>(producer: &BaseProducer<C>) {
     let timeout_ms = LINGER_UNTIL_FLUSH.as_millis() as i32;
+    // The result is ignored, because the delivery reports show what was sent.
     // SAFETY: the pointer is valid while `producer` is borrowed, and the function is thread-safe.
     #[expect(unsafe_code, reason = "rdkafka has no safe way to flush with a timeout")]
-    let _timed_out = unsafe { rd_kafka_flush(producer.client().native_ptr(), timeout_ms) };
+    let _result = unsafe { rd_kafka_flush(producer.client().native_ptr(), timeout_ms) };
 }
 
 #[cfg(test)]

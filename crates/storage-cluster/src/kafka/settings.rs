@@ -15,7 +15,8 @@ const PRODUCER_MAX_BYTES: usize = 1_000_000_000;
 /// The log producer's `linger.ms`. Compared with 1 ms, this halves the CPU time of Kafka and the
 /// node at 5,000 messages per second.
 const LOG_LINGER_MS: &str = "3";
-/// The `linger.ms` of all other producers.
+/// The `linger.ms` of the other producers. The producer of application logs replaces it, because it
+/// is [flushed](super::flush) instead.
 const LINGER_MS: &str = "1";
 /// The space that a Kafka message needs for its key and its header, in addition to the payload.
 const KEY_AND_HEADER_BYTES: usize = 3 * 65_536;
