@@ -21,6 +21,7 @@
 
 mod cluster_faults;
 mod connection;
+mod displaced_publisher;
 mod exchanges;
 mod fault_injection;
 mod final_checks;

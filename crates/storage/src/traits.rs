@@ -99,6 +99,13 @@ pub trait AppendCallback: Send + Sync {
     fn may_run_in_parallel(&self) -> bool {
         false
     }
+
+    /// Whether a clustered engine reports `Stored` only after this node has read the record back
+    /// from the log. The observers have then seen all earlier session rows, including those of
+    /// other nodes. Later appends with other callbacks do not wait, and may complete first.
+    fn waits_for_read_back(&self) -> bool {
+        false
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -170,8 +177,9 @@ pub struct Committed {
 /// (IN-1).
 ///
 /// * The appends of one publisher are stored in the order of the calls. They complete, and reach
-///   the consumer, in the same order. `append` never blocks, so the caller must limit the number of
-///   pending appends.
+///   the consumer, in the same order (for an exception, see
+///   [`AppendCallback::waits_for_read_back`]). `append` never blocks, so the caller must limit the
+///   number of pending appends.
 /// * A `Durable` append completes once the record would survive a crash, and an `Unsynced` one when
 ///   its position is known. The consumer sees a batch only once it has the requested durability.
 ///   It may also see a batch whose append completes as `InDoubt`.

@@ -1,7 +1,8 @@
 //! Appends whose callers do not know the outcome yet.
 //!
 //! The outcome comes from the producer's delivery report, or from the reader when it reads the
-//! record back. Callers are told in the order of their appends.
+//! record back. Callers are told in the order of their appends, except that an append which must
+//! wait for the reader does not hold up later ones.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,6 +31,10 @@ struct Inner {
     appends: VecDeque<UnconfirmedAppend>,
     /// Bytes of stored records that the reader has not reached.
     unread_bytes: u64,
+    /// Stored appends whose callbacks wait for the reader, with their numbers and outcomes.
+    awaiting_reader: VecDeque<(u64, UnconfirmedAppend, AppendOutcome)>,
+    /// One past the highest number that the reader has read back.
+    read_below: u64,
 }
 
 /// Pending appends, numbered in order. The list has no limit of its own. The settings
@@ -79,9 +84,10 @@ impl PendingAppends {
     }
 
     /// Sets the outcome of an append that the reader has read back, replacing any earlier outcome.
-    /// If the callback has already run, only subtracts `bytes` from the unread bytes.
+    /// If the append has already left `appends`, its outcome stays as it is.
     pub(super) fn set_read_outcome(&self, number: u64, bytes: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
+        inner.read_below = inner.read_below.max(number + 1);
         match inner.get_mut(number) {
             Some(append) => {
                 append.outcome = Some(outcome);
@@ -103,10 +109,16 @@ impl PendingAppends {
         let _in_order = self.callback_order.lock();
         loop {
             let mut inner = self.inner.lock();
+            if let Some((append, outcome)) = inner.pop_read_back() {
+                drop(inner);
+                append.callback.on_complete(append.append_id, outcome);
+                continue;
+            }
             let Some(outcome) = inner.appends.front().and_then(|append| append.outcome) else {
                 return;
             };
             let Some(append) = inner.appends.pop_front() else { return };
+            let number = inner.first_number;
             inner.first_number += 1;
             if let AppendOutcome::Stored(position) = outcome {
                 if !append.is_read {
@@ -115,6 +127,10 @@ impl PendingAppends {
                 self.end.fetch_max(position.offset + 1, Ordering::AcqRel);
                 metrics::LOG_SYNC.observe(append.started.elapsed());
                 metrics::LOG_APPENDED_BYTES.add(append.bytes);
+                if !append.is_read && append.callback.waits_for_read_back() {
+                    inner.awaiting_reader.push_back((number, append, outcome));
+                    continue;
+                }
             }
             drop(inner);
             append.callback.on_complete(append.append_id, outcome);
@@ -129,12 +145,21 @@ impl PendingAppends {
         self.inner.lock().unread_bytes
     }
 
+    /// Whether all outcomes are known. Stored appends may still wait for the reader.
     pub(super) fn is_empty(&self) -> bool {
         self.inner.lock().appends.is_empty()
     }
 }
 
 impl Inner {
+    /// Removes the oldest append that waits for the reader, if the reader has reached it.
+    fn pop_read_back(&mut self) -> Option<(UnconfirmedAppend, AppendOutcome)> {
+        if self.awaiting_reader.front()?.0 >= self.read_below {
+            return None;
+        }
+        self.awaiting_reader.pop_front().map(|(_, append, outcome)| (append, outcome))
+    }
+
     fn get_mut(&mut self, number: u64) -> Option<&mut UnconfirmedAppend> {
         let index = number.checked_sub(self.first_number)?;
         self.appends.get_mut(usize::try_from(index).ok()?)
@@ -179,5 +204,37 @@ mod tests {
         appends.run_callbacks();
         assert!(appends.is_empty());
         assert_eq!(outcomes.all().len(), 4);
+    }
+
+    struct AfterReadBack(Arc<AppendOutcomes>);
+
+    impl AppendCallback for AfterReadBack {
+        fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
+            self.0.on_complete(append_id, outcome);
+        }
+
+        fn waits_for_read_back(&self) -> bool {
+            true
+        }
+    }
+
+    #[test]
+    fn an_append_that_waits_for_the_reader_does_not_hold_up_others() {
+        let appends = PendingAppends::default();
+        let outcomes = Arc::new(AppendOutcomes::default());
+        appends.push(Arc::new(AfterReadBack(Arc::clone(&outcomes))), 0, 10, |_| Ok(()));
+        appends.push(Arc::<AppendOutcomes>::clone(&outcomes), 1, 10, |_| Ok(()));
+        appends.push(Arc::new(AfterReadBack(Arc::clone(&outcomes))), 2, 10, |_| Ok(()));
+        appends.set_outcome(0, stored(7));
+        appends.set_outcome(1, stored(8));
+        appends.run_callbacks();
+        assert_eq!(outcomes.all(), [(1, stored(8))]);
+        // The last record is read back before its delivery report arrives.
+        for number in 0..3 {
+            appends.set_read_outcome(number, 10, stored(7 + number));
+            appends.run_callbacks();
+        }
+        assert_eq!(outcomes.all(), [(1, stored(8)), (0, stored(7)), (2, stored(9))]);
+        assert_eq!(appends.unread_bytes(), 0);
     }
 }

@@ -60,7 +60,8 @@ pub(super) struct NodeLog {
     has_unsent: Notify,
     /// Messages are reported as stored when the response arrives or this node reads them back.
     messages: NodeAppends,
-    /// Table rows are reported as stored only when this node has read them back from the log.
+    /// Table rows are reported as stored only when this node has read them back from the log. So
+    /// are messages whose callback asks for this.
     rows: NodeAppends,
     pub(super) observers: Mutex<SimulatedObservers>,
     pub(super) unrouted: Unrouted,
@@ -134,7 +135,9 @@ impl NodeLog {
         let mut unsent = self.unsent.lock();
         unsent.last_number += 1;
         let number = unsent.last_number;
-        self.pending(&record).push(number, callback, append_id);
+        let pending =
+            if callback.waits_for_read_back() { &self.rows } else { self.pending(&record) };
+        pending.push(number, callback, append_id);
         unsent.records.push_back((number, record));
         drop(unsent);
         self.has_unsent.notify_one();
@@ -220,7 +223,9 @@ impl NodeLog {
         let is_own = logged.run == self.peers.run();
         let complete = |outcome| {
             if is_own {
-                self.pending(&logged.record).complete(logged.number, outcome);
+                // Only one of the lists contains this number.
+                self.messages.complete(logged.number, outcome);
+                self.rows.complete(logged.number, outcome);
             }
         };
         if logged.is_void {

@@ -5,6 +5,7 @@
 //! durably, it is rejected with a reason code, or the connection ends.
 
 mod ack_window;
+mod ownership_check;
 mod publish_limiter;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use super::conn::{Conn, EndReason};
 use super::context::Context;
 use super::inbound_state::ExchangeState;
 use ack_window::{AckWindow, Append, PendingTotals, release_retained};
+use ownership_check::OwnershipCheck;
 
 pub use publish_limiter::{LimitDecision, PublishLimiter};
 
@@ -459,14 +461,22 @@ impl Inbound {
         let durability =
             if current.needs_sync { Durability::Durable } else { Durability::Unsynced };
         let retained = std::mem::take(&mut current.retained);
+        let callback = self.callback_for(&current);
         // The window holds back the acknowledgements, and sends them when this append completes.
         let append_id = self.hold_acks(&batch, current, &retained, bytes);
-        let callback = Arc::clone(&self.window) as Arc<dyn AppendCallback>;
         if retained.is_empty() {
             self.context.log.append(batch, durability, callback, append_id);
         } else {
             self.append_with_retained(batch, &retained, callback, append_id);
         }
+    }
+
+    fn callback_for(&self, current: &CurrentRead) -> Arc<dyn AppendCallback> {
+        let has_qos2 = current.staged.iter().any(|(_, state)| *state != ExchangeState::Releasing);
+        if has_qos2 && self.context.is_cluster() {
+            return Arc::new(OwnershipCheck::new(&self.context, &self.conn, &self.window));
+        }
+        Arc::clone(&self.window) as Arc<dyn AppendCallback>
     }
 
     fn update_qos2_exchanges(&self, staged: &[(PacketId, ExchangeState)]) {

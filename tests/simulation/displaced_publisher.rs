@@ -1,0 +1,129 @@
+//! A scripted scenario: a connection publishes on a node that has not yet read the claim of a newer
+//! connection with the same client ID.
+
+use std::time::Duration;
+
+use sluice_storage_testing::cluster::{Cluster, LinkFaults, Traffic};
+use sluice_telemetry::clock;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::time::{sleep, timeout};
+
+use crate::ONE_AT_A_TIME;
+use crate::host::{Backend, Host, StoppedStorage};
+use crate::plan::Plan;
+use crate::rng::Rng;
+use crate::wire::{AckKind, Connect, Level, Packet, parse, wire};
+
+// Flags of PUBLISH.
+const QOS_1: u8 = 2;
+const QOS_2: u8 = 4;
+const DUP: u8 = 8;
+
+struct Client {
+    stream: DuplexStream,
+    unread: Vec<u8>,
+}
+
+impl Client {
+    async fn connect(host: &Host, connect: &Connect) -> Self {
+        let (stream, _) = host.connect(1 << 16).await;
+        let mut client = Self { stream, unread: Vec::new() };
+        client.send(&connect.bytes()).await;
+        let packet = client.recv().await;
+        assert!(matches!(packet, Packet::Connack { code: 0, .. }), "{packet:?}");
+        client
+    }
+
+    async fn send(&mut self, bytes: &[u8]) {
+        self.stream.write_all(bytes).await.expect("the connection is open");
+    }
+
+    async fn recv(&mut self) -> Packet {
+        loop {
+            if let Some((packet, length)) = parse(Level::V5, &self.unread).expect("a valid packet")
+            {
+                self.unread.drain(..length);
+                return packet;
+            }
+            let byte = timeout(Duration::from_secs(60), self.stream.read_u8()).await;
+            self.unread.push(byte.expect("the node answers").expect("the connection is open"));
+        }
+    }
+
+    async fn publish(&mut self, flags: u8, id: u16, payload: &str) {
+        self.send(&wire::publish(Level::V5, flags, "t", id, &[], payload)).await;
+    }
+
+    async fn expect_ack(&mut self, expected: AckKind) {
+        let packet = self.recv().await;
+        let is_expected = matches!(packet, Packet::Ack { kind, code: 0, .. } if kind == expected);
+        assert!(is_expected, "{packet:?}");
+    }
+
+    async fn expect_message(&mut self, payload: &str) {
+        let packet = self.recv().await;
+        let Packet::Publish(publish) = &packet else { panic!("{packet:?}") };
+        assert_eq!(publish.payload(), payload);
+    }
+}
+
+/// INV-2, TKO-4: the dispatcher drops a QoS 2 message that follows one from a newer connection, so
+/// the older connection must not get a PUBREC for it.
+#[test]
+fn a_displaced_connection_gets_no_pubrec() {
+    let _guard = ONE_AT_A_TIME.lock();
+    for resumes in [true, false] {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .expect("a runtime without I/O can be built");
+        runtime.block_on(publish_after_takeover(resumes));
+    }
+}
+
+/// `resumes`: whether the newer connection resumes the session or starts a new one.
+async fn publish_after_takeover(resumes: bool) {
+    clock::follow_tokio();
+    let mut rng = Rng::new(1);
+    let plan = Plan::cluster(&mut rng);
+    let cluster = Cluster::new(1);
+    let (a, b) = (Host::new(1), Host::new(2));
+    let running_a = a.start(&plan, StoppedStorage::Cluster(cluster.clone()), &mut rng).await;
+    let _running_b = b.start(&plan, StoppedStorage::Cluster(cluster), &mut rng).await;
+    let Backend::Cluster(_, storage_a) = &running_a.backend else { panic!("not a cluster") };
+
+    let mut subscriber = Client::connect(&b, &Connect::v5("subscriber")).await;
+    subscriber.send(&wire::subscribe(Level::V5, 1, &[], &[("t".as_bytes(), 0)])).await;
+    assert!(matches!(subscriber.recv().await, Packet::Suback { .. }));
+    let mut other = Client::connect(&a, &Connect::v5("other")).await;
+    let persistent = Connect::v5("device").persistent();
+    let mut old = Client::connect(&a, &persistent).await;
+
+    storage_a.set_faults(LinkFaults { blocked: &[Traffic::LogReads], ..LinkFaults::default() });
+    let connect = if resumes { persistent.clone() } else { Connect::v5("device").expiry(300) };
+    let mut new = Client::connect(&b, &connect).await;
+    new.publish(QOS_2, 1, "new").await;
+    new.expect_ack(AckKind::Pubrec).await;
+    subscriber.expect_message("new").await;
+
+    old.publish(QOS_2, 2, "old").await;
+    // Time is paused, so this returns when the node has done all that it can.
+    sleep(Duration::from_millis(100)).await;
+    // A later QoS 1 message does not wait until the node reads the log.
+    other.publish(QOS_1, 1, "other").await;
+    other.expect_ack(AckKind::Puback).await;
+    subscriber.expect_message("other").await;
+
+    storage_a.set_faults(LinkFaults::default());
+    let packet = old.recv().await;
+    assert!(matches!(packet, Packet::Disconnect { code: 0x8E, .. }), "{packet:?}");
+
+    // The device still has its message. When it sends it again, the message arrives once.
+    let mut old = Client::connect(&b, &persistent).await;
+    old.publish(QOS_2 | DUP, 2, "old").await;
+    old.expect_ack(AckKind::Pubrec).await;
+    old.publish(QOS_1, 3, "last").await;
+    subscriber.expect_message("old").await;
+    subscriber.expect_message("last").await;
+}
