@@ -223,11 +223,15 @@ impl RetainedTable {
     }
 
     /// Adds the message in the value of a row, and releases the space that [`Self::admit`] may have
-    /// reserved for it.
+    /// reserved for it. A message without a payload deletes the topic's message instead.
     pub fn load(&self, value: &[u8]) -> Result<(), StorageError> {
         let value = EncodedMessage::from(value);
         let message = decode(&value)?;
         let view = message.view();
+        if view.payload.is_empty() {
+            self.remove(view.topic);
+            return Ok(());
+        }
         let bytes = (view.payload.len() + view.properties.len()) as u64;
         let mut messages = self.messages.write();
         let old = messages.set(view.topic, value, bytes, message.expires_at_ms());
@@ -239,6 +243,15 @@ impl RetainedTable {
         }
         update_metrics(&messages);
         Ok(())
+    }
+
+    fn remove(&self, topic: &str) {
+        let mut messages = self.messages.write();
+        if let Some(old) = messages.remove(topic) {
+            self.publishers.lock().remove(&old);
+            self.pending.lock().update_growth(topic, None);
+        }
+        update_metrics(&messages);
     }
 
     /// Returns the retained message of a topic.
@@ -303,22 +316,18 @@ fn update_metrics(messages: &Retained<EncodedMessage>) {
 impl TableObserver for RetainedTable {
     fn apply(&self, _position: Position, row: &Row) {
         let Some(value) = &row.value else {
-            let mut messages = self.messages.write();
-            if let Ok(topic) = std::str::from_utf8(&row.key)
-                && let Some(old) = messages.remove(topic)
-            {
-                self.publishers.lock().remove(&old);
-                self.pending.lock().update_growth(topic, None);
+            if let Ok(topic) = std::str::from_utf8(&row.key) {
+                self.remove(topic);
             }
-            return update_metrics(&messages);
+            return;
         };
         if let Err(error) = self.load(value) {
             tracing::error!(%error, "skipping a retained message that cannot be decoded");
         }
     }
 
-    /// Ignores a message if the retained one is from a later connection of the same client. A
-    /// deletion always takes effect, because its row does not name the publisher.
+    /// Ignores a message if the retained one is from a later connection of the same client. A row
+    /// without a value always takes effect, because it does not name the publisher.
     fn accept(&self, position: Position, row: &Row) -> bool {
         let Some(Ok(message)) = row.value.as_ref().map(retained_message) else {
             self.apply(position, row);
@@ -333,6 +342,8 @@ impl TableObserver for RetainedTable {
         // either.
         let is_late = self.messages.read().get(topic, 0).is_some_and(is_later);
         match is_late {
+            // A deletion has not reserved any space.
+            true if message.view().payload.is_empty() => {}
             true => self.abandon(topic),
             false => self.apply(position, row),
         }
@@ -343,16 +354,19 @@ impl TableObserver for RetainedTable {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, QoS};
-    use sluice_storage::{BatchBuilder, Kind, MessageView, Publisher, retained_row};
+    use sluice_storage::{
+        Batch, BatchBuilder, Kind, MessageView, Publisher, pending_append, retained_row,
+        retained_update,
+    };
+    use sluice_storage_testing::cluster::Cluster;
 
     use super::*;
 
-    /// The row of a retained PUBLISH. With an empty payload, it deletes the topic's message.
-    fn row(client: &str, epoch: u64, topic: &str, payload: &str) -> Row {
+    fn batch(kind: Kind, client: &str, epoch: u64, topic: &str, payload: &str) -> Arc<Batch> {
         let publisher = Publisher { client_id: ClientId::new(client), incarnation: 1, epoch };
         let mut builder = BatchBuilder::new(Arc::new(publisher), 0);
         builder.push(&MessageView {
-            kind: Kind::Publish,
+            kind,
             qos: QoS::AtLeastOnce,
             retain: true,
             packet_id: None,
@@ -361,7 +375,52 @@ mod tests {
             properties: &[],
             payload: payload.as_bytes(),
         });
-        retained_row(&MessageRef::new(builder.finish(), 0))
+        builder.finish()
+    }
+
+    /// The row of a retained PUBLISH. With an empty payload, it deletes the topic's message.
+    fn row(client: &str, epoch: u64, topic: &str, payload: &str) -> Row {
+        retained_row(&MessageRef::new(batch(Kind::Publish, client, epoch, topic, payload), 0))
+    }
+
+    /// RET-18, CLU-1.
+    #[tokio::test(start_paused = true)]
+    async fn a_late_deletion_does_not_remove_a_message_of_a_later_connection() {
+        let cluster = Cluster::new(1);
+        let node = cluster.start("a").await;
+        let stores = node.stores();
+        let table = Arc::new(RetainedTable::new(None, None));
+        stores.tables.observe(Table::Retained, Arc::<RetainedTable>::clone(&table));
+        let (_, mut consumer) = stores.log.consumer(0);
+        // Each message, and whether the topic has a retained message afterwards.
+        for (kind, client, epoch, payload, is_retained) in [
+            (Kind::Publish, "p", 2, "online", true),
+            (Kind::Will, "p", 1, "", true),
+            (Kind::Publish, "p", 1, "", true),
+            (Kind::Will, "p", 2, "", false),
+            (Kind::Publish, "p", 3, "online", true),
+            (Kind::Will, "q", 1, "", false),
+        ] {
+            let (callback, _pending) = pending_append();
+            stores.log.append_retaining(
+                batch(kind, client, epoch, "t", payload),
+                &[0],
+                callback,
+                0,
+            );
+            loop {
+                let read = consumer.next().await.expect("the log is readable");
+                consumer.routed(read.end);
+                if !read.items.is_empty() {
+                    break;
+                }
+            }
+            assert_eq!(
+                table.get("t").is_some(),
+                is_retained,
+                "{kind:?} of {client}, epoch {epoch}"
+            );
+        }
     }
 
     /// RET-18, CLU-1.
@@ -376,6 +435,19 @@ mod tests {
         assert!(accept(row("q", 1, "t", "from another client")));
         assert!(accept(row("p", 1, "t", "")));
         assert!(table.get("t").is_none());
+    }
+
+    /// MEM-8.
+    #[test]
+    fn a_deletion_does_not_release_the_space_of_a_pending_message() {
+        let table = RetainedTable::new(None, None);
+        table.apply(Position::default(), &row("p", 2, "t", "online"));
+        assert!(table.admit(&ClientId::new("q"), "t", 1));
+        for (epoch, is_accepted) in [(1, false), (2, true)] {
+            let will = MessageRef::new(batch(Kind::Will, "p", epoch, "t", ""), 0);
+            assert_eq!(table.accept(Position::default(), &retained_update(&will)), is_accepted);
+            assert_eq!(table.pending.lock().max_bytes("t"), Some(2));
+        }
     }
 
     /// MEM-8: several messages for one topic can be pending, because a cluster updates the table

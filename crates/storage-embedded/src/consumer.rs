@@ -51,7 +51,7 @@ impl Consumer {
     /// Passes rows of retained messages to the `TableObserver`. The module `applier` leaves this to
     /// the consumer, so that it happens after all earlier messages are routed.
     fn apply_rows(&self, offset: u64, rows: &[Row]) {
-        rows.iter().for_each(|row| self.tables.notify_observer(offset, row));
+        self.tables.notify_retained(offset, rows);
     }
 
     async fn read_back(&self, from: u64, to: u64) -> Result<LogBatch, StorageError> {

@@ -115,15 +115,32 @@ impl Tables {
         }
     }
 
-    /// Passes the row to its table's observer. Discards a late Will that the observer rejects.
-    pub(super) fn notify_observer(&self, offset: u64, row: &Row) {
+    /// Passes the row to its table's observer. Discards a late Will that the observer rejects,
+    /// and then returns `false`.
+    pub(super) fn notify_observer(&self, offset: u64, row: &Row) -> bool {
         let observer = self.tables[table_index(row.table)].lock().observer.clone();
-        let Some(observer) = observer else { return };
+        let Some(observer) = observer else { return true };
         let position = Position { partition: 0, offset };
         if !is_retained_will(row) {
             observer.apply(position, row);
         } else if !observer.accept(position, row) {
             self.forget_row(offset, row);
+            return false;
+        }
+        true
+    }
+
+    /// Passes the retained rows of one frame to their observer. A Will without a payload has two
+    /// rows (see [`sluice_storage::rows_for_put`]). If the Will is late, both are discarded.
+    pub(super) fn notify_retained(&self, offset: u64, rows: &[Row]) {
+        let mut rows = rows.iter().peekable();
+        while let Some(row) = rows.next() {
+            if !self.notify_observer(offset, row)
+                && let Some(deletion) =
+                    rows.next_if(|next| next.key == row.key && next.value.is_none())
+            {
+                self.forget_row(offset, deletion);
+            }
         }
     }
 

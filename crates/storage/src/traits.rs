@@ -336,7 +336,8 @@ pub trait TableObserver: Send + Sync {
     /// from the same client: any message in a cluster, and a Will on embedded storage. Applies the
     /// row and returns `true`, unless a later connection of that client has published the topic's
     /// current retained message. Then it returns `false`, and the engine must not store the row. A
-    /// deletion is always applied.
+    /// row without a value is always applied, so a deletion that may be late must come from
+    /// [`retained_update`](crate::retained_update).
     fn accept(&self, position: Position, row: &Row) -> bool {
         self.apply(position, row);
         true

@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Batch, Durability, PendingAppend, Publisher, Row, pending_append,
+    AppendCallback, AppendOutcome, Batch, Durability, MessageRef, PendingAppend, Publisher, Row,
+    pending_append, rows_for_put,
 };
 use sluice_telemetry::{Direction, DropReason, metrics};
 
@@ -153,15 +154,11 @@ pub(super) fn append(
         context.log.append_retaining(batch, &retained_indices, wrap_row_callback(callback), 0);
         return appends;
     }
+    let rows = rows_for_put(&MessageRef::new(Arc::clone(&batch), 0), row.clone());
     let (row_callback, pending) = pending_append();
     context.retained.with_shared_order_lock(|| {
         context.log.append(batch, Durability::Durable, callback, 0);
-        context.tables.put(
-            vec![row.clone()],
-            Durability::Durable,
-            wrap_row_callback(row_callback),
-            0,
-        );
+        context.tables.put(rows, Durability::Durable, wrap_row_callback(row_callback), 0);
     });
     appends.push(pending);
     appends

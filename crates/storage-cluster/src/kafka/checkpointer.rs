@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use sluice_storage::cluster::Members;
-use sluice_storage::{Peers, Row, StorageError};
+use sluice_storage::{Peers, Row, StorageError, stored_value};
 use sluice_telemetry::fail_point;
 use tokio::time::Instant;
 
@@ -304,7 +304,7 @@ impl KafkaCheckpointer {
             // partitioner, which operators can configure.
             partition: crc32c::crc32c(&row.key) % partitions.max(1),
             key: row.key.clone(),
-            payload: row.value.as_deref().map(encode_value),
+            payload: stored_value(row).map(|value| encode_value(value)),
             header: RecordHeader { kind: RecordKind::TableRow, writer: self.run, number: position },
         }
     }

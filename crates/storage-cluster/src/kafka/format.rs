@@ -30,7 +30,7 @@ use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::cluster::Members;
 use sluice_storage::{
     AddressedCopy, Batch, CopyOrigin, GroupDecision, LogItem, MessageRef, MovedFrom, Position,
-    QueueKey, Row, SourceQueue, StorageError, Table, retained_row,
+    QueueKey, Row, SourceQueue, StorageError, Table, retained_update,
 };
 
 /// The queue from which a copy was moved, and its sequence number there.
@@ -339,7 +339,8 @@ fn split_retained_indices(payload: &[u8]) -> Result<(&[[u8; 4]], &[u8]), Storage
     Ok((indices.as_chunks::<4>().0, body))
 }
 
-/// The rows that a `PublishesWithRetained` record sets or deletes, in order.
+/// The rows that a `PublishesWithRetained` record sets or deletes, in order. A deletion has a value
+/// too, because it may be late: see [`retained_update`].
 pub(super) fn retained_rows(payload: &[u8], batch: &Arc<Batch>) -> Result<Vec<Row>, StorageError> {
     let (indices, _) = split_retained_indices(payload)?;
     let row = |index: &[u8; 4]| {
@@ -347,7 +348,7 @@ pub(super) fn retained_rows(payload: &[u8], batch: &Arc<Batch>) -> Result<Vec<Ro
         if index >= batch.len() {
             return Err(damaged("a retained message is not in its batch"));
         }
-        Ok(retained_row(&MessageRef::new(Arc::clone(batch), index)))
+        Ok(retained_update(&MessageRef::new(Arc::clone(batch), index)))
     };
     indices.iter().map(row).collect()
 }
@@ -514,7 +515,7 @@ mod tests {
             panic!("expected publishes");
         };
         assert_eq!(read.body(), batch.body());
-        let row = |index| retained_row(&MessageRef::new(Arc::clone(&batch), index));
+        let row = |index| retained_update(&MessageRef::new(Arc::clone(&batch), index));
         assert_eq!(retained_rows(&payload, &read).expect("decodes"), [row(0), row(2)]);
         // The count and the two indices take 12 bytes.
         for cut in 0..12 {

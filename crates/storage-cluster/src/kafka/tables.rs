@@ -17,7 +17,7 @@ use rdkafka::topic_partition_list::Offset;
 use sluice_mqtt::ClientId;
 use sluice_storage::{
     AppendCallback, Durability, Position, ResolvedRow, Resolver, Row, StorageError, Table,
-    TableObserver, TableStore, retained_message,
+    TableObserver, TableStore, retained_message, stored_value,
 };
 
 use super::KafkaSettings;
@@ -348,7 +348,7 @@ impl KafkaTableStore {
             if table == Table::Retained && is_outdated(&newest, row) {
                 return false;
             }
-            update_newest(&mut newest, row.key.clone(), *position, row.value.clone());
+            update_newest(&mut newest, row.key.clone(), *position, stored_value(row).cloned());
             true
         });
         drop(unwritten);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use sluice_mqtt::ClientId;
 use sluice_storage::{
     AppendCallback, ClusterChange, Durability, Position, ResolvedRow, Resolver, Row, StorageError,
-    Table, TableObserver, TableStore, retained_message,
+    Table, TableObserver, TableStore, retained_message, stored_value,
 };
 
 use super::node::{LogStores, NodeLog, at};
@@ -130,10 +130,12 @@ impl TableStore for LogStores {
             if position >= end {
                 break;
             }
-            match row.value {
+            let is_late = |value: &Bytes| is_outdated(newest.get(&row.key), value);
+            if table == Table::Retained && row.value.as_ref().is_some_and(is_late) {
+                continue;
+            }
+            match stored_value(&row).cloned() {
                 None => drop(newest.remove(&row.key)),
-                Some(value)
-                    if table == Table::Retained && is_outdated(newest.get(&row.key), &value) => {}
                 Some(value) => drop(newest.insert(row.key, (position, value))),
             }
         }
