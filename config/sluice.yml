@@ -143,7 +143,7 @@ queue:
       # inspects and deletes topics.
       config: "${TB_KAFKA_ADMIN_CONFIG:}"
       # [s, 1 to 3600, default 30] How long startup, shutdown and administrative requests wait for
-      # Kafka.
+      # Kafka. A shutdown never waits beyond its own deadline.
       command-timeout: "${TB_KAFKA_ADMIN_COMMAND_TIMEOUT_SEC:30}"
     app-persisted-msg:
       # [letters, digits, dot, _ and -, default tbmq.msg.app] Prefix for the topics of persistent
@@ -598,7 +598,8 @@ actors:
   system:
     # [ms, 0 to 600000, default 15000] Time allowed for sessions to finish their work at shutdown. 0
     # ends them at once. Acknowledged messages are safe either way. A cluster node then waits up to
-    # the same time for Kafka, and again for Redis.
+    # the same time for APPLICATION queues, and again for Redis. The whole shutdown takes at most
+    # this time plus 20 seconds.
     disconnect-wait-timeout-ms: "${ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS:15000}"
     # [clients per second, 0 to 1000000, default 500] At shutdown, a cluster node disconnects its
     # clients at this rate, so that they do not all reconnect to other nodes at once. It raises the

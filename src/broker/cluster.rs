@@ -113,10 +113,17 @@ impl ClusterStorage {
 
     /// Stops the Redis backend before the Kafka backend, so that the final commit of the log covers
     /// only messages that Redis has stored.
-    pub(super) async fn stop(self, timeout: Duration) -> Result<(), BoxError> {
+    pub(super) async fn stop(
+        self,
+        timeout: Duration,
+        on_step: impl Fn(&'static str),
+    ) -> Result<(), BoxError> {
         let Self { kafka, applications, redis, .. } = self;
+        on_step("saving the state of APPLICATION clients");
         applications.stop(timeout).await?;
+        on_step("writing to Redis");
         redis.stop(timeout).await?;
+        on_step("writing to Kafka and leaving the cluster");
         tokio::task::spawn_blocking(move || kafka.stop()).await??;
         Ok(())
     }

@@ -4,6 +4,7 @@
 mod access;
 #[cfg(feature = "cluster")]
 mod cluster;
+mod deadline;
 mod drop_stats;
 mod folder_owner;
 mod health;
@@ -31,6 +32,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::admin::{Admin, Api, HttpSocket, Info, MeasuredStorage};
 use crate::config::{Config, EngineKind};
+use deadline::ShutdownDeadline;
 use startup::Startup;
 use storage::StorageEngine;
 
@@ -40,7 +42,8 @@ pub use node::{LoadedNode, Node};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Runs the broker until the process receives SIGINT or SIGTERM.
+/// Runs the broker until the process receives SIGINT or SIGTERM. Ends the process if the shutdown
+/// misses its deadline.
 pub fn run(config: Config) -> Result<(), BoxError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if let Some(threads) = config.service.worker_threads {
@@ -60,12 +63,14 @@ pub fn run(config: Config) -> Result<(), BoxError> {
 async fn run_until_signal(config: Config) -> Result<(), BoxError> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
+    let deadline = &ShutdownDeadline::new(config.service.shutdown_timeout);
     let shutdown = async move {
         let signal = tokio::select! {
             _ = interrupt.recv() => "SIGINT",
             _ = terminate.recv() => "SIGTERM",
         };
         tracing::info!("received {signal}, shutting down");
+        deadline.start();
     };
     tokio::pin!(shutdown);
     let broker = tokio::select! {
@@ -75,7 +80,7 @@ async fn run_until_signal(config: Config) -> Result<(), BoxError> {
         () = &mut shutdown => return Ok(()),
         started = Broker::start(config) => started?,
     };
-    broker.run_until(shutdown).await
+    broker.run_until(shutdown, deadline).await
 }
 
 fn log_startup(config: &Config) {
@@ -140,7 +145,7 @@ impl Broker {
         if let Some(incomplete) = loaded.incomplete_import_or_restore() {
             // Leave the cluster cleanly. Otherwise, the next restore would have to wait until this
             // node is declared failed.
-            engine.stop(config.service.shutdown_timeout).await?;
+            engine.stop(config.service.shutdown_timeout, |_| {}).await?;
             return Err(incomplete.into());
         }
         let node = loaded.start().await;
@@ -275,16 +280,27 @@ impl Broker {
     /// Runs until `shutdown` resolves. Then stops the listeners, the integrations, the connections,
     /// the dispatcher, the storage engine and the admin server, in this order. A cluster node
     /// gradually disconnects its clients before it stops the integrations.
-    async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), BoxError> {
+    async fn run_until(
+        self,
+        shutdown: impl Future<Output = ()>,
+        deadline: &ShutdownDeadline,
+    ) -> Result<(), BoxError> {
         tokio::select! {
             biased;
             () = shutdown => {}
-            reason = self.engine.fenced() => return Err(self.abort(&reason)),
+            reason = self.engine.fenced() => {
+                // Dropping the storage engine can wait for Kafka, too.
+                deadline.set_step("stopping after the cluster has excluded this node");
+                deadline.start();
+                return Err(self.abort(&reason));
+            }
         }
         systemd::notify(systemd::STOPPING);
         self.health.set_listening(false);
         self.listeners.iter().for_each(JoinHandle::abort);
+        deadline.set_step("disconnecting clients gradually");
         self.node.move_clients(self.disconnects_per_second).await;
+        deadline.set_step("stopping integrations");
         self.stop_integrations.cancel();
         // The error only says that the task has panicked, which was logged.
         drop(self.integrations.await);
@@ -292,10 +308,13 @@ impl Broker {
         // Aborting the history task would lose the events that it is storing.
         self.stop_history.cancel();
         let history = Arc::clone(self.node.sessions().history());
+        deadline.set_step("stopping connections and the dispatcher");
         self.node.stop(self.shutdown_timeout).await;
+        deadline.set_step("storing the client history and audit log");
         drop(self.history.await);
         history::flush(&history, &self.event_logs).await;
-        self.engine.stop(self.shutdown_timeout).await?;
+        self.engine.stop(self.shutdown_timeout, |step| deadline.set_step(step)).await?;
+        deadline.set_step("stopping the HTTP server");
         drop(self.stop_admin);
         self.admin.await?;
         Ok(())

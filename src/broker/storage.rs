@@ -138,15 +138,20 @@ impl StorageEngine {
         }
     }
 
-    /// Writes all pending data, and stops.
-    pub(super) async fn stop(self, timeout: Duration) -> Result<(), BoxError> {
+    /// Writes all pending data, and stops. Calls `on_step` with a description before each step.
+    pub(super) async fn stop(
+        self,
+        timeout: Duration,
+        on_step: impl Fn(&'static str),
+    ) -> Result<(), BoxError> {
         match self {
             StorageEngine::Embedded(embedded) => {
+                on_step("writing to disk");
                 tokio::task::spawn_blocking(move || embedded.stop()).await??;
                 Ok(())
             }
             #[cfg(feature = "cluster")]
-            StorageEngine::Cluster(cluster) => cluster.stop(timeout).await,
+            StorageEngine::Cluster(cluster) => cluster.stop(timeout, on_step).await,
         }
     }
 }

@@ -15,6 +15,10 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wir
 
 /// Starts a broker on `services`. Other tests must not share them, because Kafka gets suspended.
 fn start(services: &Services, append_timeout: Duration) -> Broker {
+    options(services, append_timeout).start()
+}
+
+fn options(services: &Services, append_timeout: Duration) -> Start {
     let mut start = Start::new()
         .default_timeouts()
         .env("QUEUE_APPEND_TIMEOUT_MS", append_timeout.as_millis())
@@ -27,7 +31,7 @@ fn start(services: &Services, append_timeout: Duration) -> Broker {
     for word in ["Kafka", "kafka", "log", "storage", "stored", "stop", "append", "commit"] {
         start = start.allow_log(word);
     }
-    start.start()
+    start
 }
 
 /// Publishes without waiting for the acknowledgement.
@@ -146,6 +150,35 @@ fn a_shutdown_does_not_wait_for_kafka() {
     // The exit status may report unwritten data.
     broker.await_exit();
     services.control("cont", "kafka1");
+}
+
+/// IN-7: a shutdown ends at its deadline, however long its steps would wait for Kafka, and logs the
+/// step that did not finish.
+#[test]
+fn a_shutdown_ends_at_its_deadline_while_kafka_hangs() {
+    if services().is_none() {
+        return;
+    }
+    let services = Services::start(&[]).unwrap();
+    let mut broker = options(&services, Duration::from_secs(600))
+        .env("ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS", 2000)
+        // Much longer than `await_exit` waits, so only the deadline can end the process in time.
+        .env("TB_KAFKA_ADMIN_COMMAND_TIMEOUT_SEC", 600)
+        .allow_log("connections that did not end in time")
+        .start();
+    let mut publisher = Client::connect(&broker, &Connect::v5("p"));
+    publisher.publish("t", "before", 1);
+    services.control("stop", "kafka1");
+    publish(&mut publisher, 100, "in doubt");
+    publisher.ping();
+    broker.signal(Signal::TERM);
+    expect_close_without_ack(&mut publisher);
+    let status = broker.await_exit();
+    services.control("cont", "kafka1");
+    assert_eq!(status.code(), Some(1));
+    let log = broker.log();
+    let error = log.lines().find(|line| line.contains("shutdown timed out"));
+    assert!(error.is_some_and(|line| line.contains("writing to Kafka")), "{error:?}");
 }
 
 /// Changes the maximum record size of a topic.

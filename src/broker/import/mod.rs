@@ -60,7 +60,7 @@ fn with_stores<T>(
         runtime.block_on(async {
             let (engine, stores) = open(&config).await?;
             let stored = store(&config, stores).await;
-            engine.stop(STOP_TIMEOUT).await?;
+            engine.stop(STOP_TIMEOUT, |_| {}).await?;
             stored
         })
     };
@@ -94,7 +94,7 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
     {
         // Leave the cluster cleanly. As long as this process is a member, the running nodes expect
         // it to do part of the work.
-        engine.stop(STOP_TIMEOUT).await?;
+        engine.stop(STOP_TIMEOUT, |_| {}).await?;
         return Err(error);
     }
     let (unrouted_bytes, _) = stores.log.lag();
@@ -105,7 +105,7 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
     let node_config = config.clone();
     let loaded = tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
     loaded.start().await.stop(STOP_TIMEOUT).await;
-    engine.stop(STOP_TIMEOUT).await?;
+    engine.stop(STOP_TIMEOUT, |_| {}).await?;
     open_storage().await
 }
 

@@ -18,7 +18,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # 5 s before SIGTERM, up to 10 s to disconnect the clients, and 15 s to finish.
+      # 5 s before SIGTERM, and up to 35 s for the shutdown.
       terminationGracePeriodSeconds: 60
       securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
       {{- with .Values.imagePullSecrets }}
