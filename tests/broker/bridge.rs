@@ -283,6 +283,33 @@ fn the_limit_for_retained_messages_does_not_block_a_bridge() {
     broker.await_dropped("Quota exceeded", 1);
 }
 
+/// INV-7: the other broker repeats a message that the quota has refused, so its retained copy is
+/// not dropped yet.
+#[test]
+fn a_refused_message_does_not_count_as_a_dropped_retained_message() {
+    let other = Broker::start();
+    let mut remote = Client::connect(&other, &Connect::v5("remote"));
+    remote.retain("first", "1");
+    remote.retain("second", "2");
+    let broker = operator::start()
+        .env("MQTT_RETAIN_MSG_MAX_COUNT", 1)
+        .env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true)
+        .env("MQTT_TOTAL_RATE_LIMITS_CONFIG", "1:86400")
+        .start();
+    let client = json!({
+        "host": "127.0.0.1", "port": other.address().port(), "clientId": "bridge",
+        "receiveTopicFilters": ["#"],
+    });
+    let configuration = json!({ "topicFilters": [], "clientConfiguration": client });
+    let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
+    let operator = Operator::login(&broker);
+    let saved = operator.post("/api/integration", &integration).ok();
+    let path = format!("/api/integration/{}", saved["id"].as_str().unwrap());
+    let error = || operator.get(&path).ok()["status"]["error"].to_string();
+    broker.eventually("the quota refuses a message", |_| error().contains("quota"));
+    assert_eq!(broker.dropped("Quota exceeded"), 0);
+}
+
 /// INT-6: the quota would refuse this message each time that the other broker repeats it.
 #[test]
 fn a_message_that_costs_more_than_the_quota_does_not_block_a_bridge() {

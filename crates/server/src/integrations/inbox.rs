@@ -63,8 +63,10 @@ impl Inbox for SessionInbox {
             // it.
             message.retain = false;
             appended = self.sessions.append(Arc::clone(&self.publisher), &message);
-            let reason = DropReason::QuotaExceeded;
-            record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
+            if appended.is_ok() {
+                let reason = DropReason::QuotaExceeded;
+                record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
+            }
         }
         let sessions = self.sessions.clone();
         let publisher = Arc::clone(&self.publisher);
