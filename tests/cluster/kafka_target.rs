@@ -12,7 +12,7 @@ use rdkafka::message::Headers;
 use rdkafka::mocking::MockCluster;
 use serde_json::{Value, json};
 use sluice_integrations::{Message, Outcome, Target, TargetRestrictions, open};
-use sluice_storage_testing::slow_kafka::{ROUND_TRIP, assert_no_busy_loop};
+use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_no_busy_loop};
 
 use crate::services::services;
 
@@ -179,4 +179,25 @@ async fn parallel_requests_wait_for_a_slow_kafka_without_a_busy_loop() {
     mock.broker_round_trip_time(LEADER, ROUND_TRIP).unwrap();
     tokio::join!(deliver_after(Duration::ZERO), deliver_after(ROUND_TRIP / 5));
     assert_no_busy_loop(LEADER);
+}
+
+/// Without a flush, each request would wait for the producer's `linger.ms`.
+#[tokio::test]
+async fn a_request_is_flushed() {
+    let mock = MockCluster::new(1).unwrap();
+    mock.create_topic("flushed", 1, 1).unwrap();
+    let target = target(json!({
+        "bootstrapServers": mock.bootstrap_servers(),
+        "topic": "flushed",
+        "otherProperties": { "linger.ms": ENDLESS_LINGER_MS, "message.timeout.ms": "0" },
+    }));
+    let messages = [message("t", "text".into())];
+    // The first flushes can end before the producer has connected.
+    for _ in 0..ATTEMPTS {
+        if let Ok(outcomes) = tokio::time::timeout(ROUND_TRIP, target.deliver(&messages)).await {
+            assert_eq!(outcomes.unwrap(), [Outcome::Delivered]);
+            return;
+        }
+    }
+    panic!("no request was sent");
 }

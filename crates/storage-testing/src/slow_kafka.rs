@@ -6,6 +6,9 @@ use std::time::Duration;
 /// The round-trip time that tests give to a broker of librdkafka's mock cluster.
 pub const ROUND_TRIP: Duration = Duration::from_secs(1);
 
+/// A `linger.ms` that outlasts a test, so that a producer sends records only when it is flushed.
+pub const ENDLESS_LINGER_MS: &str = "290000";
+
 /// Asserts that the threads that talk to a broker have slept for most of a [`ROUND_TRIP`]. Tests
 /// that share a process must use different broker IDs.
 pub fn assert_no_busy_loop(broker_id: i32) {

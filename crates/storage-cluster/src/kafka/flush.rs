@@ -32,6 +32,7 @@ mod tests {
     use rdkafka::config::ClientConfig;
     use rdkafka::mocking::MockCluster;
     use rdkafka::producer::BaseRecord;
+    use sluice_storage_testing::slow_kafka::ENDLESS_LINGER_MS;
 
     use super::*;
 
@@ -40,7 +41,9 @@ mod tests {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         mock.create_topic("log", 1, 1).expect("creates a topic");
         let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", mock.bootstrap_servers()).set("linger.ms", "290000");
+        config
+            .set("bootstrap.servers", mock.bootstrap_servers())
+            .set("linger.ms", ENDLESS_LINGER_MS);
         let producer: BaseProducer = config.create().expect("creates a producer");
         assert!(producer.send(BaseRecord::<(), str>::to("log").payload("text")).is_ok());
         // The first flushes can end before the producer has connected.

@@ -354,7 +354,7 @@ impl LogWriter {
 mod tests {
     use rdkafka::mocking::MockCluster;
     use sluice_storage_testing::contract::{AppendOutcomes, batch_of};
-    use sluice_storage_testing::slow_kafka::{ROUND_TRIP, assert_no_busy_loop};
+    use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_no_busy_loop};
 
     use super::*;
     use crate::{KafkaConfig, KafkaSettings};
@@ -388,6 +388,30 @@ mod tests {
         mock.broker_round_trip_time(LEADER, ROUND_TRIP).expect("slows the broker down");
         write(2000);
         assert_no_busy_loop(LEADER);
+    }
+
+    /// IN-6: without a flush, each request would wait for `linger.ms`.
+    #[test]
+    fn a_request_is_flushed() {
+        let mock = MockCluster::new(1).expect("creates a mock cluster");
+        mock.create_topic("log", 1, 1).expect("creates a topic");
+        let servers = mock.bootstrap_servers();
+        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
+        let writer = LogWriter::new(settings.log_producer(), "log".into(), 1, 1000, Arc::default());
+        let mut writer = writer.expect("creates a producer");
+        writer.config.set("linger.ms", ENDLESS_LINGER_MS);
+        let producer = writer.create_producer().expect("creates a producer");
+        let outcomes = Arc::<AppendOutcomes>::default();
+        // The first flushes can end before the producer has connected.
+        let is_sent = (0..600).any(|append_id| {
+            let content = RecordContent::Batch(batch_of("p", &["text"], None));
+            let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+            writer.append(RecordKind::Publishes, content, callback, append_id);
+            writer.send_request(&producer);
+            producer.poll(Duration::ZERO);
+            !outcomes.all().is_empty()
+        });
+        assert!(is_sent);
     }
 
     /// A message may be rejected only if it is known not to be stored (docs/decisions/021).

@@ -12,7 +12,7 @@ use sluice_storage::{
     Appended, MessageRef, Position, QueueAppend, QueueEntry, QueueKey, SourceId, StorageError,
 };
 use sluice_storage_testing::contract::batch_of;
-use sluice_storage_testing::slow_kafka::{ROUND_TRIP, assert_no_busy_loop};
+use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_no_busy_loop};
 
 use super::ApplicationLogs;
 use super::log::ApplicationLog;
@@ -129,6 +129,21 @@ async fn an_append_of_several_kafka_batches_keeps_its_order_and_needs_no_busy_lo
     // The reader would skip a message that is out of order as a duplicate.
     assert_eq!(fixture.read_all().await, Vec::from_iter(1..=151));
     fixture.log.set_stream(None);
+}
+
+/// Without a flush, each append would wait for `linger.ms`.
+#[tokio::test]
+async fn an_append_is_flushed() {
+    let fixture = Fixture::new(|_| {});
+    fixture.logs.inner.producer.set_linger(ENDLESS_LINGER_MS);
+    // The first flushes can end before the producer has connected.
+    for _ in 0..60 {
+        if let Ok(appended) = tokio::time::timeout(ROUND_TRIP, fixture.append(1, 1)).await {
+            appended.expect("appends");
+            return;
+        }
+    }
+    panic!("no append was sent");
 }
 
 /// Kafka's metadata lacks the topic. The mock cluster has no controller that could confirm this,

@@ -201,6 +201,15 @@ impl ApplicationProducer {
             .map_err(|error| unavailable("cannot create a Kafka producer", &error))
     }
 
+    #[cfg(test)]
+    pub(super) fn set_linger(&self, linger_ms: &str) {
+        let mut config = self.config.clone();
+        let reports = ApplicationDeliveryReports(Arc::clone(&self.health));
+        let producer =
+            BaseProducer::from_config_and_context(config.set("linger.ms", linger_ms), reports);
+        *self.producer.write() = Some(producer.expect("creates a producer"));
+    }
+
     /// Takes records until a Kafka batch is full. The first one is taken whatever its size.
     pub(super) fn take_batch(&self, records: impl Iterator<Item = LogRecord>) -> Vec<LogRecord> {
         let mut batch = Vec::new();
