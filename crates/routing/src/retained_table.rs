@@ -222,27 +222,28 @@ impl RetainedTable {
         append()
     }
 
-    /// Adds the message in the value of a row, and releases the space that [`Self::admit`] may have
-    /// reserved for it. A message without a payload deletes the topic's message instead.
+    /// Adds the message in the value of a stored row.
     pub fn load(&self, value: &[u8]) -> Result<(), StorageError> {
         let value = EncodedMessage::from(value);
         let message = decode(&value)?;
+        self.insert(value, &message);
+        Ok(())
+    }
+
+    /// Adds `value`, which encodes `message`, and releases the space that [`Self::admit`] may have
+    /// reserved for it.
+    fn insert(&self, value: EncodedMessage, message: &MessageRef) {
         let view = message.view();
-        if view.payload.is_empty() {
-            self.remove(view.topic);
-            return Ok(());
-        }
         let bytes = (view.payload.len() + view.properties.len()) as u64;
         let mut messages = self.messages.write();
         let old = messages.set(view.topic, value, bytes, message.expires_at_ms());
         self.pending.lock().remove(view.topic, messages.bytes_of(view.topic));
         let mut publishers = self.publishers.lock();
-        publishers.add(&message);
+        publishers.add(message);
         if let Some(old) = old {
             publishers.remove(&old);
         }
         update_metrics(&messages);
-        Ok(())
     }
 
     fn remove(&self, topic: &str) {
@@ -321,8 +322,13 @@ impl TableObserver for RetainedTable {
             }
             return;
         };
-        if let Err(error) = self.load(value) {
-            tracing::error!(%error, "skipping a retained message that cannot be decoded");
+        let value = EncodedMessage::from(&value[..]);
+        match decode(&value) {
+            Ok(message) if message.view().payload.is_empty() => self.remove(message.view().topic),
+            Ok(message) => self.insert(value, &message),
+            Err(error) => {
+                tracing::error!(%error, "skipping a retained message that cannot be decoded");
+            }
         }
     }
 
@@ -356,7 +362,7 @@ mod tests {
     use sluice_mqtt::{ClientId, QoS};
     use sluice_storage::{
         Batch, BatchBuilder, Kind, MessageView, Publisher, pending_append, retained_row,
-        retained_update,
+        retained_row_with_publisher,
     };
     use sluice_storage_testing::cluster::Cluster;
 
@@ -445,7 +451,10 @@ mod tests {
         assert!(table.admit(&ClientId::new("q"), "t", 1));
         for (epoch, is_accepted) in [(1, false), (2, true)] {
             let will = MessageRef::new(batch(Kind::Will, "p", epoch, "t", ""), 0);
-            assert_eq!(table.accept(Position::default(), &retained_update(&will)), is_accepted);
+            assert_eq!(
+                table.accept(Position::default(), &retained_row_with_publisher(&will)),
+                is_accepted
+            );
             assert_eq!(table.pending.lock().max_bytes("t"), Some(2));
         }
     }

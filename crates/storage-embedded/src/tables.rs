@@ -115,32 +115,28 @@ impl Tables {
         }
     }
 
-    /// Passes the row to its table's observer. Discards a late Will that the observer rejects,
-    /// and then returns `false`.
+    /// Passes the row to its table's observer. Returns `false` if the observer rejects it as a late
+    /// Will.
     pub(super) fn notify_observer(&self, offset: u64, row: &Row) -> bool {
         let observer = self.tables[table_index(row.table)].lock().observer.clone();
         let Some(observer) = observer else { return true };
         let position = Position { partition: 0, offset };
-        if !is_retained_will(row) {
-            observer.apply(position, row);
-        } else if !observer.accept(position, row) {
-            self.forget_row(offset, row);
-            return false;
+        if is_retained_will(row) {
+            return observer.accept(position, row);
         }
+        observer.apply(position, row);
         true
     }
 
-    /// Passes the retained rows of one frame to their observer. A Will without a payload has two
-    /// rows (see [`sluice_storage::rows_for_put`]). If the Will is late, both are discarded.
+    /// Passes the retained rows of one frame to their observer, and discards all of them if it
+    /// rejects one as a late Will.
+    ///
+    /// This assumes that a Will that can be late is alone in its frame, with the one or two rows
+    /// from [`sluice_storage::retained_rows_for_put`]. A restore writes many messages in one frame,
+    /// but resets their epochs, so they are never late.
     pub(super) fn notify_retained(&self, offset: u64, rows: &[Row]) {
-        let mut rows = rows.iter().peekable();
-        while let Some(row) = rows.next() {
-            if !self.notify_observer(offset, row)
-                && let Some(deletion) =
-                    rows.next_if(|next| next.key == row.key && next.value.is_none())
-            {
-                self.forget_row(offset, deletion);
-            }
+        if !rows.iter().all(|row| self.notify_observer(offset, row)) {
+            rows.iter().for_each(|row| self.forget_row(offset, row));
         }
     }
 

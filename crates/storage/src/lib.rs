@@ -29,7 +29,10 @@ pub use pending_append::{PendingAppend, WarnOnFailure, pending_append};
 pub use queue_key::{INTEGRATION_PREFIX, QueueKey, is_integration};
 pub use record::{Batch, BatchBuilder, Kind, MessageRef, MessageView, Publisher};
 pub use replay_start::ReplayStart;
-pub use retained::{retained_message, retained_row, retained_update, rows_for_put, stored_value};
+pub use retained::{
+    retained_message, retained_row, retained_row_with_publisher, retained_rows_for_put,
+    stored_value,
+};
 pub use traits::{
     AddressedCopy, AppendCallback, AppendOutcome, Appended, ApplicationTopics, BoxFuture,
     ClusterChange, Committed, DropStats, DropStatsRow, Durability, DurableQueues,

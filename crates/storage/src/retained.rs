@@ -14,15 +14,15 @@ const VERSION: u8 = 1;
 pub fn retained_row(message: &MessageRef) -> Row {
     let view = message.view();
     if !view.payload.is_empty() {
-        return retained_update(message);
+        return retained_row_with_publisher(message);
     }
     Row { table: Table::Retained, key: Bytes::copy_from_slice(view.topic.as_bytes()), value: None }
 }
 
 /// Like [`retained_row`], but the row contains the message even if its payload is empty. Such a row
 /// is a deletion that names its publisher, so the table's observer can tell whether it is late. A
-/// table must never store its value: see [`stored_value`].
-pub fn retained_update(message: &MessageRef) -> Row {
+/// storage engine must delete the key instead of storing the empty message: see [`stored_value`].
+pub fn retained_row_with_publisher(message: &MessageRef) -> Row {
     let key = Bytes::copy_from_slice(message.view().topic.as_bytes());
     let detached = message.detached();
     let body = detached.batch().body();
@@ -32,8 +32,8 @@ pub fn retained_update(message: &MessageRef) -> Row {
     Row { table: Table::Retained, key, value: Some(Bytes::from(value)) }
 }
 
-/// The value that a table stores for a row, which may come from [`retained_update`]. `None` is a
-/// deletion.
+/// The value that a table stores for a row, or `None` if the row is a deletion. That includes an
+/// empty message from [`retained_row_with_publisher`].
 pub fn stored_value(row: &Row) -> Option<&Bytes> {
     let is_deletion = |value: &Bytes| {
         row.table == Table::Retained
@@ -42,14 +42,16 @@ pub fn stored_value(row: &Row) -> Option<&Bytes> {
     row.value.as_ref().filter(|value| !is_deletion(value))
 }
 
-/// The rows to pass to `TableStore::put` for a message, given its [`retained_row`].
+/// The rows to pass to `TableStore::put` for a retained message.
 ///
-/// A Will can be late, so its deletion is preceded by a [`retained_update`]. If the observer
-/// rejects that row, the engine discards both. Otherwise, the deletion keeps the empty message out
-/// of the table, even in a release that does not know such rows.
-pub fn rows_for_put(message: &MessageRef, row: Row) -> Vec<Row> {
+/// A retained Will without a payload gets two rows. The first names the publisher, because a Will
+/// can be late. If the observer rejects it, the engine discards both. The second is a plain
+/// deletion, which a rollback needs: the previous release would store the first row as an empty
+/// message. Embedded storage also relies on the second row to delete the key.
+pub fn retained_rows_for_put(message: &MessageRef) -> Vec<Row> {
+    let row = retained_row(message);
     if row.value.is_none() && message.view().kind == Kind::Will {
-        return vec![retained_update(message), row];
+        return vec![retained_row_with_publisher(message), row];
     }
     vec![row]
 }

@@ -337,7 +337,7 @@ pub trait TableObserver: Send + Sync {
     /// row and returns `true`, unless a later connection of that client has published the topic's
     /// current retained message. Then it returns `false`, and the engine must not store the row. A
     /// row without a value is always applied, so a deletion that may be late must come from
-    /// [`retained_update`](crate::retained_update).
+    /// [`retained_row_with_publisher`](crate::retained_row_with_publisher).
     fn accept(&self, position: Position, row: &Row) -> bool {
         self.apply(position, row);
         true

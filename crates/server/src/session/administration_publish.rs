@@ -5,10 +5,7 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, QoS, TopicFilter, check_topic_name, is_reserved};
 use sluice_routing::{LiveSubscription, RetainedTable};
-use sluice_storage::{
-    AppendCallback, AppendOutcome, BatchBuilder, Kind, MessageRef, MessageView, Publisher,
-    retained_row,
-};
+use sluice_storage::{AppendCallback, AppendOutcome, BatchBuilder, Kind, MessageView, Publisher};
 use sluice_telemetry::{DropReason, clock};
 
 use super::overview::SubscriptionView;
@@ -134,8 +131,7 @@ impl Sessions {
             }
             return Err(PublishError::QuotaExceeded);
         }
-        let row = retain.then(|| retained_row(&MessageRef::new(Arc::clone(&batch), 0)));
-        let mut appends = wills::append(context, &batch, row.as_ref(), |callback| {
+        let mut appends = wills::append(context, &batch, *retain, |callback| {
             if !needs_retained_space {
                 return callback;
             }

@@ -9,8 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use sluice_mqtt::{ClientId, ProtocolVersion, QoS};
 use sluice_routing::{RetainedTable, decode_row, encode_row};
 use sluice_storage::{
-    Batch, BatchBuilder, Kind, MessageRef, MessageView, Position, Publisher, ResolvedRow, Row,
-    StorageError, Table, retained_row,
+    Batch, BatchBuilder, Kind, MessageView, Position, Publisher, ResolvedRow, Row, StorageError,
+    Table,
 };
 use sluice_telemetry::{self, Direction, DropReason, clock};
 
@@ -459,17 +459,17 @@ impl WillRow {
         builder.finish()
     }
 
-    /// Returns the row for the table of retained messages if the Will has the RETAIN flag. If the
-    /// limit of retained messages is reached, the Will still goes to current subscribers, but is
-    /// not retained. This counts as a dropped message.
-    pub(super) fn retained(&self, table: &RetainedTable, batch: &Arc<Batch>) -> Option<Row> {
+    /// Whether the Will must update the table of retained messages. If so, this reserves the space
+    /// that it needs. If the limit of retained messages is reached, the Will still goes to current
+    /// subscribers, but is not retained. This counts as a dropped message.
+    pub(super) fn admit_retained(&self, table: &RetainedTable, batch: &Batch) -> bool {
         if !self.retain {
-            return None;
+            return false;
         }
         let bytes = self.payload.len() + self.properties.len();
         let client_id = &batch.publisher().client_id;
         if self.payload.is_empty() || table.admit(client_id, &self.topic, bytes) {
-            return Some(retained_row(&MessageRef::new(Arc::clone(batch), 0)));
+            return true;
         }
         sluice_telemetry::record_dropped(
             DropReason::QuotaExceeded,
@@ -478,7 +478,7 @@ impl WillRow {
             &self.topic,
             1,
         );
-        None
+        false
     }
 }
 

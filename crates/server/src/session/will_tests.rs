@@ -1,10 +1,13 @@
 //! Tests Wills when storage accepts table rows but rejects messages, and after a crash.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use sluice_mqtt::{ClientId, ReasonCode};
+use sluice_storage::{Table, retained_message};
+use sluice_storage_testing::contract::RecordedRows;
 use sluice_telemetry::{ListenerKind, task};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
 
@@ -115,6 +118,30 @@ async fn the_size_of_pending_wills_is_limited() {
     tokio::time::sleep(QUIET_PERIOD).await;
     node.connect_with(5, &body).await;
     drop(clients);
+}
+
+/// RET-18: the table can recognize a late deletion only if its row names the publisher.
+#[tokio::test(start_paused = true)]
+async fn an_empty_retained_will_names_its_publisher() {
+    let node = Node::new(1 << 20);
+    let recorded = Arc::new(RecordedRows::default());
+    node.sessions.context.tables.observe(Table::Retained, Arc::<RecordedRows>::clone(&recorded));
+    // An MQTT 5 CONNECT for the client `w`, with an empty retained Will for the topic `t`.
+    let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 5, 0x2C, 0, 0, 0];
+    body.extend([0, 1, b'w', 0, 0, 1, b't', 0, 0]);
+    drop(node.connect_with(5, &body).await);
+    tokio::time::sleep(QUIET_PERIOD).await;
+    let rows = recorded.rows();
+    let [(_, will), (_, deletion)] = rows.as_slice() else {
+        panic!("expected two rows, found {rows:?}");
+    };
+    let value = will.value.as_ref().expect("the first row contains the Will");
+    let message = retained_message(value).expect("the row decodes");
+    let publisher = message.batch().publisher();
+    assert_eq!(publisher.client_id.as_str(), "w");
+    assert_ne!(publisher.epoch, 0, "a message with epoch 0 is never late");
+    assert!(message.view().payload.is_empty());
+    assert_eq!((&deletion.key, &deletion.value), (&will.key, &None));
 }
 
 /// A Will is retried until it is stored, published once, and then removed from the session.

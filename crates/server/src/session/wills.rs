@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Batch, Durability, MessageRef, PendingAppend, Publisher, Row,
-    pending_append, rows_for_put,
+    AppendCallback, AppendOutcome, Batch, Durability, MessageRef, PendingAppend, Publisher,
+    pending_append, retained_rows_for_put,
 };
 use sluice_telemetry::{Direction, DropReason, metrics};
 
@@ -96,11 +96,11 @@ pub(super) fn publish(
     let publisher = Publisher { client_id: client_id.clone(), incarnation, epoch };
     let batch = will.batch(Arc::new(publisher));
     let mut appends = Vec::new();
-    let mut retained = None;
+    let mut is_retained = false;
     if try_charge_quota(context, &batch) {
-        retained = will.retained(&context.retained, &batch);
+        is_retained = will.admit_retained(&context.retained, &batch);
         metrics::WILLS_PUBLISHED.inc();
-        appends = append(context, &batch, retained.as_ref(), identity);
+        appends = append(context, &batch, is_retained, identity);
     }
     let context = Arc::clone(context);
     async move {
@@ -110,7 +110,7 @@ pub(super) fn publish(
             }
             tracing::warn!("cannot store a Will; will retry");
             tokio::time::sleep(RETRY_DELAY).await;
-            appends = append(&context, &batch, retained.as_ref(), identity);
+            appends = append(&context, &batch, is_retained, identity);
         }
         true
     }
@@ -139,22 +139,22 @@ pub(super) fn try_charge_quota(context: &Context, batch: &Batch) -> bool {
 pub(super) fn append(
     context: &Context,
     batch: &Arc<Batch>,
-    retained: Option<&Row>,
+    is_retained: bool,
     wrap_row_callback: impl FnOnce(Arc<dyn AppendCallback>) -> Arc<dyn AppendCallback>,
 ) -> Vec<PendingAppend> {
     let (callback, pending) = pending_append();
     let mut appends = vec![pending];
     let batch = Arc::clone(batch);
-    let Some(row) = retained else {
+    if !is_retained {
         context.log.append(batch, Durability::Durable, callback, 0);
         return appends;
-    };
+    }
     if context.log.supports_append_retaining() {
         let retained_indices = [0];
         context.log.append_retaining(batch, &retained_indices, wrap_row_callback(callback), 0);
         return appends;
     }
-    let rows = rows_for_put(&MessageRef::new(Arc::clone(&batch), 0), row.clone());
+    let rows = retained_rows_for_put(&MessageRef::new(Arc::clone(&batch), 0));
     let (row_callback, pending) = pending_append();
     context.retained.with_shared_order_lock(|| {
         context.log.append(batch, Durability::Durable, callback, 0);

@@ -304,7 +304,7 @@ impl KafkaCheckpointer {
             // partitioner, which operators can configure.
             partition: crc32c::crc32c(&row.key) % partitions.max(1),
             key: row.key.clone(),
-            payload: stored_value(row).map(|value| encode_value(value)),
+            payload: table_payload(row),
             header: RecordHeader { kind: RecordKind::TableRow, writer: self.run, number: position },
         }
     }
@@ -422,6 +422,11 @@ impl KafkaCheckpointer {
     }
 }
 
+/// The payload of a row's record in its table's topic. `None` is a tombstone.
+fn table_payload(row: &Row) -> Option<Vec<u8>> {
+    stored_value(row).map(|value| encode_value(value))
+}
+
 /// The rows for the next write: the oldest ones whose positions are less than `below`.
 fn next_rows(rows: &VecDeque<(u64, Row)>, below: u64) -> Vec<(u64, Row)> {
     let mut next = Vec::new();
@@ -448,7 +453,8 @@ pub(super) fn commit_key_prefix(settings: &KafkaSettings) -> String {
 
 #[cfg(test)]
 mod tests {
-    use sluice_storage::Table;
+    use sluice_storage::{MessageRef, Table, retained_row_with_publisher};
+    use sluice_storage_testing::contract::batch_of;
 
     use super::*;
 
@@ -460,6 +466,16 @@ mod tests {
         let next = next_rows(&rows, below);
         assert!(next.iter().map(|(position, _)| *position).eq(0..next.len() as u64));
         next.len()
+    }
+
+    /// RET-3.
+    #[test]
+    fn an_empty_retained_message_is_written_as_a_tombstone() {
+        let row = |text: &str| {
+            retained_row_with_publisher(&MessageRef::new(batch_of("p", &[text], None), 0))
+        };
+        assert_eq!(table_payload(&row("")), None);
+        assert!(table_payload(&row("online")).is_some());
     }
 
     /// INV-5.

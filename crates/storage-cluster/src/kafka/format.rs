@@ -30,7 +30,7 @@ use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::cluster::Members;
 use sluice_storage::{
     AddressedCopy, Batch, CopyOrigin, GroupDecision, LogItem, MessageRef, MovedFrom, Position,
-    QueueKey, Row, SourceQueue, StorageError, Table, retained_update,
+    QueueKey, Row, SourceQueue, StorageError, Table, retained_row_with_publisher,
 };
 
 /// The queue from which a copy was moved, and its sequence number there.
@@ -340,7 +340,7 @@ fn split_retained_indices(payload: &[u8]) -> Result<(&[[u8; 4]], &[u8]), Storage
 }
 
 /// The rows that a `PublishesWithRetained` record sets or deletes, in order. A deletion has a value
-/// too, because it may be late: see [`retained_update`].
+/// too, because it may be late: see [`retained_row_with_publisher`].
 pub(super) fn retained_rows(payload: &[u8], batch: &Arc<Batch>) -> Result<Vec<Row>, StorageError> {
     let (indices, _) = split_retained_indices(payload)?;
     let row = |index: &[u8; 4]| {
@@ -348,7 +348,7 @@ pub(super) fn retained_rows(payload: &[u8], batch: &Arc<Batch>) -> Result<Vec<Ro
         if index >= batch.len() {
             return Err(damaged("a retained message is not in its batch"));
         }
-        Ok(retained_update(&MessageRef::new(Arc::clone(batch), index)))
+        Ok(retained_row_with_publisher(&MessageRef::new(Arc::clone(batch), index)))
     };
     indices.iter().map(row).collect()
 }
@@ -504,10 +504,11 @@ mod tests {
         assert_eq!(decode_rows(&encode_rows(&rows)).expect("decodes"), rows);
     }
 
-    /// A PUBLISH and the retained message that it sets are stored in one record.
+    /// A PUBLISH and the retained message that it sets are stored in one record. The row of an
+    /// empty message names its publisher too, because the deletion may be late.
     #[test]
     fn a_record_contains_its_retained_rows() {
-        let batch = batch_of("p", &["a", "b", "c"], None);
+        let batch = batch_of("p", &["a", "b", ""], None);
         let payload = encode_publishes_with_retained(&[0, 2], &batch);
         let LogItem::Publishes(read) =
             decode_messages(RecordKind::PublishesWithRetained, &payload).expect("decodes")
@@ -515,7 +516,7 @@ mod tests {
             panic!("expected publishes");
         };
         assert_eq!(read.body(), batch.body());
-        let row = |index| retained_update(&MessageRef::new(Arc::clone(&batch), index));
+        let row = |index| retained_row_with_publisher(&MessageRef::new(Arc::clone(&batch), index));
         assert_eq!(retained_rows(&payload, &read).expect("decodes"), [row(0), row(2)]);
         // The count and the two indices take 12 bytes.
         for cut in 0..12 {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
     AppendOutcome, BatchBuilder, Durability, Kind, MessageRef, MessageView, Position, Publisher,
-    Row, Table, TableObserver, pending_append, retained_message, retained_row, rows_for_put,
+    Row, Table, TableObserver, pending_append, retained_message, retained_rows_for_put,
 };
 
 use super::harness::{Harness, settings};
@@ -50,7 +50,7 @@ async fn retained_after_will(observer: Arc<dyn TableObserver>, payload: &[u8]) -
     let mut engine = Harness::new(settings());
     engine.stores.tables.observe(Table::Retained, observer);
     for message in [message(Kind::Publish, 2, b"online"), message(Kind::Will, 1, payload)] {
-        let rows = rows_for_put(&message, retained_row(&message));
+        let rows = retained_rows_for_put(&message);
         let (callback, mut pending) = pending_append();
         engine.stores.tables.put(rows, Durability::Durable, callback, 0);
         assert!(matches!(pending.outcome().await, AppendOutcome::Stored(_)));

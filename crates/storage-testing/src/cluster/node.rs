@@ -10,7 +10,7 @@ use sluice_storage::cluster::MembershipRecord;
 use sluice_storage::{
     AddressedCopy, AppendCallback, AppendOutcome, Batch, ClusterChange, Committed, Durability,
     GroupDecision, LogConsumer, LogItem, MessageRef, Peers, Position, PublishLog, QueueKey, Table,
-    retained_update,
+    retained_row_with_publisher,
 };
 use sluice_telemetry::clock::wall_ms;
 use tokio::sync::Notify;
@@ -371,8 +371,9 @@ impl PublishLog for LogStores {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let row =
-            |index: &u32| retained_update(&MessageRef::new(Arc::clone(&batch), *index as usize));
+        let row = |index: &u32| {
+            retained_row_with_publisher(&MessageRef::new(Arc::clone(&batch), *index as usize))
+        };
         let retained = retained.iter().map(row).collect();
         self.0.submit(
             SharedRecord::Messages { item: LogItem::Publishes(batch), retained },
