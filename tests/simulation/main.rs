@@ -21,7 +21,6 @@
 
 mod cluster_faults;
 mod connection;
-mod displaced_publisher;
 mod exchanges;
 mod fault_injection;
 mod final_checks;
@@ -31,6 +30,7 @@ mod one_shot_clients;
 mod plan;
 mod power;
 mod publisher;
+mod qos2_read_back;
 mod rng;
 mod run;
 mod shared_writer;

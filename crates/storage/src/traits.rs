@@ -106,6 +106,10 @@ pub trait AppendCallback: Send + Sync {
     fn waits_for_read_back(&self) -> bool {
         false
     }
+
+    /// Called before `on_complete` if the log has stored the messages, and the append now waits
+    /// only for the read-back (see [`Self::waits_for_read_back`]). That wait has no time limit.
+    fn on_awaiting_reader(&self, _append_id: u64) {}
 }
 
 #[derive(Clone, Debug)]

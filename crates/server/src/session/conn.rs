@@ -133,8 +133,8 @@ pub(super) struct Conn {
     /// intervals. An active connection does not hibernate, so a failed attempt to hibernate also
     /// sets this flag.
     is_active: AtomicBool,
-    /// When the oldest pending append began, in milliseconds since `started`, plus one. 0 means
-    /// that no append is pending.
+    /// When the oldest unconfirmed append began, in milliseconds since `started`, plus one. 0 means
+    /// that there is none.
     oldest_append_ms: AtomicU64,
     /// How many times newer connections from the same client have asked this one to process the
     /// packets that it has received.
@@ -371,13 +371,13 @@ impl Conn {
         self.read_paused.load(Ordering::Relaxed)
     }
 
-    /// Sets the time at which the oldest pending append began.
+    /// Sets the time at which the oldest unconfirmed append began.
     pub(super) fn set_oldest_append(&self, oldest: Option<Instant>) {
         let since_ms = |at: Instant| at.duration_since(self.started).as_millis() as u64 + 1;
         self.oldest_append_ms.store(oldest.map_or(0, since_ms), Ordering::Relaxed);
     }
 
-    /// Whether the oldest append has been pending for at least `timeout` (IN-7).
+    /// Whether an append has been unconfirmed for at least `timeout` (IN-7).
     pub(super) fn is_append_overdue(&self, timeout: Duration) -> bool {
         let since_ms = self.oldest_append_ms.load(Ordering::Relaxed);
         let now_ms = self.started.elapsed().as_millis() as u64 + 1;

@@ -104,7 +104,8 @@ impl PendingAppends {
         }
     }
 
-    /// Runs the callbacks in order, and stops at the first append that has no outcome yet.
+    /// Goes through the appends in order, up to the first that has no outcome yet, and runs their
+    /// callbacks. A stored append that must wait for the reader is set aside until it is read back.
     pub(super) fn run_callbacks(&self) {
         let _in_order = self.callback_order.lock();
         loop {
@@ -128,7 +129,10 @@ impl PendingAppends {
                 metrics::LOG_SYNC.observe(append.started.elapsed());
                 metrics::LOG_APPENDED_BYTES.add(append.bytes);
                 if !append.is_read && append.callback.waits_for_read_back() {
+                    let (callback, append_id) = (Arc::clone(&append.callback), append.append_id);
                     inner.awaiting_reader.push_back((number, append, outcome));
+                    drop(inner);
+                    callback.on_awaiting_reader(append_id);
                     continue;
                 }
             }
@@ -216,6 +220,34 @@ mod tests {
         fn waits_for_read_back(&self) -> bool {
             true
         }
+    }
+
+    #[derive(Default)]
+    struct AwaitingReader(Mutex<Vec<u64>>);
+
+    impl AppendCallback for AwaitingReader {
+        fn on_complete(&self, _append_id: u64, _outcome: AppendOutcome) {}
+
+        fn waits_for_read_back(&self) -> bool {
+            true
+        }
+
+        fn on_awaiting_reader(&self, append_id: u64) {
+            self.0.lock().push(append_id);
+        }
+    }
+
+    #[test]
+    fn only_a_stored_append_is_reported_as_awaiting_the_reader() {
+        let appends = PendingAppends::default();
+        let awaiting = Arc::new(AwaitingReader::default());
+        for append_id in 10..13 {
+            appends.push(Arc::<AwaitingReader>::clone(&awaiting), append_id, 10, |_| Ok(()));
+        }
+        appends.set_outcome(0, AppendOutcome::InDoubt);
+        appends.set_outcome(1, stored(7));
+        appends.run_callbacks();
+        assert_eq!(*awaiting.0.lock(), [11]);
     }
 
     #[test]

@@ -337,7 +337,8 @@ impl LogWriter {
         drop(self.producer.write().take());
     }
 
-    /// Waits until all appends have completed. Returns `false` after the timeout.
+    /// Waits until the outcomes of all appends are known. Stored messages may still wait for the
+    /// reader, so their callbacks may not have run. Returns `false` after the timeout.
     pub(super) fn drain(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while !(self.pending.messages.is_empty() && self.pending.rows.is_empty()) {

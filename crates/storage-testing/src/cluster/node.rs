@@ -62,7 +62,7 @@ pub(super) struct NodeLog {
     messages: NodeAppends,
     /// Table rows are reported as stored only when this node has read them back from the log. So
     /// are messages whose callback asks for this.
-    rows: NodeAppends,
+    awaiting_reader: NodeAppends,
     pub(super) observers: Mutex<SimulatedObservers>,
     pub(super) unrouted: Unrouted,
     unstored_commit: Mutex<Option<SimulatedCommit>>,
@@ -105,7 +105,7 @@ impl NodeLog {
             unsent: Mutex::default(),
             has_unsent: Notify::new(),
             messages: NodeAppends::default(),
-            rows: NodeAppends::default(),
+            awaiting_reader: NodeAppends::default(),
             observers: Mutex::default(),
             unstored_commit: Mutex::default(),
             has_commit: Notify::new(),
@@ -135,8 +135,11 @@ impl NodeLog {
         let mut unsent = self.unsent.lock();
         unsent.last_number += 1;
         let number = unsent.last_number;
-        let pending =
-            if callback.waits_for_read_back() { &self.rows } else { self.pending(&record) };
+        let pending = if callback.waits_for_read_back() {
+            &self.awaiting_reader
+        } else {
+            self.pending(&record)
+        };
         pending.push(number, callback, append_id);
         unsent.records.push_back((number, record));
         drop(unsent);
@@ -145,7 +148,7 @@ impl NodeLog {
 
     fn pending(&self, record: &SharedRecord) -> &NodeAppends {
         match record {
-            SharedRecord::Rows { .. } => &self.rows,
+            SharedRecord::Rows { .. } => &self.awaiting_reader,
             SharedRecord::Messages { .. } | SharedRecord::Membership(_) => &self.messages,
         }
     }
@@ -158,7 +161,7 @@ impl NodeLog {
     /// requests that had already left the node and will still arrive.
     pub(super) fn take_sent_requests(&self) -> Vec<(u64, SharedRecord)> {
         self.messages.clear();
-        self.rows.clear();
+        self.awaiting_reader.clear();
         let mut request = self.take_request();
         let sent = self.link.random_below(request.len() as u64 + 1);
         request.truncate(sent as usize);
@@ -167,7 +170,7 @@ impl NodeLog {
 
     /// Waits for pending appends, stores the last commit, and leaves the cluster.
     pub(super) async fn leave(&self) {
-        while !(self.messages.is_empty() && self.rows.is_empty()) {
+        while !(self.messages.is_empty() && self.awaiting_reader.is_empty()) {
             sleep(Duration::from_millis(2)).await;
         }
         self.store_commit();
@@ -225,7 +228,7 @@ impl NodeLog {
             if is_own {
                 // Only one of the lists contains this number.
                 self.messages.complete(logged.number, outcome);
-                self.rows.complete(logged.number, outcome);
+                self.awaiting_reader.complete(logged.number, outcome);
             }
         };
         if logged.is_void {
@@ -283,7 +286,7 @@ pub(super) async fn write(node: Arc<NodeLog>) {
                     node.shared.append(node.peers.run(), node.peers.node(), request);
                 }
                 node.messages.complete_all(AppendOutcome::InDoubt);
-                node.rows.complete_all(AppendOutcome::InDoubt);
+                node.awaiting_reader.complete_all(AppendOutcome::InDoubt);
                 continue;
             }
             let request = node.take_request();
@@ -297,6 +300,7 @@ pub(super) async fn write(node: Arc<NodeLog>) {
                 if let Some(number) = number {
                     node.known_end.fetch_max(position + 1, Ordering::Relaxed);
                     node.messages.complete(number, AppendOutcome::Stored(at(position)));
+                    node.awaiting_reader.report_awaiting_reader(number);
                 }
             }
         }

@@ -34,6 +34,15 @@ impl NodeAppends {
         self.run_callbacks();
     }
 
+    /// Tells the callback that its append is stored, if the append is still in this list.
+    pub(super) fn report_awaiting_reader(&self, number: u64) {
+        let pending = self.0.lock();
+        let Some(append) = pending.iter().find(|append| append.number == number) else { return };
+        let (callback, append_id) = (Arc::clone(&append.callback), append.append_id);
+        drop(pending);
+        callback.on_awaiting_reader(append_id);
+    }
+
     /// Sets the outcome of every append that does not have one yet.
     pub(super) fn complete_all(&self, outcome: AppendOutcome) {
         for append in &mut *self.0.lock() {

@@ -59,7 +59,23 @@ struct UnackedAppend {
     failed: Option<AppendOutcome>,
     /// Whether the batch, its retained rows, or both have been stored.
     stored: bool,
+    /// The log has stored the batch, but reports the outcome only when the node has read it back.
+    is_awaiting_reader: bool,
     since: Instant,
+}
+
+impl Inner {
+    fn get_mut(&mut self, append_id: u64) -> Option<&mut UnackedAppend> {
+        let first = self.pending.front()?.append_id;
+        self.pending.get_mut(append_id.wrapping_sub(first) as usize)
+    }
+
+    fn oldest_unconfirmed(&self) -> Option<Instant> {
+        self.pending
+            .iter()
+            .find(|pending| pending.append.pending_outcomes > 0 && !pending.is_awaiting_reader)
+            .map(|pending| pending.since)
+    }
 }
 
 /// Totals of the appends of one connection.
@@ -125,11 +141,10 @@ impl AckWindow {
             append_id,
             failed: None,
             stored: false,
+            is_awaiting_reader: false,
             since,
         });
-        if inner.pending.len() == 1 {
-            self.conn.set_oldest_append(inner.pending.front().map(|pending| pending.since));
-        }
+        self.conn.set_oldest_append(inner.oldest_unconfirmed());
         if is_complete && inner.pending.len() == 1 {
             self.send_completed(&mut inner);
         }
@@ -146,9 +161,18 @@ impl AckWindow {
         self.progress.notified().await;
     }
 
-    /// Returns the start time of the oldest pending append (IN-7).
+    /// Returns the start time of the oldest append that the log has not confirmed (IN-7).
     pub(in crate::session) fn oldest(&self) -> Option<Instant> {
-        self.inner.lock().pending.front().map(|pending| pending.since)
+        self.inner.lock().oldest_unconfirmed()
+    }
+
+    /// Exempts a stored append from the append timeout. The log reader stops while routing is
+    /// stalled, which must pause publishers (IN-8) instead of disconnecting them.
+    pub(super) fn stop_timeout(&self, append_id: u64) {
+        let mut inner = self.inner.lock();
+        let Some(pending) = inner.get_mut(append_id) else { return };
+        pending.is_awaiting_reader = true;
+        self.conn.set_oldest_append(inner.oldest_unconfirmed());
     }
 
     /// Sends the acknowledgements of all completed appends at the front, in order and under one
@@ -186,7 +210,7 @@ impl AckWindow {
         if !ready.is_empty() && !self.conn.is_ended() {
             self.conn.outbox.send_acks(&ready);
         }
-        self.conn.set_oldest_append(inner.pending.front().map(|pending| pending.since));
+        self.conn.set_oldest_append(inner.oldest_unconfirmed());
         self.progress.notify_one();
     }
 
@@ -247,9 +271,7 @@ impl AppendCallback for AckWindow {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
         let Some(first) = inner.pending.front().map(|pending| pending.append_id) else { return };
-        let Some(pending) = inner.pending.get_mut(append_id.wrapping_sub(first) as usize) else {
-            return;
-        };
+        let Some(pending) = inner.get_mut(append_id) else { return };
         let append = &mut pending.append;
         append.pending_outcomes = append.pending_outcomes.saturating_sub(1);
         fail_point::hit("publish.stored");
@@ -296,6 +318,8 @@ impl AppendCallback for AckWindow {
         }
         if append_id == first {
             self.send_completed(&mut inner);
+        } else {
+            self.conn.set_oldest_append(inner.oldest_unconfirmed());
         }
     }
 

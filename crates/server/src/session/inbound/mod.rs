@@ -90,6 +90,8 @@ struct CurrentRead {
     has_duplicates: bool,
     /// The batch contains a QoS 1 or 2 message or a PUBREL, so it has to be synced.
     needs_sync: bool,
+    /// The batch contains a QoS 2 message or a PUBREL, even one stored on the client's behalf.
+    has_qos2: bool,
     /// The indexes of the retained messages in the batch.
     retained: Vec<usize>,
     /// States of QoS 2 exchanges after this batch, the newest last. They take effect when the batch
@@ -375,6 +377,7 @@ impl Inbound {
         if publish.qos == QoS::ExactlyOnce {
             let state = if repeated { ExchangeState::Repeated } else { ExchangeState::Received };
             current.staged.push((id, state));
+            current.has_qos2 = true;
         }
         let kind = ack_of(publish.qos);
         let reason = ReasonCode::Success;
@@ -406,6 +409,7 @@ impl Inbound {
         });
         batch.push_release(id);
         current.needs_sync = true;
+        current.has_qos2 = true;
     }
 
     /// Appends the batch of this read to the log. Returns `false` and keeps the batch if it does
@@ -472,8 +476,7 @@ impl Inbound {
     }
 
     fn callback_for(&self, current: &CurrentRead) -> Arc<dyn AppendCallback> {
-        let has_qos2 = current.staged.iter().any(|(_, state)| *state != ExchangeState::Releasing);
-        if has_qos2 && self.context.is_cluster() {
+        if current.has_qos2 && self.context.is_cluster() {
             return Arc::new(OwnershipCheck::new(&self.context, &self.conn, &self.window));
         }
         Arc::clone(&self.window) as Arc<dyn AppendCallback>

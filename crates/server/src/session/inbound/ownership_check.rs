@@ -1,5 +1,5 @@
-//! In a cluster, withholds the PUBREC of a message that the dispatcher may drop because a newer
-//! connection has claimed the session on another node (docs/decisions/015).
+//! In a cluster, withholds the acknowledgement of a QoS 2 PUBLISH or a PUBREL that the dispatcher
+//! may ignore because a newer connection has claimed the session (docs/decisions/015).
 
 use std::sync::{Arc, Weak};
 
@@ -9,8 +9,9 @@ use super::ack_window::AckWindow;
 use crate::session::conn::{Conn, EndReason};
 use crate::session::context::Context;
 
-/// The callback for batches that contain a QoS 2 PUBLISH. It runs when this node has read the batch
-/// back from the log, and therefore knows every claim that precedes it.
+/// The callback for batches that contain a QoS 2 PUBLISH or a PUBREL. If the outcome is `Stored`,
+/// this node has read the batch back from the log, and therefore knows every claim that precedes
+/// it. Other outcomes can arrive earlier, but they never lead to a successful acknowledgement.
 pub(super) struct OwnershipCheck {
     /// Weak, because the context owns the log, which owns this callback.
     context: Weak<Context>,
@@ -36,8 +37,9 @@ impl OwnershipCheck {
 
 impl AppendCallback for OwnershipCheck {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
-        // Reading a claim usually ends the older connection, but not one that is still in its
-        // handshake. The window sends no acknowledgements once the connection has ended.
+        // Reading another node's claim ends the older connection. Two other records leave it open:
+        // a claim of this node that timed out and took effect later, and the end of the session
+        // (`session_ended`). The window sends no acknowledgements once the connection has ended.
         if self.newest_epoch() != Some(self.conn.epoch) {
             self.conn.end(EndReason::TakenOver);
         }
@@ -46,5 +48,9 @@ impl AppendCallback for OwnershipCheck {
 
     fn waits_for_read_back(&self) -> bool {
         true
+    }
+
+    fn on_awaiting_reader(&self, append_id: u64) {
+        self.window.stop_timeout(append_id);
     }
 }

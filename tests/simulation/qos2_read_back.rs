@@ -1,5 +1,5 @@
-//! A scripted scenario: a connection publishes on a node that has not yet read the claim of a newer
-//! connection with the same client ID.
+//! Scripted scenarios: a client publishes at QoS 2 on a node that can write to the log, but is
+//! behind in reading it.
 
 use std::time::Duration;
 
@@ -67,24 +67,30 @@ impl Client {
     }
 }
 
+fn run(scenario: impl Future<Output = ()>) {
+    let _guard = ONE_AT_A_TIME.lock();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime without I/O can be built");
+    runtime.block_on(async {
+        clock::follow_tokio();
+        scenario.await;
+    });
+}
+
 /// INV-2, TKO-4: the dispatcher drops a QoS 2 message that follows one from a newer connection, so
 /// the older connection must not get a PUBREC for it.
 #[test]
 fn a_displaced_connection_gets_no_pubrec() {
-    let _guard = ONE_AT_A_TIME.lock();
     for resumes in [true, false] {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .start_paused(true)
-            .build()
-            .expect("a runtime without I/O can be built");
-        runtime.block_on(publish_after_takeover(resumes));
+        run(publish_after_takeover(resumes));
     }
 }
 
 /// `resumes`: whether the newer connection resumes the session or starts a new one.
 async fn publish_after_takeover(resumes: bool) {
-    clock::follow_tokio();
     let mut rng = Rng::new(1);
     let plan = Plan::cluster(&mut rng);
     let cluster = Cluster::new(1);
@@ -126,4 +132,81 @@ async fn publish_after_takeover(resumes: bool) {
     old.publish(QOS_1, 3, "last").await;
     subscriber.expect_message("old").await;
     subscriber.expect_message("last").await;
+}
+
+/// INV-2, TKO-4: the dispatcher also ignores the older connection's PUBREL. After a PUBCOMP, the
+/// client would reuse a packet ID that is still in use, and lose that message.
+#[test]
+fn a_displaced_connection_gets_no_pubcomp() {
+    run(release_after_takeover());
+}
+
+async fn release_after_takeover() {
+    const PUBREL_2: [u8; 4] = [0x62, 2, 0, 2];
+    let mut rng = Rng::new(1);
+    let plan = Plan::cluster(&mut rng);
+    let cluster = Cluster::new(1);
+    let (a, b) = (Host::new(1), Host::new(2));
+    let running_a = a.start(&plan, StoppedStorage::Cluster(cluster.clone()), &mut rng).await;
+    let _running_b = b.start(&plan, StoppedStorage::Cluster(cluster), &mut rng).await;
+    let Backend::Cluster(_, storage_a) = &running_a.backend else { panic!("not a cluster") };
+
+    let persistent = Connect::v5("device").persistent();
+    let mut old = Client::connect(&a, &persistent).await;
+    old.publish(QOS_2, 2, "old").await;
+    old.expect_ack(AckKind::Pubrec).await;
+
+    storage_a.set_faults(LinkFaults { blocked: &[Traffic::LogReads], ..LinkFaults::default() });
+    let mut new = Client::connect(&b, &persistent).await;
+    new.publish(QOS_2, 1, "new").await;
+    new.expect_ack(AckKind::Pubrec).await;
+
+    old.send(&PUBREL_2).await;
+    // Time is paused, so this returns when the node has done all that it can.
+    sleep(Duration::from_millis(100)).await;
+    storage_a.set_faults(LinkFaults::default());
+    let packet = old.recv().await;
+    assert!(matches!(packet, Packet::Disconnect { code: 0x8E, .. }), "{packet:?}");
+}
+
+/// IN-7, IN-8: the Kafka reader stops while routing is stalled. A publisher whose messages are
+/// stored waits for it. A log that does not confirm a write still ends the connection.
+#[test]
+fn only_an_unconfirmed_append_times_out() {
+    run(publish_while_the_reader_is_stopped());
+}
+
+async fn publish_while_the_reader_is_stopped() {
+    const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
+    let mut rng = Rng::new(1);
+    let mut plan = Plan::cluster(&mut rng);
+    plan.config.session.append_timeout = APPEND_TIMEOUT;
+    // Two messages pause reading from the socket, so that the session task checks the timeout too.
+    plan.config.session.read_ahead_messages = 2;
+    let host = Host::new(1);
+    let running = host.start(&plan, StoppedStorage::Cluster(Cluster::new(1)), &mut rng).await;
+    let Backend::Cluster(_, storage) = &running.backend else { panic!("not a cluster") };
+    let block = |blocked: &'static [Traffic]| {
+        storage.set_faults(LinkFaults { blocked, ..LinkFaults::default() });
+    };
+    let mut client = Client::connect(&host, &Connect::v5("device")).await;
+
+    block(&[Traffic::LogReads]);
+    client.publish(QOS_2, 1, "waits for the reader").await;
+    sleep(Duration::from_millis(100)).await;
+    client.publish(QOS_1, 2, "waits for the first message").await;
+    sleep(3 * APPEND_TIMEOUT).await;
+    block(&[]);
+    client.expect_ack(AckKind::Pubrec).await;
+    client.expect_ack(AckKind::Puback).await;
+
+    block(&[Traffic::LogReads]);
+    client.publish(QOS_2, 3, "waits for the reader").await;
+    sleep(Duration::from_millis(100)).await;
+    block(&[Traffic::LogReads, Traffic::LogWrites]);
+    client.publish(QOS_2, 4, "unconfirmed").await;
+    sleep(3 * APPEND_TIMEOUT).await;
+    block(&[]);
+    let packet = client.recv().await;
+    assert!(matches!(packet, Packet::Disconnect { .. }), "{packet:?}");
 }
