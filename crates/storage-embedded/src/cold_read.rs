@@ -15,8 +15,8 @@ use super::records::{entry_key, entry_seq};
 use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};
 
-/// A message is copied if its batch is over this many times larger, so that it does not keep the
-/// whole batch in memory.
+/// The messages that a page takes from a batch are copied if the batch is over this many times
+/// larger, so that they do not keep the whole batch in memory.
 const COPY_RATIO: usize = 4;
 
 /// Sessions that read a log frame of at least this size at the same time share one copy of it.
@@ -180,7 +180,9 @@ pub(super) fn read_cold(
 ) -> Result<PageRead, StorageError> {
     let mut messages =
         MessageReader { shared_frames: Some(shared_frames), ..MessageReader::new(wal, database) };
-    let mut found = Vec::new();
+    let mut found: Vec<QueuedMessage> = Vec::with_capacity(page.seqs.len());
+    // The index in `found` of the first message from the current batch.
+    let mut batch_start = 0;
     let mut bytes = 0;
     let mut end = page.seqs.last().map_or(0, |last| last + 1);
     let mut damage = Vec::new();
@@ -195,10 +197,14 @@ pub(super) fn read_cold(
             }
             Err(error) => return Err(error),
         };
-        bytes += message.view().bytes();
+        bytes += size(&message);
         if bytes > page.max_bytes && !found.is_empty() {
             end = seq;
             break;
+        }
+        if found.last().is_some_and(|last| !Arc::ptr_eq(last.message.batch(), message.batch())) {
+            detach_if_small(&mut found[batch_start..]);
+            batch_start = found.len();
         }
         // The caller looks up whether the PUBREC has arrived.
         let received = false;
@@ -212,8 +218,22 @@ pub(super) fn read_cold(
             received,
         });
     }
+    detach_if_small(&mut found[batch_start..]);
     damage.dedup();
     Ok(PageRead { found, end, damage })
+}
+
+fn size(message: &MessageRef) -> usize {
+    message.batch().message_bytes(message.index())
+}
+
+/// Copies messages out of the batch that they share, if they are only a small part of it.
+fn detach_if_small(messages: &mut [QueuedMessage]) {
+    let Some(batch) = messages.first().map(|first| first.message.batch()) else { return };
+    let bytes: usize = messages.iter().map(|queued| size(&queued.message)).sum();
+    if batch.len() > messages.len() && bytes * COPY_RATIO < batch.body().len() {
+        messages.iter_mut().for_each(|queued| queued.message = queued.message.detached());
+    }
 }
 
 /// Returns `None` if the message no longer exists.
@@ -221,15 +241,12 @@ fn read_message(
     messages: &mut MessageReader<'_>,
     location: MessageLocation,
 ) -> Result<Option<MessageRef>, StorageError> {
-    let (offset, index) = match location {
-        MessageLocation::Pointer { offset, index } => (offset, index),
+    match location {
+        MessageLocation::Pointer { offset, index } => messages.at(offset, index),
         MessageLocation::Inline(body) => {
-            return Ok(Some(MessageRef::new(Arc::new(Batch::parse(body)?), 0)));
+            Ok(Some(MessageRef::new(Arc::new(Batch::parse(body)?), 0)))
         }
-    };
-    let Some(message) = messages.at(offset, index)? else { return Ok(None) };
-    let is_small = message.view().bytes() * COPY_RATIO < message.batch().body().len();
-    Ok(Some(if is_small { message.detached() } else { message }))
+    }
 }
 
 /// Visits the entries of a queue's stored chunks until `visit` returns `false`. If a chunk cannot
@@ -281,4 +298,32 @@ pub(super) fn entries(
     found.sort_by_key(|(seq, _)| *seq);
     found.dedup_by_key(|(seq, _)| *seq);
     Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_mqtt::{Delivery, QoS};
+    use sluice_storage_testing::contract::batch_of;
+
+    use super::*;
+
+    #[test]
+    fn only_a_small_part_of_a_batch_is_copied() {
+        let batch = batch_of("publisher", &["x".repeat(100).as_str(); 20], None);
+        let queued = |index| QueuedMessage {
+            seq: index as u64,
+            message: MessageRef::new(Arc::clone(&batch), index),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: None,
+            received: false,
+        };
+        for (count, is_copied) in [(2, true), (10, false)] {
+            let mut messages: Vec<_> = (0..count).map(queued).collect();
+            detach_if_small(&mut messages);
+            let shared = messages.iter().filter(|one| Arc::ptr_eq(one.message.batch(), &batch));
+            assert_eq!(shared.count(), if is_copied { 0 } else { count });
+        }
+    }
 }
