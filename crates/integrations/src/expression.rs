@@ -304,6 +304,9 @@ fn resolve_path(
         view.payload()
     } else {
         owned = view.variable(variable);
+        if steps.is_empty() {
+            return Ok(owned);
+        }
         &owned
     };
     for step in steps {

@@ -9,12 +9,15 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
+use crate::MessageId;
 use crate::config_reader::ConfigReader;
 use crate::expression::{Expression, View};
 
 /// A special name in `fields`: its expression yields an object, and all fields of that object are
 /// added to the result.
 const ALL_FIELDS: &str = "*";
+/// The size of a typical [`Envelope`] without its payload.
+const ENVELOPE_BYTES: usize = 256;
 
 pub(crate) struct Format {
     /// Messages that do not satisfy this condition are skipped.
@@ -45,7 +48,7 @@ enum PayloadType {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Envelope<'a> {
-    id: String,
+    id: MessageId,
     payload: Payload<'a>,
     topic_name: &'a str,
     client_id: &'a str,
@@ -149,7 +152,8 @@ impl Format {
         } else if self.only_payload {
             serde_json::to_vec(&self.payload(view)?)
         } else {
-            serde_json::to_vec(&self.envelope(view)?)
+            let mut json = Vec::with_capacity(ENVELOPE_BYTES + view.message.payload.len());
+            serde_json::to_writer(&mut json, &self.envelope(view)?).map(|()| json)
         };
         let mut json = json.map_err(|error| error.to_string())?;
         // Line breaks in strings are escaped, so any that remain are whitespace in a JSON payload.
@@ -180,7 +184,7 @@ impl Format {
         let message = view.message;
         let props = message.user_properties.iter();
         Ok(Envelope {
-            id: message.id.to_string(),
+            id: message.id,
             payload: self.payload(view)?,
             topic_name: &message.topic,
             client_id: &message.client_id,
@@ -202,7 +206,9 @@ impl Format {
         let text = || str::from_utf8(payload).map(Payload::Text);
         let binary = || Payload::Binary(STANDARD.encode(payload));
         let checked = match self.payload_type {
-            PayloadType::Auto => return Ok(json().ok().or(text().ok()).unwrap_or_else(binary)),
+            PayloadType::Auto => {
+                return Ok(json().ok().or_else(|| text().ok()).unwrap_or_else(binary));
+            }
             PayloadType::Binary => return Ok(binary()),
             PayloadType::Json => json().map_err(|error| format!("not valid JSON: {error}")),
             PayloadType::Text => text().map_err(|error| format!("not valid UTF-8: {error}")),

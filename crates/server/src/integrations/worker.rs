@@ -186,6 +186,8 @@ impl Worker {
             tokio::select! {
                 Some(sent) = self.requests.join_next() => {
                     self.finish_request(sent)?;
+                    // Do not let the target wait while the next page is read.
+                    self.start_requests();
                     next_read = next_read.min(Instant::now() + POLL_MIN);
                 }
                 // Yield instead of sleeping: even the shortest sleep would take a millisecond for
