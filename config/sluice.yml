@@ -982,7 +982,7 @@ integrations:
     # write files.
     path: "${INTEGRATIONS_FILES_PATH:}"
 
-# The client history and audit log, which the console and the REST API show.
+# The event history and audit log, which the console and the REST API show.
 history:
   # [events, 1 to 100000000, default 200000] Maximum number of client events to keep. The same limit
   # applies to audit log entries. 100,000 events need about 20 MB of memory on each node.

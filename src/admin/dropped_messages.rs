@@ -193,7 +193,7 @@ async fn list(
     // If Redis is unavailable, only the rows of this node are returned.
     let partial = others.is_none();
     let others = others.unwrap_or_default();
-    // This searches the whole table, so it runs on a thread that may block.
+    // This searches all drop statistics, so it runs on a thread that may block.
     let reply = blocking(api, move |_| {
         let own = drop_stats::matching_rows(search.query.row_filter());
         let rows = match others.is_empty() {

@@ -1,4 +1,4 @@
-//! The client event history and the audit log.
+//! The event history and the audit log.
 
 use std::sync::Arc;
 

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 /// 40 s that the Compose files and docs/cluster.md allow.
 const OTHER_STEPS: Duration = Duration::from_secs(20);
 
-/// Ends the process with exit code 1 if a shutdown takes too long. This is as safe as a crash,
-/// which loses no acknowledged message (INV-2).
+/// Ends the process with exit code 1 if a shutdown takes too long. This has the same effect as a
+/// crash, so INV-2 still holds.
 pub(super) struct ShutdownDeadline {
     timeout: Duration,
     step: Arc<Mutex<&'static str>>,

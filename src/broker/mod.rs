@@ -310,7 +310,7 @@ impl Broker {
         let history = Arc::clone(self.node.sessions().history());
         deadline.set_step("stopping connections and the dispatcher");
         self.node.stop(self.shutdown_timeout).await;
-        deadline.set_step("storing the client history and audit log");
+        deadline.set_step("storing the event history and audit log");
         drop(self.history.await);
         history::flush(&history, &self.event_logs).await;
         self.engine.stop(self.shutdown_timeout, |step| deadline.set_step(step)).await?;

@@ -111,7 +111,7 @@ impl StorageEngine {
         }
     }
 
-    /// The store for the client history and audit log.
+    /// The store for the event history and audit log.
     pub(super) fn events(&self, config: &Config) -> history::EventLogs {
         let max_events = config.history.max_events;
         match self {

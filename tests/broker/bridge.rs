@@ -283,8 +283,8 @@ fn the_limit_for_retained_messages_does_not_block_a_bridge() {
     broker.await_dropped("Quota exceeded", 1);
 }
 
-/// INV-7: the other broker repeats a message that the quota has refused, so its retained copy is
-/// not dropped yet.
+/// INV-7: the other broker repeats a message that the quota has refused, so its retained copy
+/// must not count as dropped.
 #[test]
 fn a_refused_message_does_not_count_as_a_dropped_retained_message() {
     let other = Broker::start();

@@ -170,7 +170,7 @@ async fn release_after_takeover() {
 }
 
 /// IN-7, IN-8: the Kafka reader stops while routing is stalled. A publisher whose messages are
-/// stored waits for it. A log that does not confirm a write still ends the connection.
+/// stored stays connected meanwhile. It is still disconnected if the log does not confirm a write.
 #[test]
 fn only_an_unconfirmed_append_times_out() {
     run(publish_while_the_reader_is_stopped());

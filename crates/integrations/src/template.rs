@@ -57,8 +57,8 @@ impl Template {
 
     /// Whether [`Escape::Json`] produces JSON or JSON Lines, whatever the values are.
     pub(crate) fn is_json(&self) -> bool {
-        // `[]` is valid only as a whole value or inside a string. A number or `null` would also
-        // pass in `-${qos}` or after a backslash, where other values break the JSON.
+        // Test with `[]`, which is valid only as a whole value or inside a string. A number would
+        // also pass in `-${qos}`, and `null` after a backslash, where other values break the JSON.
         let text = self.with_each_value("[]");
         let is_valid = |text: &str| serde_json::from_str::<Value>(text).is_ok();
         is_valid(&text) || text.lines().all(is_valid)

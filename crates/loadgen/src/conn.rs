@@ -12,7 +12,7 @@ use super::transport::TransportConfig;
 use super::wire::Wire;
 
 /// A connection stops reading while it has more unsent bytes than this. Bytes that have been sent
-/// are removed from its write buffer at the latest when they reach the same size.
+/// stay in its write buffer until nothing is left to send, or until there are this many of them.
 const UNSENT_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

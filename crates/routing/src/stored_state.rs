@@ -115,8 +115,8 @@ pub fn decode_dispatcher_state(
                 decode_leading_row::<Sources>(rest, ROW_KIND)?
             } else {
                 // This format has no sources, so invent some. A source identifies its message, so
-                // they must differ from each other and from those of the messages that are routed
-                // again, which begin at the committed position.
+                // each must be unique. The messages from the committed position onwards are routed
+                // again, so use an earlier offset.
                 let offset = committed.position.offset.saturating_sub(1);
                 let indexes = 0..all.unacknowledged.len() as u32;
                 (indexes.map(|index| (offset, index)).collect::<Sources>(), rest)

@@ -15,8 +15,8 @@ use super::records::{entry_key, entry_seq};
 use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};
 
-/// The messages that a page takes from a batch are copied if the batch is over this many times
-/// larger, so that they do not keep the whole batch in memory.
+/// Consecutive messages of a page that share a batch are copied if the batch is more than this many
+/// times their total size. Otherwise, each of them keeps the whole batch in memory.
 const COPY_RATIO: usize = 4;
 
 /// Sessions that read a log frame of at least this size at the same time share one copy of it.

@@ -1,4 +1,4 @@
-//! Stores the client history and the audit log as lines of JSON in a few files. When the files
+//! Stores the event history and the audit log as lines of JSON in a few files. When the files
 //! reach their size limit, the oldest one is deleted.
 //!
 //! A position consists of a file number and the byte offset at which a line ends.

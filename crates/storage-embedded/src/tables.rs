@@ -131,9 +131,9 @@ impl Tables {
     /// Passes the retained rows of one frame to their observer, and discards all of them if it
     /// rejects one as a late Will.
     ///
-    /// This assumes that a Will that can be late is alone in its frame, with the one or two rows
-    /// from [`sluice_storage::retained_rows_for_put`]. A restore writes many messages in one frame,
-    /// but resets their epochs, so they are never late.
+    /// If a Will can be late, its frame must contain only the one or two rows from
+    /// [`sluice_storage::retained_rows_for_put`]. A restore writes many messages in one frame, but
+    /// resets their epochs, so they are never late.
     pub(super) fn notify_retained(&self, offset: u64, rows: &[Row]) {
         if !rows.iter().all(|row| self.notify_observer(offset, row)) {
             rows.iter().for_each(|row| self.forget_row(offset, row));

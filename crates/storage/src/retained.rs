@@ -46,8 +46,8 @@ pub fn stored_value(row: &Row) -> Option<&Bytes> {
 ///
 /// A retained Will without a payload gets two rows. The first names the publisher, because a Will
 /// can be late. If the observer rejects it, the engine discards both. The second is a plain
-/// deletion, which a rollback needs: the previous release would store the first row as an empty
-/// message. Embedded storage also relies on the second row to delete the key.
+/// deletion. Embedded storage needs it to delete the key. So does the previous release after a
+/// rollback, because it would store the first row as an empty message.
 pub fn retained_rows_for_put(message: &MessageRef) -> Vec<Row> {
     let row = retained_row(message);
     if row.value.is_none() && message.view().kind == Kind::Will {

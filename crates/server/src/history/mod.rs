@@ -1,4 +1,4 @@
-//! The client history and audit log: what happened, when and why.
+//! The event history and audit log: what happened, when and why.
 //!
 //! Recording an event only adds it to a list in memory. Once a second, or sooner if many events
 //! are waiting, a task stores the new events and reads those of all nodes. Every node can therefore
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 pub use client_event::{ClientEvent, ClientEventKind};
 pub use event_list::{Event, EventList};
 
-/// How many events are kept, and for how long. Applies to the client history and to the audit log
+/// How many events are kept, and for how long. Applies to the event history and to the audit log
 /// separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
@@ -45,7 +45,7 @@ impl Event for AuditEntry {
     }
 }
 
-/// The client history and the audit log.
+/// The event history and the audit log.
 #[derive(Debug, Default)]
 pub struct History {
     pub clients: EventList<ClientEvent>,

@@ -186,7 +186,7 @@ impl Worker {
             tokio::select! {
                 Some(sent) = self.requests.join_next() => {
                     self.finish_request(sent)?;
-                    // Do not let the target wait while the next page is read.
+                    // Start the next request first, so that the target is busy during the read.
                     self.start_requests();
                     next_read = next_read.min(Instant::now() + POLL_MIN);
                 }

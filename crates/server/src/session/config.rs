@@ -28,8 +28,9 @@ pub struct Config {
     /// Bytes of all connections that may await storage (IN-4). While the limit is reached,
     /// connections are read in turn. Buffers for large packets have a separate budget of this size.
     pub inbound_budget_bytes: usize,
-    /// A publisher is disconnected if one of its appends has not completed within this time (IN-7).
-    /// This also limits other waits for the log, such as those of administrative requests.
+    /// A publisher is disconnected if the log has not confirmed one of its appends within this time
+    /// (IN-7). A stored append that waits to be read back is exempt. This also limits other waits
+    /// for the log, such as those of administrative requests.
     pub append_timeout: Duration,
     /// Publishers are paused while more bytes than this wait to be routed (IN-8).
     pub dispatch_lag_max_bytes: u64,

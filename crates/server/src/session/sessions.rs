@@ -76,7 +76,7 @@ impl Sessions {
         background::start(&self.context)
     }
 
-    /// Starts a task that stores and loads the client history and the audit log, and publishes new
+    /// Starts a task that stores and loads the event history and the audit log, and publishes new
     /// client events under `$SYS`.
     pub fn start_history(
         &self,
@@ -122,7 +122,7 @@ impl Sessions {
         readiness::problem(delay, &self.context.rejections)
     }
 
-    /// The client history and audit log of all nodes.
+    /// The event history and audit log of all nodes.
     pub fn history(&self) -> &Arc<History> {
         &self.context.history
     }

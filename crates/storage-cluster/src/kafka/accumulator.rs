@@ -4,8 +4,8 @@
 //! as it is large enough, or when the linger time has passed since the previous send. After an idle
 //! period, a record is sent at once.
 //!
-//! librdkafka only gets records that it can send immediately, because it would wait for its turn in
-//! a busy loop (see [`super::flush`]).
+//! librdkafka only gets records that it can send immediately. Otherwise, it would spin in a busy
+//! loop until Kafka responds to the previous request (see [`super::flush`]).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -128,8 +128,8 @@ impl<T> RecordAccumulator<T> {
         (!remaining.is_zero()).then_some(remaining)
     }
 
-    /// Records that Kafka has responded to one record of the last request, or that the record could
-    /// not be sent.
+    /// Call this once for each record of the last request, when Kafka has responded to it or it
+    /// could not be sent.
     pub(super) fn answered(&self) {
         let mut inner = self.inner.lock();
         inner.in_flight = inner.in_flight.saturating_sub(1);

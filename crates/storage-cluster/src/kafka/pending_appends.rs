@@ -84,7 +84,8 @@ impl PendingAppends {
     }
 
     /// Sets the outcome of an append that the reader has read back, replacing any earlier outcome.
-    /// If the append has already left `appends`, its outcome stays as it is.
+    /// If the append has already left `appends`, keeps its outcome and subtracts `bytes` from the
+    /// unread bytes.
     pub(super) fn set_read_outcome(&self, number: u64, bytes: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
         inner.read_below = inner.read_below.max(number + 1);

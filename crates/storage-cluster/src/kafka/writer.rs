@@ -38,7 +38,8 @@ const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
 /// The appends that wait for their outcome, in one list for messages and one for table rows.
 pub(super) struct AllPendingAppends {
     /// An append of messages completes when its delivery report arrives, or when the log reader
-    /// reads the record back, whichever happens first. Its callback can ask to wait for the reader.
+    /// reads the record back, whichever happens first. If its callback `waits_for_read_back`, a
+    /// stored append completes only when it is read back.
     pub(super) messages: PendingAppends,
     /// An append of table rows completes when the log reader has applied them. Its delivery report
     /// is used only to detect a failure.

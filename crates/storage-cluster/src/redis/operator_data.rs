@@ -1,4 +1,4 @@
-//! Stores the client history, the audit log and the monitoring reports of all nodes in Redis.
+//! Stores the event history, the audit log and the monitoring reports of all nodes in Redis.
 
 use std::sync::Arc;
 

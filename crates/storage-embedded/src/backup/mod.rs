@@ -39,7 +39,7 @@ pub(super) use self::restore::finish_restore;
 #[derive(Clone, Debug)]
 pub struct Backups {
     checkpointer: Arc<Checkpointer>,
-    /// The folder with the client history and the audit log.
+    /// The folder with the event history and the audit log.
     events: PathBuf,
 }
 

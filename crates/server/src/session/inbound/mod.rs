@@ -90,7 +90,8 @@ struct CurrentRead {
     has_duplicates: bool,
     /// The batch contains a QoS 1 or 2 message or a PUBREL, so it has to be synced.
     needs_sync: bool,
-    /// The batch contains a QoS 2 message or a PUBREL, even one stored on the client's behalf.
+    /// The batch contains a QoS 2 message or a PUBREL. That includes a PUBREL that Sluice stores on
+    /// the client's behalf.
     has_qos2: bool,
     /// The indexes of the retained messages in the batch.
     retained: Vec<usize>,

@@ -278,10 +278,10 @@ impl Inner {
         })
         .await?;
         let queue_state = log.state.lock().queue_state(incarnation, log.end());
-        // The previous connection saved its final send position. The new one can send beyond it
-        // without another save, using packet IDs that are already reserved. After a crash, these
-        // messages would be resent without DUP, so save the position as provisional first. If no
-        // IDs are reserved, the first reservation does this.
+        // The previous connection saved how far it had sent, and marked this position as final. The
+        // new connection can send further messages without another save, using packet IDs that are
+        // already reserved. After a crash, they would be resent without DUP, so first save that the
+        // position is no longer final. If no IDs are reserved, the first reservation does this.
         if !queue_state.id_ranges.is_empty() && log.state.lock().take_send_position_final() {
             let queues = ApplicationQueues(Arc::clone(self));
             let save = queues.flush_position(&log.queue, incarnation);
