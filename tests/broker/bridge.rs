@@ -295,6 +295,7 @@ fn a_refused_message_does_not_count_as_a_dropped_retained_message() {
         .env("MQTT_RETAIN_MSG_MAX_COUNT", 1)
         .env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true)
         .env("MQTT_TOTAL_RATE_LIMITS_CONFIG", "1:86400")
+        .allow_log("throughput quota exceeded")
         .start();
     let client = json!({
         "host": "127.0.0.1", "port": other.address().port(), "clientId": "bridge",

@@ -411,6 +411,8 @@ mod tests {
             writer.append(RecordKind::Publishes, content, callback, append_id);
             writer.send_request(&producer);
             producer.poll(Duration::ZERO);
+            // Allow the next request, even if this one is unanswered.
+            writer.accumulator.clear();
             !outcomes.all().is_empty()
         });
         assert!(is_sent);
