@@ -1,70 +1,10 @@
 //! The wall clock is changed while the broker runs.
 
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
-use tempfile::TempDir;
-
-use crate::support::{Client, Connect, Start, prop, wire};
+use crate::support::{Client, Connect, WallClock, prop, wire};
 
 const DAY: u32 = 24 * 3600;
-
-/// Overrides `clock_gettime` to shift the wall clock by the number of seconds in the file that
-/// `CLOCK_OFFSET` names.
-const CLOCK_GETTIME: &str = r#"
-#define _GNU_SOURCE
-#include <fcntl.h>
-#include <stdlib.h>
-#include <sys/syscall.h>
-#include <time.h>
-#include <unistd.h>
-int clock_gettime(clockid_t clock, struct timespec *now) {
-    int result = syscall(SYS_clock_gettime, clock, now);
-    int file = clock == CLOCK_REALTIME ? open(getenv("CLOCK_OFFSET"), O_RDONLY) : -1;
-    if (file >= 0) {
-        char text[32] = {0};
-        if (read(file, text, sizeof text - 1) > 0) now->tv_sec += atol(text);
-        close(file);
-    }
-    return result;
-}
-"#;
-
-/// The wall clock of a broker.
-struct WallClock {
-    folder: TempDir,
-}
-
-impl WallClock {
-    fn new() -> Self {
-        let clock = Self { folder: TempDir::new().unwrap() };
-        std::fs::write(clock.file("clock.c"), CLOCK_GETTIME).unwrap();
-        let mut compiler = Command::new("cc");
-        compiler
-            .args(["-shared", "-fPIC", "-o"])
-            .args([clock.file("clock.so"), clock.file("clock.c")]);
-        assert!(compiler.status().unwrap().success());
-        clock.set(0);
-        clock
-    }
-
-    fn file(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
-    }
-
-    /// Sets the clock to this many seconds after the correct time.
-    fn set(&self, offset_s: i64) {
-        std::fs::write(self.file("offset"), offset_s.to_string()).unwrap();
-    }
-
-    fn start(&self) -> Start {
-        Start::new()
-            .env("LD_PRELOAD", self.file("clock.so").display())
-            .env("CLOCK_OFFSET", self.file("offset").display())
-            .allow_log("the wall clock has jumped")
-    }
-}
 
 /// SES-5, INV-2: setting the wall clock forward ends no session, and drops no message that waits in
 /// a queue or in memory. This also holds after a restart.

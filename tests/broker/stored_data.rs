@@ -7,16 +7,22 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::json;
 use tempfile::TempDir;
 
 use crate::backup::{back_up, restore, succeeds};
 use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
+use crate::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, Start, WallClock, prop, wire,
+};
 
 const FOREVER: u32 = u32::MAX;
 const MESSAGES: usize = 3;
+/// 2026-12-26, as a Unix time. The fixtures contain MQTT 3 sessions that expire after a week, so
+/// the broker always writes and reads them on this date.
+const FIXTURE_DATE_S: i64 = 1_798_243_200;
 
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stored")
@@ -27,9 +33,16 @@ fn fixtures(suffix: &str) -> Vec<PathBuf> {
     paths.filter(|path| path.to_string_lossy().ends_with(suffix)).collect()
 }
 
-/// Disables all expiry, because the fixtures keep getting older.
-fn settings() -> Start {
-    operator::start_basic()
+fn fixture_clock() -> WallClock {
+    let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64;
+    let clock = WallClock::new();
+    clock.set(FIXTURE_DATE_S - now_s);
+    clock
+}
+
+fn settings(clock: &WallClock) -> Start {
+    clock
+        .add_to(operator::start_basic())
         .env("SECURITY_ALLOW_ANONYMOUS", "true")
         .env("MQTT_CLIENT_SESSION_EXPIRY_MAX_EXPIRY_INTERVAL", FOREVER - 1)
         .env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_TTL", FOREVER)
@@ -161,11 +174,12 @@ fn write(name: &str, start: Start, end: fn(&mut Broker)) {
 /// credentials and blocked clients.
 #[test]
 fn the_data_of_every_release_can_be_read() {
+    let clock = fixture_clock();
     if std::env::var_os("SLUICE_TESTS_WRITE_DATA").is_some() {
         fs::create_dir_all(folder()).unwrap();
-        write("stopped", settings(), Broker::stop);
+        write("stopped", settings(&clock), Broker::stop);
         let without_checkpoints =
-            settings().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
+            settings(&clock).env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
         write("killed", without_checkpoints, Broker::kill);
     }
     let archives = fixtures(".tar.xz");
@@ -173,7 +187,7 @@ fn the_data_of_every_release_can_be_read() {
     for archive in archives {
         let data = TempDir::new().unwrap();
         tar(&["-x", "-J"], data.path(), &archive);
-        let broker = settings().env("STORAGE_EMBEDDED_PATH", data.path().display()).start();
+        let broker = settings(&clock).env("STORAGE_EMBEDDED_PATH", data.path().display()).start();
         check(&broker);
     }
 }
@@ -181,8 +195,9 @@ fn the_data_of_every_release_can_be_read() {
 /// STO-14.
 #[test]
 fn the_backup_of_every_release_can_be_restored() {
+    let clock = fixture_clock();
     if std::env::var_os("SLUICE_TESTS_WRITE_DATA").is_some() {
-        let broker = settings().start();
+        let broker = settings(&clock).start();
         fill(&broker);
         let file = folder().join(format!("{}.backup", env!("CARGO_PKG_VERSION")));
         succeeds(&back_up(&broker, &file));
@@ -192,7 +207,7 @@ fn the_backup_of_every_release_can_be_restored() {
     for backup in backups {
         let data = TempDir::new().unwrap();
         succeeds(&restore(&backup, data.path(), &[]));
-        check(&settings().env("STORAGE_EMBEDDED_PATH", data.path().display()).start());
+        check(&settings(&clock).env("STORAGE_EMBEDDED_PATH", data.path().display()).start());
     }
 }
 

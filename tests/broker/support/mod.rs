@@ -11,6 +11,7 @@ mod ports;
 mod properties;
 mod random;
 mod transport;
+mod wall_clock;
 
 pub(crate) use client::{Client, TIMEOUT};
 pub(crate) use harness::{Broker, Start};
@@ -22,3 +23,4 @@ pub(crate) use random::Random;
 pub(crate) use transport::{
     ClientStream, Transport, encrypt, server_certificate, tls_config, tls_config_builder,
 };
+pub(crate) use wall_clock::WallClock;
