@@ -744,6 +744,11 @@ impl Queue {
             }
         }
         self.trim_to(limit, &mut delta);
+        if self.first_seq_after_replay.is_none() {
+            // Only the log replay has added entries. It also adds those that the client had
+            // acknowledged before the crash, and removing them again loses nothing.
+            self.forget_trimmed();
+        }
         self.prune_metadata(&mut delta);
         delta
     }
@@ -860,5 +865,20 @@ mod tests {
         let kept: Vec<u64> = queue.meta.id_ranges.iter().map(|range| range.first_seq).collect();
         // Entries 10 and 41 need the first two ranges, and future entries (from 85) the others.
         assert_eq!(kept, [1, 41, 81, 91]);
+    }
+
+    /// INV-7: the replay may leave a queue above its limit until the scan for expired entries.
+    #[test]
+    fn a_scan_after_a_replay_counts_only_unsent_entries_as_dropped() {
+        for (sent, unsent_dropped) in [(120, 0), (15, 5)] {
+            let mut queue = Queue::new(1, 1);
+            queue.reserve(PacketIdRange { first_seq: 1, first_id: PacketId::MIN, count: sent });
+            queue.recover();
+            queue.meta.unacked.extend(1, 120);
+            (queue.meta.next_seq, queue.hot_first) = (121, 121);
+            let dropped = queue.expire(&[], 0, 100).dropped;
+            let (_, dropped_in_flight) = queue.attach();
+            assert_eq!((queue.depth(), dropped, dropped_in_flight), (100, unsent_dropped, 0));
+        }
     }
 }
