@@ -15,9 +15,12 @@ use super::records::{entry_key, entry_seq};
 use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};
 
-/// Consecutive messages of a page that share a batch are copied if the batch is more than this many
-/// times their total size. Otherwise, each of them keeps the whole batch in memory.
+/// A message is copied if its batch is more than this many times larger, so that it does not keep
+/// the whole batch in memory.
 const COPY_RATIO: usize = 4;
+/// Messages up to this size are not copied if together they are a large part of their batch. An
+/// outbox copies such small payloads itself, so a slow client cannot keep the batch in memory.
+const MAX_SHARED_BYTES: usize = 1024;
 
 /// Sessions that read a log frame of at least this size at the same time share one copy of it.
 const SHARED_FRAME_BYTES: usize = 64 << 10;
@@ -227,12 +230,21 @@ fn size(message: &MessageRef) -> usize {
     message.batch().message_bytes(message.index())
 }
 
-/// Copies messages out of the batch that they share, if they are only a small part of it.
+/// Copies messages out of their common batch, as [`COPY_RATIO`] and [`MAX_SHARED_BYTES`] require.
 fn detach_if_small(messages: &mut [QueuedMessage]) {
-    let Some(batch) = messages.first().map(|first| first.message.batch()) else { return };
-    let bytes: usize = messages.iter().map(|queued| size(&queued.message)).sum();
-    if batch.len() > messages.len() && bytes * COPY_RATIO < batch.body().len() {
-        messages.iter_mut().for_each(|queued| queued.message = queued.message.detached());
+    let Some(first) = messages.first() else { return };
+    let batch = first.message.batch();
+    if batch.len() == 1 {
+        return;
+    }
+    let batch_bytes = batch.body().len();
+    let total_bytes: usize = messages.iter().map(|queued| size(&queued.message)).sum();
+    for queued in messages {
+        let own_bytes = size(&queued.message);
+        let bytes = if own_bytes <= MAX_SHARED_BYTES { total_bytes } else { own_bytes };
+        if bytes * COPY_RATIO < batch_bytes {
+            queued.message = queued.message.detached();
+        }
     }
 }
 
@@ -308,22 +320,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_small_part_of_a_batch_is_copied() {
-        let batch = batch_of("publisher", &["x".repeat(100).as_str(); 20], None);
-        let queued = |index| QueuedMessage {
-            seq: index as u64,
-            message: MessageRef::new(Arc::clone(&batch), index),
-            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
-            subscription_ids: Arc::from([]),
-            expires_at_ms: None,
-            group: None,
-            received: false,
-        };
-        for (count, is_copied) in [(2, true), (10, false)] {
+    fn only_small_messages_that_are_a_large_part_of_their_batch_share_it() {
+        for (payload_bytes, count, is_shared) in
+            [(100, 10, true), (100, 2, false), (2000, 10, false)]
+        {
+            let batch = batch_of("publisher", &["x".repeat(payload_bytes).as_str(); 20], None);
+            let queued = |index| QueuedMessage {
+                seq: index as u64,
+                message: MessageRef::new(Arc::clone(&batch), index),
+                delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+                subscription_ids: Arc::from([]),
+                expires_at_ms: None,
+                group: None,
+                received: false,
+            };
             let mut messages: Vec<_> = (0..count).map(queued).collect();
             detach_if_small(&mut messages);
             let shared = messages.iter().filter(|one| Arc::ptr_eq(one.message.batch(), &batch));
-            assert_eq!(shared.count(), if is_copied { 0 } else { count });
+            assert_eq!(shared.count(), if is_shared { count } else { 0 });
         }
     }
 }
