@@ -40,6 +40,7 @@ fn fixture_clock() -> WallClock {
     clock
 }
 
+/// Also disables the expiry that settings control, as it was when the fixtures were written.
 fn settings(clock: &WallClock) -> Start {
     clock
         .add_to(operator::start_basic())
