@@ -11,6 +11,7 @@ use super::checkpoint::{CheckpointTrigger, EARLY_CHECKPOINT_BYTES};
 use super::consumer_buffer::{BufferedItem, ConsumerBuffer, PendingItem, item_bytes};
 use super::format::{read_addressed_frame, read_rows, read_unsynced_flag};
 use super::queues::Queues;
+use super::records::Checkpoint;
 use super::tables::{ROUTING_TABLES, Tables};
 use super::wal::{Applier, Decoded, Frame, FrameKind};
 
@@ -131,9 +132,8 @@ impl Applier for FrameApplier {
 }
 
 /// Applies a frame during recovery. Messages are skipped: the consumer reads them from the log,
-/// starting at its last commit. `checkpointed` means that the last checkpoint covers the frame. Its
-/// rows are then already in the database, except those of [`ROUTING_TABLES`], which a checkpoint
-/// stores only up to the consumer's last commit.
+/// starting at its last commit. Rows that `checkpoint` covers are skipped too. They may include a
+/// late Will that the observer has rejected, and would not see again.
 pub(super) fn replay(
     tables: &Tables,
     queues: &Queues,
@@ -141,14 +141,17 @@ pub(super) fn replay(
     kind: FrameKind,
     metadata: &Bytes,
     body: &Bytes,
-    checkpointed: bool,
+    checkpoint: &Checkpoint,
 ) -> Result<(), StorageError> {
     match kind {
         FrameKind::Publishes | FrameKind::Addressed => Ok(()),
         FrameKind::Rows => {
             if !read_unsynced_flag(metadata)? {
                 let rows = read_rows(body)?;
-                let is_missing = |row: &&Row| !checkpointed || ROUTING_TABLES.contains(&row.table);
+                let is_missing = |row: &&Row| match ROUTING_TABLES.contains(&row.table) {
+                    true => offset >= checkpoint.committed,
+                    false => offset >= checkpoint.applied,
+                };
                 rows.iter().filter(is_missing).for_each(|row| tables.record_row(offset, row));
             }
             Ok(())

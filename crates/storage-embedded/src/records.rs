@@ -23,7 +23,9 @@ pub(super) struct Checkpoint {
     /// The database contains the changes to tables and queues from all frames below this offset.
     /// For subscriptions and retained messages, it contains those below `committed` instead.
     pub(super) applied: u64,
-    /// The log offset of the dispatcher's last commit, and its state at that offset.
+    /// The log offset of the dispatcher's last commit, and its state at that offset. It can be
+    /// above `applied`, because the log and the dispatcher keep running while a checkpoint reads
+    /// the two offsets.
     pub(super) committed: u64,
     pub(super) state: Vec<u8>,
     /// Set by a clean shutdown: no message was sent to a client after this checkpoint.

@@ -293,12 +293,8 @@ fn recover(
         if offset < applied && kind != FrameKind::Rows {
             return Ok(());
         }
-        // The database already contains the rows below `applied`, except possibly subscriptions
-        // and retained messages, which it contains only up to the dispatcher's last commit.
-        let checkpointed = offset < applied;
-        replay(&tables, &queues, offset, kind, &metadata, &body, checkpointed)
+        replay(&tables, &queues, offset, kind, &metadata, &body, &checkpoint)
     })?;
-    tables.on_commit(checkpoint.committed.max(wal.first()));
     if stored_checkpoint.as_ref().is_some_and(|stored| stored.log != wal.incarnation()) {
         let text = "the log and the state folder do not belong together: one of them was deleted \
                     or replaced";
