@@ -17,6 +17,9 @@ use crate::config::Config;
 
 /// The maximum overhead of a Kafka record, in addition to the batch that it contains.
 const RECORD_OVERHEAD: usize = 64 * 1024;
+/// The minimum time that a shutdown waits for pending writes. Operators may allow connections no
+/// time at all to end, but even a healthy Redis needs some time to answer.
+const MIN_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) struct ClusterStorage {
     /// The publish log and the tables.
@@ -112,13 +115,14 @@ impl ClusterStorage {
     }
 
     /// Stops the Redis backend before the Kafka backend, so that the final commit of the log covers
-    /// only messages that Redis has stored.
+    /// only messages that Redis has stored. Raises `timeout` to at least [`MIN_STOP_TIMEOUT`].
     pub(super) async fn stop(
         self,
         timeout: Duration,
         on_step: impl Fn(&'static str),
     ) -> Result<(), BoxError> {
         let Self { kafka, applications, redis, .. } = self;
+        let timeout = timeout.max(MIN_STOP_TIMEOUT);
         on_step("saving the state of APPLICATION clients");
         applications.stop(timeout).await?;
         on_step("writing to Redis");

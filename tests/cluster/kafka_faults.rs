@@ -181,6 +181,28 @@ fn a_shutdown_ends_at_its_deadline_while_kafka_hangs() {
     assert!(error.is_some_and(|line| line.contains("writing to Kafka")), "{error:?}");
 }
 
+/// IN-7: the exit code is 1 if Kafka hangs, even if no append is pending and the shutdown meets its
+/// deadline.
+#[test]
+fn a_shutdown_fails_if_the_node_cannot_leave_the_cluster() {
+    if services().is_none() {
+        return;
+    }
+    let services = Services::start(&[]).unwrap();
+    let mut broker = options(&services, Duration::from_secs(600))
+        // Moves the deadline well beyond the Kafka timeouts.
+        .env("ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS", 35_000)
+        .start();
+    services.control("stop", "kafka1");
+    broker.signal(Signal::TERM);
+    let status = broker.await_exit();
+    services.control("cont", "kafka1");
+    assert_eq!(status.code(), Some(1));
+    let log = broker.log();
+    let error = log.lines().find(|line| line.contains("stopped after a fatal error"));
+    assert!(error.is_some_and(|line| line.contains("this node has left")), "{error:?}");
+}
+
 /// Changes the maximum record size of a topic.
 fn limit_records(servers: &str, topic: &str, bytes: &str) {
     let admin: AdminClient<DefaultClientContext> =

@@ -48,6 +48,7 @@ mod session_limits;
 mod shared_nodes;
 #[path = "../crash/shared_state.rs"]
 mod shared_state;
+mod shutdown;
 mod startup;
 #[path = "../crash/subscriber.rs"]
 mod subscriber;

@@ -45,14 +45,15 @@ impl Heartbeat {
     }
 
     /// Tells the other nodes that this one has shut down.
-    pub(super) fn leave(&self, timeout: Duration) {
+    pub(super) fn leave(&self, timeout: Duration) -> Result<(), StorageError> {
         if self.peers.is_fenced() {
-            return;
+            return Ok(());
         }
         let mut writer = self.writer.lock();
-        let node = self.settings.node.clone();
+        let left = MembershipRecord::Left { node: self.settings.node.clone() };
         let deadline = Instant::now() + timeout;
-        self.announce(&mut writer, &MembershipRecord::Left { node }, &|| Instant::now() > deadline);
+        let is_timed_out = || Instant::now() > deadline;
+        announce(&mut writer, &self.log_topic, self.peers.run(), &left, &is_timed_out)
     }
 
     fn announce(

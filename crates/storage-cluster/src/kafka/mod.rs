@@ -117,11 +117,16 @@ impl Kafka {
         let timeout = self.settings.config.command_timeout;
         let is_drained = self.log.writer.drain(timeout);
         self.stop_threads(STOPPING);
-        self.heartbeat.leave(timeout);
-        if is_drained {
+        // Leave even after a failure, so that the other nodes need not wait for missed heartbeats.
+        let left = self.heartbeat.leave(timeout);
+        let problem = if !is_drained {
+            "Kafka did not confirm all records before shutdown".to_owned()
+        } else if let Err(error) = left {
+            format!("cannot tell the other nodes that this node has left ({error})")
+        } else {
             return Ok(());
-        }
-        Err(StorageError::Unavailable("Kafka did not confirm all records before shutdown".into()))
+        };
+        Err(StorageError::Unavailable(problem))
     }
 
     fn stop_threads(&self, phase: u8) {
