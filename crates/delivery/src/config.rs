@@ -22,8 +22,8 @@ pub struct DeliveryConfig {
     pub delayed_messages: usize,
     /// The same limit in bytes.
     pub delayed_bytes: usize,
-    /// A memory budget for the delayed messages of all sessions. A session uses it only as far as
-    /// its buffered and delayed bytes together exceed the high-water mark. When the budget is
+    /// A memory budget for the delayed messages of all sessions. A session's buffered and delayed
+    /// bytes are added up, and only the excess over the high-water mark counts. When the budget is
     /// exhausted, messages that would need it are dropped with the same reasons.
     pub delayed_memory: DelayedMemory,
     /// How long a message may be delayed (RM-2) before it is dropped as `Inflight window exceeded`.

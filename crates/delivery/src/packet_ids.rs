@@ -59,7 +59,7 @@ pub(super) struct PacketIds {
 
 /// The initial size of the table. Must be a power of two.
 const MIN_ENTRIES: usize = 16;
-/// A larger table is freed when it becomes empty.
+/// A table with more entries than this is freed when it becomes empty.
 const MAX_IDLE_ENTRIES: usize = 64;
 
 // The documented worst case for the memory of a connection includes the largest table.

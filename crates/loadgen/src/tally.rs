@@ -65,7 +65,7 @@ counters! {
     sent,
     /// Messages sent during the measurement.
     sent_window,
-    /// Messages that were due according to the schedule.
+    /// Messages that should have been sent at the requested publish rate.
     due,
     /// Messages acknowledged with PUBACK (QoS 1) or PUBCOMP (QoS 2).
     acked,

@@ -124,10 +124,9 @@ impl GroupRedelivery {
         epoch: u64,
         messages: &[ReturnedMessage],
     ) -> ReturnedCopies {
-        // The client has no queue. In a cluster, this key identifies the moves, to detect
-        // duplicates. A single node instead names the log record from which the client got each
-        // message, because it also recovers the messages after a crash, and must know which ones
-        // have already returned.
+        // The client has no queue. A cluster uses this key only to detect duplicate moves. On a
+        // single node, each move instead names the log record from which the client got the
+        // message: crash recovery returns these messages too, and must skip those already returned.
         let queue = QueueKey::Device(client_id.clone());
         let from = Arc::new(SourceQueue { queue, incarnation: epoch, epoch: None });
         let mut plan = MovePlan::default();
@@ -186,7 +185,7 @@ impl GroupRedelivery {
     /// On a single node, waits until the messages of all moves planned so far are in their new
     /// queues. Call this before returning the messages of an offline member: new plans skip such a
     /// member, but an earlier plan may still add to its queue. In a cluster, this returns at once;
-    /// there, a fence closes the queue of a session that ends.
+    /// there, a fence (see `queue_fences`) closes the queue of a session that ends.
     pub async fn wait_for_planned_moves(&self) {
         if self.dispatcher.cluster.is_none() {
             drop(self.dispatcher.group_state.planned_moves.write().await);
@@ -482,8 +481,8 @@ impl Dispatcher {
         let from = Arc::new(SourceQueue { queue, incarnation, epoch: None });
         let mut after = backlog.last_denied_seq;
         loop {
-            // Send both requests at once, so that a group with remote members is not always last to
-            // use the capacity of a member that it shares with other groups.
+            // Send both requests at once. Otherwise, a group with remote members would always plan
+            // last, after other groups have used up the capacity of the members that they share.
             let page = self.queues.read(&from.queue, incarnation, after, page_size, PAGE_BYTES);
             let (page, ()) = join(page, self.update_remote_depths(&backlog.filter)).await;
             let page = match page {
@@ -779,9 +778,9 @@ impl Dispatcher {
             let seqs = plan.moved_seqs();
             let last = self.group_state.move_appends.append(&*self.log, &plan.into_appends()).await;
             self.progress.wait_stored(last.offset + 1).await;
-            // Every node saves which entries were removed from an APPLICATION group's backlog, so
-            // this node may have loaded an outdated list, and moved some entries again. The
-            // dispatcher ignores a repeated move, so they would stay and block the backlog.
+            // Every node saves which entries were removed from an APPLICATION group's backlog. This
+            // node may have loaded another node's outdated list, and moved some entries again. The
+            // dispatcher ignores a repeated move, so remove them here, or they block the backlog.
             if matches!(from.queue, QueueKey::ApplicationGroup(_)) {
                 self.queues.remove_entries(&from.queue, from.incarnation, &seqs).await?;
             }

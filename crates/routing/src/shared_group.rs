@@ -5,11 +5,12 @@
 //!
 //! [`Group::pick`] selects the member for a message (SHR-1, SHR-2):
 //!
-//! * If any member is available, the group's [`Selection`] picks one. It may pick a member that is
-//!   connected but not writable: then the message waits in that member's queue or outbox, or is
-//!   dropped and counted.
+//! * If any member is *available* (connected, and not known to be slow), the group's [`Selection`]
+//!   picks among the [`Eligible`] members. These may include members that are not writable: then
+//!   the message waits in the picked member's queue or outbox, or is dropped and counted.
 //! * If no member is available, a member whose queue can store the message is picked, preferably a
-//!   connected one. The dispatcher then stores the message in the group's backlog.
+//!   connected one. The dispatcher then stores the message in the group's backlog, not in that
+//!   member's queue.
 //! * If there is no such member either, nobody is picked. The caller then keeps the message for
 //!   members that joined after it was published, gives it to a member that is not writable, or
 //!   drops it.

@@ -51,7 +51,7 @@ impl Quota {
     fn should_draw(&self) -> bool {
         let mut state = self.state.lock();
         if state.back_off_until.is_some_and(|until| until > Instant::now()) {
-            // During the pause, the waiting tasks are refused if the lease has too few tokens.
+            // During the back-off, the waiting tasks are refused if the lease has too few tokens.
             state.wanted_tokens = 0;
             return false;
         }

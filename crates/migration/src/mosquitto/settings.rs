@@ -69,8 +69,8 @@ const MAX_QUEUE_LIMIT: usize = 100_000_000;
 const DEFAULT_QUEUED: usize = 1000;
 const DEFAULT_IN_FLIGHT: usize = 20;
 
-/// Adds the settings of Sluice to `import`, and notes for those that have no counterpart. Returns
-/// all listeners, including those that are not imported.
+/// Adds the translated settings to `import`, with a note for each Mosquitto setting that has no
+/// counterpart. Returns all listeners, including those that are not imported.
 pub(super) fn translate(config: &MosquittoConfig, import: &mut Import) -> Vec<MosquittoListener> {
     let mut listeners = read_listeners(config, import);
     for setting in &config.settings {

@@ -17,8 +17,8 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
 /// using it.
 const GRACE_PERIOD: Duration = Duration::from_secs(600);
 
-/// Topics without an owner, and when they were first found. Their number is limited by the number
-/// of topics.
+/// Topics without an owner, and when they were first found. The map needs no limit of its own,
+/// because it holds only topics that the latest search has found.
 #[derive(Debug, Default)]
 struct OrphanTopics(HashMap<String, Instant>);
 

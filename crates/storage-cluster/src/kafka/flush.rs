@@ -1,4 +1,4 @@
-//! Makes a producer send the records of one request together (docs/decisions/012).
+//! Makes a producer send a group of records to Kafka in a single request (docs/decisions/012).
 //!
 //! An idempotent producer of librdkafka sends nothing to a partition while five or more of its
 //! *records* are in flight. If further records are due meanwhile, it polls the socket in a busy

@@ -1,7 +1,7 @@
 //! Opens the Kafka part of the cluster engine, which stores the log and the tables.
 //!
-//! This creates missing topics, reads the commits in the state topic, joins the cluster, recovers
-//! from the log the rows that are not in the table topics yet, and starts the threads.
+//! This creates missing topics, reads the commits in the state topic, joins the cluster, reads the
+//! log to recover rows that are not in the table topics yet, and starts the threads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -120,7 +120,7 @@ async fn a_seal_that_is_replayed_after_a_failed_sync_survives_a_power_failure() 
         let disk = SimDisk::new(seed);
         let (wal, callback) = started(&disk).await;
         store(&wal, &callback, 0..1, 3000).await;
-        // After a full disk, the log creates the next segment in advance.
+        // When the log recovers from a full disk, it creates the next segment in advance.
         disk.limit(Some(0));
         store(&wal, &callback, 1..2, 3000).await;
         disk.limit(None);
@@ -197,7 +197,7 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
             }
             other => panic!("append {append_id}: {:?}", other.map(|opened| append_ids(&opened.1))),
         }
-        // A replay that starts after the damage fails only if it starts in the damaged segment.
+        // Replaying from a later offset fails only if that offset is in the damaged segment.
         let after_damage = callback.offset(29);
         let opened = open_at(&image.disk(), small_segments(), after_damage);
         assert_eq!(opened.is_ok(), segment.base < segments[segments.len() - 1].base);
