@@ -675,7 +675,7 @@ fn unanswered_scram_challenges_time_out() {
 
 /// A client that does not answer its challenge still counts towards `listener.max_handshakes`.
 #[test]
-fn a_new_connection_displaces_an_unanswered_scram_challenge() {
+fn a_new_connection_evicts_an_unanswered_scram_challenge() {
     let start = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true");
     let broker = start.env("LISTENER_MAX_HANDSHAKES", 1).start();
     let connect = Connect::v5("c")

@@ -274,7 +274,7 @@ fn incomplete_connections_time_out() {
     listeners.broker.eventually("files are closed", |broker| broker.open_files() <= files);
 }
 
-/// Above the limit for handshakes, a new connection displaces the oldest incomplete one, so new
+/// Above the limit for handshakes, a new connection evicts the oldest incomplete one, so new
 /// clients need not wait for the timeout.
 #[test]
 fn incomplete_connections_do_not_block_new_clients() {
@@ -287,9 +287,9 @@ fn incomplete_connections_do_not_block_new_clients() {
         listeners.client(transport, b"", &Connect::v5("new")).disconnect();
     }
     connected.ping();
-    let displaced: f64 =
+    let evicted: f64 =
         TRANSPORTS.iter().map(|transport| listeners.rejected(name(*transport), "crowded")).sum();
-    assert!(displaced >= incomplete.len() as f64 - 24.0, "{displaced} were displaced");
+    assert!(evicted >= incomplete.len() as f64 - 24.0, "{evicted} were evicted");
     drop(incomplete);
     listeners.client(Transport::Wss, b"", &Connect::v5("new")).disconnect();
 }

@@ -27,7 +27,7 @@ named_values! {
         /// The CONNECT was not complete in time.
         Timeout = "timeout",
         /// Too many connections were waiting for their CONNECT, and this was the oldest.
-        Displaced = "crowded",
+        Evicted = "crowded",
         /// Too many connections from one address.
         AddressLimit = "address",
         /// Too many new connections per second.

@@ -30,7 +30,7 @@ pub struct ListenerConfig {
     /// an IP address, which use the UNIX socket, are exempt.
     pub connection_rate: ConnectionRateConfig,
     /// Maximum number of connections that have not sent a complete CONNECT, across all listeners.
-    /// At the limit, a new connection displaces the oldest one if that connection is older than
+    /// At the limit, a new connection evicts the oldest one if that connection is older than
     /// `HANDSHAKE_GRACE_MS`. Otherwise, it waits. The limit is capped at half of `max_connections`.
     pub max_handshakes: usize,
     /// Maximum time from accept to a complete CONNECT (KAL-4).

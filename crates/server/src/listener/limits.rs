@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::ListenerConfig;
 use super::rate::ConnectionRate;
 
-/// A connection that has not sent its CONNECT cannot be displaced until it is this old.
+/// A connection that has not sent its CONNECT cannot be evicted until it is this old.
 const GRACE: Duration = Duration::from_millis(HANDSHAKE_GRACE_MS);
 
 fn semaphore(limit: Option<usize>) -> Semaphore {
@@ -120,7 +120,7 @@ impl Drop for ConnectionPermit {
 // === connections that have not sent a CONNECT ===
 
 /// Limits how many accepted connections may be waiting for their CONNECT. If no permit is free, a
-/// new connection displaces the oldest one, once that one has had its permit for [`GRACE`].
+/// new connection evicts the oldest one, once that one has had its permit for [`GRACE`].
 #[derive(Debug, Default)]
 struct HandshakeLimit {
     limit: usize,
@@ -140,7 +140,7 @@ struct UsedPermits {
 struct UsedPermit {
     acquired_at: Instant,
     /// Tells the connection that a newer one has taken its permit.
-    displaced: Arc<Notify>,
+    evicted: Arc<Notify>,
 }
 
 /// A handshake permit, released when this is dropped.
@@ -148,7 +148,7 @@ struct UsedPermit {
 pub(super) struct HandshakePermit {
     handshakes: Arc<HandshakeLimit>,
     id: u64,
-    displaced: Arc<Notify>,
+    evicted: Arc<Notify>,
 }
 
 impl HandshakeLimit {
@@ -166,7 +166,7 @@ impl HandshakeLimit {
         }
     }
 
-    /// Takes a free permit, or displaces the oldest connection. If that connection is still in its
+    /// Takes a free permit, or evicts the oldest connection. If that connection is still in its
     /// grace period, returns `Err` with the end of that period.
     fn try_acquire(self: &Arc<Self>) -> Result<HandshakePermit, Instant> {
         let mut used = self.used.lock();
@@ -177,27 +177,27 @@ impl HandshakeLimit {
             if Instant::now() < grace_ends_at {
                 return Err(grace_ends_at);
             }
-            oldest.remove().displaced.notify_one();
+            oldest.remove().evicted.notify_one();
         }
         used.last_id += 1;
         let id = used.last_id;
-        let displaced = Arc::<Notify>::default();
-        let permit = UsedPermit { acquired_at: Instant::now(), displaced: Arc::clone(&displaced) };
+        let evicted = Arc::<Notify>::default();
+        let permit = UsedPermit { acquired_at: Instant::now(), evicted: Arc::clone(&evicted) };
         used.permits.insert(id, permit);
-        Ok(HandshakePermit { handshakes: Arc::clone(self), id, displaced })
+        Ok(HandshakePermit { handshakes: Arc::clone(self), id, evicted })
     }
 }
 
 impl HandshakePermit {
     /// Waits until a newer connection takes this permit. Cancel safe: yes.
-    pub(super) async fn displaced(&self) {
-        self.displaced.notified().await;
+    pub(super) async fn evicted(&self) {
+        self.evicted.notified().await;
     }
 }
 
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        // A displaced connection no longer has a permit to release.
+        // An evicted connection no longer has a permit to release.
         if self.handshakes.used.lock().permits.remove(&self.id).is_some() {
             self.handshakes.released.notify_one();
         }
@@ -260,20 +260,20 @@ mod tests {
         listener.admit().await
     }
 
-    /// LISTEN-7: if all handshake permits are used, a new connection displaces the oldest one, but
+    /// LISTEN-7: if all handshake permits are used, a new connection evicts the oldest one, but
     /// not before its grace period has passed.
     #[tokio::test(start_paused = true)]
-    async fn a_new_connection_displaces_the_oldest_after_its_grace_period() {
+    async fn a_new_connection_evicts_the_oldest_after_its_grace_period() {
         let listener = listener(&ListenerConfig { max_handshakes: 2, ..ListenerConfig::default() });
         let ((_, first), (_, second)) = (accept(&listener).await, accept(&listener).await);
         let start = Instant::now();
         let (_, third) = accept(&listener).await;
-        assert_eq!(start.elapsed(), GRACE, "a connection was displaced too early");
-        first.displaced().await;
+        assert_eq!(start.elapsed(), GRACE, "a connection was evicted too early");
+        first.evicted().await;
         drop(second);
         let (_, fourth) = accept(&listener).await;
         assert_eq!(start.elapsed(), GRACE, "a released permit is available immediately");
-        // The first connection was displaced, so dropping it releases nothing.
+        // The first connection was evicted, so dropping it releases nothing.
         drop(first);
         let fifth = tokio::time::timeout(GRACE / 2, accept(&listener)).await;
         assert!(fifth.is_err(), "both permits are used");

@@ -244,7 +244,7 @@ impl PendingConnection {
     ) -> Result<T, Rejected> {
         tokio::select! {
             biased;
-            () = self.handshake_permit.displaced() => Err(RejectReason::Displaced.into()),
+            () = self.handshake_permit.evicted() => Err(RejectReason::Evicted.into()),
             result = timeout_at(self.connect_by, establish) => match result {
                 Ok(result) => result,
                 Err(_) => Err(RejectReason::Timeout.into()),
@@ -259,7 +259,7 @@ impl PendingConnection {
             max_packet_bytes: context.max_packet_bytes as u32,
             connect_by,
             socket: None,
-            displaced: Box::pin(async move { handshake_permit.displaced().await }),
+            evicted: Box::pin(async move { handshake_permit.evicted().await }),
         })
     }
 

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::conn::{Conn, EndReason};
 use super::handshake_stream::{HandshakeStream, NoPacket};
-use super::incoming::{Displaced, PeerInfo};
+use super::incoming::{Evicted, PeerInfo};
 
 const NO_METHOD: DecodeError =
     DecodeError::protocol("AUTH without an authentication method in CONNECT (MQTT-4.12.0-7)");
@@ -69,23 +69,23 @@ pub(super) fn peer_identity(peer: &PeerInfo) -> PeerIdentity {
     }
 }
 
-/// Authenticates the client of a CONNECT. `displaced` completes if the listener evicts this
+/// Authenticates the client of a CONNECT. `evicted` completes if the listener evicts this
 /// connection to make room for a newer handshake.
 pub(super) async fn authenticate<R, W>(
     security: &Security,
     connect: &Connect,
     attempt: &ConnectAttempt<'_>,
     stream: &mut HandshakeStream<R, W>,
-    displaced: Displaced,
+    evicted: Evicted,
 ) -> Result<Authenticated, Refusal>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
     let Some(method) = connect.properties.authentication_method.as_deref() else {
-        // Dropping `displaced` releases the handshake permit (`listener.max_handshakes`).
+        // Dropping `evicted` releases the handshake permit (`listener.max_handshakes`).
         // Otherwise, slow password checks would keep other clients from connecting.
-        drop(displaced);
+        drop(evicted);
         let grant = security.admit(attempt).await?;
         return Ok(Authenticated { grant, ..Authenticated::default() });
     };
@@ -99,7 +99,7 @@ where
         response = timeout(time_limit, send_challenge(stream, &challenge)) => {
             response.unwrap_or(Err(ReasonCode::NotAuthorized))
         }
-        () = displaced => Err(ReasonCode::ServerBusy),
+        () = evicted => Err(ReasonCode::ServerBusy),
     };
     let response = response?;
     if response.authentication_method.as_deref() != Some(method) {

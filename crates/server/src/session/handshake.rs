@@ -21,7 +21,7 @@ use super::claim::claim;
 use super::conn::Conn;
 use super::context::Context;
 use super::handshake_stream::{HandshakeStream, NoPacket};
-use super::incoming::{Displaced, IncomingConnection, PeerInfo};
+use super::incoming::{Evicted, IncomingConnection, PeerInfo};
 use super::read_buffer::ReadBuffer;
 use super::request::ConnectRequest;
 use super::rows::{NEVER, WillRow};
@@ -41,11 +41,11 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let IncomingConnection { peer, connect_by, mut displaced, .. } = incoming;
+    let IncomingConnection { peer, connect_by, mut evicted, .. } = incoming;
     let connect = tokio::select! {
         biased;
         // The listener has evicted this connection, because `listener.max_handshakes` is reached.
-        () = &mut displaced => Err(NoConnect::from(RejectReason::Displaced)),
+        () = &mut evicted => Err(NoConnect::from(RejectReason::Evicted)),
         connect = timeout_at(connect_by, read_connect(stream)) => {
             connect.unwrap_or(Err(RejectReason::Timeout.into()))
         }
@@ -57,7 +57,7 @@ where
             let client_id = ClientId::new(&connect.client_id);
             let username = connect.username.as_deref().map(Into::into);
             let address = peer.address.map(|address| address.ip().to_string().into());
-            match answer(context, stream, connect, peer, displaced).await {
+            match answer(context, stream, connect, peer, evicted).await {
                 Ok(accepted) => return Some(accepted),
                 Err(Refusal { reason, detail }) => {
                     let detail = detail.unwrap_or_else(|| reason.text().to_owned());
@@ -74,7 +74,7 @@ where
             }
         }
         Err(NoConnect { reason, connack }) => {
-            drop(displaced);
+            drop(evicted);
             peer.listener.connection_rejected(reason);
             tracing::debug!(%peer, reason = reason.text(), "connection rejected before CONNECT");
             connack
@@ -92,7 +92,7 @@ async fn answer<R, W>(
     stream: &mut HandshakeStream<R, W>,
     mut connect: Box<Connect>,
     peer: PeerInfo,
-    displaced: Displaced,
+    evicted: Evicted,
 ) -> Result<(Arc<Conn>, TaskTrackerToken), Refusal>
 where
     R: AsyncRead + Unpin,
@@ -109,7 +109,7 @@ where
     let identity = peer_identity(&peer);
     let attempt = connect_attempt(&client_id, &connect, &identity);
     let authenticated =
-        authenticate(&context.security, &connect, &attempt, stream, displaced).await?;
+        authenticate(&context.security, &connect, &attempt, stream, evicted).await?;
     check_will_permission(&client_id, will.as_ref(), &authenticated)?;
 
     // Step 7: decide the session expiry and the keep alive, and prepare CONNACK.

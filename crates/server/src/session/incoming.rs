@@ -54,15 +54,15 @@ pub struct IncomingConnection {
     pub socket: Option<Arc<dyn Socket>>,
     /// Resolves when the listener evicts this connection to make space for a new one, because
     /// `listener.max_handshakes` is reached. Dropping it releases the handshake permit.
-    pub displaced: Displaced,
+    pub evicted: Evicted,
 }
 
-pub(super) type Displaced = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub(super) type Evicted = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl IncomingConnection {
-    /// Creates a connection for tests. Its `displaced` future never resolves.
+    /// Creates a connection for tests. Its `evicted` future never resolves.
     pub fn new(peer: PeerInfo, max_packet_bytes: u32, connect_by: Instant) -> Box<Self> {
-        let displaced = Box::pin(std::future::pending());
-        Box::new(Self { peer, max_packet_bytes, connect_by, socket: None, displaced })
+        let evicted = Box::pin(std::future::pending());
+        Box::new(Self { peer, max_packet_bytes, connect_by, socket: None, evicted })
     }
 }
