@@ -60,8 +60,8 @@ pub struct ServiceConfig {
     pub worker_threads: Option<usize>,
     /// How long a shutdown waits for connections to end. In a cluster, it then waits up to this
     /// long (but at least 15 s) for the pending writes of APPLICATION queues, and as long again for
-    /// those to Redis. The deadline for the whole shutdown, this time plus 20 s, can cut these
-    /// waits short.
+    /// those to Redis. The deadline for the whole shutdown, which is this timeout plus 20 s, can
+    /// cut these waits short.
     pub shutdown_timeout: Duration,
     /// How fast a cluster node disconnects its clients when it is drained or shuts down.
     pub disconnects_per_second: usize,

@@ -11,8 +11,8 @@ use super::subscriber::LoadSubscriber;
 use super::transport::TransportConfig;
 use super::wire::Wire;
 
-/// A connection stops reading while it has more unsent bytes than this. Bytes that have been sent
-/// stay in its write buffer until nothing is left to send, or until there are this many of them.
+/// A connection stops reading while it has more unsent bytes than this. This is also the number
+/// of sent bytes at which it compacts a write buffer that still holds unsent ones.
 const UNSENT_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

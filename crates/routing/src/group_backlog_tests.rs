@@ -148,7 +148,7 @@ async fn small_batches_share_a_round_trip_through_the_log() {
         node.publish(number);
         node.put(retained_row(&MessageRef::new(batch("retained"), 0)));
     }
-    // One round trip stores the messages, and another one the picks.
+    // One round trip stores the messages, and another stores which member was picked for each.
     sleep(ROUND_TRIP * 3).await;
     assert_eq!(node.received(MEMBER).await, (0..MESSAGES).collect::<Vec<_>>());
 }
@@ -165,7 +165,8 @@ async fn backlogs_share_a_round_trip_through_the_log() {
 }
 
 /// The incarnations of sessions and of backlogs are both log offsets. If a backlog were mistaken
-/// for a replaced member, each of its messages would be returned to it again and again.
+/// for a member whose session a new connection has ended, each of its messages would be returned to
+/// the backlog again and again.
 #[tokio::test(start_paused = true)]
 async fn a_backlog_can_have_the_incarnation_of_a_replaced_member() {
     let node = Node::new(1, 1).await;

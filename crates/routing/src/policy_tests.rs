@@ -137,8 +137,8 @@ fn state() -> impl Strategy<Value = MemberState> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
-    /// SHR-1, SHR-2: with every policy, a connected member is picked if any is available;
-    /// otherwise, a member whose queue can store the message.
+    /// SHR-1, SHR-2: with every policy, a connected member is picked if any member is available.
+    /// Otherwise, a member with a queue is picked, which sends the message to the group's backlog.
     #[test]
     fn all_policies_prefer_available_members(
         members in proptest::collection::vec((state(), proptest::option::of(0_u64..4)), 1..25),

@@ -52,7 +52,8 @@ impl TestGroup {
     }
 }
 
-/// SHR-1: while any member is available, all connected members take turns.
+/// SHR-1: while any member is available (connected and not slow), all connected members take
+/// turns.
 #[test]
 fn all_connected_members_take_turns() {
     let group =

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Environment variables by name.
 pub type Env = BTreeMap<String, String>;
 
-/// Prefixes that only Sluice's variables use. Do not add one that an MQTT client or another program
+/// Prefixes that only Sluice and TBMQ use. Do not add one that an MQTT client or another program
 /// might use, such as `MQTT_CONNECT_`, `REDIS_` or `SSL_`: its variables would abort startup.
 const SLUICE_PREFIXES: &[&str] = &[
     "HTTP_BIND_",

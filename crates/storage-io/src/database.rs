@@ -12,7 +12,7 @@ pub enum Space {
     /// The record that describes the last checkpoint. Also the rows of other spaces whose keys are
     /// too long for fjall.
     Meta,
-    /// Queue records, by queue key.
+    /// The metadata of each queue, by queue key.
     Queues,
     /// Queue entries, packed into *chunks* of consecutive entries. The key consists of a number
     /// that identifies the queue, and the sequence number of the chunk's first entry.

@@ -81,8 +81,8 @@ struct Node {
 }
 
 impl Node {
-    /// `rate`, in messages per second, determines only the default block size and the length of a
-    /// pause. The limit itself is that of `bucket`.
+    /// `rate`, in messages per second, determines only the default block size and the length of the
+    /// pause after a draw that finds the bucket empty. The limit itself is that of `bucket`.
     fn new(bucket: &Arc<FaultyBucket>, rate: u64, block: Option<u64>) -> Self {
         let windows = RateWindows::of_messages(rate, 1);
         let lease_return = Some(Duration::from_secs(1));
@@ -288,8 +288,8 @@ async fn a_bucket_that_hangs_delays_messages_only_briefly() {
     assert!(began.elapsed() < Duration::from_millis(1));
 }
 
-/// QUO-9: a refusal raises the alert. It ends when it is acknowledged, or five minutes after it was
-/// first raised.
+/// QUO-9: a refusal raises the alert "throughput quota exceeded". The alert ends when an operator
+/// acknowledges it, or five minutes after it was first raised.
 #[tokio::test(start_paused = true)]
 async fn the_alert_ends_after_five_minutes() {
     let bucket = FaultyBucket::new(1, 3600);
@@ -308,7 +308,7 @@ async fn the_alert_ends_after_five_minutes() {
     assert_eq!(node.quota.alert().since_ms(), None);
 }
 
-/// Messages that cannot wait are deducted from the next draw.
+/// The tokens for messages that cannot wait are deducted from the next draw.
 #[tokio::test(start_paused = true)]
 async fn messages_that_cannot_wait_are_charged_later() {
     let bucket = FaultyBucket::new(100, 3600);

@@ -1,4 +1,4 @@
-//! Tests claims that storage does not confirm, but may still store, and claims that panic.
+//! Tests of session claims that are unconfirmed but may still be stored, and of claims that panic.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -353,7 +353,7 @@ impl ReplayTask {
         (record, pending)
     }
 
-    /// Waits until all appends are in the log, and repeats those that fail while their subscription
+    /// Waits until all appends are in the log. Repeats a failed append as long as its subscription
     /// exists. If an append was in doubt, the client may get its messages twice.
     async fn store_all(&self, space: &mut QueueSpace) {
         while !space.appends.is_empty() {
