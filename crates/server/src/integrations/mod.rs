@@ -275,7 +275,7 @@ impl Integrations {
     ) -> Result<(), IntegrationError> {
         let integration = &stored.integration;
         let id = integration.id.as_str();
-        let settings = IntegrationSettings::read(&integration.configuration)
+        let settings = IntegrationSettings::read(&integration.r#type, &integration.configuration)
             .map_err(IntegrationError::Invalid)?;
         let queue = self.sessions.open_integration(id).await?;
         {
@@ -456,7 +456,8 @@ impl Integrations {
     /// Returns `None` if the integration does not run on this node, or has not started yet.
     pub fn status(&self, id: &str) -> Option<StatusView> {
         let stored = self.store.get(id)?;
-        let settings = IntegrationSettings::read(&stored.integration.configuration).ok()?;
+        let Integration { r#type, configuration, .. } = &stored.integration;
+        let settings = IntegrationSettings::read(r#type, configuration).ok()?;
         let status = self.statuses.lock().get(id).cloned()?;
         status.view(settings.retention)
     }
@@ -498,8 +499,9 @@ impl Integrations {
             keep_secrets(&mut configuration, &existing.integration.configuration)
                 .map_err(IntegrationError::Invalid)?;
         }
-        let settings =
-            IntegrationSettings::read(&configuration).map_err(|found| errors.extend(found)).ok();
+        let settings = IntegrationSettings::read(&draft.r#type, &configuration)
+            .map_err(|found| errors.extend(found))
+            .ok();
         let target = sluice_integrations::open(&draft.r#type, &configuration, &self.restrictions);
         let target = target.map_err(|found| errors.extend(found)).ok();
         let (Some(settings), Some(target), true) = (settings, target, errors.is_empty()) else {
@@ -533,7 +535,7 @@ impl Integrations {
     pub async fn send_example(&self, id: &str) -> Result<Value, IntegrationError> {
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
         let integration = &stored.integration;
-        let settings = IntegrationSettings::read(&integration.configuration)
+        let settings = IntegrationSettings::read(&integration.r#type, &integration.configuration)
             .map_err(IntegrationError::Invalid)?;
         if settings.filters.is_empty() {
             return Err(invalid(

@@ -38,13 +38,17 @@ struct SettingsReader<'a> {
 }
 
 impl IntegrationSettings {
-    pub(super) fn read(configuration: &Value) -> Result<Self, Vec<FieldError>> {
+    /// `kind` is the type of the target, such as `HTTP`.
+    pub(super) fn read(kind: &str, configuration: &Value) -> Result<Self, Vec<FieldError>> {
+        // The Kafka target waits for each round of requests to finish before it sends the next, so
+        // it needs larger batches for the same throughput.
+        let batch_messages = if kind == "KAFKA" { 2000 } else { 500 };
         let mut reader = SettingsReader { configuration, errors: Vec::new() };
         reader.check_section("batch");
         reader.check_section("retention");
         let settings = Self {
             filters: reader.filters(),
-            batch_messages: reader.number("batch.maxMessages", 500, 1..=10_000) as usize,
+            batch_messages: reader.number("batch.maxMessages", batch_messages, 1..=10_000) as usize,
             batch_bytes: reader.number("batch.maxBytes", MIB, 1..=64 * MIB) as usize,
             batch_wait: Duration::from_millis(reader.number("batch.maxWaitMs", 0, 0..=60_000)),
             parallel_requests: reader.number("parallelRequests", 4, 1..=64) as usize,
@@ -141,17 +145,27 @@ mod tests {
 
     #[test]
     fn missing_values_have_defaults() {
-        let settings = IntegrationSettings::read(&json!({ "topicFilters": ["a/#", "a/#", "b"] }));
+        let settings =
+            IntegrationSettings::read("HTTP", &json!({ "topicFilters": ["a/#", "a/#", "b"] }));
         let settings = settings.expect("the settings are valid");
         assert_eq!(settings.filters.len(), 2);
         assert_eq!((settings.batch_messages, settings.parallel_requests), (500, 4));
     }
 
     #[test]
+    fn batches_for_kafka_are_larger_by_default() {
+        let settings = IntegrationSettings::read("KAFKA", &json!({ "topicFilters": ["a"] }));
+        assert_eq!(settings.expect("the settings are valid").batch_messages, 2000);
+    }
+
+    #[test]
     fn an_integration_must_send_or_receive() {
         let read = |received: Value| {
             let client = json!({ "receiveTopicFilters": received });
-            IntegrationSettings::read(&json!({ "topicFilters": [], "clientConfiguration": client }))
+            IntegrationSettings::read(
+                "HTTP",
+                &json!({ "topicFilters": [], "clientConfiguration": client }),
+            )
         };
         assert!(read(json!(["a"])).is_ok());
         for received in [json!([]), Value::Null, json!("")] {
@@ -164,7 +178,8 @@ mod tests {
     #[test]
     fn the_error_for_missing_filters_explains_how_to_only_receive() {
         let configuration = json!({ "clientConfiguration": { "receiveTopicFilters": ["a"] } });
-        let errors = IntegrationSettings::read(&configuration).expect_err("the list is required");
+        let errors =
+            IntegrationSettings::read("HTTP", &configuration).expect_err("the list is required");
         assert_eq!(errors[0].field, "topicFilters");
         let expected = "expected a list of up to 100 topic filters, or [] to only receive messages";
         assert_eq!(errors[0].reason, expected);
@@ -173,7 +188,8 @@ mod tests {
     #[test]
     fn a_section_that_is_not_an_object_is_reported() {
         let configuration = json!({ "topicFilters": ["a"], "batch": 5, "retention": "1d" });
-        let errors = IntegrationSettings::read(&configuration).expect_err("both are invalid");
+        let errors =
+            IntegrationSettings::read("HTTP", &configuration).expect_err("both are invalid");
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         assert_eq!(fields, ["batch", "retention"]);
         assert_eq!(errors[0].reason, "expected an object, found 5");
@@ -181,11 +197,14 @@ mod tests {
 
     #[test]
     fn every_invalid_value_is_reported() {
-        let errors = IntegrationSettings::read(&json!({
-            "topicFilters": ["a/#/b", "$share/g/t", "$SYS/#"],
-            "batch": { "maxMessages": 0, "maxWaitMs": "1" },
-            "retention": { "maxBytes": -1 },
-        }));
+        let errors = IntegrationSettings::read(
+            "HTTP",
+            &json!({
+                "topicFilters": ["a/#/b", "$share/g/t", "$SYS/#"],
+                "batch": { "maxMessages": 0, "maxWaitMs": "1" },
+                "retention": { "maxBytes": -1 },
+            }),
+        );
         let errors = errors.expect_err("the settings are invalid");
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         let expected = [
