@@ -247,7 +247,7 @@ mod tests {
     #[test]
     fn a_backup_fails_if_its_last_bytes_cannot_be_written() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/stored/0.1.0.backup");
-        let backup = fs::read(path).expect("reads");
+        let backup = fs::read(path).expect("the backup file is readable");
         // `LineWriter` buffers the last bytes, as standard output does.
         let copy_into = |space: &mut [u8]| copy_and_check(&backup[..], io::LineWriter::new(space));
         let mut space = vec![0; backup.len()];

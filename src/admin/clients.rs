@@ -289,7 +289,7 @@ async fn session_page(
         ],
     )?;
     // Summaries omit the number of subscriptions and the lag, which are slow to look up. Look them
-    // up only for the sessions on the page, unless the number is the sort key.
+    // up only for the sessions on the page. Sorting by `subscriptionsCount` needs all the counts.
     let needs_count = paging.sort_property.as_deref() == Some("subscriptionsCount");
     blocking(api, move |api| {
         api.sessions.each_summary(&mut |mut view| {

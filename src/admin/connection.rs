@@ -78,13 +78,14 @@ struct ConnectionGuard {
 }
 
 impl Connections {
-    /// Adds a connection. If its address has too many, one of them is closed. If the node has too
-    /// many, a connection from [`busiest_source`] is closed. Idle connections are closed first,
-    /// then those with an anonymous request, then those with an authenticated request, and within
-    /// each kind, the one that has been idle or busy for longest. A connection that has sent only
-    /// part of a request counts as idle.
+    /// Adds a connection. If its address is at the limit, another connection from that address is
+    /// evicted. Otherwise, if the node is at its limit, one from [`busiest_source`] is evicted.
     ///
-    /// The returned receiver resolves when the new connection is evicted in its turn.
+    /// Idle connections are evicted first, then those with an anonymous request, then those with an
+    /// authenticated request. Among equals, the oldest [`ActivityState::since`] goes first. A
+    /// connection that has sent only part of a request counts as idle.
+    ///
+    /// The returned receiver resolves if the new connection is later evicted.
     fn add(all: &Arc<Self>, address: IpAddr) -> (ConnectionGuard, oneshot::Receiver<()>) {
         let source = source_of(address);
         let (_evict_on_drop, evicted) = oneshot::channel();
@@ -114,7 +115,8 @@ impl Connections {
 
 /// The [`OpenConnection::source`] with the most connections that are idle or handle an anonymous
 /// request. Anonymous requests get no protection here, because anybody can keep connections busy
-/// with logins. In a tie, the connection with the oldest [`ActivityState::since`] decides.
+/// with logins. In a tie, returns the source of the connection with the oldest
+/// [`ActivityState::since`].
 fn busiest_source(open: &[OpenConnection]) -> Option<IpAddr> {
     let mut counts = BTreeMap::<IpAddr, usize>::new();
     for connection in open.iter().filter(|connection| !connection.activity.get().is_authenticated) {
@@ -345,8 +347,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn waiting_logins_do_not_evict_a_new_connection_of_another_address() {
         const LIMIT: usize = limits::ADMIN_CONNECTIONS;
-        // With `LIMIT` addresses, each has one connection, so the oldest is evicted. The second
-        // flood must then end before the health check has become the oldest.
+        // With `LIMIT` addresses, each has one connection, so the oldest connection is evicted. In
+        // that case, the second flood must be too short to make the health check the oldest.
         for (addresses, later_logins) in [(16, 2 * LIMIT), (LIMIT, LIMIT / 2)] {
             let all = Arc::new(Connections::default());
             let _earlier = flood(&all, addresses, LIMIT).await;

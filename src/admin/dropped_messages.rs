@@ -246,7 +246,7 @@ mod tests {
 
     fn clients(reply: &Value) -> Vec<&str> {
         let rows = reply["data"].as_array().expect("rows");
-        rows.iter().map(|row| row["clientId"].as_str().expect("a text")).collect()
+        rows.iter().map(|row| row["clientId"].as_str().expect("a string")).collect()
     }
 
     /// MET-2: page, sort, filter by reason, client, topic, direction and time.

@@ -9,7 +9,7 @@ use sluice_telemetry::clock;
 use tokio::task::JoinError;
 use utoipa::ToSchema;
 
-/// Failed logins are counted per minute.
+/// How long to wait after too many failed logins. They are counted per minute.
 const LOGIN_RETRY_AFTER_S: u32 = 60;
 
 #[derive(Debug)]

@@ -134,7 +134,7 @@ struct StatusBody {
     lost: u64,
     /// Messages waiting to be sent.
     lag_messages: u64,
-    /// The age of the oldest of them, in milliseconds.
+    /// The age of the oldest waiting message, in milliseconds.
     lag_ms: u64,
     /// How close the waiting messages are to the limits in `retention`, in percent. At 100, the
     /// oldest are dropped.
@@ -242,7 +242,8 @@ fn view(api: &Api, integration: Integration) -> IntegrationView {
     }
 }
 
-/// Like [`view`], but if the account has the role VIEWER, hides the parts that can contain secrets.
+/// Like [`view`], but hides possible secrets from accounts with the role VIEWER. The [`Viewer`]
+/// extractor also accepts administrators.
 fn view_for(by: &Viewer, api: &Api, mut integration: Integration) -> IntegrationView {
     if by.0.role != Role::Viewer {
         return view(api, integration);

@@ -24,7 +24,7 @@ const STAT_BLOCK_BYTES: u64 = 512;
 #[derive(Clone)]
 pub enum MeasuredStorage {
     Folder(PathBuf),
-    /// The store for node reports is in Redis, and can query the memory usage of its servers.
+    /// Redis, whose memory usage is queried through [`NodeReports::memory`].
     Redis(Arc<dyn NodeReports>),
 }
 

@@ -20,8 +20,8 @@ pub(super) async fn prepare(
     peers: Option<&Peers>,
 ) -> Result<(), BoxError> {
     // In a cluster, only one node creates the first account: the table writer, which copies the
-    // tables to their Kafka topics. The others wait. If all nodes of a new cluster created it, only
-    // the last password would be valid.
+    // tables to their Kafka topics. The others wait. If every node of a new cluster created the
+    // account, each would print a password, and only the last one would be valid.
     while !node.security().has_administrator()
         && peers.is_some_and(|peers| !peers.is_table_writer())
     {
@@ -110,7 +110,7 @@ fn print_password(administrator: &FirstAdministrator) {
         "Created the initial admin account. This password is shown only once:\n  \
          username {username}\n  password {password}\n"
     );
-    // If standard output is closed, SECURITY_ADMIN_PASSWORD can set another password.
+    // Ignore a write error: the operator can set a new password with SECURITY_ADMIN_PASSWORD.
     io::stdout().write_all(text.as_bytes()).ok();
 }
 

@@ -17,8 +17,8 @@ use crate::config::Config;
 
 /// The maximum overhead of a Kafka record, in addition to the batch that it contains.
 const RECORD_OVERHEAD: usize = 64 * 1024;
-/// The minimum time that a shutdown waits for pending writes. Operators may allow connections no
-/// time at all to end, but even a healthy Redis needs some time to answer.
+/// The minimum time that a shutdown waits for pending writes. The configured shutdown timeout can
+/// be zero, but even a healthy Redis needs some time to answer.
 const MIN_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) struct ClusterStorage {
@@ -26,8 +26,8 @@ pub(super) struct ClusterStorage {
     kafka: Kafka,
     /// The queues of APPLICATION clients, their shared groups, and integrations, in Kafka topics.
     applications: ApplicationLogs,
-    /// DEVICE queues, what APPLICATION clients have acknowledged, token buckets, the event history,
-    /// drop statistics and node reports.
+    /// DEVICE queues, the acknowledgements of APPLICATION clients, token buckets, the event
+    /// history, drop statistics and node reports.
     redis: Redis,
     node_name: String,
 }

@@ -18,8 +18,9 @@ pub struct FolderOwner {
 }
 
 /// Runs `write`. If the process runs as root, it first switches to the user who owns the data
-/// folder, provided that this user can reach it. The broker can then use all new files, even if the
-/// command is interrupted. If the folder does not exist, it is created for the user who ran `sudo`.
+/// folder, provided that this user can access the folder. The broker can then use all new files,
+/// even if the command is interrupted. If the folder does not exist, it is created for the user who
+/// ran `sudo`.
 ///
 /// The switch affects only the current thread and the threads that it starts later.
 pub fn as_folder_owner<T>(folder: &Path, write: impl FnOnce() -> T) -> Result<T, BoxError> {

@@ -388,7 +388,7 @@ pub(crate) struct CreateIntegrationArgs {
     /// MQTT topic filter that selects the messages to send. Can be repeated.
     #[arg(long = "topic", value_name = "FILTER", required_unless_present = "file")]
     pub(crate) topics: Vec<String>,
-    /// Address of an HTTP service.
+    /// URL of the HTTP service to which the messages are sent.
     #[arg(long, required_unless_present = "file")]
     pub(crate) target_url: Option<String>,
     /// Type of the target. Types other than HTTP need --file.

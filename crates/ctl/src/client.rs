@@ -139,7 +139,7 @@ impl Client {
     }
 
     /// Sends a request. If the broker refuses it with 401 or 403, the token may have expired, so
-    /// this gets a new token and tries once more.
+    /// the client gets a new token and tries once more.
     fn request(
         &mut self,
         method: &Method,

@@ -433,8 +433,8 @@ fn publish(client: &mut Client, args: PublishArgs, output: &Output) -> Result<()
     })
 }
 
-/// Shows messages until an error occurs. The broker ends the stream when the token expires.
-/// Subscribing again renews the token.
+/// Shows messages until an error occurs. The broker ends the stream when the token expires, so
+/// this function then opens a new stream, for which `client` renews the token.
 fn subscribe(client: &mut Client, args: &SubscribeArgs, output: &Output) -> Result<()> {
     loop {
         show_stream(client, args, output)?;
@@ -518,8 +518,8 @@ fn credential_body(args: CreateCredentialArgs) -> Result<Value> {
         Some(password) => password,
         None => read_password(&format!("Password for {}", args.name))?,
     };
-    // As soon as there is a rule, everything that no rule allows is denied. An operation without
-    // filters therefore needs an explicit `#`.
+    // A credential with rules denies everything that they do not allow. If only one of `--publish`
+    // and `--subscribe` is given, the other operation therefore needs a rule for `#`.
     let or_all_topics =
         |filters: Vec<String>| if filters.is_empty() { vec!["#".to_owned()] } else { filters };
     let is_restricted = !args.publish.is_empty() || !args.subscribe.is_empty();

@@ -12,11 +12,11 @@ use super::client::{Client, CtlError};
 use super::output::Output;
 
 const PATH: &str = "/api/mqtt/client/credentials/bulk_import";
-/// Maximum lines per request. This keeps a request to a few seconds, because proxies may close the
-/// connection if it takes longer.
+/// Maximum lines per request. A request must finish within a few seconds, or a proxy may close the
+/// connection.
 const MAX_PART_LINES: usize = 100;
 /// Maximum CSV bytes per request, unless a single line is longer. JSON escaping can double the
-/// size, and the broker accepts 64 KiB.
+/// size, and the broker accepts request bodies of up to 64 KiB.
 const MAX_PART_BYTES: usize = 28 * 1024;
 /// Limits the errors printed, because a wrong header makes every line fail.
 const MAX_SHOWN_ERRORS: usize = 100;
@@ -97,8 +97,8 @@ fn read(path: &Path) -> Result<String, CtlError> {
     Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
 }
 
-/// Builds the column mapping for the import request, in the format of the TBMQ broker's API.
-/// `header` is the first line of the file.
+/// Builds the column mapping for the import request, in the format of the REST API of TBMQ
+/// (another MQTT broker). `header` is the first line of the file.
 fn mapping(header: &str) -> Value {
     let delimiter = [';', '\t', '|'].into_iter().find(|delimiter| header.contains(*delimiter));
     let delimiter = delimiter.unwrap_or(',');

@@ -33,8 +33,8 @@ impl AckTimer {
 
     pub(super) fn acknowledged(&mut self, id: PacketId, kind: AckKind) {
         let Some(sample) = self.sample.take_if(|sample| sample.id == id) else { return };
-        // If the timed exchange was aborted, this acknowledgement belongs to a later one with the
-        // same ID.
+        // An unexpected kind means that the timed exchange was aborted, and that a later exchange
+        // has reused its packet ID.
         if sample.expected != kind {
             return;
         }

@@ -14,7 +14,7 @@ use super::watermark::Watermark;
 use super::{Outbox, Outgoing, SendLimits};
 
 const ROUNDS: usize = 10_000;
-/// Must be unique, because all tests share the statistics of dropped messages.
+/// No other test may use this ID, because all tests share the statistics of dropped messages.
 const CLIENT_ID: &str = "a dropped message allocates nothing";
 
 /// Returns the bytes that this thread allocates while it runs `work`.

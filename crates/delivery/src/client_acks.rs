@@ -12,8 +12,8 @@ use super::Outbox;
 use super::packet_ids::Stage;
 use super::write_state::WriteState;
 
-/// The append ID for a reservation of packet IDs. The appends that store PUBRECs have higher IDs,
-/// so `on_complete` can tell the two apart.
+/// Identifies the storage write that reserves packet IDs. Writes that store PUBRECs have higher
+/// append IDs, so `on_complete` can tell which kind of write has completed.
 pub(super) const RESERVATION_APPEND_ID: u64 = 0;
 
 /// An acknowledgement from the client.
@@ -28,7 +28,7 @@ pub struct ClientAck {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongAck;
 
-/// PUBRECs that are being stored, oldest first. Bounded by the IDs in flight.
+/// PUBRECs that are being stored, oldest first. Bounded by the number of messages in flight.
 #[derive(Debug)]
 pub(super) struct PendingPubrecs {
     next_append_id: u64,
@@ -70,7 +70,7 @@ impl Outbox {
         if state.closing {
             return Ok(());
         }
-        // The metrics count PUBCOMPs separately from the answers to a PUBLISH.
+        // The metrics count PUBCOMPs separately from PUBACKs and PUBRECs.
         let mut pubcomps = 0;
         let mut result = Ok(());
         for ack in acks {
@@ -102,6 +102,7 @@ impl Outbox {
         let client = &state.settings().client_id;
         let acks = acks.len();
         let done = finished.len();
+        // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
         tracing::trace!(step = 12, %client, acks, done, "acknowledged");
         self.flush(state);
         self.store_reservation(reservation);
@@ -157,17 +158,18 @@ impl Outbox {
             (AckKind::Pubrec, Some(Stage::Pubcomp)) if !is_rejected => {
                 send_pubrel(state, ack.id, ReasonCode::Success);
             }
-            // This PUBREC answers an earlier connection's PUBLISH, which may still be sent again.
-            // Ignore it: after a PUBREL, the client would take that PUBLISH for a new message.
+            // This PUBREC answers a PUBLISH from an earlier connection, which this connection may
+            // still resend. Ignore the PUBREC: after a PUBREL, the client would mistake the resent
+            // PUBLISH for a new message.
             (AckKind::Pubrec, None)
                 if state.queue.as_deref().is_some_and(|queue| queue.may_resend(ack.id)) => {}
             // Answer an unknown PUBREC, so that the client can end the exchange.
             (AckKind::Pubrec, None) if !is_rejected => {
                 send_pubrel(state, ack.id, ReasonCode::PacketIdentifierNotFound);
             }
-            // If this were ignored, the message would stay in flight forever.
+            // Ignoring an acknowledgement of the wrong kind would leave its message in flight.
             (kind, Some(stage)) if !stage.allows(kind) => return Err(WrongAck),
-            // Any other acknowledgement frees no id and gives no credit (RM-5, FLO-2).
+            // Any other acknowledgement frees no packet ID and gives no credit (RM-5, FLO-2).
             _ => metrics::FLOW_UNKNOWN_ACKS.inc(),
         }
         Ok(())

@@ -8,10 +8,10 @@ use super::DelayedMemory;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliveryConfig {
-    /// Above this number of buffered bytes, a connection is non-writable (OUT-1).
+    /// The high-water mark: a connection with more buffered bytes is non-writable (OUT-1).
     pub write_buffer_high_bytes: usize,
-    /// Below this number of buffered bytes, it is writable again. Must not exceed the high-water
-    /// mark.
+    /// The low-water mark: below this number of buffered bytes, a connection is writable again.
+    /// Must not exceed the high-water mark.
     pub write_buffer_low_bytes: usize,
     /// Receive Maximum of MQTT 3 clients, which cannot send one (RM-1).
     pub v3_receive_maximum: u16,
@@ -20,11 +20,11 @@ pub struct DeliveryConfig {
     /// not writable. Further messages are dropped as `Inflight window exceeded`, or as
     /// `Channel not writable` if the client does not read.
     pub delayed_messages: usize,
-    /// The same limit in bytes.
+    /// The maximum total size of the delayed messages per connection.
     pub delayed_bytes: usize,
     /// A memory budget for the delayed messages of all sessions. A session's buffered and delayed
     /// bytes are added up, and only the excess over the high-water mark counts. When the budget is
-    /// exhausted, messages that would need it are dropped with the same reasons.
+    /// exhausted, messages that need it are dropped as described for [`Self::delayed_messages`].
     pub delayed_memory: DelayedMemory,
     /// How long a message may be delayed (RM-2) before it is dropped as `Inflight window exceeded`.
     pub delayed_ttl: Duration,

@@ -15,8 +15,8 @@ use super::config::DeliveryConfig;
 use super::unacked_group_messages::{GroupCopy, ReturnedMessage, message_ref};
 use super::write_state::WriteState;
 
-/// A memory budget for delayed messages, shared by all connections of a node. A connection is
-/// charged only as far as its buffered and delayed bytes together exceed the high-water mark.
+/// A memory budget for delayed messages, shared by all connections of a node. A connection's
+/// buffered and delayed bytes are added up, and only the excess over the high-water mark counts.
 #[derive(Clone, Debug)]
 pub struct DelayedMemory {
     max: usize,
@@ -196,7 +196,10 @@ mod tests {
         let memory = DelayedMemory::new(100);
         let reserved: Vec<_> = std::iter::from_fn(|| memory.reserve(30)).collect();
         assert_eq!(reserved.len(), 4);
-        assert!(memory.reserve(0).is_some(), "a message below the high-water mark needs none");
+        assert!(
+            memory.reserve(0).is_some(),
+            "a message below the high-water mark does not use the budget"
+        );
         drop(reserved);
         assert_eq!(memory.used.load(Ordering::Relaxed), 0);
     }

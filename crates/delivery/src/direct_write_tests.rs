@@ -181,7 +181,7 @@ async fn the_last_packet_is_sent_and_the_owner_notified() {
     }
 }
 
-/// Without the notification, the connection would stay open after its write side has ended.
+/// If the [`Owner`] were not notified, the connection would stay open after its write side ends.
 #[tokio::test(start_paused = true)]
 async fn the_owner_is_notified_if_the_client_never_reads_the_last_packet() {
     let fixture = Fixture::without_socket();

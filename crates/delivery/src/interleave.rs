@@ -86,7 +86,7 @@ impl Socket for TestSocket {
         }
     }
 
-    /// Called under the outbox's lock, so another thread must run the task.
+    /// Called under the outbox's lock, so it leaves the task for the `writers` thread to run.
     fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn Owner>) {
         self.to_start.lock().push_back((outbox, owner));
     }

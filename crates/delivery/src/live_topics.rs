@@ -52,7 +52,7 @@ impl WriteState {
         !self.closing && self.watermark.is_writable() && (!needs_ack || self.has_capacity())
     }
 
-    /// Remembers the topic of a live message if the message has replaced the retained one.
+    /// During a replay, remembers the topic of a live message that was published with RETAIN.
     pub(super) fn remember_live_topic(&mut self, copy: &Outgoing<'_>) {
         let Some(live) = &mut self.live_topics else { return };
         let view = copy.batch.view(copy.index);
@@ -61,8 +61,8 @@ impl WriteState {
         }
     }
 
-    /// Whether a newer message than the retained one was sent since the replay with this number
-    /// began. Always `true` once [`MAX_TOPICS`] is reached.
+    /// Whether a newly published retained message was sent on `topic` since the replay with the
+    /// number `replay` began. Always `true` once [`MAX_TOPICS`] is reached.
     pub(super) fn was_sent_live(&self, topic: &str, replay: u64) -> bool {
         let Some(live) = &self.live_topics else { return false };
         let sent_during = live.topics.get(&live.hasher.hash_one(topic));

@@ -1,5 +1,5 @@
-//! The lock of a connection's write side. In tests, `interleave` can switch to another thread just
-//! before the lock is taken, to provoke races.
+//! The lock of a connection's write side. The tests in `interleave.rs` can switch to another
+//! thread just before the lock is taken, to provoke races.
 
 use parking_lot::{Mutex, MutexGuard};
 

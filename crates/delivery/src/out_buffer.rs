@@ -21,8 +21,8 @@ const SHARED_OVERHEAD_BYTES: usize = 128;
 /// Empty buffers that a thread keeps for reuse.
 const MAX_SPARE_BUFFERS: usize = 8;
 
-/// The time that bytes wait for the socket is measured only for every 8th buffer, because reading
-/// the clock twice costs as much as encoding a small packet.
+/// A metric records how long bytes wait in a buffer. Only one in this many buffers is timed,
+/// because reading the clock twice costs as much as encoding a small packet.
 const TIMED_EVERY: u32 = 8;
 
 thread_local! {

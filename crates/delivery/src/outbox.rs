@@ -1,5 +1,5 @@
 //! The public interface to a connection's write side. The module `client_acks` handles
-//! acknowledgements from the client, and `queue_delivery` sends the messages from its queue.
+//! acknowledgements from the client, and `queue_delivery` sends the session's queued messages.
 
 use std::sync::{Arc, Weak};
 
@@ -65,7 +65,7 @@ impl RetainedSender {
         processed
     }
 
-    /// Whether a newer message than the retained one was sent since the replay began.
+    /// Whether a newly published retained message was sent on `topic` since the replay began.
     pub fn was_sent_live(&self, topic: &str) -> bool {
         self.outbox.state.lock().was_sent_live(topic, self.replay_number)
     }
@@ -313,8 +313,8 @@ impl Outbox {
         !self.state.lock().closing
     }
 
-    /// Waits until at most `bytes` are buffered, or until the outbox is closed. A session that has
-    /// too many unsent responses stops reading meanwhile (OUT-4). Cancel safe: yes.
+    /// Waits until at most `bytes` are buffered, or until the outbox is closed. The session task
+    /// uses this to stop reading while it has too many unsent responses (OUT-4). Cancel safe: yes.
     pub async fn drained_to(&self, bytes: usize) {
         self.wait_until(|state| state.closing || state.watermark.buffered() <= bytes).await;
     }
@@ -336,8 +336,8 @@ impl Outbox {
         let permissions = self.state.lock().settings().permissions.clone();
         match permissions {
             Some(permissions) => permissions(topic),
-            // Receiving the client events under `$SYS` requires an authorization rule, and
-            // anonymous clients have no rules.
+            // Receiving the connect and disconnect events under `$SYS` requires an authorization
+            // rule, and anonymous clients have no rules.
             None => !is_client_event(topic),
         }
     }
@@ -385,8 +385,8 @@ impl Outbox {
                 let _fits = Self::encode_control(&mut state, last);
             }
             if let Some(queue) = state.queue.take() {
-                // An empty acknowledgement tells storage that the connection has ended, and which
-                // messages it has sent.
+                // Calling `ack` with an empty list tells storage that the connection has ended, and
+                // which messages were sent on it.
                 self.queues.ack(&queue.queue, queue.incarnation, &[], queue.sent_below());
             }
             state.close();

@@ -1,5 +1,5 @@
-//! Allocates packet IDs for messages to one client (MQTT-2.2.1-3, -4) and tracks the exchanges in
-//! flight.
+//! Allocates packet IDs for messages to one client (MQTT-2.2.1-3, -4) and tracks the QoS 1 and 2
+//! *exchanges* in flight. An exchange lasts from a PUBLISH to its final acknowledgement.
 
 use sluice_mqtt::PacketId;
 use sluice_mqtt::codec::AckKind;
@@ -11,7 +11,7 @@ pub(super) enum Stage {
     Puback,
     /// QoS 2: PUBREC.
     Pubrec,
-    /// QoS 2: PUBREC was received and is being stored. PUBREL must wait until it is.
+    /// QoS 2: PUBREC was received and is being stored. PUBREL is sent afterwards.
     StoringPubrec,
     /// QoS 2: PUBCOMP, after PUBREL was sent.
     Pubcomp,
@@ -46,14 +46,14 @@ impl InFlight {
     }
 }
 
-/// The IDs in flight, in a table that is indexed by an ID's low bits. It grows until no two ids
+/// The IDs in flight, in a table that is indexed by an ID's low bits. It grows until no two IDs
 /// share a position (at most 65 536 entries), so each operation is one array access. The table is
 /// allocated on first use, and a large table is freed when it becomes empty.
 #[derive(Debug, Default)]
 pub(super) struct PacketIds {
     entries: Vec<Option<(PacketId, InFlight)>>,
     len: usize,
-    /// Where the search for a free id begins.
+    /// Where the search for a free ID begins.
     next: Option<PacketId>,
 }
 
@@ -62,7 +62,7 @@ const MIN_ENTRIES: usize = 16;
 /// A table with more entries than this is freed when it becomes empty.
 const MAX_IDLE_ENTRIES: usize = 64;
 
-// The documented worst case for the memory of a connection includes the largest table.
+// The largest table must fit into the documented maximum memory of a connection.
 const _: () = assert!(
     65_536 * size_of::<Option<(PacketId, InFlight)>>() <= sluice_limits::PACKET_ID_TABLE_BYTES
 );
@@ -79,7 +79,7 @@ impl PacketIds {
         }
     }
 
-    /// While the table is not allocated, the result is out of bounds.
+    /// The index of `id` in the table. It is out of bounds while the table is not allocated.
     fn position(&self, id: PacketId) -> usize {
         usize::from(id.get()) & self.entries.len().wrapping_sub(1)
     }
@@ -99,7 +99,7 @@ impl PacketIds {
                     return true;
                 }
                 Some((used, _)) if used == id => return false,
-                // The loop terminates: with 65 536 entries, no two ids share a position.
+                // The loop terminates: with 65 536 entries, no two IDs share a position.
                 Some(_) => self.grow(),
             }
         }
@@ -135,13 +135,13 @@ impl PacketIds {
         Some(entry)
     }
 
-    /// Returns the next free id (FLO-7), or `None` if all are in flight.
+    /// Returns the next free ID (FLO-7), or `None` if all are in flight.
     pub(super) fn allocate(&mut self) -> Option<PacketId> {
         let (first, _) = self.allocate_range(1)?;
         Some(first)
     }
 
-    /// Returns the first of up to `max_count` consecutive free ids, and their number. Ids wrap
+    /// Returns the first of up to `max_count` consecutive free IDs, and their number. IDs wrap
     /// around from 65 535 to 1.
     pub(super) fn allocate_range(&mut self, max_count: u16) -> Option<(PacketId, u16)> {
         if self.len >= usize::from(u16::MAX) || max_count == 0 {
@@ -177,7 +177,7 @@ mod tests {
 
     const WAITING: InFlight = InFlight { seq: 0, stage: Stage::Puback, credited: true };
 
-    /// FLO-6: ids 1 to 65 535, never 0.
+    /// FLO-6: IDs 1 to 65 535, never 0.
     #[test]
     fn ids_run_from_1_to_65535_and_wrap() {
         let mut ids = PacketIds::default();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     proptest! {
-        /// The table behaves like a map, and allocated ranges contain no id in flight.
+        /// The table behaves like a map, and allocated ranges contain no ID in flight.
         #[test]
         fn the_table_behaves_like_a_map(
             steps in prop::collection::vec((0u8..4, 1u16..400), 0..400),

@@ -29,8 +29,8 @@ const JITTER_MAX_MS: u64 = 1000;
 ///   └──── nothing in flight (after an ack, or at a check), or after the last check ────┘
 /// ```
 ///
-/// If the connection is non-writable when the pause ends, it is congested again. If it becomes
-/// non-writable earlier, the checks continue as before, so that the pause always ends.
+/// If the connection is non-writable when draining ends, the next state is `Congested`. Becoming
+/// non-writable while draining does not restart the checks, so draining always ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Pause {
     /// The session may send.

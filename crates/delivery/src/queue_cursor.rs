@@ -1,5 +1,6 @@
 //! The position of a connection in its session's queue: which message is sent next, and under which
-//! packet ID. It does no I/O; the writer task reads the queue, one *page* of messages at a time.
+//! packet ID. The cursor does no I/O; the writer task reads the queue, one *page* of messages at a
+//! time.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
@@ -12,7 +13,7 @@ use super::pause::Pause;
 
 /// Packet IDs are reserved in bulk, because each reservation costs a durable write.
 pub(super) const IDS_PER_RESERVATION: u16 = 1024;
-/// Another range is reserved when fewer unused ids than this are left.
+/// Another range is reserved when fewer unused IDs than this are left.
 const RESERVE_BELOW: u64 = 512;
 
 /// A cursor is *behind* while the queue has messages that were not sent, *reading* while a page is
@@ -61,9 +62,9 @@ impl QueueCursor {
             incarnation: state.incarnation,
             next_seq: 1,
             end_seq: state.next_seq,
-            // After a crash, `sent_below` covers every sequence number that has a reserved packet
-            // id. Messages that are queued from now on were never sent, even if their sequence
-            // numbers are below it.
+            // After a crash, storage assumes that all reserved packet IDs were used, so
+            // `sent_below` can lie beyond the end of the queue. Messages that are queued from now
+            // on were never sent, even if their sequence numbers are below `sent_below`.
             dup_below: state.sent_below.min(state.next_seq),
             first_unreported: None,
             id_ranges: state.id_ranges.iter().copied().collect(),
@@ -137,9 +138,9 @@ impl QueueCursor {
         self.first_unreported = None;
     }
 
-    /// Whether storage must learn the send position now. `limit` is the queue's message limit: the
-    /// queue drops a message that it considers unsent when that many newer ones follow it.
-    /// Reporting at half that distance leaves time for the report to arrive.
+    /// Whether storage must learn the send position now. The queue drops a message that is not
+    /// reported as sent once `limit` newer messages follow it. Reporting after `limit / 2` messages
+    /// leaves time for the report to arrive.
     pub(super) fn must_report_position(&self, limit: u64) -> bool {
         self.first_unreported.is_some_and(|seq| self.end_seq.saturating_sub(seq.get()) >= limit / 2)
     }
@@ -152,8 +153,8 @@ impl QueueCursor {
         self.must_read || self.missing_ids().is_none() && self.id_ranges.back().is_some_and(covers)
     }
 
-    /// The number of messages between `next_seq` and the first reserved range, which have no packet
-    /// ids. Such a gap appears in a cluster if Redis has lost older ranges, but kept newer ones.
+    /// The number of messages between `next_seq` and the first reserved range. They have no packet
+    /// IDs. Such a gap appears in a cluster if Redis has lost older ranges, but kept newer ones.
     pub(super) fn missing_ids(&self) -> Option<u16> {
         let missing = self.id_ranges.front()?.first_seq.checked_sub(self.next_seq)?;
         (missing > 0).then(|| u16::try_from(missing).unwrap_or(u16::MAX))
@@ -186,7 +187,7 @@ impl QueueCursor {
         None
     }
 
-    /// Returns the sequence number of the first message without a packet ID, if more ids should be
+    /// Returns the sequence number of the first message without a packet ID, if more IDs should be
     /// reserved now.
     pub(super) fn next_reservation(&self) -> Option<u64> {
         // Do not reserve the first range until there is a message to send.
@@ -231,7 +232,7 @@ impl QueueCursor {
     }
 }
 
-/// The packet ID that `range` assigns to the message `seq`. Ids wrap around from 65 535 to 1.
+/// The packet ID that `range` assigns to the message `seq`. IDs wrap around from 65 535 to 1.
 fn id_at(range: &PacketIdRange, seq: u64) -> PacketId {
     let steps = (seq - range.first_seq) % u64::from(u16::MAX);
     let zero_based = (u64::from(range.first_id.get()) - 1 + steps) % u64::from(u16::MAX);
@@ -270,8 +271,8 @@ mod tests {
         assert!(cursor.is_dup(11) && !cursor.is_dup(12));
     }
 
-    /// MQTT-3.3.1-1: after a crash, all reserved ids may have been used, but not for messages that
-    /// are queued later.
+    /// MQTT-3.3.1-1: after a crash, every message with a reserved packet ID may have been sent,
+    /// except for messages that are queued later.
     #[test]
     fn messages_queued_after_a_crash_are_not_duplicates() {
         let cursor = cursor(vec![range(1, 1, 1024)], 14, 1025);
@@ -289,7 +290,7 @@ mod tests {
         assert!(cursor.has_more());
     }
 
-    /// STO-3: packet IDs that Redis has lost are replaced, up to the first range that it still has.
+    /// STO-3: if Redis loses packet IDs, new ones are reserved up to the first surviving range.
     #[test]
     fn lost_ids_are_reserved_again() {
         let mut cursor = cursor(vec![range(900, 7, 1024)], 400, 1);

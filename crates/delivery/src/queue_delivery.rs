@@ -85,8 +85,9 @@ impl Outbox {
         }
     }
 
-    /// The session's queue may contain messages that were not offered to this outbox, for example
-    /// because another node has added them. `end` is the sequence number after its last message.
+    /// Tells the outbox that the queue may contain messages that were not offered to it, for
+    /// example because another node has added them. `end` is the sequence number after the queue's
+    /// last message.
     pub fn queue_extended(&self, incarnation: u64, end: u64) {
         let mut state = self.state.lock();
         if let Some(cursor) = state.queue.as_deref_mut()
@@ -102,7 +103,7 @@ impl Outbox {
     }
 
     /// Tells storage which messages were sent, so that the queue limit does not drop them (DEV-5).
-    /// This is rarely due, because each acknowledgement also reports the position. The state stays
+    /// A report is rarely needed, because each acknowledgement includes one. The state stays
     /// locked, so that this report cannot follow the final one in [`Self::close`].
     fn report_position_if_due(&self, state: &mut WriteState) {
         let Some(cursor) = state.queue.as_deref_mut() else { return };
@@ -135,7 +136,8 @@ impl Outbox {
         if state.can_send_delayed() {
             state.send_delayed(&self.config);
             state.update_metrics();
-            // If all delayed messages were dropped, no write follows to wake a retained replay.
+            // A write normally wakes a waiting retained replay. If all delayed messages were
+            // dropped, there is nothing to write, so wake the replay here.
             if state.has_capacity() && std::mem::take(&mut state.has_waiters) {
                 self.changed.notify_waiters();
             }
@@ -148,7 +150,8 @@ impl Outbox {
         if state.closing {
             return Work::Close;
         }
-        // After a client was not writable, its queue is paused so that it can catch up (DEV-3).
+        // When a connection becomes writable again, delivery from the queue stays paused for a
+        // while, so that the client can catch up (DEV-3).
         state.check_pause();
         if !state.should_read_queue() {
             let next_check = state.next_pause_check();

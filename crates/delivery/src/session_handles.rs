@@ -1,6 +1,6 @@
 //! Handles through which routing reaches the sessions. A session gets a handle when it first
-//! subscribes or connects, or when this node reads its row from storage. It keeps the handle until
-//! it ends.
+//! subscribes or connects, or when this node reads its row from storage. The handle exists until
+//! the session ends.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -31,15 +31,18 @@ pub struct SessionHandle {
     state: Mutex<SessionSnapshot>,
     /// The number that the session got when it began, see [`last_session_number`].
     session_number: AtomicU64,
-    /// Another node delivers messages to this session, as of the dispatcher's log position.
+    /// Another node owns the session and delivers its messages, according to the part of the log
+    /// that the dispatcher has read.
     remote: AtomicBool,
-    /// The client is connected to another node.
+    /// The client is connected to another node. Unlike `remote`, this is `false` while it is
+    /// offline.
     connected_remotely: AtomicBool,
-    /// The last claim of the session, as of the dispatcher's log position. Only in a cluster.
+    /// The session's latest claim (the row that makes a connection its owner) that the dispatcher
+    /// has read from the log. Only in a cluster.
     claim: Mutex<Option<Box<NodeClaim>>>,
-    /// The epoch of the newest connection that has finished a QoS 2 exchange as the publisher, as
-    /// of the dispatcher's log position. The dispatcher ignores a QoS 2 PUBLISH from an older
-    /// connection, because it may be a duplicate. Only in a cluster.
+    /// The epoch of the newest connection that has finished publishing a QoS 2 message, according
+    /// to the part of the log that the dispatcher has read. The dispatcher ignores a QoS 2 PUBLISH
+    /// from an older connection, because it may be a duplicate. Only in a cluster.
     finished_epoch: AtomicU64,
 }
 

@@ -10,7 +10,7 @@ use sluice_telemetry::metrics;
 use super::Outbox;
 use super::write_state::WriteState;
 
-/// The write half of a connection that can be written from any task.
+/// A connection's write half. Any task can write to it.
 pub trait Socket: Send + Sync {
     /// Writes as much as fits without blocking. Returns `WouldBlock` if nothing fits.
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize>;
@@ -60,6 +60,7 @@ impl WriteState {
             };
             let Ok(written @ 1..) = written else { break };
             let client = &self.settings().client_id;
+            // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
             tracing::trace!(step = 11, %client, bytes = written, "writing at once");
             let released = out.advance(written);
             metrics::SENT_BYTES.add(released.sent as u64);

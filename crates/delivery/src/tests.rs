@@ -160,7 +160,8 @@ impl Fixture {
         }
     }
 
-    /// Returns the numbers and packet IDs of all messages that the client can receive now.
+    /// Returns the number (see [`batch`]) and packet ID of each message that the client can
+    /// receive now.
     async fn read(&mut self) -> Vec<(u32, PacketId)> {
         self.read_bytes().await;
         let mut messages = Vec::new();
@@ -349,7 +350,7 @@ async fn pubrel_waits_until_its_pubrec_is_stored() {
 }
 
 /// FLO-8, MQTT-4.4.0-1, docs/decisions/016: a packet ID is used only when its reservation is
-/// stored. Otherwise, a message could be sent again after a crash with another id.
+/// stored. Otherwise, a message could be sent again after a crash with another ID.
 #[tokio::test(start_paused = true)]
 async fn messages_wait_until_their_packet_ids_are_reserved() {
     let mut fixture = Fixture::new(10).await;
@@ -360,8 +361,8 @@ async fn messages_wait_until_their_packet_ids_are_reserved() {
     assert_eq!(numbers(&fixture.read().await), [0, 1]);
 }
 
-/// DEV-1: delivery continues if the queue skips all messages of a range of packet IDs while that
-/// range is being stored. The queue limit and expiry leave such gaps.
+/// DEV-1: the queue limit and message expiry leave gaps in a queue's sequence numbers. Delivery
+/// continues even if a gap skips a whole range of packet IDs whose reservation is being stored.
 #[tokio::test(start_paused = true)]
 async fn delivery_continues_after_a_gap_that_skips_a_reservation() {
     let mut fixture = Fixture::new(1).await;
@@ -381,7 +382,7 @@ async fn delivery_continues_after_a_gap_that_skips_a_reservation() {
 }
 
 /// MQTT-4.3.3-6: a client may send a PUBREC before its message is sent again on the new connection.
-/// After a PUBREL, it would take the repeated PUBLISH for a new message.
+/// If the client got a PUBREL first, it would mistake the repeated PUBLISH for a new message.
 #[tokio::test(start_paused = true)]
 async fn an_early_pubrec_gets_no_pubrel_before_the_repeated_publish() {
     const PUBLISH_WITH_DUP: u8 = 0x3c;

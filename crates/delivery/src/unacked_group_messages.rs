@@ -12,7 +12,7 @@ use super::Outgoing;
 /// The shared group that a copy belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupCopy {
-    /// Identifies the group, and the message in the log record that the copy comes from.
+    /// Identifies the group, and the original message's location in the log.
     pub source: GroupDecision,
     /// The message comes from the group's backlog. If the client has no space for a QoS 1 or 2
     /// copy, the message goes back to the backlog instead of being dropped.
@@ -22,7 +22,7 @@ pub struct GroupCopy {
 /// A message that goes back to its shared group, and its [`GroupCopy::source`].
 pub type ReturnedMessage = (MessageRef, GroupDecision);
 
-/// Bounded by Receive Maximum. No allocation while it is empty.
+/// Holds at most Receive Maximum messages, and allocates no memory while it is empty.
 #[derive(Debug, Default)]
 pub(super) struct UnackedGroupMessages(Option<Box<Unacked>>);
 

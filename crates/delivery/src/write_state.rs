@@ -202,14 +202,15 @@ impl WriteState {
         self.has_output() || self.should_read_queue() || self.can_send_delayed()
     }
 
-    /// Reserves another range of packet IDs when few are left.
+    /// Allocates another range of packet IDs when few are left. The caller must store the result
+    /// with `Outbox::store_reservation`.
     pub(super) fn reserve_ids(&mut self) -> Option<IdReservation> {
         let cursor = self.queue.as_deref_mut()?;
         let first_seq = cursor.next_reservation()?;
         let missing = cursor.missing_ids();
         // The new range must not overlap IDs that are reserved or in flight. If too few IDs are
-        // free, use up the reserved ones first, while acknowledgements free others. That is not
-        // possible if the next message has no ID: the reserved IDs then belong to later messages.
+        // free, postpone the reservation: acknowledgements free more IDs while the reserved ones
+        // are used up. Do not postpone it if the next message has no ID, or delivery would stall.
         let taken = cursor.unused_ids() as usize + self.ids.len();
         let ids_are_scarce = taken + usize::from(IDS_PER_RESERVATION) > usize::from(u16::MAX);
         if ids_are_scarce && cursor.unused_ids() > 0 && missing.is_none() {
@@ -246,10 +247,10 @@ impl WriteState {
             self.count_dropped(DropReason::SessionEnded, copy);
             return true;
         }
-        // `has_capacity` is also false while messages are delayed, so this one cannot overtake
+        // `has_capacity` is also false while messages are delayed, so this copy cannot overtake
         // them.
         let must_wait = needs_ack && !self.has_capacity();
-        // The right to keep the copy in memory. `None` if a limit on delayed messages is reached.
+        // Permission to delay the copy in memory. `None` if a limit on delayed messages is reached.
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
         let writable = self.watermark.is_writable();
         let is_full = (must_wait && permit.is_none()) || !writable;
@@ -392,6 +393,7 @@ impl WriteState {
             aliases.remember(view.topic, alias);
         }
         self.metrics.count_sent(copy.delivery.qos);
+        // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
         tracing::trace!(step = 10, client = %self.settings.client_id, topic = view.topic,
             qos = copy.delivery.qos.bits(), id = id.map(PacketId::get), dup, "encoded");
         Sent::Yes

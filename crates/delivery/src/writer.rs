@@ -43,9 +43,9 @@ pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner:
     if exit == WriterExit::Idle {
         return;
     }
-    // The session task notices a broken socket by itself, but not a client that keeps its side open
-    // or has stopped reading. So if the outbox was already closing, tell the connection (`owner`)
-    // to end, whether or not the last write succeeded.
+    // The session task notices a broken socket by itself. But after the outbox was closed, it would
+    // keep waiting for a client that leaves its side open or has stopped reading. In that case,
+    // tell the connection (`owner`) to end, whether or not the last write succeeded.
     let must_notify = outbox.is_closing();
     outbox.close(None);
     if exit == WriterExit::Closed {
@@ -120,9 +120,9 @@ async fn read_during(
     write.await
 }
 
-/// Reads a page of the queue. If the client has sent PUBREC for messages on this page, stores that
-/// state again before PUBREL is sent (INV-1): the previous connection may have ended before the
-/// state was durable.
+/// Reads a page of the queue. If the client has sent PUBREC for messages on this page, stores those
+/// PUBRECs again before any PUBREL is sent (INV-1): the previous connection may have ended before
+/// they were durable.
 async fn read_queue(
     queues: &dyn DurableQueues,
     queue: &QueueKey,
@@ -145,7 +145,7 @@ async fn read_queue(
     Ok(page)
 }
 
-/// Sleeps if the error is one after which [`Outbox::page_read`] retries the read.
+/// Sleeps if the error is temporary, because the writer task then repeats the read.
 async fn delay_retry(queue: &QueueKey, error: &StorageError) {
     match error {
         StorageError::Unavailable(_) | StorageError::Rejected(_) => {
@@ -171,6 +171,7 @@ async fn write_all(
     mut buffer: Box<OutBuffer>,
 ) -> io::Result<()> {
     let client = || outbox.settings().client_id;
+    // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
     tracing::trace!(step = 11, client = %client(), bytes = buffer.len(), "writing");
     // Set when the outbox is closing: a slow client must not delay the close.
     let mut deadline = None;

@@ -31,7 +31,7 @@ pub(crate) struct PreparedMessage<'a, T> {
 /// The messages of a batch, which are sent in parts. If the target rejects a part, each half of it
 /// is sent separately, until the offending messages are isolated.
 pub(crate) struct TargetBatch<'a, T> {
-    /// One for each message of the batch, `None` while it is unknown.
+    /// The outcome of each message of the batch, or `None` while the outcome is unknown.
     outcomes: Vec<Option<Outcome>>,
     /// The messages to send: all that `prepare` has neither skipped nor rejected.
     items: Vec<PreparedMessage<'a, T>>,
@@ -97,7 +97,8 @@ impl<'a, T> TargetBatch<'a, T> {
     }
 
     /// Like [`TargetBatch::report`], for targets that confirm each message. `outcomes` has an entry
-    /// for each message of the part, `None` if it is unconfirmed. `error` is a temporary failure.
+    /// for each message of the part, `None` if it is unconfirmed. `error` is the temporary error
+    /// that occurred, if any.
     pub(crate) fn report_each(
         &mut self,
         outcomes: Vec<Option<Outcome>>,
@@ -112,9 +113,9 @@ impl<'a, T> TargetBatch<'a, T> {
         Err(self.with_known_outcomes(error))
     }
 
-    /// Adds the known outcomes to `error`. A delivered message is sent again if an earlier one with
-    /// the same client and topic must be sent again. Otherwise, the target would receive the older
-    /// message last.
+    /// Adds the known outcomes to `error`. If a message must be sent again, later messages with the
+    /// same client and topic are also sent again, even if they were delivered. This keeps the
+    /// target from receiving the older message last.
     fn with_known_outcomes(&self, error: TemporaryError) -> TemporaryError {
         let mut outcomes = self.outcomes.clone();
         let mut unfinished = HashSet::new();

@@ -12,7 +12,8 @@ use crate::FieldError;
 /// default.
 pub(crate) struct ConfigReader<'a> {
     configuration: &'a Value,
-    /// The keys that were read, here or elsewhere. [`Self::finish`] reports all others as unknown.
+    /// The keys that this reader or other code has read. [`Self::finish`] reports all others as
+    /// unknown.
     known: Vec<&'static str>,
     errors: Vec<FieldError>,
 }
@@ -105,7 +106,7 @@ impl<'a> ConfigReader<'a> {
             object.iter().map(|(name, value)| Some((name.as_str(), value.as_str()?))).collect()
         });
         if pairs.is_none() {
-            self.error(key, "expected an object with strings, such as {\"name\": \"value\"}");
+            self.error(key, "expected an object with string values, such as {\"name\": \"value\"}");
         }
         pairs.unwrap_or_default()
     }
@@ -177,7 +178,10 @@ mod tests {
             ("client.number", "expected a number from 1 to 10"),
             ("client.flag", "expected true or false"),
             ("client.choice", "expected one of: a, b"),
-            ("client.pairs", "expected an object with strings, such as {\"name\": \"value\"}"),
+            (
+                "client.pairs",
+                "expected an object with string values, such as {\"name\": \"value\"}",
+            ),
             ("client.text", "expected a string"),
             ("client.nested.text", "required, for example x"),
             ("client.nested.typo", "unknown setting, expected one of: text"),

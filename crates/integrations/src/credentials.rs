@@ -1,4 +1,5 @@
-//! How to authenticate to a target. The settings have the same names as in TBMQ.
+//! Reads the credentials of a target, and hides the secrets in an integration's configuration. The
+//! settings have the same names as in the MQTT broker TBMQ.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -177,8 +178,8 @@ fn redact_url(url: &str) -> String {
 /// object that contained them is missing. Fails if such a secret would go to a new destination:
 /// otherwise, an administrator could read it by sending it to their own server.
 pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), Vec<FieldError>> {
-    // This URL is hidden like a secret, because its name contains "token". So it is `null` unless
-    // it was entered again.
+    // `hide_secrets` hides the token URL, because the name of its property contains "token". So the
+    // URL is `null` unless the administrator has entered it again.
     let new_token_url = configuration.pointer(TOKEN_URL).filter(|url| !url.is_null());
     let is_new_destination = destination(configuration) != destination(previous)
         || new_token_url.is_some_and(|url| Some(url) != previous.pointer(TOKEN_URL));
@@ -258,8 +259,8 @@ mod tests {
     use super::*;
     use crate::{TargetRestrictions, kinds, open};
 
-    /// The other targets cannot send a token. If they accepted the setting, they would connect
-    /// without credentials.
+    /// Only the HTTP target can send a token. If the others accepted the setting, they would
+    /// connect without credentials.
     #[tokio::test]
     async fn only_http_accepts_a_bearer_token() {
         let credentials = json!({ "type": "bearer", "token": "t" });

@@ -68,7 +68,8 @@ pub(crate) const VARIABLES: [&str; 13] = [
     "correlationData",
 ];
 
-/// A message as expressions see it. They share one parsed payload, which is created on first use.
+/// A message as expressions see it. The payload is parsed on first use, and all expressions share
+/// the result.
 pub(crate) struct View<'a> {
     pub(crate) message: &'a Message,
     payload: OnceCell<Value>,
@@ -99,8 +100,8 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Runs `work`. If the payload is large, first moves this worker's other tasks to another
-    /// thread.
+    /// Runs `work`. If the payload is large, uses `block_in_place`, so that the other tasks of this
+    /// Tokio worker continue on another thread.
     #[allow(clippy::disallowed_methods, reason = "nothing else runs in the task of an integration")]
     fn compute<T>(&self, work: impl FnOnce() -> T) -> T {
         let is_multi_threaded = || {

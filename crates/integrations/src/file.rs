@@ -140,7 +140,7 @@ impl FileWriter {
         };
         // If this fails, the state of the file is unknown, so the next call begins a new one.
         if let Err(error) = current.file.write_all(lines).and_then(|()| current.file.sync_data()) {
-            // After a failed sync, the lines can be readable although they never reach the disk.
+            // Remove the lines: after a failed sync, they may be readable but never reach the disk.
             current.file.set_len(current.bytes).ok();
             return Err(error);
         }

@@ -1,9 +1,10 @@
 //! Sends messages to a topic of a Kafka cluster.
 //!
 //! An idempotent producer of librdkafka sends nothing to a partition while five or more of its
-//! records are in flight, and waits for them in a busy loop. The target therefore sends in
-//! *rounds*: parallel requests enqueue their records, the producer is flushed, and the next round
-//! begins when Kafka has answered. docs/decisions/012 lists the cases in which the loop remains.
+//! records are in flight, and waits for them in a busy loop. [`KafkaTarget`] therefore sends in
+//! *rounds*: concurrent calls of [`KafkaTarget::send`] enqueue their records, one of them flushes
+//! the producer, and the next round begins when Kafka has answered.
+//! `docs/decisions/012-kafka-batches.md` lists the cases in which the busy loop can still occur.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,10 +42,11 @@ const OTHER_PROPERTIES: &str = "clientConfiguration.otherProperties";
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long Kafka may take to store a message.
 const DELIVERY_TIMEOUT_MS: &str = "30000";
-/// The `linger.ms` of an idempotent producer: far longer than it takes to enqueue a round.
+/// The `linger.ms` of an idempotent producer. It is far longer than it takes to enqueue the records
+/// of a round, so that none of them is sent before the flush.
 const LINGER_UNTIL_FLUSH_MS: i32 = 100;
-/// How long to wait for a flush after a request's records are reported. It normally ends at once,
-/// but it also waits for records that are stuck because their topic is missing.
+/// How long [`KafkaTarget::send`] waits for its flush to end, once it has all its delivery reports.
+/// The flush normally ends at once, but other records can delay it if their topic does not exist.
 const FLUSH_END_TIMEOUT: Duration = Duration::from_millis(5);
 /// librdkafka's default for `batch.size`.
 const DEFAULT_BATCH_BYTES: usize = 1_000_000;
@@ -59,12 +61,12 @@ pub(crate) struct KafkaTarget {
     /// The producer's `batch.size`. It is lowered when Kafka refuses a batch as too large, because
     /// librdkafka neither knows the topic's `max.message.bytes` nor splits such a batch.
     batch_bytes: AtomicUsize,
-    /// Shared while records are enqueued, and exclusive while they are in flight. The lock is fair,
-    /// so requests that have waited for the same round share the next one.
+    /// Locked for reading while records are enqueued, and for writing while they are in flight. The
+    /// lock is fair, so all calls of [`Self::send`] that wait during one round join the next one.
     round: RwLock<()>,
     /// Only an idempotent producer needs rounds.
     is_idempotent: bool,
-    /// How long a request waits for others to join its round.
+    /// How long a call of [`Self::send`] waits for other calls to join its round.
     linger: Duration,
     topic: Template,
     key: Template,
@@ -186,7 +188,7 @@ impl ClientContext for DeliveryContext {
         match error.rdkafka_error_code() {
             Some(RDKafkaErrorCode::Authentication) => *cause = Some(error_in(CREDENTIALS)),
             Some(RDKafkaErrorCode::SSL) => *cause = Some(error_in(CA)),
-            // This only follows other errors, and does not name a cause.
+            // This error always follows other errors, and does not name a cause.
             Some(RDKafkaErrorCode::AllBrokersDown) => {}
             Some(_) | None => *cause = cause.take().or_else(|| Some(error_in(SERVERS))),
         }
@@ -344,7 +346,8 @@ impl KafkaTarget {
         (std::mem::take(&mut results.outcomes), results.error.take())
     }
 
-    /// Sends the enqueued records, and waits until the caller's records are `reported`.
+    /// Sends the enqueued records, and waits for `reported`, which resolves when all of the
+    /// caller's records have delivery reports.
     async fn finish_round(
         &self,
         producer: Arc<DeliveryProducer>,
@@ -357,7 +360,7 @@ impl KafkaTarget {
         }
         let in_flight = tokio::select! {
             biased;
-            // Another request of this round has flushed the producer.
+            // Another call of `send` in this round has flushed the producer.
             _ = &mut reported => return,
             guard = self.round.write() => guard,
         };
@@ -370,8 +373,8 @@ impl KafkaTarget {
                 return;
             }
         }
-        // Kafka is slow, or a topic is missing. A record for a missing topic fails only after
-        // seconds, so if there can be other topics, let the next round begin.
+        // Kafka is slow, or a topic is missing. A record for a missing topic takes seconds to fail.
+        // If the topic is a template, start the next round now, so that other topics need not wait.
         if self.topic.has_expressions() {
             drop(in_flight);
         }
@@ -550,8 +553,8 @@ fn configure_security(settings: &mut ConfigReader<'_>, config: &mut ClientConfig
     }
 }
 
-/// Starts sending the enqueued records. The task ends when all of them are reported, or after
-/// [`LINGER_UNTIL_FLUSH_MS`].
+/// Starts sending the enqueued records. The task ends when all of them have delivery reports, or
+/// after [`LINGER_UNTIL_FLUSH_MS`].
 ///
 /// [`Producer::flush`] is not reliable here. It calls `rd_kafka_flush` with a timeout of zero, so
 /// the flush often ends before librdkafka's thread has noticed it.

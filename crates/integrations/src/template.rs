@@ -57,8 +57,9 @@ impl Template {
 
     /// Whether [`Escape::Json`] produces JSON or JSON Lines, whatever the values are.
     pub(crate) fn is_json(&self) -> bool {
-        // Test with `[]`, which is valid only as a whole value or inside a string. A number would
-        // also pass in `-${qos}`, and `null` after a backslash, where other values break the JSON.
+        // Test with `[]`, which is valid only as a whole value or inside a string. Other test
+        // values would miss invalid templates: a number is valid in `-${qos}`, and `null` is valid
+        // after a backslash in a string.
         let text = self.with_each_value("[]");
         let is_valid = |text: &str| serde_json::from_str::<Value>(text).is_ok();
         is_valid(&text) || text.lines().all(is_valid)
@@ -100,7 +101,7 @@ fn check_path(url: &str) -> Result<(), String> {
     let path = url.split('?').next().unwrap_or_default();
     let path = path.replace("%2F", "/").replace("%5C", "/");
     if path.split('/').any(|segment| matches!(segment, "." | "..")) {
-        return Err("the path of the URL contains . or ..".into());
+        return Err("the path of the URL contains a . or .. segment".into());
     }
     Ok(())
 }

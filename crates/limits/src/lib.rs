@@ -82,15 +82,15 @@ pub const DEFAULT_DELAYED_TOTAL_BYTES: usize = 256 * KB * KB;
 /// Packets that may follow a CONNECT in the same read, without waiting for CONNACK. With more, the
 /// client is refused (MET-3).
 pub const DEFAULT_PRE_CONNECT_PACKETS: usize = 1000;
-/// The broker's Receive Maximum (RM-1). If a client exceeds it, it gets DISCONNECT 0x93.
+/// The broker's Receive Maximum (RM-1). A client that exceeds it gets DISCONNECT 0x93.
 pub const DEFAULT_RECEIVE_MAXIMUM: usize = 1000;
 /// How long a client may take to send its CONNECT (KAL-4). Then the connection is closed.
 pub const DEFAULT_CONNECT_TIMEOUT_MS: u64 = 10_000;
 /// How long a CONNECT waits for its session claim to be stored. Then it is refused with 0x88
 /// (v3: 3).
 pub const DEFAULT_CLAIM_TIMEOUT_MS: u64 = 5_000;
-/// How long a publisher waits for the log (IN-7). Then it gets an error; if the message may have
-/// been stored, its connection is closed.
+/// How long a publisher waits for the log (IN-7). Then the publisher gets an error, or is
+/// disconnected if the message may have been stored.
 pub const DEFAULT_APPEND_TIMEOUT_MS: u64 = 30_000;
 /// Messages in a DEVICE client's queue (DEV-5). Above this, the oldest are dropped and counted.
 pub const DEFAULT_QUEUE_MESSAGES: usize = 10_000;
@@ -117,8 +117,9 @@ pub const CONNECT_BYTES: u32 = 128 * KB as u32;
 pub const LARGE_PACKET_PACE_BYTES: usize = 128 * KB;
 /// See [`LARGE_PACKET_PACE_BYTES`].
 pub const LARGE_PACKET_PACE_MS: u64 = 5_000;
-/// If other connections are waiting for memory, a client must also send at least
-/// `1 / LARGE_PACKET_PERIODS` of a large packet in every period of [`LARGE_PACKET_PACE_MS`].
+/// If other connections are waiting for memory, a client must also send a large packet fast enough
+/// to finish it within this many periods of [`LARGE_PACKET_PACE_MS`]. The rate is checked after
+/// each period.
 pub const LARGE_PACKET_PERIODS: usize = 6;
 /// Room above the high-water mark for a connection's unsent acknowledgements, PINGRESPs and
 /// DISCONNECTs (OUT-4). When it is used up, nothing is read from the client, so that it cannot
@@ -158,15 +159,15 @@ pub const SUBSCRIPTION_BYTES: u64 = 256;
 /// the client retries.
 pub const LISTEN_BACKLOG: u32 = 4096;
 /// When `listener.max_handshakes` is reached, a new connection may replace one that is older than
-/// this and has not sent its CONNECT. Until then, the new connection waits in the kernel's accept
-/// queue.
+/// this and has not sent its CONNECT. If there is none, the new connection waits in the kernel's
+/// accept queue.
 pub const HANDSHAKE_GRACE_MS: u64 = 1_000;
 /// Length of a version 2 PROXY protocol header, without its fixed 16 bytes. With a longer one, the
 /// connection is closed.
 pub const PROXY_HEADER_BYTES: usize = 4 * KB;
 /// Bytes in the request line and headers of a WebSocket upgrade. A longer request gets status 431.
 pub const UPGRADE_HEAD_BYTES: usize = 8 * KB;
-/// Header fields in a WebSocket upgrade request. With more, it gets status 431.
+/// Header fields in a WebSocket upgrade request. A request with more gets status 431.
 pub const UPGRADE_HEADERS: usize = 64;
 /// A WebSocket frame from a client gets close code 1009 if it exceeds both this size and the
 /// maximum packet size. Frames are not buffered, so this is not a memory limit.
@@ -192,8 +193,8 @@ pub const ADMIN_STOP_MS: u64 = 2_000;
 /// Body of an HTTP request. A larger one gets status 413.
 pub const ADMIN_BODY_BYTES: usize = 64 * KB;
 /// Retained messages, and messages from the backlog of a shared subscription, are added to a
-/// client's queue only while it holds fewer messages than this, or than half the limit of a
-/// DEVICE queue if that is lower. The rest wait.
+/// client's queue only while the queue holds fewer messages than this. The rest wait. The limit is
+/// capped at half the maximum length of a DEVICE queue.
 pub const QUEUE_REFILL_LIMIT: usize = 1000;
 /// After a restart of a node, its clients have this long to reconnect before their Wills are
 /// published.
@@ -202,7 +203,7 @@ pub const WILL_GRACE_MS: u64 = 10_000;
 /// routing waits, and eventually publishers are paused.
 pub const QUEUE_WRITER_BYTES: usize = 64 << 20;
 /// Bytes of messages that this node keeps for sessions on other nodes, in case those nodes have not
-/// stored them yet. Above this, it stores them in the queues itself.
+/// stored them yet. Above this, the node writes the messages to the sessions' queues itself.
 pub const REMOTE_MESSAGES_BYTES: usize = 256 << 20;
 /// Bytes of messages that this node keeps until another node has picked a member of their shared
 /// group. Above this, publishers are paused.
@@ -315,7 +316,7 @@ pub const CONNECTION_WORST_CASE_BYTES: usize = DEFAULT_READ_AHEAD_BYTES
 // A connection must become writable again before its buffer is empty, or sending would stall.
 const _: () = assert!(0 < DEFAULT_WRITE_BUFFER_LOW_BYTES);
 const _: () = assert!(DEFAULT_WRITE_BUFFER_LOW_BYTES < DEFAULT_WRITE_BUFFER_HIGH_BYTES);
-// One read fits into the read-ahead and into one batch.
+// One read fits into the read-ahead, and the whole read-ahead fits into one batch.
 const _: () = assert!(READ_CHUNK_BYTES <= DEFAULT_READ_AHEAD_BYTES);
 const _: () = assert!(READ_CHUNK_BYTES <= BATCH_BYTES);
 const _: () = assert!(DEFAULT_READ_AHEAD_BYTES <= BATCH_BYTES);
@@ -337,7 +338,8 @@ const _: () = assert!(DEFAULT_QUEUE_MESSAGES <= QUEUE_MESSAGES_MAX);
 // The kernel's buffer must be small compared with the water marks, or they would have little
 // effect.
 const _: () = assert!(NOTSENT_LOWAT_BYTES < DEFAULT_WRITE_BUFFER_LOW_BYTES);
-// If storage is slow, the claim timeout refuses a CONNECT before the other two timeouts expire.
+// If storage is slow, the claim timeout refuses a CONNECT before the connect timeout or the append
+// timeout expires.
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_CONNECT_TIMEOUT_MS);
 const _: () = assert!(DEFAULT_CLAIM_TIMEOUT_MS < DEFAULT_APPEND_TIMEOUT_MS);
 // One address cannot occupy more than a quarter of the HTTP connections.

@@ -85,8 +85,8 @@ impl RateTable {
         self.limiter.take(&mut entry.get_mut().usage, now, bytes as u64)
     }
 
-    /// Removes clients that were idle for the longest window, from a part of the table. Call it
-    /// periodically.
+    /// Removes the entries of clients whose token buckets are full again. Each call cleans only a
+    /// part of the table, so call it periodically.
     pub fn sweep(&self) {
         let from = {
             let mut last = self.last_sweep.lock();
@@ -121,7 +121,7 @@ mod tests {
             self.shards.iter().map(|shard| shard.lock().len()).sum()
         }
 
-        /// Memory of the table.
+        /// The number of bytes that the table has allocated.
         fn bytes(&self) -> usize {
             self.shards.iter().map(|shard| shard.lock().allocation_size()).sum()
         }
@@ -139,11 +139,15 @@ mod tests {
         assert_eq!((0..9).filter(|_| table.take(a, 0)).count(), 3);
         assert_eq!((0..9).filter(|_| table.take(b, 0)).count(), 3);
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!((0..9).filter(|_| table.take(a, 0)).count(), 2, "the longer window");
+        assert_eq!(
+            (0..9).filter(|_| table.take(a, 0)).count(),
+            2,
+            "the 60-second window allows only 2 more"
+        );
     }
 
-    /// LIM-1: at most 100 bytes per active client, and nothing for those that were idle for the
-    /// longest window.
+    /// LIM-1: an active client needs at most 100 bytes. A client needs no memory once it has been
+    /// idle for the length of the longest window.
     #[tokio::test(start_paused = true)]
     async fn only_active_clients_need_memory() {
         let table = table("3:1,5:60,bytes:9:1,bytes:9:2");

@@ -73,10 +73,10 @@ pub struct BenchArgs {
     /// churn).
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     pub clients: u32,
-    /// Number of publishers (p2p: of pairs) [default: 1 for fan-out, otherwise --clients].
+    /// Number of publishers (for p2p, the number of pairs) [default: 1 for fan-out, otherwise --clients].
     #[arg(long)]
     pub pubs: Option<u32>,
-    /// Number of subscribers (p2p: of pairs) [default: 1 for fan-in, otherwise --clients].
+    /// Number of subscribers (for p2p, the number of pairs) [default: 1 for fan-in, otherwise --clients].
     #[arg(long)]
     pub subs: Option<u32>,
     /// For churn: disconnect after the TLS or WebSocket handshake, without MQTT.

@@ -11,8 +11,8 @@ use super::subscriber::LoadSubscriber;
 use super::transport::TransportConfig;
 use super::wire::Wire;
 
-/// A connection stops reading while it has more unsent bytes than this. This is also the number
-/// of sent bytes at which it compacts a write buffer that still holds unsent ones.
+/// A connection stops reading while it has more unsent bytes than this. The same limit decides when
+/// the write buffer is compacted: once this many of its bytes have been sent, they are removed.
 const UNSENT_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,8 +13,8 @@ use super::wire::Wire;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Connects each client that has a persistent session again, this time with a clean session. Stops
-/// at the first error without reporting it, because the results of the benchmark are still valid.
+/// Deletes each persistent session by reconnecting its client with a clean session. Stops at the
+/// first error without reporting it, because the results of the benchmark are still valid.
 pub(super) fn remove(plan: &LoadPlan) {
     let roles = (0..plan.args.threads).flat_map(|thread| plan.roles(u32::from(thread)));
     for role in roles.filter(|role| plan.keeps_session(*role)) {

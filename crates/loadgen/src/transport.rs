@@ -182,7 +182,8 @@ fn upgrade_request(path: &str, host: &str) -> String {
     )
 }
 
-/// The verifier for `--insecure`. The broker must still have the private key of its certificate.
+/// The verifier for `--insecure`. It accepts any certificate, but still verifies the signature in
+/// the handshake.
 #[derive(Debug)]
 struct AcceptAnyCertificate(Arc<CryptoProvider>);
 

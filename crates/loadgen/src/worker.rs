@@ -396,7 +396,8 @@ impl<'a> LoadWorker<'a> {
                 let limits = handshake::connack(plan.version, packet.whole)?;
                 let keep_alive = u64::from(limits.keep_alive.unwrap_or(plan.args.keep_alive));
                 conn.ping_after_ns = keep_alive * PING_AFTER_NS_PER_KEEP_ALIVE_SEC;
-                // Only the churn pattern opens connections after the warm-up has started.
+                // Measure all connections that are established before the warm-up. The churn
+                // pattern connects later, and is measured only during the measurement window.
                 let is_measured =
                     self.pace.is_none_or(|pace| pace.timeline.in_window(conn.opened_ns));
                 if is_measured {
@@ -432,7 +433,7 @@ impl<'a> LoadWorker<'a> {
                 let reason = packet.body.first().copied().unwrap_or(0);
                 Err(format!("the broker sent DISCONNECT 0x{reason:02x}"))
             }
-            (stage, kind) => Err(format!("unexpected packet type {kind} while {stage:?}")),
+            (stage, kind) => Err(format!("unexpected packet type {kind} in state {stage:?}")),
         }
     }
 

@@ -71,7 +71,7 @@ impl ReasonCode {
         self as u8
     }
 
-    /// Whether the operation has failed.
+    /// Whether this code reports a failure.
     pub fn is_error(self) -> bool {
         self.byte() >= 0x80
     }

@@ -248,7 +248,7 @@ mod tests {
 
     use super::*;
 
-    /// The request itself may be the reason why the service closes the connection.
+    /// The request itself may make the service close the connection, so it is retried only once.
     #[tokio::test]
     async fn a_failed_request_is_not_repeated_on_every_idle_connection() {
         let config = HttpClientConfig {

@@ -120,8 +120,8 @@ struct AppendAttempt<'a> {
 
 /// Appends all records to the log, and returns the position of the last one. Retries until the log
 /// accepts them; meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until this
-/// returns, the dispatcher must not commit a position past the original messages. If a retry may
-/// have stored a copy twice, this is recorded in `decisions`.
+/// returns, the dispatcher must not commit a position past the original messages. Decisions that a
+/// retry may have stored twice are recorded in `decisions`.
 pub(super) async fn append_all(
     log: &dyn PublishLog,
     appends: &[AddressedAppend],

@@ -33,7 +33,7 @@ const NOT_AUTHORIZED: u64 = NOT_DELIVERED | 1 << 62;
 /// durable queue. The flag is never set in a cluster.
 pub(super) const NO_QUEUE: u64 = 1 << 63;
 
-/// Redis runs nothing else while it removes entries, so a request must be short.
+/// Redis blocks all other commands while it removes entries, so each request must be small.
 const MAX_REMOVALS_PER_REQUEST: usize = 1024;
 
 /// For each queue that copies were moved from, the sequence numbers of the entries to remove.
@@ -130,7 +130,8 @@ impl Dispatcher {
             // session no longer exists.
             let session_has_ended = *incarnation & NO_QUEUE != 0 && self.is_replay(*position);
             if session_has_ended {
-                // Skip the copies that the member has returned itself, later in the log.
+                // Skip the copies that the member already returned before the restart. Those
+                // returns come later in the log.
                 entries.retain(|entry| {
                     group_source(entry).is_none_or(|source| !decisions.is_decided(&source))
                 });
@@ -139,8 +140,9 @@ impl Dispatcher {
                 Some(filter) => self.group_state.backlogs.add_record(filter, to, *position),
                 None => (to.clone(), *incarnation & !NO_QUEUE),
             };
-            // Take the snapshot before calling `is_replaced`. In the opposite order, both lookups
-            // could miss a member that a new connection replaces in between.
+            // Take the snapshot before calling `is_replaced`. In the opposite order, a new
+            // connection could replace the member between the two calls: `is_replaced` would return
+            // `false`, but the snapshot would show the new session.
             let handle = self.handle_of(to);
             let session = handle.as_ref().map(|handle| handle.snapshot()).unwrap_or_default();
             // Every node returns the copies for a closed queue, because its session may have no
@@ -240,8 +242,8 @@ impl Dispatcher {
             false => (Vec::new(), entries),
         };
         work.returned.extend(self.build_returns(&queue, incarnation, &denied, NOT_AUTHORIZED));
-        // Only persistent sessions queue copies, and only at QoS 1 and 2. The snapshot says nothing
-        // about another incarnation, so assume that it has a queue.
+        // Only persistent sessions queue copies, and only at QoS 1 and 2. If the copies are for
+        // an incarnation other than the one in the snapshot, assume that its session is persistent.
         let (queued, unqueued): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| {
             (session.persistent || !is_current) && entry.delivery.qos.is_acknowledged()
         });
@@ -416,8 +418,8 @@ impl Dispatcher {
         self.session_handles.by_client(queue.client()?.as_str())
     }
 
-    /// Whether `copy` is still the retained message of its topic. The times of receipt are not
-    /// compared, because a copy can have a later one than its original.
+    /// Whether `copy` is still the retained message of its topic. This ignores `received_at_ms`,
+    /// which can be later for a copy than for its original.
     fn is_newest_retained(&self, copy: &MessageRef) -> bool {
         let view = copy.view();
         self.retained.get(view.topic).is_some_and(|newest| {
@@ -438,8 +440,8 @@ fn group_source(entry: &QueueEntry) -> Option<GroupDecision> {
 /// The [`MovedFrom::seq`] of a returned copy that was never queued, and so has no sequence number.
 /// Its position in the log identifies it instead, so that a repeated return is recognized.
 fn return_seq(reason: u64, SourceId { position, index, .. }: SourceId) -> u64 {
-    // An index in a batch fits into 16 bits. Only recent returns are compared, so the flags can
-    // replace the offset's highest bits.
+    // An index in a batch fits into 16 bits. The flags overwrite the highest bits of the offset.
+    // This is harmless, because duplicates are detected only among recent returns.
     let log_position = position.offset << 16 | u64::from(index);
     reason | (log_position & !NOT_AUTHORIZED)
 }

@@ -62,7 +62,8 @@ impl QueueAdmission {
         if self.admits_all(decisions) {
             return Cow::Borrowed(copies);
         }
-        // If a copy is not for a shared group, its `GroupDecision` identifies the client instead.
+        // For a copy that belongs to no shared group, `GroupDecision::group` holds the client's
+        // hash.
         let client = client_hash(handle.client_id());
         let mut admitted = Vec::with_capacity(copies.len());
         for copy in copies {
@@ -155,7 +156,7 @@ impl Dispatcher {
         if first_offset.is_none_or(|offset| offset < self.limits.replayed_below) {
             return QueueAdmission::default();
         }
-        // The `item` and `index` of the message, once for each of its copies.
+        // One entry for each copy that needs a token: the `item` and `index` of its message.
         let mut wanted: Vec<(u32, u32)> = Vec::new();
         for recipient in matches.iter() {
             let Some(handle) = self.session_handles.by_id(recipient.handle_id) else { continue };

@@ -6,9 +6,9 @@
 //! kept. The queue ignores any copies that it already contains.
 //!
 //! Each shared group has a coordinator, the node that picks the member for each message. The other
-//! nodes keep a QoS 1 or 2 message until this has happened, and take over if the coordinator fails.
-//! Note that [`Members`] and the variables named `members` refer to the nodes of the cluster, not
-//! to the members of a group.
+//! nodes keep a QoS 1 or 2 message until its member has been picked, and take over if the
+//! coordinator fails. Note that [`Members`] and the variables named `members` refer to the nodes of
+//! the cluster, not to the members of a group.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -78,14 +78,14 @@ struct PendingPick {
     batch: Arc<Batch>,
     /// The name of the node that picks the member. Empty if no node was alive to do so.
     coordinator: Arc<str>,
-    /// The run of the coordinator: a restart begins a new one.
+    /// Identifies the coordinator's process. It changes when that node restarts.
     run: u64,
     /// The log offset at which this coordinator took over from a failed one, or 0.
     took_over_at: u64,
 }
 
 /// All [`PendingPick`]s. If they use too much memory, the node pauses publishers. The dispatcher
-/// itself must not wait, because it learns from the log that a coordinator has failed.
+/// itself must keep reading the log, because that is how it learns that a coordinator has failed.
 #[derive(Debug, Default)]
 struct PendingPicks {
     in_log_order: Vec<PendingPick>,
@@ -106,8 +106,8 @@ impl PendingPicks {
     /// coordinator's commit, which is seconds behind.
     ///
     /// Messages that a new coordinator has taken over stay in the list. That coordinator may pick a
-    /// second member for them, even after it has committed a later position. While a message is in
-    /// the list, [`Decisions`] remembers the first pick, so the second one is ignored.
+    /// second member for them, even if its commit is already past them. While a message is in the
+    /// list, [`Decisions`] remembers the first pick, so the second one is ignored.
     fn remove_decided(&mut self, decisions: &Decisions) {
         for pick in std::mem::take(self).in_log_order {
             if pick.took_over_at != 0 || !decisions.is_decided(&pick.decision) {
@@ -206,8 +206,8 @@ impl ClusterRouting {
         state.joined && state.members.rendezvous(group).is_some_and(|node| self.is_this_node(node))
     }
 
-    /// Whether this node counts messages without subscribers. All nodes notice them, but only one
-    /// may count them: the one chosen by [`Members::table_writer`].
+    /// Whether this node updates the metrics for messages without subscribers. All nodes see these
+    /// messages, but only one may count them: the one chosen by [`Members::table_writer`].
     pub(super) fn counts_unmatched(&self) -> bool {
         let state = self.state.lock();
         state.members.table_writer().is_none_or(|node| self.is_this_node(node))
@@ -252,8 +252,8 @@ impl ClusterRouting {
     pub(super) fn copy_refused(&self, client_id: &str, decision: &GroupDecision) {
         let client_id = ClientId::new(client_id);
         if decision.group != client_hash(&client_id) {
-            // `group` is the client's hash unless the copy was for a shared group. This node does
-            // not keep such a copy, and must not discard one for another subscription instead.
+            // The refused copy was for a shared group, so this node has not kept it. A kept copy of
+            // the same message belongs to another subscription, and must stay.
             return;
         }
         let mut state = self.state.lock();
@@ -339,7 +339,8 @@ impl ClusterRouting {
     ) {
         let ClusterState { members, pending_picks, joined, .. } = state;
         for mut pick in std::mem::take(pending_picks).in_log_order {
-            // A successor picks the member only when it reaches the position of its take-over.
+            // The coordinator makes the pick when it reads this offset: that of the message or, for
+            // a successor, that of the take-over.
             let due_at = pick.decision.position.offset.max(pick.took_over_at);
             let coordinator =
                 members.get(&pick.coordinator).filter(|member| member.run == pick.run);
@@ -500,7 +501,8 @@ mod tests {
         assert_eq!(nodes.routing.pending_pick_bytes(), 0);
     }
 
-    /// INV-2: node `a` crashed before it could take over from `b`, but had committed the message.
+    /// INV-2: node `a` committed a position past the message, but crashed before it could take over
+    /// from `b`.
     #[test]
     fn a_restarted_successor_picks_the_members_that_its_earlier_run_has_not() {
         let (old_run, new_run, committed) = (1, 3, 15);
@@ -624,8 +626,8 @@ mod tests {
         fn commit(&mut self, _position: Position, _state: &mut dyn FnMut() -> Vec<u8>) {}
     }
 
-    /// Waiting for the coordinator's commit would take too long: by default, it follows at least
-    /// five seconds later, and not at all while Redis is unavailable.
+    /// Waiting for the coordinator's commit would take too long: by default, the commit comes at
+    /// least five seconds after the pick, and there are no commits while Redis is unavailable.
     #[tokio::test(start_paused = true)]
     async fn a_message_uses_no_memory_once_its_member_is_in_the_log() {
         let (nodes, message) = (TwoNodes::new(), batch(&"m".repeat(1 << 20)));

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 /// The minimum time between snapshots of the dispatcher's state. A longer interval means more
 /// messages to route again after a restart.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_millis(250);
-/// The limit for pending commits. When it is reached, a new one replaces the newest, because the
-/// oldest ones become safe first.
+/// The limit for pending commits. At the limit, a new commit replaces the last one in the list. The
+/// oldest commits are kept, because they become safe first.
 const MAX_PENDING: usize = 64;
 
 #[derive(Debug, Default)]
@@ -85,7 +85,11 @@ mod tests {
         commits.routed(at(30), || vec![3]);
         let stored = Instant::now();
         assert_eq!(commits.take_safe(9, Some(stored)), None);
-        assert_eq!(commits.take_safe(10, None), None, "Redis may have lost it");
+        assert_eq!(
+            commits.take_safe(10, None),
+            None,
+            "no commit is safe while Redis may still lose the messages"
+        );
         assert_eq!(commits.take_safe(10, stored.checked_sub(SNAPSHOT_INTERVAL)), None);
         tokio::time::advance(Duration::from_secs(60)).await;
         assert_eq!(commits.take_safe(40, Some(stored)), Some((at(10), vec![1])));

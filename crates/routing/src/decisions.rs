@@ -64,8 +64,8 @@ pub(super) struct StoredDecisions {
 
 #[derive(Debug, Default)]
 pub(super) struct Decisions {
-    /// Decisions of an earlier run about messages that are routed again. Bounded by the lag of the
-    /// dispatcher at the end of that run.
+    /// Decisions that were made before the restart about messages that are now routed again.
+    /// Bounded by the lag of the dispatcher when the previous process ended.
     recovered: BTreeSet<GroupDecision>,
     /// Whether this node is part of a cluster. If two nodes make a decision about the same message,
     /// all nodes use the first one in the log.
@@ -175,8 +175,8 @@ impl Decisions {
         self.moves.is_first(hash ^ received_at_ms, moved_from.seq)
     }
 
-    /// Like [`Self::is_first_move`], for the record at `position`, in which a member without a
-    /// durable queue [returns](MovedFrom::returned) a message to its group.
+    /// Like [`Self::is_first_move`], but for a message that a member without a durable queue
+    /// [returns](MovedFrom::returned) to its group. `position` is that of the return's log record.
     pub(super) fn is_first_return(&mut self, source: &GroupDecision, position: Position) -> bool {
         // Called only for its side effect: it updates `possible_duplicates`.
         self.is_first(source, position);

@@ -27,17 +27,18 @@ pub struct Deduplicator {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// By [`session_key`].
+    /// Keyed by [`session_key`].
     exchanges: HashMap<ClientId, PublisherExchanges, ahash::RandomState>,
     /// The [`will_key`] of each connection whose Will was published, oldest first.
     wills: VecDeque<(ClientId, u64)>,
     /// The entries of `wills` as a set, for lookups.
     known_wills: HashSet<(ClientId, u64), ahash::RandomState>,
-    /// Only in a cluster.
+    /// Connections that have recently resumed a session. Used only in a cluster.
     resumptions: RecentResumptions,
 }
 
-/// The open QoS 2 exchanges of one publisher: its PUBLISH is in the log, but its PUBREL is not.
+/// The open QoS 2 exchanges of one publisher: those whose PUBLISH is in the log, but whose PUBREL
+/// is not.
 #[derive(Debug)]
 struct PublisherExchanges {
     incarnation: u64,
@@ -70,9 +71,9 @@ fn will_key(client_id: &ClientId, epoch: u64) -> (ClientId, u64) {
     (ClientId::new(&format!("\0{hash:032x}")), epoch)
 }
 
-/// Identifies the exchanges of a session. Like [`will_key`], it replaces a long client ID by its
-/// hash. The incarnation is appended to the hash: otherwise, a client could choose an ID with the
-/// same hash as another client's, and suppress that client's messages.
+/// Returns the key for the exchanges of a session. Like [`will_key`], it replaces a long client ID
+/// by its hash. The incarnation is appended to the hash: otherwise, a client could choose an ID
+/// with the same hash as another client's, and suppress that client's messages.
 fn session_key(client_id: &ClientId, incarnation: u64) -> ClientId {
     let id = client_id.as_str();
     if id.len() <= MAX_ID_BYTES {

@@ -103,8 +103,8 @@ impl Dispatcher {
         // sending.
         let in_parallel = self.limits.throughput.is_none()
             && parallel::is_large_fan_out(matches.iter().len(), matches.copies());
-        // In a cluster, the queue writer stores the copies. If a rate limit refuses copies, the
-        // refusals must be written to the log before any copy is stored.
+        // Parallel jobs must not store copies in a cluster, where the queue writer does that, or if
+        // a rate limit may refuse copies, because the refusals must reach the log first.
         let jobs_may_store = self.cluster.is_none() && admission.admits_all(decisions);
         let mut job_recipients = Vec::new();
         for (index, recipient) in matches.iter().enumerate() {
@@ -215,9 +215,9 @@ impl Dispatcher {
         vec![QueueWrite { append, handle, live: true, removals: Removals::new() }]
     }
 
-    /// On a single node, if the recipient is an integration that lags behind, queues pointers into
-    /// the log instead of the messages, and returns `true`. This saves memory: no connection needs
-    /// the messages now.
+    /// Tries to store only the messages' log positions in the queue, and returns whether it did.
+    /// This happens only on a single node, for an integration that lags behind. It saves memory,
+    /// because no connection needs the messages now.
     fn try_append_pointers(
         &self,
         batch: &LogBatch,
@@ -242,8 +242,8 @@ impl Dispatcher {
         )
     }
 
-    /// Sends unqueued copies to a connection. Returns the shared-group copies that another member
-    /// must get, because this client cannot take them.
+    /// Sends the copies that bypass the durable queue to the connection. Returns the shared-group
+    /// copies that another member must get, because this client cannot take them.
     pub(super) fn offer_unqueued<'a>(
         &self,
         batch: &LogBatch,
@@ -536,8 +536,9 @@ impl Dispatcher {
         returned
     }
 
-    /// Counts the copies as dropped, except those that go back to their shared groups. For those,
-    /// returns the appends that the caller must write to the log.
+    /// Handles copies whose session ended before they could be stored. Returns the log records that
+    /// send shared-group copies back to their groups; the caller must append them. All other copies
+    /// are counted as dropped, unless they are replayed after a restart.
     fn session_ended_before_append(&self, append: &QueueAppend) -> Vec<AddressedAppend> {
         if !append.queue.is_application() {
             let failed = append.entries.len() as u64;
@@ -616,8 +617,8 @@ impl Dispatcher {
 
     /// Creates appends for the copies that this recipient gets as a member of shared groups. In a
     /// cluster, all QoS 1 and 2 copies go through the log, so that a node that takes over the group
-    /// knows which member was picked. So do QoS 0 copies for a member on another node. On a single
-    /// node, only copies for durable queues do.
+    /// knows which member was picked. QoS 0 copies go through the log only if the member is on
+    /// another node. On a single node, only copies for durable queues go through the log.
     fn member_appends(
         &self,
         batch: &LogBatch,

@@ -35,10 +35,10 @@ use super::subscriptions::Subscriptions;
 
 /// Delay before a failed operation is retried.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// An idle dispatcher commits at this interval while shared group members without a queue have
-/// unacknowledged messages, because these messages are part of the committed state. A commit
-/// becomes durable with the next checkpoint; after a crash, messages acknowledged since the last
-/// checkpoint are redelivered to other members.
+/// The committed state lists the messages that group members without a queue have not acknowledged
+/// yet. While there are any, an idle dispatcher commits at this interval. A commit becomes durable
+/// with the next checkpoint; after a crash, messages acknowledged since the last checkpoint are
+/// redelivered to other members.
 ///
 /// If the log is idle for this long, held messages (see `held_messages`) go to their backlogs.
 const IDLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -147,9 +147,10 @@ impl Dispatcher {
                 || self.group_state.held.lock().has_messages())
     }
 
-    /// Routes a batch, and appends its picks to the log. Batches can be tiny, because the table row
-    /// of each retained message ends one. So this also routes further batches that are already in
-    /// the log, and they share that append. Returns the end of the last batch.
+    /// Routes a batch, and appends its picks to the log. Batches can be tiny, because a batch ends
+    /// at a table row, and each retained message writes a row. So this function also routes further
+    /// batches that are already in the log, and appends all their picks together. Returns the end
+    /// of the last batch.
     async fn route_batches(
         &self,
         mut batch: LogBatch,
@@ -317,7 +318,7 @@ impl Dispatcher {
         match (view.kind, view.packet_id) {
             (Kind::Publish, Some(id)) if view.qos == QoS::ExactlyOnce => {
                 // A late PUBLISH is ignored, because a later connection may have repeated and
-                // finished this exchange. If it has not, the client will repeat the PUBLISH,
+                // finished this exchange. Otherwise, the client will repeat the PUBLISH,
                 // because it never got a PUBREC.
                 !self.is_superseded(publisher) && self.dedup.admit_publish(publisher, id)
             }
@@ -340,7 +341,8 @@ impl Dispatcher {
             return false;
         }
         let handle = self.session_handles.by_client(publisher.client_id.as_str());
-        // The handle knows the exchanges since this node started, the deduplicator those before.
+        // The handle covers exchanges that finished after this node started. The deduplicator also
+        // covers those from before a restart.
         handle.is_some_and(|handle| handle.finished_epoch() > publisher.epoch)
             || self.dedup.has_later_connection(publisher)
     }
@@ -419,8 +421,8 @@ pub(super) fn outgoing<'a>(batch: &'a LogBatch, copy: &'a MessageCopy) -> Outgoi
         index: copy.index as usize,
         delivery: copy.delivery,
         subscription_ids: copy.subscription_ids(),
-        // The throughput quota was charged for shared groups when the message was published
-        // (`fan_out`).
+        // A copy for a shared group was already charged to the throughput quota when the message
+        // was published (see `fan_out`).
         charged: copy.group.is_some(),
         group: copy.group.map(|group| GroupCopy { source: source(group), from_backlog: false }),
     }

@@ -157,7 +157,7 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
 }
 
 /// Under load, addressed copies alternate with new messages in the log. If the dispatcher appended
-/// its picks and waited for the log at each change between the two, it would fall further and
+/// its picks and waited for the log whenever the kind of record changes, it would fall further and
 /// further behind.
 #[tokio::test(start_paused = true)]
 async fn the_picks_of_a_batch_are_appended_together() {
@@ -179,7 +179,7 @@ async fn the_picks_of_a_batch_are_appended_together() {
     let (end, progress) = (stores.log.end(0), Arc::clone(&dispatcher.progress));
     let task = dispatcher.start(stores.log.consumer(0).1, Vec::new());
     let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
-    routed.await.expect("500 appends of 10 ms on average are not made one after another");
+    routed.await.expect("the appends are concurrent: in sequence, they would take 5 s");
     assert!(stores.log.end(0).offset >= end.offset + 500, "every pick is in the log");
     task.abort();
 }
@@ -216,7 +216,7 @@ async fn the_returns_of_a_batch_are_appended_together() {
     let (end, progress) = (stores.log.end(0), Arc::clone(&dispatcher.progress));
     let task = dispatcher.start(stores.log.consumer(0).1, Vec::new());
     let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
-    routed.await.expect("500 appends of 10 ms on average are not made one after another");
+    routed.await.expect("the appends are concurrent: in sequence, they would take 5 s");
     assert!(stores.log.end(0).offset >= end.offset + 500, "every return is in the log");
     task.abort();
 }
@@ -431,8 +431,8 @@ async fn a_group_keeps_unrouted_messages_when_its_members_are_replaced() {
     }
 }
 
-/// A Kafka record can hold only one large message. The dispatcher would retry a larger record
-/// forever.
+/// A Kafka record can hold only one large message. Kafka would reject a record with two, and the
+/// dispatcher would retry it forever.
 #[tokio::test(start_paused = true)]
 async fn copies_of_a_large_message_for_two_groups_get_separate_records() {
     let memory = Memory::new(MemoryConfig::default());

@@ -33,7 +33,7 @@ impl Subscriptions {
     }
 
     /// The number of queues in which the message will be stored, plus the number of matching shared
-    /// groups. All other copies are charged when they are sent (QUO-4).
+    /// groups. All other copies are charged to the throughput quota when they are sent (QUO-4).
     pub fn fan_out(&self, topic: &str, qos: QoS, publisher: &ClientId) -> u64 {
         let state = self.read();
         let mut groups = 0;

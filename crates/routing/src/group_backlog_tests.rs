@@ -18,14 +18,15 @@ use super::{Dispatcher, GroupRedelivery, SubscriptionRow, decode_dispatcher_stat
 
 const MEMBER: &str = "member";
 const REFILL_LIMIT: u64 = 1000;
-/// The longest round trip through the log. The average is half of this.
+/// The maximum time that the slow log takes to store a record. The average is half of this.
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 
 fn filter(group: usize) -> String {
     format!("$share/g{group}/t")
 }
 
-/// Waits until earlier appends are routed, but not until an idle dispatcher abandons its hold.
+/// Waits until earlier appends are routed. The wait is too short for an idle dispatcher to send its
+/// held messages to the backlog.
 async fn settle() {
     sleep(ROUND_TRIP * 3).await;
 }
@@ -78,7 +79,8 @@ impl Node {
     /// A node with one group. [`MEMBER`] has got message 0, and the dispatcher holds message 1.
     async fn holding() -> Self {
         let node = Self::new(1, 1).await;
-        // This pass starts the hold, which lasts until another pass finds the backlog empty.
+        // After this pass over the backlogs, the dispatcher holds new messages until another pass
+        // finds the backlog empty.
         assert!(node.deliver_backlogs().await);
         node.publish(1);
         settle().await;
@@ -139,7 +141,8 @@ async fn add_session(dispatcher: &Dispatcher, name: &str) {
     dispatcher.queues.open(&QueueKey::Device(client_id), 1).await.expect("the queue opens");
 }
 
-/// The row of a retained message ends a batch, so each message here is in a batch of its own.
+/// A batch ends at a table row, such as that of a retained message, so each message here is in a
+/// batch of its own.
 #[tokio::test(start_paused = true)]
 async fn small_batches_share_a_round_trip_through_the_log() {
     const MESSAGES: usize = 200;
@@ -164,9 +167,9 @@ async fn backlogs_share_a_round_trip_through_the_log() {
     assert_eq!(node.received(MEMBER).await, [0; GROUPS]);
 }
 
-/// The incarnations of sessions and of backlogs are both log offsets. If a backlog were mistaken
-/// for a member whose session a new connection has ended, each of its messages would be returned to
-/// the backlog again and again.
+/// The incarnations of sessions and of backlogs are both log offsets. So a backlog can have the
+/// same incarnation as a member that a new connection has replaced. If the dispatcher confused the
+/// two, it would return each message to the backlog again and again.
 #[tokio::test(start_paused = true)]
 async fn a_backlog_can_have_the_incarnation_of_a_replaced_member() {
     let node = Node::new(1, 1).await;
@@ -177,8 +180,8 @@ async fn a_backlog_can_have_the_incarnation_of_a_replaced_member() {
     assert_eq!(node.stores.queues.depth(&backlog), 2);
 }
 
-/// Each pass waits for the log, so the number of messages per pass limits the rate of the whole
-/// group.
+/// Each pass waits until its moves are stored in the log, so the number of messages per pass limits
+/// the rate of the whole group.
 #[tokio::test(start_paused = true)]
 async fn one_pass_uses_all_credit_of_a_member_without_a_queue() {
     let node = Node::new(1, 700).await;
@@ -258,8 +261,9 @@ async fn a_held_message_goes_to_a_member_that_replaces_the_earlier_ones() {
     assert_eq!(node.received("new").await, [1, 2]);
 }
 
-/// SHR-5: a session that ends waits only until the log is routed. If the dispatcher picked a member
-/// after that, the message could arrive in a queue that is about to be deleted.
+/// SHR-5: before a session ends, it waits only until the dispatcher has reached the end of the log.
+/// If the dispatcher picked that member for a held message afterwards, the message could arrive in
+/// a queue that is about to be deleted.
 #[tokio::test(start_paused = true)]
 async fn an_idle_dispatcher_sends_held_messages_to_the_backlog() {
     let node = Node::holding().await;

@@ -184,8 +184,9 @@ impl GroupBacklogs {
         backlogs.iter().map(|(filter, backlog)| backlog.snapshot(filter)).collect()
     }
 
-    /// Records that the backlog is empty, except for denied messages up to `last_denied_seq`. Does
-    /// nothing and returns `false` if the backlog has changed since the snapshot `seen`.
+    /// Records that the backlog is empty, except for the messages up to `last_denied_seq`, which no
+    /// connected member is allowed to receive. Does nothing and returns `false` if the backlog has
+    /// changed since the snapshot `seen`.
     pub(super) fn mark_empty(&self, seen: &BacklogSnapshot, last_denied_seq: u64) -> bool {
         let mut backlogs = self.backlogs.lock();
         let Some(backlog) = backlogs.get_mut(&seen.filter) else { return true };
@@ -198,8 +199,8 @@ impl GroupBacklogs {
         is_unchanged
     }
 
-    /// Offers denied messages again, because other members have connected or their permissions
-    /// may have changed.
+    /// Makes the next read start over at the messages that no connected member was allowed to
+    /// receive. Call this when a member has connected, or permissions may have changed.
     pub(super) fn retry_denied(&self) {
         if !self.has_denied() {
             return;
@@ -232,7 +233,7 @@ impl GroupBacklogs {
             end: log_end,
             ..BacklogState::default()
         };
-        // This flag is not stored, so assume there are messages until the first read.
+        // `may_have_messages` is not stored, so assume there are messages until the first read.
         self.set_may_have_messages(&mut backlog, true);
         self.backlogs.lock().insert(Arc::from(filter), backlog);
     }

@@ -1,5 +1,6 @@
-//! SHR-5: a member without a queue returns a message, and then the single node crashes. The group
-//! must get the message back exactly once, wherever the last commit is.
+//! SHR-5: on a single node, a member without a queue returns a message to its shared group, and
+//! then the node crashes. The group must get the message back exactly once, wherever the last
+//! commit is.
 
 use std::sync::Arc;
 use std::time::Duration;

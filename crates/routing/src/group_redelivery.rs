@@ -39,7 +39,7 @@ const PAGE_BYTES: usize = 1 << 20;
 /// backlogs together. This must stay below the number of moves that a commit stores
 /// (`decisions::MAX_STORED`), so that duplicates of these moves are detected even after a restart.
 const MAX_MOVES_PER_PASS: usize = 2048;
-/// How many backlogs are delivered at once, and so share a round trip through the log.
+/// How many backlogs are delivered concurrently, so that they wait for the log at the same time.
 const CONCURRENT_BACKLOGS: usize = 64;
 /// How often, and for how long, [`GroupRedelivery::wait_for_commit`] checks for the commit.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -124,9 +124,9 @@ impl GroupRedelivery {
         epoch: u64,
         messages: &[ReturnedMessage],
     ) -> ReturnedCopies {
-        // The client has no queue. A cluster uses this key only to detect duplicate moves. On a
-        // single node, each move instead names the log record from which the client got the
-        // message: crash recovery returns these messages too, and must skip those already returned.
+        // The client has no queue, so in a cluster, `from` serves only to detect duplicate moves.
+        // On a single node, each move instead names the log record from which the client got the
+        // message. This lets crash recovery skip the messages that were already returned.
         let queue = QueueKey::Device(client_id.clone());
         let from = Arc::new(SourceQueue { queue, incarnation: epoch, epoch: None });
         let mut plan = MovePlan::default();
@@ -197,7 +197,7 @@ impl GroupRedelivery {
         self.dispatcher.group_state.backlogs.changed.notified().await;
     }
 
-    /// Signals that a member may be able to take messages, or has to return some.
+    /// Signals that a member may be able to take messages, or may have to return some.
     pub fn notify(&self) {
         self.dispatcher.group_state.backlogs.changed.notify_one();
     }
@@ -313,8 +313,8 @@ impl GroupRedelivery {
         self.dispatcher.group_state.backlogs.has_denied()
     }
 
-    /// Offers denied messages again, because a member has connected, or permissions may have
-    /// changed.
+    /// Retries the messages that no connected member was allowed to receive. Call this when a
+    /// member has connected, or permissions may have changed.
     pub fn retry_denied(&self) {
         self.dispatcher.group_state.backlogs.retry_denied();
     }
@@ -331,7 +331,8 @@ impl GroupRedelivery {
             .await;
     }
 
-    /// If slow members are to be skipped, finds out which members on other nodes are slow.
+    /// Reads the queue depths of members on other nodes, so that slow ones can be skipped. Does
+    /// nothing unless `mqtt.shared-subscriptions.skip-non-writable` is set.
     pub async fn detect_slow_members(&self) {
         let dispatcher = &self.dispatcher;
         if dispatcher.cluster.is_none() || dispatcher.eligible != Eligible::Available {
@@ -518,13 +519,14 @@ impl Dispatcher {
         }
     }
 
-    /// How many messages to read from a group's backlog, or `None` if no member is connected. Each
-    /// page waits for the log, so its size limits the group's rate until the backlog is empty.
+    /// How many messages to read from a group's backlog, or `None` if no member is connected. The
+    /// next page is read only after this page's moves have gone through the log, so the page size
+    /// limits the group's rate until the backlog is empty.
     fn backlog_page_size(&self, filter: &str) -> Option<usize> {
         let subscriptions = self.subscriptions.read();
         let group = subscriptions.index.groups().by_filter(filter)?;
-        // A member without a queue can have credit although its socket is full, so count its
-        // capacity only if its outbox is empty.
+        // A member without a queue can be below its Receive Maximum although its socket is full, so
+        // count its capacity only if its outbox is empty.
         let has_space = |member: &HandleId| {
             let session = self.session_handles.by_id(*member).map(|handle| handle.snapshot());
             let SessionSnapshot { persistent, outbox, .. } = session.unwrap_or_default();
@@ -711,8 +713,9 @@ impl Dispatcher {
         })
     }
 
-    /// Whether a member is allowed to receive the topic, or `None` if it is offline. Both come from
-    /// one snapshot, because the member can connect or disconnect at any time.
+    /// Whether a member is allowed to receive the topic, or `None` if it is offline. The connection
+    /// state and the permissions come from the same snapshot, because the member can connect or
+    /// disconnect at any time.
     fn permission(&self, member: HandleId, topic: &str) -> Option<bool> {
         match self.session_handles.by_id(member)?.snapshot().outbox {
             Some(outbox) => Some(outbox.may_receive(topic)),
@@ -778,9 +781,10 @@ impl Dispatcher {
             let seqs = plan.moved_seqs();
             let last = self.group_state.move_appends.append(&*self.log, &plan.into_appends()).await;
             self.progress.wait_stored(last.offset + 1).await;
-            // Every node saves which entries were removed from an APPLICATION group's backlog. This
-            // node may have loaded another node's outdated list, and moved some entries again. The
-            // dispatcher ignores a repeated move, so remove them here, or they block the backlog.
+            // Every node saves the list of entries removed from an APPLICATION group's backlog.
+            // This node may have loaded an outdated list from another node, and so moved some
+            // entries a second time. The dispatcher ignores a repeated move, so remove the entries
+            // here. Otherwise, they would block the backlog.
             if matches!(from.queue, QueueKey::ApplicationGroup(_)) {
                 self.queues.remove_entries(&from.queue, from.incarnation, &seqs).await?;
             }
@@ -910,7 +914,8 @@ mod tests {
     }
 
     /// In a cluster, a new coordinator can load an outdated delivery state, in which a moved
-    /// message is still in the backlog. It must neither deliver it again, nor retry forever.
+    /// message is still in the backlog. The coordinator must neither deliver the message again nor
+    /// retry the move forever.
     #[tokio::test(start_paused = true)]
     async fn a_message_that_was_already_moved_leaves_an_application_backlog() {
         let memory = Memory::new(MemoryConfig::default());
@@ -949,8 +954,8 @@ mod tests {
         task.abort();
     }
 
-    /// Each pass waits for the log, and new messages queue behind the backlog. So the size of a
-    /// pass limits the rate of the whole group.
+    /// Each pass waits until its moves are stored in the log, and new messages queue behind the
+    /// backlog. So the size of a pass limits the rate of the whole group.
     #[tokio::test(start_paused = true)]
     async fn one_pass_moves_as_many_messages_as_the_members_can_take() {
         const FILTER: &str = "$share/g/t";
@@ -1004,7 +1009,7 @@ mod tests {
         handle
     }
 
-    /// Every page of a backlog waits for these requests.
+    /// The queue depths are read for every page of a backlog, so slow reads would delay delivery.
     #[tokio::test(start_paused = true)]
     async fn the_depths_of_remote_members_are_read_concurrently() {
         const FILTER: &str = "$share/g/t";
@@ -1024,8 +1029,8 @@ mod tests {
         assert!(started.elapsed() < delay * 20, "took {:?}", started.elapsed());
     }
 
-    /// SHR-2: otherwise, a stalled member on another node would get its share of the messages until
-    /// its queue overflows.
+    /// SHR-2: if it were not skipped, a stalled member on another node would get its share of the
+    /// messages until its queue overflows.
     #[tokio::test(start_paused = true)]
     async fn a_member_on_another_node_is_skipped_while_its_queue_is_long() {
         const FILTER: &str = "$share/g/t";
@@ -1065,7 +1070,7 @@ mod tests {
         assert_eq!([stalled, healthy].map(|member| matches.copies_for(member.id())), [0, 4]);
     }
 
-    /// The same task delivers the backlogs, so a slow removal would delay all groups.
+    /// The task that removes backlogs also delivers them, so a slow removal would delay all groups.
     #[tokio::test(start_paused = true)]
     async fn unused_backlogs_are_removed_concurrently() {
         let memory = Memory::new(MemoryConfig::default());

@@ -52,8 +52,8 @@ async fn queue_unsent_message(dispatcher: &Dispatcher, queue: &QueueKey) {
 async fn an_unsent_message_is_returned_after_a_cancelled_return() {
     let (memory, cluster) = (Memory::new(MemoryConfig::default()), Cluster::new(1));
     let (stores, node) = (memory.stores(), cluster.start("a").await);
-    // Use the queues of a cluster: unlike those of `memory`, opening one discards its record of
-    // which messages were sent.
+    // Use the queues of a cluster, because they forget which messages were sent whenever they are
+    // opened. The queues of `memory` do not.
     let dispatcher = Dispatcher { queues: node.stores().queues, ..Dispatcher::for_test(&stores) };
     for client_id in ["ending", "other"].map(ClientId::new) {
         let session =

@@ -25,8 +25,8 @@ pub struct GroupState {
     /// The recent routing decisions of the previous run, such as which member got a message. Kept
     /// here until the dispatcher starts.
     pub(super) stored_decisions: Mutex<StoredDecisions>,
-    /// A *move* transfers messages from one queue to another through the log, for example from a
-    /// group's backlog to the queue of a member.
+    /// Tracks this node's log appends of moves. A *move* transfers messages from one queue to
+    /// another through the log, for example from a group's backlog to the queue of a member.
     pub(super) move_appends: MoveAppends,
     /// Read-locked from planning a move until the moved messages are in their new queues. Taking
     /// the write lock waits for all such moves.

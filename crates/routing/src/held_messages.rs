@@ -1,10 +1,10 @@
 //! Lets a shared group's backlog become empty while messages keep arriving (docs/decisions/010).
 //!
 //! New QoS 1 and 2 messages must wait behind a backlog. If they were all added to it, some would
-//! always be on their way through the log, and the backlog of a busy group would never end. So once
-//! a backlog is almost empty, the dispatcher holds the group's new messages in memory. When the
-//! backlog is empty, it picks members for them directly. It does not commit while it holds
-//! messages, so a crash cannot lose them.
+//! always be on their way through the log, and the backlog of a busy group would never be empty. So
+//! once a backlog is almost empty, the dispatcher holds the group's new messages in memory. This
+//! period is called a *hold*. When the backlog is empty, the dispatcher picks members for the held
+//! messages directly. It does not commit while it holds messages, so a crash cannot lose them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,8 +13,9 @@ use std::time::Duration;
 use sluice_storage::{Batch, GroupDecision};
 use tokio::time::Instant;
 
-/// If one of these limits is reached, the held messages go to the backlogs after all. Members get
-/// the released messages all at once, so there must not be many more than in one batch of the log.
+/// If one of these limits is reached, the hold ends and its messages are added to the backlogs. The
+/// limits keep a hold to about the size of one log batch, because members get all released messages
+/// at once.
 const MAX_DURATION: Duration = Duration::from_secs(1);
 const MAX_MESSAGES: usize = 4096;
 const MAX_BYTES: usize = 4 << 20;

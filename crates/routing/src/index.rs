@@ -37,8 +37,8 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         self.member_count
     }
 
-    /// A measure of memory: the number of trie nodes, exact filters and groups. 0 if there are no
-    /// subscriptions.
+    /// The number of trie nodes, filters without wildcards, and groups, as a measure of memory use.
+    /// 0 if there are no subscriptions.
     pub fn nodes(&self) -> usize {
         self.plain.nodes() + self.shared.nodes() + self.groups.len()
     }

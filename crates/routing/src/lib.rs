@@ -1,9 +1,9 @@
 //! Finds the recipients of each message in the log.
 //!
-//! The dispatcher matches batches from the log against the subscriptions, and sessions add and
-//! remove subscriptions. This crate also chooses the next member of a shared group and finds the
-//! retained messages for a new subscription. It never waits for a slow client. The index structures
-//! use neither Tokio nor a clock (INV-8).
+//! Sessions add and remove subscriptions, and the dispatcher matches batches from the log against
+//! them. This crate also chooses the next member of a shared group and finds the retained messages
+//! for a new subscription. It never waits for a slow client. The index structures use neither Tokio
+//! nor a clock (INV-8).
 //!
 //! Start with `dispatcher`, then read `matching` and `deliver`. These terms are used throughout:
 //!

@@ -28,7 +28,7 @@ pub(super) struct LiveObserver {
     skipped: AtomicU64,
 }
 
-/// Receives the messages that match a topic filter until it is dropped.
+/// Receives the messages that match a topic filter. Drop it to stop watching.
 #[derive(Debug)]
 pub struct LiveSubscription {
     observer: Arc<LiveObserver>,
@@ -86,7 +86,7 @@ impl LiveSubscription {
         self.messages.recv().await
     }
 
-    /// Returns how many messages were skipped since the last call, because the buffer was full.
+    /// Returns how many messages were skipped because of a full buffer since the last call.
     pub fn take_skipped(&self) -> u64 {
         self.observer.skipped.swap(0, Ordering::Relaxed)
     }

@@ -12,13 +12,13 @@ use super::subscriptions::SubscriptionEntry;
 /// A copy of one message for one recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MessageCopy {
-    /// The index of the item in the log batch.
+    /// The index of the item (a log record) in the log batch.
     pub(super) item: u32,
-    /// The index of the message in the item.
+    /// The index of the message in that item.
     pub(super) index: u32,
     pub(super) delivery: Delivery,
-    /// Identifies the shared group for which the recipient was picked. Such a copy is never merged
-    /// with one for a non-shared subscription (SHR-12).
+    /// Identifies the shared group for which the recipient was picked. A copy for a group is never
+    /// merged with one for a non-shared subscription (SHR-12).
     pub(super) group: Option<u64>,
     subscription_ids: SubscriptionIds,
 }
@@ -120,7 +120,7 @@ impl MessageCopy {
         if ids.is_empty() { Arc::clone(empty) } else { Arc::from(ids) }
     }
 
-    /// Whether the copy is stored in the recipient's queue, if it has one.
+    /// Whether the copy must be stored in a queue, provided that the recipient has one.
     pub(super) fn is_queued(&self) -> bool {
         self.delivery.qos != QoS::AtMostOnce
     }
@@ -202,8 +202,8 @@ impl MatchedCopies {
         &self.recipients[index]
     }
 
-    /// Moves all copies from `later`, which covers a later part of the batch, into `self`. None of
-    /// them may belong to a shared group.
+    /// Moves all copies from `later`, which covers a later part of the batch, into `self`. `later`
+    /// must not contain copies for shared groups.
     pub(super) fn append(&mut self, later: &mut MatchedCopies) {
         self.copy_count += std::mem::take(&mut later.copy_count);
         for recipient in &mut later.recipients[..later.used] {
@@ -211,7 +211,7 @@ impl MatchedCopies {
         }
     }
 
-    /// Returns the copies for a session, and adds it to the recipients if necessary.
+    /// Returns the copies for a session, first adding the session to the recipients if necessary.
     #[inline]
     fn entry(&mut self, handle_id: HandleId) -> &mut RecipientCopies {
         let number = handle_id.0 as usize;
@@ -235,8 +235,9 @@ impl MatchedCopies {
         &mut self.recipients[self.by_handle[number] as usize - 1]
     }
 
-    /// Merges the copy into the previous one if both are for the same message and for no group. So
-    /// the copies of a message must be added one after another, those for groups last.
+    /// Adds a copy, or merges it into the recipient's previous copy if both are for the same
+    /// message and neither is for a shared group. So add all copies of a message consecutively, and
+    /// add those for groups last.
     pub(super) fn add(&mut self, handle_id: HandleId, copy: MessageCopy) {
         self.copy_count += 1;
         let recipient = self.entry(handle_id);
@@ -262,13 +263,13 @@ mod tests {
         const MANY: u32 = 100_000;
         let mut ids = SubscriptionIds::None;
         (0..2 * MANY).for_each(|id| ids.add(id % MANY));
-        let SubscriptionIds::Many(mut all) = ids else { panic!("there are many") };
+        let SubscriptionIds::Many(mut all) = ids else { panic!("expected SubscriptionIds::Many") };
         all.sort_unstable();
         all.dedup();
         assert!(all.into_iter().eq(0..MANY));
         let mut ids = SubscriptionIds::None;
         (0..MANY).for_each(|id| ids.add(id.min(2 * FEW_IDS as u32)));
-        let SubscriptionIds::Many(all) = ids else { panic!("there are some") };
+        let SubscriptionIds::Many(all) = ids else { panic!("expected SubscriptionIds::Many") };
         assert!(all.len() <= 8 * FEW_IDS, "{}", all.len());
     }
 }

@@ -25,7 +25,8 @@ const MAX_APPLICATION_UNSENT: u64 = 1024;
 enum GroupRecipient {
     Member(HandleId, SubscriptionEntry),
     Backlog(QueueKey),
-    /// Nobody can take the message. It was counted as dropped, unless the log is being replayed.
+    /// Nobody can take the message. `pick_recipient` has counted it as dropped, unless the log is
+    /// being replayed.
     Nobody,
 }
 
@@ -37,7 +38,8 @@ pub(super) enum LatePick {
     /// The message was held (see `held_messages`). It goes to a member if possible, and otherwise
     /// to the backlog.
     Released,
-    /// The message was held, and the log has become idle. It goes to the backlog.
+    /// The message was held, and the dispatcher has nothing more to read from the log. The message
+    /// goes to the backlog.
     Abandoned,
 }
 
@@ -159,8 +161,8 @@ impl Dispatcher {
         match self.pick_member(group, publisher, topic, self.eligible, &load, state) {
             Pick::Deliver(member) => GroupRecipient::Member(member.key, member.entry),
             Pick::Backlog(_) => to_backlog(),
-            // A held message counts as part of the backlog, so members that joined after it may
-            // receive it.
+            // A held message counts as part of the backlog, so members that joined after it was
+            // published may receive it.
             Pick::Nobody if late == Some(LatePick::Released) => to_backlog(),
             // Members that joined after the message will get it from the backlog.
             Pick::Nobody
@@ -243,7 +245,8 @@ impl Dispatcher {
                 }
                 continue;
             };
-            // Messages of one batch share an item, so that their copies share log records.
+            // Put messages from the same log record into one item, so that their copies can be
+            // appended to the log together.
             if items.last().is_none_or(|(position, _)| *position != decision.position) {
                 items.push((decision.position, LogItem::Publishes(Arc::clone(&batch))));
             }
@@ -323,8 +326,8 @@ impl Dispatcher {
     }
 
     /// The member's state for the message at `position`. Sets `denied` if the member is connected
-    /// and not allowed to receive the topic. The permissions of offline members are unknown; they
-    /// are checked when the member is online.
+    /// and not allowed to receive the topic. The permissions of an offline member are unknown, and
+    /// are checked once it is online.
     fn member_state(
         &self,
         member: &GroupMember,
@@ -351,7 +354,8 @@ impl Dispatcher {
                 denied.set(true);
                 return MemberState::EXCLUDED;
             }
-            // This node cannot see the member's socket, but a long queue shows that it is slow.
+            // This node cannot see the member's socket, but a long queue shows that the member is
+            // slow.
             let is_slow = self.eligible == Eligible::Available
                 && session.persistent
                 && self.capacity(member.key) == 0;
@@ -376,8 +380,8 @@ impl Dispatcher {
     }
 }
 
-/// Whether the group had members when this message was stored, and has gained new ones since. If
-/// the earlier members have left, the new ones must receive the message.
+/// Whether the group had members when the message at `position` was stored, and has gained new ones
+/// since. If the earlier members have left, the new ones must receive the message.
 fn gained_members_since(group: &Group<HandleId, SubscriptionEntry>, position: Position) -> bool {
     let joined_before = |member: &GroupMember| member.entry.since < position.offset;
     let had_members =

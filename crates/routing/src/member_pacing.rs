@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How many messages a remote member gets at a time: at first, and at most.
+/// The initial and the maximum number of messages that a remote member gets at a time.
 const INITIAL_CAPACITY: usize = 16;
 const MAX_CAPACITY: usize = 1024;
 /// After returning a message, a member gets nothing for this long, and then one message at a time.

@@ -55,8 +55,8 @@ pub(super) async fn run_all<J>(jobs: Vec<J>) -> Vec<J::Output>
 where
     J: Future<Output: Send> + Send + 'static,
 {
-    // This is one helper more than needed: the last one stays in the LIFO slot of this thread,
-    // where Tokio's other threads cannot steal it.
+    // Spawn one more helper task than needed, because the last one stays in the LIFO slot of this
+    // thread, where Tokio's other threads cannot steal it.
     let helpers = if jobs.len() > 1 { worker_threads().min(jobs.len()) } else { 0 };
     let (senders, receivers): (Vec<_>, Vec<_>) = jobs.iter().map(|_| oneshot::channel()).unzip();
     let waiting: Arc<WaitingJobs<J>> =

@@ -105,7 +105,7 @@ fn a_member_that_leaves_changes_only_its_own_keys() {
     }
     let filter = TopicFilter::new(NAME).expect("a valid filter");
     group.groups.join(&filter, 3, ());
-    assert_eq!(owners(&group), before, "it gets the same keys again");
+    assert_eq!(owners(&group), before, "member 3 gets its old keys after rejoining");
 }
 
 /// Members with equal loads take turns. An unknown load counts as the lowest known one.
@@ -180,7 +180,7 @@ proptest! {
                         MemberState::Congested { .. } => {
                             prop_assert!(!skip_congested && policy != Policy::Sticky);
                         }
-                        MemberState::Offline { .. } => prop_assert!(false, "it is not connected"),
+                        MemberState::Offline { .. } => prop_assert!(false, "picked an offline member"),
                     }
                 }
                 Some((member, false)) => {
@@ -190,7 +190,7 @@ proptest! {
                         MemberState::Offline { can_queue } => {
                             prop_assert!(can_queue && !any_connected_queue);
                         }
-                        MemberState::Available => prop_assert!(false, "it is available"),
+                        MemberState::Available => prop_assert!(false, "an available member was not used"),
                     }
                 }
                 None => prop_assert!(!any_available && !any_connected_queue && !any_offline_queue),

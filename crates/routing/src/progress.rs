@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use sluice_storage::Position;
 use tokio::sync::oneshot;
 
-/// Cancelled waits are removed each time this many new ones have begun.
+/// The number of new waits between two cleanups, which remove the cancelled waits.
 const WAITS_PER_CLEANUP: u64 = 1024;
 
 /// How far the dispatcher has processed the log.

@@ -1,13 +1,13 @@
 //! In a cluster, decides whether messages of shared groups may leave and enter a member's queue
 //! (docs/decisions/010).
 //!
-//! A *move* transfers a message between queues, through the log. A move out of a member's queue
-//! can reach the log after the member has connected to another node. Likewise, a record that adds a
+//! A *move* transfers a message between queues, through the log. A move out of a member's queue can
+//! reach the log after the member has connected to another node. Likewise, a record that adds a
 //! message to the queue can reach the log after the member's session has ended. All nodes must
 //! treat such late records in the same way. They cannot rely on the sessions table, which is ahead
 //! of the dispatcher, especially after a restart. So the node that owns the session writes a
-//! *fence* into the log: a record that invalidates the late records after it. The fences are part
-//! of the dispatcher's stored state.
+//! *fence* into the log: a record that invalidates any such late record that follows it. The fences
+//! are part of the dispatcher's stored state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const MAX_QUEUES: usize = 4096;
 /// equal epochs, a closed one. `Ord` depends on the order of the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Fence {
-    /// Moves with an earlier epoch have no effect.
+    /// A move out of the queue has no effect if its connection epoch is lower than this one.
     pub(super) epoch: u64,
     /// The session is about to end, so further messages for it return to their groups.
     pub(super) is_closed: bool,

@@ -2,10 +2,10 @@
 //! APPLICATION clients.
 //!
 //! The dispatcher sends its messages to the writer and continues. Each shard of the store (a Redis
-//! master, or Kafka as a whole) has one task. While a request is in progress, new messages collect
-//! for the next one, so requests grow with the round-trip time. No shard waits for another, except
-//! when a message moves between queues: its write also waits until the message has been removed
-//! from the old queue.
+//! master, or Kafka as a whole) has one task. While a request is in progress, new messages
+//! accumulate for the next one, so requests grow with the round-trip time. No shard waits for
+//! another, except when a message moves between queues: its write also waits until the message has
+//! been removed from the old queue.
 //!
 //! Messages of one queue are written in log order. A client that resumes its session waits only for
 //! the pending writes to its own queue. The dispatcher's committed log position never passes a
@@ -27,8 +27,8 @@ use super::deliver::QueueWrite;
 use super::dispatcher::Dispatcher;
 use super::progress::Progress;
 
-/// A request is full once it reaches one of these limits. They bound its duration, and make it fit
-/// into the buffer of the Kafka producer. A *copy* is one message for one queue.
+/// A request is full once it reaches one of these limits. The limits bound its duration, and ensure
+/// that it fits into the buffer of the Kafka producer. A *copy* is one message for one queue.
 const MAX_QUEUES_PER_REQUEST: usize = 512;
 const MAX_COPIES_PER_REQUEST: usize = 4096;
 const MAX_BYTES_PER_REQUEST: usize = 16 << 20;
@@ -86,7 +86,7 @@ struct PendingWrites {
     accepted: u64,
     /// How many of them are stored.
     stored: u64,
-    /// Tasks that wait until `stored` reaches their number.
+    /// The waiting tasks, each with the value of `stored` that it waits for.
     waiting: Vec<(u64, oneshot::Sender<()>)>,
 }
 
@@ -358,7 +358,7 @@ impl PendingWrites {
 }
 
 /// Splits writes into parts of about [`MAX_BYTES_PER_QUEUE`]. The last part keeps the removals,
-/// because they must wait until all copies are stored.
+/// because moved messages must stay in their old queues until all copies are stored.
 fn split_large(writes: Vec<QueueWrite>) -> Vec<QueueWrite> {
     let mut parts = Vec::with_capacity(writes.len());
     for mut write in writes {
@@ -384,7 +384,7 @@ fn split_large(writes: Vec<QueueWrite>) -> Vec<QueueWrite> {
     parts
 }
 
-/// The estimated size of these copies in a request, where each contains its message.
+/// The estimated size of these copies in a request. There, each copy includes its whole message.
 fn write_bytes(copies: &[QueueEntry]) -> usize {
     let message_bytes =
         |copy: &QueueEntry| copy.message.batch().message_bytes(copy.message.index());

@@ -220,7 +220,8 @@ async fn a_large_write_is_stored_in_parts() {
     }
 }
 
-/// Otherwise, the queue would skip the copies in the second part as duplicates.
+/// If a split separated the copies of one message, the queue would skip those in the second part as
+/// duplicates.
 #[tokio::test(start_paused = true)]
 async fn copies_of_one_message_stay_in_one_part() {
     let memory = Memory::new(MemoryConfig::default());
@@ -268,8 +269,8 @@ async fn a_slow_shard_delays_only_its_own_queues() {
     dispatcher.progress.wait_stored(2).await;
 }
 
-/// Otherwise, Kafka would store the messages twice, and the duplicates would count towards its
-/// retention limit.
+/// If the append were repeated, Kafka would store the messages twice, and the duplicates would
+/// count towards its retention limit.
 #[tokio::test(start_paused = true)]
 async fn a_failed_removal_does_not_repeat_the_append() {
     let memory = Memory::new(MemoryConfig::default());
@@ -285,7 +286,8 @@ async fn a_failed_removal_does_not_repeat_the_append() {
     assert_eq!(slow.depth(&client("a")), 0);
 }
 
-/// SHR-15: a log record often moves only one message, and each request is a round trip to Redis.
+/// SHR-15: removals from one queue are combined, because a log record often moves only one message,
+/// and each removal is a round trip to Redis.
 #[tokio::test(start_paused = true)]
 async fn moves_out_of_one_queue_share_one_removal() {
     let memory = Memory::new(MemoryConfig::default());
@@ -323,7 +325,7 @@ async fn a_group_backlog_is_not_empty_before_its_messages_are_stored() {
     assert_eq!(
         groups.deliver_backlogs().await.unwrap(),
         Some(false),
-        "there is nothing to take yet"
+        "the backlog's message is not stored yet"
     );
     assert!(
         dispatcher.group_state.backlogs.may_have_messages(FILTER),
@@ -356,6 +358,6 @@ async fn a_storage_error_in_one_backlog_does_not_end_the_pass() {
     assert_eq!(
         dispatcher.group_state.backlogs.nonempty().len(),
         1,
-        "the second one was found to be empty"
+        "the second backlog was read, and found to be empty"
     );
 }

@@ -38,8 +38,8 @@ pub(crate) struct RecentResumptions {
 }
 
 impl RecentResumptions {
-    /// Call this for each PUBREL record. It ignores the first connection of a session, whose epoch
-    /// is the incarnation.
+    /// Call this for each PUBREL record. The first connection of a session is ignored, because it
+    /// is not a resumption. Its epoch equals the session's incarnation.
     pub(crate) fn record(&mut self, publisher: &Publisher) {
         if publisher.epoch > publisher.incarnation {
             self.insert(session_of(publisher), publisher.epoch);

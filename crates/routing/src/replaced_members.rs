@@ -1,12 +1,12 @@
 //! Tracks this node's shared group members that had no durable queue and were replaced by a new
 //! connection with the same client ID. This is needed only in a cluster.
 //!
-//! The log may still contain messages for these members. Only this node knows which of them it has
-//! not sent, so it must return them to their groups.
+//! The log may still contain messages for these members. Only this node knows which of those
+//! messages were never sent, so it is responsible for returning them to their groups.
 
 use std::collections::{HashSet, VecDeque};
 
-/// Above this, the oldest member is forgotten. Later messages for it are counted as dropped.
+/// Above this limit, the oldest member is forgotten. Later messages for it are counted as dropped.
 const MAX_MEMBERS: usize = 10_000;
 
 /// The session incarnations of the replaced members.

@@ -1,8 +1,8 @@
 //! The in-memory store for retained messages: one value per topic, sorted by topic.
 //!
-//! The sort key is the topic, with U+0000 in place of `/`. A topic cannot contain this character
-//! (MQTT-4.7.3-2), and it sorts before all others. So a topic is directly followed by all topics
-//! below it: `a`, `a/b`, `a/c`, then `a!`. When a key does not match a wildcard filter, the search
+//! The sort key is the topic, with U+0000 in place of `/`. This character sorts before all others,
+//! and cannot occur in a topic (MQTT-4.7.3-2). So a topic is directly followed by all topics below
+//! it: `a`, `a/b`, `a/c`, then `a!`. When a key does not match a wildcard filter, the search
 //! continues at the next key that could match. For example, `+/status` needs a few seeks for each
 //! distinct first level, and does not read the topics in between.
 //!
@@ -247,7 +247,7 @@ struct KeyFilter {
     first_wildcard: Option<usize>,
 }
 
-/// Appended to a level, this sorts after the level and everything below it.
+/// Appending this character to a key gives a string that sorts after the key and all keys below it.
 const AFTER_LEVEL: char = '\u{1}';
 
 impl KeyFilter {
@@ -304,7 +304,8 @@ impl KeyFilter {
     }
 }
 
-/// Continues after all keys with the same levels up to the last `+`.
+/// Skips all keys that have the same levels as `key` up to and including the one that the last `+`
+/// matched. Ends the search if no `+` has matched.
 fn after_last_plus(key: &str, last_plus: Option<usize>) -> KeyMatch {
     last_plus.map_or(KeyMatch::End, |end| {
         let mut to = String::from(&key[..end]);

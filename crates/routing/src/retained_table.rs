@@ -100,7 +100,7 @@ impl Publishers {
 }
 
 /// The messages that were admitted, but are not in the table yet. They already count towards the
-/// limits. Bounded by the messages that publishers may have in flight.
+/// limits. Their number cannot exceed the number of messages that publishers may have in flight.
 #[derive(Debug, Default)]
 struct PendingRetained {
     topics: HashMap<Box<str>, PendingTopic, ahash::RandomState>,
@@ -332,8 +332,8 @@ impl TableObserver for RetainedTable {
         }
     }
 
-    /// Ignores a message if the retained one is from a later connection of the same client. A row
-    /// without a value always takes effect, because it does not name the publisher.
+    /// Ignores a message if the topic's current message is from a later connection of the same
+    /// client. A row without a value always takes effect, because it does not name the publisher.
     fn accept(&self, position: Position, row: &Row) -> bool {
         let Some(Ok(message)) = row.value.as_ref().map(retained_message) else {
             self.apply(position, row);
@@ -466,14 +466,14 @@ mod tests {
         let limit = Some(DataLimit { total: 10, per_client: 10 });
         let table = RetainedTable::new(limit, limit);
         let admit = |topic: &str, bytes| table.admit(&ClientId::new("p"), topic, bytes);
-        // The topic counts as well, so these two messages use all 10 bytes.
+        // The topic name counts towards the size, so these two messages use all 10 bytes.
         assert_eq!([admit("a", 5), admit("b", 3)], [true, true]);
         assert_eq!([admit("a", 5), admit("a", 6), admit("c", 1)], [true, false, false]);
         let set = |topic, payload| table.apply(Position::default(), &row("p", 1, topic, payload));
         set("a", "55555");
         set("b", "333");
         assert!(admit("a", 1));
-        assert!(!admit("c", 1), "the second message for a is still pending");
+        assert!(!admit("c", 1), "the second message for topic a is still pending");
         set("a", "55555");
         set("a", "1");
         assert_eq!([admit("c", 3), admit("d", 1)], [true, false]);
@@ -518,17 +518,17 @@ mod tests {
             [false, true, true]
         );
         set("b", "2", "v");
-        assert!(is_admitted("a", "3"), "b has replaced one");
+        assert!(is_admitted("a", "3"), "client b has replaced a message of client a");
         set("a", "3", "v");
         assert!(!is_admitted("a", "4"));
         set("b", "1", "");
-        assert!(is_admitted("a", "4"), "b has deleted one");
+        assert!(is_admitted("a", "4"), "client b has deleted a message of client a");
         set("a", "3", "");
         assert_eq!(table.publishers.lock().0.len(), 1);
     }
 
-    /// MEM-8: the table must use only part of the estimate `RETAINED_MESSAGE_BYTES`, which also
-    /// covers the storage engine and the allocator.
+    /// MEM-8: the table must use well below `RETAINED_MESSAGE_BYTES` per message, because that
+    /// estimate also covers the storage engine and the allocator.
     #[test]
     fn a_small_message_uses_little_memory() {
         const MESSAGES: i64 = 10_000;

@@ -50,8 +50,8 @@ impl SubscriptionRow {
         Ok((ClientId::new(client), TopicFilter::new(filter).map_err(|_| invalid())?))
     }
 
-    /// In a cluster, creates a row that deletes the subscription. The row has no effect if the
-    /// subscription now belongs to a session with a different `incarnation`.
+    /// Creates a row that deletes the subscription. Used only in a cluster. The row has no effect
+    /// if the subscription now belongs to a session with a different `incarnation`.
     pub fn deletion(client_id: &ClientId, filter: &TopicFilter, incarnation: u64) -> Row {
         let value = [&[DELETED], &incarnation.to_le_bytes()[..]].concat();
         let key = Self::key(client_id, filter);

@@ -1,7 +1,7 @@
 //! Shared subscriptions (MQTT 5 section 4.8.2): each message goes to one member of a group.
 //!
 //! A group is identified by its whole filter, `$share/<name>/<filter>`. It is independent of the
-//! plain subscriptions of its members (SHR-12).
+//! non-shared subscriptions of its members (SHR-12).
 //!
 //! [`Group::pick`] selects the member for a message (SHR-1, SHR-2):
 //!
@@ -106,11 +106,11 @@ pub enum Selection<'a, K, E> {
     RoundRobin,
     Sticky,
     /// The member with the highest score. If the score is a hash of the member and a key such as
-    /// the topic (see [`rendezvous`]), then a member that joins or leaves affects only its own
-    /// keys.
+    /// the topic (see [`rendezvous`]), then a member that joins or leaves affects only the keys for
+    /// which it has the highest score.
     HighestScore(&'a dyn Fn(&Subscriber<K, E>) -> u64),
     /// The member with the lowest load. If the load of a member is unknown, the lowest load of the
-    /// others is assumed, so that it is neither always nor never picked.
+    /// others is assumed, so that it takes turns with the least loaded members.
     LeastLoad(&'a dyn Fn(&Subscriber<K, E>) -> Option<u64>),
 }
 
@@ -150,9 +150,10 @@ pub struct Group<K, E> {
     members: Vec<Option<Subscriber<K, E>>>,
     /// The index of each member in `members`.
     indexes: HashMap<K, u32, RandomState>,
-    /// A member is removed as soon as its session ends, even if the dispatcher has yet to route
-    /// messages from before that time. This offset tells the dispatcher that the group had members
-    /// then: it is the earliest log offset at which such a member joined, or `u64::MAX` if none.
+    /// The lowest join offset in the log among the members whose sessions have ended, or `u64::MAX`
+    /// if there is none. Such a member is removed at once, even if the dispatcher has yet to route
+    /// earlier messages. This offset tells the dispatcher whether the group had members when those
+    /// messages were stored.
     pub(super) ended_members_since: u64,
     /// Where the next pick starts. Atomic, because matching holds only a read lock. If two tasks
     /// pick the same member at the same time, the distribution is slightly uneven, but no message
@@ -353,7 +354,7 @@ impl<K: Copy + Eq + Hash, E> Groups<K, E> {
         self.by_filter.find(hash, |id| self.groups[id].filter.as_str() == filter).map(GroupId)
     }
 
-    /// The entry of one member.
+    /// Returns the subscription data of one member.
     pub fn member(&self, filter: &str, key: &K) -> Option<&E> {
         let group = &self.groups[self.find(filter)?.0];
         group.member(key).map(|member| &member.entry)

@@ -1,4 +1,4 @@
-//! Tests of shared groups: round robin, and independence from plain subscriptions.
+//! Tests of shared groups: round robin, and independence from non-shared ("plain") subscriptions.
 
 use std::collections::BTreeMap;
 

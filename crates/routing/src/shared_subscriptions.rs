@@ -1,6 +1,6 @@
 //! The settings of shared subscriptions. Administrators can create a set of settings, called an
-//! *entity*, for one group, or for all groups with the same filter. Entities are stored in the
-//! settings table.
+//! *entity*, for one group, or for all groups with the same filter after `$share/<name>/`. Entities
+//! are stored in the settings table.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -184,8 +184,8 @@ mod tests {
         SharedSubscription { id, name, filter, partitions: 3, policy, created_ms: 7 }
     }
 
-    /// SHR-4: an entity applies to one group, or to all groups with its filter. The former takes
-    /// precedence.
+    /// SHR-4: an entity applies to one group, or to all groups with its filter. The entity for one
+    /// group takes precedence.
     #[test]
     fn an_entity_is_found_by_group_or_by_filter() {
         let shared = SharedSubscriptions::new(Policy::HashTopic, false);
@@ -217,7 +217,7 @@ mod tests {
     fn invalid_rows_are_refused() {
         let one = entity("a", Some(Policy::Sticky));
         let value = one.row().value.expect("a value");
-        assert_eq!(SharedSubscription::decode(&one.id, &value).expect("reads"), one);
+        assert_eq!(SharedSubscription::decode(&one.id, &value).expect("decodes"), one);
         for len in 0..value.len() {
             assert!(SharedSubscription::decode(&one.id, &value[..len]).is_err(), "{len} bytes");
         }

@@ -25,12 +25,14 @@ const STATE_WITH_SOURCES: u8 = 0x82;
 struct StoredDispatcherState<'a> {
     #[serde(borrow)]
     dedup: &'a [u8],
-    /// The filter and incarnation of each backlog, and whether it is an APPLICATION queue.
+    /// The filter and incarnation of each shared group's backlog, and whether it is an APPLICATION
+    /// queue.
     #[serde(borrow)]
     backlogs: Vec<(&'a str, u64, bool)>,
 }
 
-/// The stored state, if members without a durable queue have unacknowledged messages.
+/// The form of the stored state that is used while shared group members without a durable queue
+/// have unacknowledged messages.
 #[derive(Serialize, Deserialize)]
 struct StateWithMessages<'a> {
     #[serde(borrow)]
@@ -41,7 +43,7 @@ struct StateWithMessages<'a> {
 }
 
 /// For each message of a [`StateWithMessages`]: the offset of the log record from which the member
-/// got it, and its index in that record.
+/// got it, and the message's index in that record.
 type Sources = Vec<(u64, u32)>;
 
 /// The state that lets a node recognize late and duplicate log records after a restart. It is

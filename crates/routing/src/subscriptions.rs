@@ -34,8 +34,8 @@ pub struct SubscriptionEntry {
     pub queues_qos_0: bool,
 }
 
-/// Estimated memory of a subscription. The session and storage each keep the filter. The index
-/// shares the session's copy, unless the filter has a wildcard or a share name.
+/// Estimated memory of a subscription. The session and storage each keep a copy of the filter. The
+/// index shares the session's copy, unless the filter has a wildcard or a share name.
 pub fn subscription_bytes(filter: &TopicFilter) -> u64 {
     let copies = if filter.is_shared() || filter.as_str().contains(['+', '#']) { 3 } else { 2 };
     SUBSCRIPTION_BYTES + copies * filter.as_str().len() as u64
@@ -72,7 +72,8 @@ pub(super) type GroupMember = super::Subscriber<HandleId, SubscriptionEntry>;
 /// The filters of one session.
 #[derive(Debug)]
 struct SubscribedFilters {
-    /// Used as a set of filters. It needs no allocation for a single one.
+    /// `Subscribers` serves as a set of filters here, because it stores a single element without
+    /// allocating.
     all: Subscribers<TopicFilter, ()>,
     /// The number of filters that are shared subscriptions.
     shared: usize,
@@ -249,7 +250,7 @@ impl Subscriptions {
         };
         // The row deletes a subscription. Ignore it if it comes from another incarnation, and the
         // current session has a subscription with the same filter. At startup, that subscription
-        // may not be loaded yet, and `before` contains it instead.
+        // may not be loaded yet, so also check `before`, the previous value of the row.
         let other_session = handle.filter(|_| current != Some(deleted_incarnation));
         let stored = before.and_then(|value| SubscriptionRow::decode(value).ok());
         let is_stored = stored.is_some_and(|stored| current == Some(stored.incarnation));
@@ -594,7 +595,8 @@ mod tests {
         assert_eq!(subscriptions.state.read().index.len(), 0);
     }
 
-    /// MEM-8: the estimate covers the copies of a long filter here, and one more in storage.
+    /// MEM-8: the estimate covers all copies of a long filter in `Subscriptions`, plus the copy in
+    /// storage.
     #[test]
     fn a_long_filter_uses_no_more_memory_than_estimated() {
         const LENGTH: u64 = 60_000;
@@ -610,7 +612,8 @@ mod tests {
             };
             let used = allocation_counter::measure(|| (0..50).for_each(subscribe)).bytes_current;
             let (used, estimated) = (used as u64 / 50, subscriptions.bytes() / 50);
-            // The copy in storage is not measured, so add it. Allow an error of a quarter copy.
+            // The copy in storage is not measured, so add it. Allow an error of a quarter of the
+            // filter's length.
             assert!(used + LENGTH < estimated + LENGTH / 4, "{start}…{end}: {used}, {estimated}");
         }
     }

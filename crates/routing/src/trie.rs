@@ -34,11 +34,11 @@ struct TrieNode<K, E> {
     parent: u32,
     /// The child whose label begins with `+`, or `NIL`.
     single_level_child: u32,
-    /// The child whose label is `#`, or `NIL`. It has no children.
+    /// The child whose label is `#`, or `NIL`. That child is always a leaf.
     multi_level_child: u32,
     /// The number of children whose label begins with a literal level. They are in the edge table.
     literal_children: u32,
-    /// The XOR of the IDs of these children. If there is only one, this is its ID, so a merge
+    /// The XOR of the IDs of the literal children. If there is only one, this is its ID, so a merge
     /// can find it without a list of children.
     literal_xor: u32,
     subscribers: Subscribers<K, E>,
@@ -112,7 +112,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         old
     }
 
-    /// Removes a subscription, and the nodes that no other one needs.
+    /// Removes a subscription, and the nodes that no other subscription needs.
     pub fn remove(&mut self, filter: &str, key: &K) -> Option<E> {
         let removed = if is_exact(filter) {
             let hash = self.hash_text(filter);

@@ -79,7 +79,7 @@ fn the_trie_behaves_like_a_map() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut draw = |strategy: &dyn Fn() -> BoxedStrategy<String>| {
         use proptest::strategy::ValueTree;
-        strategy().new_tree(&mut runner).expect("the strategy yields").current()
+        strategy().new_tree(&mut runner).expect("the strategy generates a value").current()
     };
     let filters: Vec<String> = (0..300).map(|_| draw(&|| filter().boxed())).collect();
     let topics: Vec<String> = (0..100).map(|_| draw(&|| topic().boxed())).collect();
@@ -158,7 +158,7 @@ fn a_lookup_with_many_pending_branches_finds_every_filter() {
     for depth in 0..DEPTH {
         let prefix = "a/".repeat(depth);
         trie.insert(format!("{prefix}+/#"), depth, ());
-        // This filter does not match. It makes the `+` a node with children.
+        // This filter does not match. It only gives the `+` level a node of its own, with children.
         trie.insert(format!("{prefix}+/b"), DEPTH + depth, ());
     }
     let expected: Vec<usize> = (0..DEPTH).collect();

@@ -33,8 +33,8 @@ struct Inner {
 }
 
 impl UnacknowledgedWithoutQueue {
-    /// Must be called each time before a member without a queue gets messages, because
-    /// [`Self::encode`] forgets members that have none.
+    /// Starts tracking a member's connection. Call this every time before the member gets messages,
+    /// because [`Self::encode`] stops tracking members that have no unacknowledged messages.
     pub(super) fn add_member(&self, incarnation: u64, outbox: &Arc<Outbox>) {
         self.0.lock().outboxes.entry(incarnation).or_insert_with(|| Arc::downgrade(outbox));
     }
@@ -94,7 +94,7 @@ impl UnacknowledgedWithoutQueue {
         self.0.lock().recovered.clone()
     }
 
-    /// Must be called once the recovered messages have been appended to the log.
+    /// Call this once the recovered messages have been returned to their groups through the log.
     pub(super) fn forget_recovered(&self) {
         self.0.lock().recovered = Vec::new();
     }

@@ -246,7 +246,7 @@ impl Accounts {
             failed_logins.retain(|_, failed| failed.is_recent(now_ms));
         }
         if failed_logins.len() + sources.len() > limits::LOGIN_SOURCES {
-            // The table is still full. Forget all failures, because rejecting new logins instead
+            // The map is still full. Forget all failures, because rejecting new logins instead
             // would lock out the administrator, too.
             failed_logins.clear();
         }
@@ -353,7 +353,7 @@ mod tests {
         assert!(accounts.begin_login("good", address(2), 1000));
     }
 
-    /// Failed logins from many addresses must not fill the table and lock everyone out.
+    /// Failed logins from many addresses must not fill `failed_logins` and lock everyone out.
     #[test]
     fn many_failed_logins_lock_nobody_out() {
         let accounts = Accounts::default();

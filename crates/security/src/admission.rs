@@ -19,8 +19,8 @@ static REJECTION_LOG: Throttle = Throttle::per_minute();
 static REMOTE_CLIENT_LOG: Throttle = Throttle::per_minute();
 
 impl Security {
-    /// Decides whether a client may connect. `None`: the client is anonymous, so it has no topic
-    /// rules.
+    /// Decides whether a client may connect. Returns `Ok(None)` if it is accepted as an anonymous
+    /// client, which has no topic rules.
     pub async fn admit(
         &self,
         attempt: &ConnectAttempt<'_>,
@@ -42,7 +42,7 @@ impl Security {
         Err(AuthError::new(ReasonCode::Banned, "the client is blocked"))
     }
 
-    /// Whether a block applies to this client. If so, counts the client as refused.
+    /// Whether this client is blocked. If so, increments the `BLOCKED_REFUSED` metric.
     pub fn is_blocked(
         &self,
         client_id: &str,
@@ -123,8 +123,8 @@ impl Security {
                 reject("no authentication provider is enabled, and anonymous access is disabled")
             }
             Anonymous::Loopback => {
-                // A loopback address is rejected only if it belongs to a browser or a proxy that
-                // may act for a remote client.
+                // Either the client is remote, or its loopback address may belong to a browser or a
+                // proxy that acts for a remote client.
                 if REMOTE_CLIENT_LOG.ready().is_some() {
                     tracing::warn!(
                         web_page_or_proxy = is_loopback,

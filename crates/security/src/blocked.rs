@@ -160,8 +160,8 @@ impl BlockList {
         }
     }
 
-    /// Returns the block that applies to this client. The order is TBMQ's: client ID, user name,
-    /// address, expression.
+    /// Returns the first block that applies to this client. Like the TBMQ broker, checks the client
+    /// ID, the user name, the address, and then the regular expressions.
     pub(super) fn find(
         &self,
         client_id: &str,

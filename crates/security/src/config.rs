@@ -76,7 +76,7 @@ impl std::fmt::Debug for AccountsConfig {
     }
 }
 
-/// No authentication.
+/// A configuration for tests, in which no provider is enabled.
 #[cfg(any(test, feature = "test-util"))]
 impl Default for Config {
     fn default() -> Self {

@@ -23,7 +23,7 @@ pub enum ClientType {
 }
 
 impl ClientType {
-    /// The name in the REST API, as in TBMQ.
+    /// The name in the REST API. Names and credential types follow TBMQ, another MQTT broker.
     pub fn name(self) -> &'static str {
         match self {
             ClientType::Device => "DEVICE",
@@ -322,7 +322,7 @@ impl ScramHash {
         }
     }
 
-    /// The authentication method of MQTT 5.
+    /// The value of the Authentication Method property in MQTT 5.
     pub fn method(self) -> &'static str {
         match self {
             ScramHash::Sha256 => "SCRAM-SHA-256",

@@ -18,10 +18,11 @@ use super::identity::Grant;
 #[derive(Debug, Default)]
 pub(super) struct CredentialStore {
     inner: RwLock<Inner>,
-    /// The permissions of existing connections, by the ID of the credential that they have used.
+    /// The grants (identity and permissions) of existing connections, by the ID of the credential
+    /// with which they authenticated.
     grants: Mutex<HashMap<Arc<str>, Vec<Weak<Grant>>, ahash::RandomState>>,
-    /// Changed credentials whose connections have not been updated yet, each with its version
-    /// before the first of these changes (`None` for a new credential).
+    /// The IDs of changed credentials whose connections have not been updated yet. The value is the
+    /// credential as it was before the first pending change, or `None` if it is new.
     changed: Mutex<HashMap<Arc<str>, Option<Arc<Credential>>, ahash::RandomState>>,
     /// Held while changes are applied, so that [`Self::apply_changes`] does not return while
     /// another thread is still applying a change.

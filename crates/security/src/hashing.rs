@@ -1,5 +1,5 @@
 //! A thread pool for CPU-bound jobs that take milliseconds: password hashes, signatures, regular
-//! expressions. It keeps this work off network threads.
+//! expressions. It keeps this work off *network threads*, the Tokio workers that serve connections.
 //!
 //! Jobs are scheduled round-robin by IP address, so that many requests from one address do not
 //! delay others. If the queue is full, the address with the most jobs loses its newest one.
@@ -432,7 +432,7 @@ mod tests {
             queue.push(address(1), job(1));
         }
         queue.push(address(1), job(1));
-        assert_eq!(queue.len, limits::HASHING_QUEUE, "its own newest job was dropped");
+        assert_eq!(queue.len, limits::HASHING_QUEUE, "the busiest address loses its newest job");
         queue.push(address(2), job(2));
         queue.push(address(3), job(3));
         assert_eq!(queue.len, limits::HASHING_QUEUE);

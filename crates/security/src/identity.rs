@@ -23,8 +23,8 @@ const COMMON_NAME: [u8; 3] = [0x55, 4, 3];
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerIdentity {
     pub listener: ListenerKind,
-    /// The client's own address, even behind a trusted proxy. `None`: the connection uses no
-    /// network, and counts as local.
+    /// The client's own address, even behind a trusted proxy. `None`: the connection has no IP
+    /// address, as in tests with an in-memory stream, and counts as local.
     pub address: Option<IpAddr>,
     /// The client may be on another host although `address` is local, for example if it is a web
     /// page loaded from another site, or if a proxy may have hidden its real address.
@@ -322,7 +322,8 @@ mod tests {
             certificate(&[(DnType::CommonName, printable)]),
             b"no certificate".to_vec(),
         ];
-        let certificate = ClientCertificate::of_chain(&chain).expect("it has names");
+        let certificate =
+            ClientCertificate::of_chain(&chain).expect("the chain contains common names");
         assert_eq!(certificate.common_names, ["Gerät 1", "plant 7"]);
         assert_eq!(ClientCertificate::of_chain(&chain[1..3]), None);
     }

@@ -79,7 +79,7 @@ pub use unauthorized::UnauthorizedClient;
 /// How often expired blocks and old entries in the list of refused clients are removed.
 const PURGE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Authentication and access control. Shared by sessions and administration.
+/// Authentication and access control. All sessions and the admin API share one instance.
 pub struct Security {
     config: Config,
     tables: Arc<dyn TableStore>,
@@ -91,7 +91,8 @@ pub struct Security {
     unauthorized: UnauthorizedClients,
     /// Serializes administrative changes on this node, so that each sees the previous one's result.
     writes: Mutex<()>,
-    /// Signals that existing connections must be rechecked.
+    /// Signals that existing connections must be rechecked, because a credential, a block or the
+    /// selection of providers has changed.
     permissions_changed: watch::Sender<()>,
 }
 
@@ -172,7 +173,8 @@ impl Security {
         Ok(())
     }
 
-    /// Starts the background tasks: one that applies changes to connections, and one per provider.
+    /// Starts the background tasks: one that applies changed credentials and new blocks to existing
+    /// connections, and one per authentication provider.
     pub fn start(self: &Arc<Self>) -> Vec<JoinHandle<()>> {
         let mut tasks = vec![task::spawn_essential("security", Arc::clone(self).apply_changes())];
         for provider in &self.config.providers {

@@ -194,7 +194,7 @@ fn filter_error(text: &str) -> Option<String> {
         Err(error) => Some(format!("{text:?}: {error}")),
         Ok(Err(error)) => Some(format!("{text:?} {error}")),
         Ok(Ok(filter)) if filter.is_shared() => Some(format!(
-            "{text:?}: use the filter without $share, which also applies to shared subscriptions"
+            "{text:?}: remove the $share prefix; the plain filter also covers shared subscriptions"
         )),
         Ok(Ok(_)) => None,
     }

@@ -22,7 +22,7 @@ const MAX_MESSAGE_BYTES: usize = 4096;
 
 impl Scram {
     /// Derives the keys from a password. This computes thousands of hashes, so it must not run on a
-    /// network thread.
+    /// Tokio worker thread.
     pub(super) fn with_password(self, password: &str) -> Self {
         let hash = self.hash;
         let salt = random::<SALT_BYTES>().to_vec();

@@ -1,5 +1,5 @@
-//! Records refused clients for the administrator: the latest attempt of each client, for three
-//! days, on this node. The list is lost when the node stops.
+//! Records refused clients for the administrator. Each node keeps the latest attempt of each client
+//! for three days. The list is lost when the node stops.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub struct UnauthorizedClient {
     pub reason: String,
 }
 
-/// If the list is full, the client with the oldest attempt is removed.
+/// The list of refused clients. When it is full, the client with the oldest attempt is removed.
 #[derive(Debug, Default)]
 pub(super) struct UnauthorizedClients {
     inner: Mutex<Inner>,

@@ -52,7 +52,8 @@ impl SortKey {
     }
 }
 
-/// The sort key and the name of an entry. Entries with a lower rank come first.
+/// The sort key of an entry, and its name (see [`entry_name`]). Entries with a lower rank come
+/// first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Ascending((SortKey, String)),

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Environment variables by name.
 pub type Env = BTreeMap<String, String>;
 
-/// Prefixes that only Sluice and TBMQ use. Do not add one that an MQTT client or another program
-/// might use, such as `MQTT_CONNECT_`, `REDIS_` or `SSL_`: its variables would abort startup.
+/// Prefixes that only Sluice and TBMQ (another MQTT broker) use. Do not add one that an MQTT client
+/// or another program might use, such as `MQTT_CONNECT_`, `REDIS_` or `SSL_`: its variables would
+/// abort startup.
 const SLUICE_PREFIXES: &[&str] = &[
     "HTTP_BIND_",
     "INTEGRATIONS_ALLOW_LOCAL_",
@@ -79,8 +80,8 @@ fn is_service_address(name: &str, value: &str) -> bool {
     name.ends_with("_PORT") && value.contains("://")
 }
 
-/// Whether this is one of the other variables that Kubernetes and Docker set for a service `X`,
-/// such as `X_SERVICE_HOST`, `X_PORT_1883_TCP_ADDR`, `X_ENV_PATH` or `X_NAME=/…`.
+/// Whether this is a variable that Kubernetes or Docker sets for a service `X`, such as
+/// `X_SERVICE_HOST`, `X_PORT_1883_TCP_ADDR`, `X_ENV_PATH` or `X_NAME=/…`.
 fn is_service_link(name: &str, value: &str) -> bool {
     let mut after_port = name.split("_PORT_").skip(1);
     name.ends_with("_SERVICE_HOST")

@@ -2,8 +2,8 @@
 //!
 //! [`Schema::load`] determines the value of every setting, as a string. [`Reader`] turns it into a
 //! typed value. Both collect all errors instead of stopping at the first. The root crate
-//! (`src/config`) uses them to build the configuration of each module. Only the authentication
-//! providers read their settings themselves.
+//! (`src/config`) uses these two types to build the configuration of each module. Only the
+//! authentication providers read their settings themselves.
 
 mod comments;
 mod environment;

@@ -140,7 +140,7 @@ impl Settings {
         env: &Env,
     ) -> Layer {
         let mut overrides = Layer::new();
-        // How the file spells each key. A name differs from its key if it lacks the `mqtt.` prefix.
+        // How the file spells each key: `mqtt.rate-limits` may be written without `mqtt.`.
         let mut names_by_key: BTreeMap<String, String> = BTreeMap::new();
         let mut unused = Vec::new();
         for (name, content) in entries {

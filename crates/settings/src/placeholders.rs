@@ -1,7 +1,7 @@
-//! Replaces TBMQ's placeholders: `${NAME:default}` stands for the environment variable `NAME`, or
-//! for `default` if it is not set. The name ends at the first colon. The default may contain
-//! colons, balanced braces and further placeholders, and so may the variable's value. `$${` is an
-//! escape for a literal `${`.
+//! Replaces placeholders, with the same syntax as in TBMQ (another MQTT broker): `${NAME:default}`
+//! stands for the environment variable `NAME`, or for `default` if it is not set. The name ends at
+//! the first colon. The default may contain colons, balanced braces and further placeholders, and
+//! so may the variable's value. `$${` is an escape for a literal `${`.
 
 use super::environment::Env;
 

@@ -39,7 +39,8 @@ impl<'a> Reader<'a> {
         self.settings.get(key).unwrap_or_else(|| panic!("{key} is not in config/sluice.yml"))
     }
 
-    /// Reads a value of any type. `parse` returns `None` if the text does not have this format.
+    /// Reads a value of any type. `parse` returns `None` if the text is invalid. `format` describes
+    /// a valid value, for the error and for the documentation.
     pub fn read<T>(
         &mut self,
         key: &str,

@@ -1,5 +1,5 @@
-//! TBMQ keys that have no effect in Sluice. Sluice accepts a TBMQ configuration file that contains
-//! such keys, and lists them in one warning.
+//! Configuration keys of TBMQ (another MQTT broker) that have no effect in Sluice. Sluice accepts a
+//! TBMQ configuration file that contains such keys, and lists them in one warning.
 //!
 //! Each entry stands for a key and everything below it, except the keys that Sluice itself defines
 //! (for example, below `redis`). `*` matches any one segment of a key.

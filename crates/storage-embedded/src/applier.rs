@@ -132,8 +132,11 @@ impl Applier for FrameApplier {
 }
 
 /// Applies a frame during recovery. Messages are skipped: the consumer reads them from the log,
-/// starting at its last commit. Rows that `checkpoint` covers are skipped too. They may include a
-/// late Will that the observer has rejected, and would not see again.
+/// starting at its last commit.
+///
+/// Rows that `checkpoint` covers are skipped too. They may include a retained Will that the
+/// `TableObserver` rejected because it came too late (see `tables`). The observer does not see
+/// these rows again, so replaying them would store that Will.
 pub(super) fn replay(
     tables: &Tables,
     queues: &Queues,

@@ -331,7 +331,8 @@ impl Checkpointer {
 
     /// APP-3: removes expired entries from the queues of APPLICATION clients and groups, which may
     /// have no other limit. Entries expire roughly in order, so the scan of a queue ends at the
-    /// first page without an expired one. Returns `false` if the next checkpoint must continue.
+    /// first page without an expired one. Returns `false` if the scan is unfinished, and the next
+    /// checkpoint must continue it.
     fn remove_expired_from_application_queues(&self) -> Result<bool, StorageError> {
         let now_ms = expiry_ms();
         let mut removed_count = 0;

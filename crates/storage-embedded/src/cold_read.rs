@@ -230,7 +230,8 @@ fn size(message: &MessageRef) -> usize {
     message.batch().message_bytes(message.index())
 }
 
-/// Copies messages out of their common batch, as [`COPY_RATIO`] and [`MAX_SHARED_BYTES`] require.
+/// Copies messages out of their common batch if they are only a small part of it (see
+/// [`COPY_RATIO`] and [`MAX_SHARED_BYTES`]).
 fn detach_if_small(messages: &mut [QueuedMessage]) {
     let Some(first) = messages.first() else { return };
     let batch = first.message.batch();

@@ -197,7 +197,7 @@ impl EmbeddedQueues {
 
     /// Removes the oldest messages, up to the first one received at or after `since_ms`. This reads
     /// every message that it removes: if the clock was set back for a while, a binary search could
-    /// skip valid messages.
+    /// remove messages that are not old enough.
     async fn remove_received_before(
         &self,
         key: &QueueKey,

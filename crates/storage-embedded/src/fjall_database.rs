@@ -214,7 +214,8 @@ impl OpenDatabase {
         self.keyspaces.values().all(|keyspace| keyspace.tree.sealed_memtable_count() == 0)
     }
 
-    /// Unlike `Database::seqno`, this does not count flushes and compactions.
+    /// The sequence number of the latest write. Unlike `fjall::Database::seqno`, it does not
+    /// advance with flushes and compactions.
     fn highest_seqno(&self) -> Option<SeqNo> {
         self.keyspaces.values().filter_map(|keyspace| keyspace.tree.get_highest_seqno()).max()
     }

@@ -5,6 +5,8 @@
 //! contains the sequence numbers of both kinds; the lowest one is the queue's *floor*. Checkpoints
 //! write chunks to the database. An entry that is acknowledged before the next checkpoint is never
 //! written, unless it is already in a chunk that other entries still need.
+//!
+//! `meta.sent_below` is the *send position*: the entries below it have been sent.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,8 +24,8 @@ use super::queue_meta::{
     ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta,
 };
 
-/// The number of packet IDs. Once `Queue::trimmed` has this many entries, each further entry that
-/// `trim_oldest` adds displaces the oldest one, which is counted as dropped.
+/// The most entries that can be in flight, one per packet ID. Once `Queue::trimmed` has this many,
+/// each further entry that `trim_oldest` adds displaces the oldest, which is counted as dropped.
 const MAX_TRIMMED: usize = 65_535;
 /// Memory use of an entry without its message.
 const ENTRY_MEMORY_BYTES: usize = 96;
@@ -760,9 +762,9 @@ impl Queue {
         self.read_below = self.read_below.max(seq + 1);
     }
 
-    /// Entries from this sequence number on were never sent, and no connection holds them. The
-    /// others must stay even if they have expired: a connection may still deliver them, or count
-    /// them as dropped.
+    /// Entries from this sequence number on were never sent, and the current connection has not
+    /// read them. Earlier entries must stay even if they have expired: a connection may still
+    /// deliver them, or count them as dropped.
     pub(super) fn unread_from(&self) -> u64 {
         self.never_sent_from().max(self.read_below)
     }

@@ -27,7 +27,8 @@ pub(super) enum QueueLimit {
 }
 
 impl EmbeddedSettings {
-    /// The limit of a queue, and the time to live in ms of messages without their own expiry.
+    /// Returns the queue's limit, and the time to live (in ms) for messages that have no expiry
+    /// time.
     pub(super) fn limits_of(&self, queue: &QueueKey) -> (QueueLimit, Option<u64>) {
         match queue {
             QueueKey::Device(_) | QueueKey::DeviceGroup(_) => {
@@ -96,10 +97,10 @@ impl SizeExtents {
         self.extents.push_back(Extent { end, bytes });
     }
 
-    /// If the total size exceeds `max_bytes`, halves the oldest extent until it is a small part of
-    /// that limit. An extent that was filled under a higher limit may contain the whole queue.
-    /// `first_seq` is the first message that the limit may remove. The messages of the extent are
-    /// assumed to have equal sizes.
+    /// If the total size exceeds `max_bytes`, splits the oldest extent in two until it is a small
+    /// part of that limit. This is needed after the limit was lowered, when a single extent may
+    /// contain the whole queue. `first_seq` is the first message that the limit may remove. The
+    /// messages of the extent are assumed to have equal sizes.
     pub(super) fn split_oldest(&mut self, first_seq: u64, max_bytes: u64) {
         while self.bytes > max_bytes
             && let Some(oldest) = self.extents.front_mut()
@@ -153,8 +154,8 @@ mod tests {
 
     use super::*;
 
-    /// SHR-4, APP-3: APPLICATION clients and groups have separate limits, and no limit on the
-    /// number of messages.
+    /// SHR-4, APP-3: the queues of APPLICATION clients and those of their shared groups have
+    /// separate limits. Neither is limited by the number of messages.
     #[test]
     fn application_groups_have_their_own_limits() {
         let settings = EmbeddedSettings {

@@ -25,7 +25,7 @@ pub(super) struct QueueMeta {
     /// integration that reads the queue.
     pub(super) sent_below: u64,
     /// Set if it is certain that no entry at or above `sent_below` was sent, for example because
-    /// the connection reported the value when it closed. Otherwise, any entry with a reserved
+    /// the connection reported `sent_below` when it closed. Otherwise, any entry with a reserved
     /// packet ID may have been sent, too.
     pub(super) sent_below_exact: bool,
     /// For each partition of the log, the position of the last message that was added to the queue.
@@ -49,7 +49,8 @@ pub(super) struct CounterDelta {
     pub(super) hot_bytes: isize,
     /// Change in the size of chunks that are not stored yet.
     pub(super) unstored_chunk_bytes: isize,
-    /// Entries to count as `QueueLimitExceeded`. For an integration, this includes its age limit.
+    /// Entries to count as `QueueLimitExceeded`. For an integration, this includes the entries that
+    /// its age limit has removed.
     pub(super) dropped: u64,
     /// Expired entries that a checkpoint has removed.
     pub(super) expired: u64,

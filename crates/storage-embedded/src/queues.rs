@@ -1,6 +1,6 @@
-//! All queues of this node, in shards with one lock each. Queues are opened and removed by frames
-//! of the log. Their entries come from the dispatcher, and checkpoints write them to the state
-//! database. A queue's *number* is the log offset of the frame that opened it.
+//! All queues of this node, in shards with one lock each. Queues are opened and removed by
+//! *frames*, the records of the log. The dispatcher adds their entries, and checkpoints write these
+//! to the state database. A queue's *number* is the log offset of the frame that opened it.
 //!
 //! The `queue` module explains *hot* and *cold* entries, and *chunks*.
 
@@ -36,8 +36,9 @@ const EARLY_CHECKPOINT_DIVISOR: u64 = 32;
 const EARLY_CHECKPOINT_ACKS: u64 = 300;
 /// The scan of a full DEVICE queue for expired entries reads this many at a time.
 const EXPIRY_SCAN_PAGE: usize = 16_384;
-/// The same for APPLICATION queues. It is smaller, because their periodic scan reads at least one
-/// page of each queue, even if nothing has expired.
+/// The periodic scan of APPLICATION queues for expired entries reads this many at a time. The
+/// number is smaller, because that scan reads at least one page of each queue, even if nothing has
+/// expired.
 const UNREAD_SCAN_PAGE: usize = 1024;
 /// Fixed seeds make simulations reproducible. Hash flooding remains impractical, because an
 /// attacker needs a persistent session for each colliding client ID.
@@ -89,7 +90,7 @@ impl QueueShard {
     }
 }
 
-/// Where the messages of a page are.
+/// Where to find a *page*: the messages that one read of a queue returns.
 #[derive(Debug)]
 pub(super) enum PagePlan {
     /// The messages, which were in memory, and the queue's `next_seq`.
@@ -266,8 +267,8 @@ impl Queues {
         }
     }
 
-    /// Applies a frame's change, unless the queue was opened after that frame. This happens in
-    /// a replay if the queue was removed and then opened again with the same incarnation.
+    /// Applies a frame's change, unless the queue was opened after that frame. A replay finds such
+    /// an older frame if the queue was removed and then opened again with the same incarnation.
     fn apply_change(
         &self,
         offset: u64,
@@ -300,8 +301,8 @@ impl Queues {
 
     // === called by `EmbeddedQueues` ===
 
-    /// Prepares the queue for a new connection, and returns its state. Returns `None` if it does
-    /// not exist or is being removed.
+    /// Prepares the queue for a new connection, and returns its state. Returns `None` if the queue
+    /// does not exist or is being removed.
     pub(super) fn attach(&self, key: &QueueKey, incarnation: u64) -> Option<QueueState> {
         let mut shard = self.shard(key);
         let queue = shard.find(key, incarnation).filter(|queue| !queue.removal_pending)?;
@@ -583,8 +584,8 @@ impl Queues {
 
     // === expired entries in APPLICATION queues ===
 
-    /// The queues of APPLICATION clients and groups that are not empty, with their numbers.
-    /// Omits the queues of integrations, which have their own age limit.
+    /// The non-empty queues of APPLICATION clients and groups, with their numbers. Omits the queues
+    /// of integrations, which have their own age limit.
     pub(super) fn application_backlogs(&self) -> Vec<(QueueKey, u64)> {
         let mut all = Vec::new();
         for shard in &self.shards {
@@ -667,8 +668,8 @@ mod tests {
     use super::*;
     use crate::format::queue_frame;
 
-    /// DEV-8: a replay can start before the queue was opened. Older frames of the same queue have
-    /// no effect.
+    /// DEV-8: a replay can start below the frame that opened the queue. Older frames with the same
+    /// queue key have no effect.
     #[test]
     fn older_frames_have_no_effect() {
         let queues = Queues::new(EmbeddedSettings::default());

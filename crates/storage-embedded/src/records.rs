@@ -23,9 +23,9 @@ pub(super) struct Checkpoint {
     /// The database contains the changes to tables and queues from all frames below this offset.
     /// For subscriptions and retained messages, it contains those below `committed` instead.
     pub(super) applied: u64,
-    /// The log offset of the dispatcher's last commit, and its state at that offset. It can be
-    /// above `applied`, because the log and the dispatcher keep running while a checkpoint reads
-    /// the two offsets.
+    /// The log offset of the dispatcher's last commit. `state` is the dispatcher's state at that
+    /// offset. `committed` can be above `applied`, because the log and the dispatcher keep running
+    /// while a checkpoint reads the two offsets.
     pub(super) committed: u64,
     pub(super) state: Vec<u8>,
     /// Set by a clean shutdown: no message was sent to a client after this checkpoint.
@@ -181,7 +181,8 @@ pub(super) fn read_queue(
     Ok((meta, chunks))
 }
 
-/// Encodes each chunk as its difference from the previous one.
+/// Encodes a list of chunks. Each field is stored as its difference from the same field of the
+/// previous chunk.
 fn put_chunks(out: &mut Vec<u8>, chunks: &VecDeque<Chunk>) {
     let mut last = Chunk { first: 0, min_offset: 0 };
     for chunk in chunks {

@@ -24,8 +24,8 @@ use super::queue::Queue;
 use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};
 use super::wal::SegmentInfo;
 
-/// The number of bytes that one checkpoint may relocate. It may relocate more if the log is far
-/// above its limit.
+/// The number of bytes that one checkpoint may relocate from a segment. It may relocate more if the
+/// log is far above its limit.
 const COPY_BYTES: u64 = 2 << 20;
 /// If the log is far above its limit, a checkpoint may relocate a sixteenth of the excess, so that
 /// the log does not grow faster than it shrinks.
@@ -66,7 +66,7 @@ struct RelocatedSweep {
     kept_bytes: u64,
     /// The offset at which the current sweep continues, or `None` between sweeps.
     resume_at: Option<u64>,
-    /// Everything below this offset has been deleted.
+    /// All relocated messages below this log offset have been deleted.
     deleted_below: u64,
 }
 
@@ -113,7 +113,8 @@ impl Checkpointer {
             if excess == 0 && !checkpoint_synced {
                 break;
             }
-            // The oldest segment can be removed only if everything below the next one can.
+            // The oldest segment can be removed only if the next one starts at or below
+            // `removable_below`.
             let next = segments.get(1).filter(|next| next.base <= retention.removable_below());
             let Some(end) = next.map(|next| next.base) else { break };
             // Use the segment's own end. A power failure can leave a gap before the next segment,
@@ -141,8 +142,9 @@ impl Checkpointer {
     }
 
     /// Returns whether the segment can be removed: no queue needs it, or all needed messages are
-    /// copied. Copies messages only if the log has `excess` bytes above its limit, or if an earlier
-    /// call has begun to copy this segment. Clears `database_synced` if it copies anything.
+    /// copied. `excess` is the number of bytes by which the log exceeds its limit. Copies messages
+    /// only if `excess` is not 0, or if an earlier call has begun to copy this segment. Clears
+    /// `database_synced` if it copies anything.
     fn prepare_removal(
         &self,
         range: Range<u64>,

@@ -48,7 +48,8 @@ struct RecoveredEngine {
     tables: Arc<Tables>,
     queues: Arc<Queues>,
     checkpoint: Checkpoint,
-    /// The members of shared groups that the dispatcher chose after its last stored commit.
+    /// Which member of a shared group the dispatcher chose for each message, since its last stored
+    /// commit.
     decided: GroupDecisions,
 }
 
@@ -230,7 +231,7 @@ fn create_stores(
     }
 }
 
-/// Writes checkpoints until it is stopped. If a checkpoint fails, the next one retries its work.
+/// Writes checkpoints until the engine stops. If a checkpoint fails, the next one retries its work.
 async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
     let mut last_duration = Duration::ZERO;
     let mut last_regular = Instant::now();
@@ -278,13 +279,14 @@ fn recover(
     let wal = Wal::open(disk, settings.wal.clone(), from, &mut |offset, kind, metadata, body| {
         startup.add_read_bytes((metadata.len() + body.len()) as u64);
         if stored_checkpoint.is_none() {
-            // The checkpoint record is written before the first frame, so it must have been lost.
+            // The checkpoint record is written before the first frame, so if the log has a frame,
+            // the state database must have been lost.
             let text =
                 format!("the log contains a record at {offset}, but there is no state folder");
             return Err(StorageError::Damaged(text));
         }
-        // Collect the dispatcher's decisions about which member of a shared group got a message. It
-        // must not choose again when it routes these messages a second time.
+        // Collect the dispatcher's decisions about which member of a shared group got a message.
+        // The dispatcher must not choose again when it routes these messages a second time.
         if kind == FrameKind::Addressed && offset >= checkpoint.committed {
             let (.., copies) = read_addressed_frame(&metadata)?;
             let position = Position { partition: 0, offset };

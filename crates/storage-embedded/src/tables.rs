@@ -63,8 +63,8 @@ fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> u64 {
 }
 
 /// A retained Will that is retried, or published again after a crash, can be *late*: it reaches the
-/// log after messages from the client's next connection, which it must not replace. On a single
-/// node, no other retained message can be late.
+/// log after messages from the client's next connection. It must not replace those messages. On a
+/// single node, no other retained message can be late.
 fn is_retained_will(row: &Row) -> bool {
     let is_will = |value: &Bytes| {
         retained_message(value).is_ok_and(|message| message.view().kind == Kind::Will)
@@ -128,8 +128,8 @@ impl Tables {
         true
     }
 
-    /// Passes the retained rows of one frame to their observer, and discards all of them if it
-    /// rejects one as a late Will.
+    /// Passes the rows of retained messages from one log frame to their observer. If the observer
+    /// rejects one as a late Will, all of them are discarded.
     ///
     /// If a Will can be late, its frame must contain only the one or two rows from
     /// [`sluice_storage::retained_rows_for_put`]. A restore writes many messages in one frame, but
@@ -140,7 +140,8 @@ impl Tables {
         }
     }
 
-    /// Discards a row that awaits a commit, so that it never reaches the database.
+    /// Discards a row that awaits the dispatcher's next commit, so that it never reaches the
+    /// database.
     fn forget_row(&self, offset: u64, row: &Row) {
         let mut rows = self.after_commit.lock();
         if let Some(index) = rows.iter().position(|(at, other)| *at == offset && other == row) {

@@ -30,12 +30,13 @@ const TRAILER: [u8; 4] = [b'F', b'J', b'L', 3];
 /// Value type, compression, keyspace, key length, value length and stored length.
 const ITEM_HEADER_BYTES: usize = 1 + 1 + 8 + 2 + 4 + 4;
 
-/// Truncates the newest journal after its last complete batch. fjall syncs each journal before it
-/// creates the next one.
+/// Truncates the newest journal after its last complete batch. Older journals are complete, because
+/// fjall syncs each one before it creates the next.
 ///
 /// Also writes the remaining batches again, unchanged, and syncs them. After a failed sync, the
-/// kernel can keep data in the page cache that it will never write. fjall would append behind that
-/// hole, and a power failure would then lose all later batches.
+/// kernel can keep data in the page cache that it will never write. That leaves a hole in the file
+/// on disk. fjall would append after the hole, and a power failure would then lose all later
+/// batches.
 pub(super) fn truncate(folder: &Path) -> io::Result<()> {
     let Some(path) = newest_journal(folder)? else { return Ok(()) };
     let file = OpenOptions::new().read(true).write(true).open(&path)?;

@@ -100,8 +100,8 @@ pub trait Database: Send + Sync + fmt::Debug {
     fn bytes(&self, space: Space) -> u64;
 
     /// Makes the database usable again if a write has failed, and otherwise does nothing. After a
-    /// failed write, reads may return `Unavailable` until this call or the next write. Keeps
-    /// failing if committed changes were lost.
+    /// failed write, reads may return `Unavailable` until this call or the next write. If committed
+    /// changes were lost, this call always fails.
     fn reopen_if_failed(&self) -> Result<(), StorageError> {
         Ok(())
     }

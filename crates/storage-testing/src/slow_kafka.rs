@@ -1,4 +1,4 @@
-//! Detects that librdkafka waits for a slow Kafka broker in a busy loop.
+//! Helpers for tests that check that librdkafka does not busy-wait for a slow Kafka broker.
 
 use std::fs;
 use std::time::Duration;

@@ -14,8 +14,8 @@ pub struct Window {
     pub period: Duration,
 }
 
-/// A token bucket with several windows. A token is taken from each of them, so the strictest one
-/// decides. Without windows, there is no limit.
+/// A token bucket with several windows. A draw takes the same number of tokens from every window,
+/// so the window with the fewest tokens limits it. Without windows, there is no limit.
 #[derive(Debug)]
 pub struct LocalBucket {
     windows: Mutex<Vec<WindowTokens>>,

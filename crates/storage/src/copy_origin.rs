@@ -23,8 +23,9 @@ pub struct GroupDecision {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SourceQueue {
     pub queue: QueueKey,
-    /// The incarnation of the queue. For a member without a durable queue, this is the epoch of its
-    /// connection in a cluster, and a log offset on a single node (see [`MovedFrom::returned`]).
+    /// The incarnation of the queue. For a shared group's member that has no durable queue, this is
+    /// the epoch of its connection in a cluster, and a log offset on a single node (see
+    /// [`MovedFrom::returned`]).
     pub incarnation: u64,
     /// For the queue of a session in a cluster: the message is moved only if the connection with
     /// this epoch is still the session's latest.
@@ -57,7 +58,8 @@ impl MovedFrom {
         Self { from: Arc::new(from), seq: (1 << 63) | u64::from(source.index), group: source.group }
     }
 
-    /// The argument of [`Self::returned`], if that function has created this value.
+    /// The inverse of [`Self::returned`]: returns its `source`, or `None` if this value was not
+    /// created by that function.
     pub fn returned_source(&self) -> Option<GroupDecision> {
         let is_return = matches!(&self.from.queue, QueueKey::DeviceGroup(name) if name.is_empty());
         let position = Position { partition: 0, offset: self.from.incarnation };
@@ -68,7 +70,7 @@ impl MovedFrom {
 /// Why a node has created a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyOrigin {
-    /// A retained message is sent because of a new subscription, or a message was imported from
+    /// The copy is a retained message for a new subscription, or a message that was imported from
     /// another broker.
     Retained,
     /// The copy records a decision: which member of a shared group was selected, that the message

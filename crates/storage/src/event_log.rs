@@ -12,8 +12,8 @@ pub trait EventLog: Send + Sync {
     /// Appends events, each of which is one line of JSON.
     fn append(&self, events: Vec<String>) -> BoxFuture<'_, Result<(), StorageError>>;
 
-    /// Returns a page of the events after a position, oldest first. 0 is the beginning. The page is
-    /// empty at the end of the log.
+    /// Returns a page of the events after the position `after`, oldest first. Pass 0 to start at
+    /// the beginning. The page is empty at the end of the log.
     fn read(&self, after: u64) -> BoxFuture<'_, Result<Vec<StoredEvent>, StorageError>>;
 }
 
@@ -26,8 +26,9 @@ pub trait NodeReports: Send + Sync {
     /// Deletes the report of a node that no longer exists.
     fn remove<'a>(&'a self, node: &'a str) -> BoxFuture<'a, Result<(), StorageError>>;
 
-    /// Takes a node out of service, or puts it back if `run` is `None`. The request applies only to
-    /// the given run of the node, so a restart also returns the node to service.
+    /// Drains a node (takes it out of service), or returns it to service if `run` is `None`. The
+    /// request applies only to the given run of the node, so a restart also returns the node to
+    /// service.
     fn set_drain_request<'a>(
         &'a self,
         node: &'a str,

@@ -85,9 +85,9 @@ impl Peers {
         self.members.subscribe()
     }
 
-    /// Whether this node owns the client's session. The node `claimed_by` claimed it at position
-    /// `claimed`, and remains the owner until it leaves the cluster, fails or restarts. Then the
-    /// session is reassigned.
+    /// Whether this node owns the client's session. `claimed_by` is the node that wrote the
+    /// session's claim, and `claimed` is the claim's position. That node remains the owner until it
+    /// leaves the cluster, fails or restarts. Then the session is reassigned.
     pub fn owns(&self, client: &str, claimed_by: &str, claimed: u64) -> bool {
         let members = self.members.borrow();
         members.owner(hash_name(client), claimed_by, claimed) == Some(&*self.node)

@@ -477,7 +477,8 @@ mod tests {
         let batch = builder.finish();
         let parts: usize = (0..batch.len()).map(|index| batch.payload_memory(index)).sum();
         let whole = allocated(batch.body.len());
-        // The shares exceed the three large payloads, but not the body plus the five entries.
+        // The sum of the shares is more than the size of the three large payloads, but at most the
+        // memory of the body and the five entries.
         assert!(
             parts > 27_000 && parts <= whole + 5 * size_of::<BatchEntry>(),
             "{parts} of {whole}"

@@ -20,8 +20,9 @@ pub fn retained_row(message: &MessageRef) -> Row {
 }
 
 /// Like [`retained_row`], but the row contains the message even if its payload is empty. Such a row
-/// is a deletion that names its publisher, so the table's observer can tell whether it is late. A
-/// storage engine must delete the key instead of storing the empty message: see [`stored_value`].
+/// is a deletion that names its publisher, so the table's observer can ignore it if a later
+/// connection of that client has published the topic's current retained message. A storage engine
+/// must delete the key instead of storing the empty message: see [`stored_value`].
 pub fn retained_row_with_publisher(message: &MessageRef) -> Row {
     let key = Bytes::copy_from_slice(message.view().topic.as_bytes());
     let detached = message.detached();
@@ -45,9 +46,10 @@ pub fn stored_value(row: &Row) -> Option<&Bytes> {
 /// The rows to pass to `TableStore::put` for a retained message.
 ///
 /// A retained Will without a payload gets two rows. The first names the publisher, because a Will
-/// can be late. If the observer rejects it, the engine discards both. The second is a plain
-/// deletion. Embedded storage needs it to delete the key. So does the previous release after a
-/// rollback, because it would store the first row as an empty message.
+/// can reach the log after a message from the client's next connection. If the table's observer
+/// rejects the first row, the engine discards both. The second row is a plain deletion, which
+/// embedded storage needs to delete the key. After a rollback, the previous Sluice release also
+/// needs the second row, because that release would store the first as an empty message.
 pub fn retained_rows_for_put(message: &MessageRef) -> Vec<Row> {
     let row = retained_row(message);
     if row.value.is_none() && message.view().kind == Kind::Will {

@@ -101,8 +101,9 @@ pub trait AppendCallback: Send + Sync {
     }
 
     /// Whether a clustered engine reports `Stored` only after this node has read the record back
-    /// from the log. The observers have then seen all earlier session rows, including those of
-    /// other nodes. Later appends with other callbacks do not wait, and may complete first.
+    /// from the log. The [table observers](TableObserver) have then seen all earlier session rows,
+    /// including those of other nodes. Later appends with other callbacks do not wait, and may
+    /// complete first.
     fn waits_for_read_back(&self) -> bool {
         false
     }
@@ -118,9 +119,10 @@ pub enum LogItem {
     Publishes(Arc<Batch>),
     /// Copies that a node has created and addressed to one queue or session: retained messages, and
     /// messages of a shared group for the selected member. `incarnation` is that of the queue or
-    /// session. Routing also uses such a record to note that a rate limit has refused a copy. A
-    /// record without any copies deletes a group's backlog, or fences a client's queue: it
-    /// invalidates late writes to that queue (docs/decisions/010).
+    /// session. Routing also uses such a record to note that a rate limit has refused a copy. If
+    /// `copies` is empty and `to` is a group, the record deletes the group's backlog. If `copies`
+    /// is empty and `to` is a client, the record invalidates late writes to the client's queue
+    /// (docs/decisions/010).
     Addressed { to: QueueKey, incarnation: u64, batch: Arc<Batch>, copies: Arc<[AddressedCopy]> },
 }
 
@@ -216,10 +218,10 @@ pub trait PublishLog: Send + Sync {
         false
     }
 
-    /// Like a durable `append`, but the messages with these indices also replace the retained
-    /// messages of their topics. An empty payload deletes the retained message. Both happen at the
-    /// same position, so a new subscriber receives each message either live or as retained, but not
-    /// twice.
+    /// Like a durable `append`, but the messages whose indices are in `retained` also replace the
+    /// retained messages of their topics. An empty payload deletes the retained message. The append
+    /// and the replacement have the same position, so a new subscriber receives each message either
+    /// live or as retained, but not twice.
     ///
     /// # Panics
     ///
@@ -281,10 +283,10 @@ pub trait LogConsumer: Send {
     /// [`PublishLog::lag`] from now on, because the commit may follow much later.
     fn routed(&mut self, _end: Position) {}
 
-    /// Commits everything below `position`. The engine calls `state` only if it is about to store
-    /// the commit. It stores position and state together: after a crash, both are from the same
-    /// commit. If the state changes between two batches, the caller commits the same position
-    /// again.
+    /// Commits everything below `position`. `state` encodes the dispatcher's state. The engine
+    /// calls it only when a commit is about to be stored, and stores position and state together:
+    /// after a crash, both are from the same commit. If the state changes between two batches, the
+    /// caller commits the same position again.
     fn commit(&mut self, position: Position, state: &mut dyn FnMut() -> Vec<u8>);
 }
 
@@ -337,9 +339,9 @@ pub trait TableObserver: Send + Sync {
     fn apply(&self, position: Position, row: &Row);
 
     /// Called instead of `apply` for a retained message that may reach the log after a newer one
-    /// from the same client: any message in a cluster, and a Will on embedded storage. Applies the
-    /// row and returns `true`, unless a later connection of that client has published the topic's
-    /// current retained message. Then it returns `false`, and the engine must not store the row. A
+    /// from the same client: any message in a cluster, and a Will on embedded storage. Normally
+    /// applies the row and returns `true`. Returns `false` if a later connection of that client has
+    /// published the topic's current retained message; the engine must then not store the row. A
     /// row without a value is always applied, so a deletion that may be late must come from
     /// [`retained_row_with_publisher`](crate::retained_row_with_publisher).
     fn accept(&self, position: Position, row: &Row) -> bool {
@@ -370,8 +372,8 @@ pub type Resolve = dyn Fn(Position, Option<&[u8]>, Row) -> Option<ResolvedRow> +
 #[derive(Clone)]
 pub struct Resolver {
     pub resolve: Arc<Resolve>,
-    /// Whether the function always needs the previous value. If not, it gets this value only until
-    /// the table has an observer, and must use the observer's state from then on.
+    /// Whether `resolve` always needs the key's previous value. If not, it gets that value only
+    /// until the table has an observer, and must use the observer's state from then on.
     pub needs_previous: bool,
 }
 
@@ -556,22 +558,22 @@ pub struct IntegrationProgress {
 ///   entries, so the replay adds the entries again. The replay must route them in the same way.
 ///   Then each entry gets the same sequence number, packet ID and `received` flag as before.
 /// * When a queue exceeds its limit, the oldest entries are removed and counted as
-///   `Queue limit exceeded` (DEV-5). Entries that the connection has reported as sent are kept,
-///   and do not count towards a limit on the number of messages. Entries whose PUBREC has arrived
-///   are also kept. A removed entry may have been sent but not yet reported; it is counted only if
-///   it is never acknowledged.
+///   `Queue limit exceeded` (DEV-5). Entries that the connection has reported as sent are kept, and
+///   do not count towards a limit on the number of messages. Entries whose PUBREC has arrived are
+///   also kept. A removed entry may have been sent but not yet reported; it counts as dropped only
+///   if it is never acknowledged.
 /// * Entries without an expiry time get the configured time to live, counted from the time of
 ///   receipt (DEV-6).
 /// * `ack` removes entries and ignores unknown sequence numbers. A crash may undo it; then the
 ///   message is sent again with DUP=1. `mark_received` and `reserve_ids` are durable once their
 ///   callbacks report `Stored`. Until then, PUBREL must not be sent, and the packet IDs must not be
 ///   used.
-/// * Calls with a different incarnation than the queue's have no effect, except those that open
-///   it. `read` returns `Fenced` if the incarnation differs or the queue does not exist.
+/// * Except for `open` and `open_with_epoch`, a call has no effect if its incarnation differs from
+///   the queue's. `read` returns `Fenced` if the incarnation differs or the queue does not exist.
 pub trait DurableQueues: Send + Sync {
-    /// Opens the queue for the connection with this epoch, and creates it if necessary. If it
-    /// belongs to another incarnation, its messages are removed and counted as `Session ended`
-    /// (DEV-8).
+    /// Opens the queue for the connection with this epoch, and creates it if necessary. If the
+    /// existing queue belongs to another incarnation, its messages are removed and counted as
+    /// `Session ended` (DEV-8).
     ///
     /// In a cluster, several nodes can own the queue in turn. After this call, calls from earlier
     /// connections have no effect.
@@ -771,8 +773,8 @@ pub type DropStatsRow = (Vec<u8>, Vec<u8>);
 /// Dropped-message statistics shared by the nodes of a cluster. They are for operators only, so a
 /// store may lose them.
 pub trait DropStats: Send + Sync {
-    /// Updates rows of this node; with `replace_all`, also deletes its remaining rows. Returns
-    /// `true` if another node has deleted the rows of all nodes since the last call.
+    /// Stores these rows for this node. With `replace_all`, also deletes this node's other rows.
+    /// Returns `true` if another node has deleted the rows of all nodes since the last call.
     fn put<'a>(
         &'a self,
         replace_all: bool,
@@ -783,12 +785,12 @@ pub trait DropStats: Send + Sync {
     fn others(&self) -> BoxFuture<'_, Result<Vec<DropStatsRow>, StorageError>>;
 
     /// Deletes the rows of all nodes in the store. The other nodes find out through [`Self::put`]
-    /// and clear their local copies. The caller must clear its own.
+    /// and clear their local copies. The caller must clear its own copy.
     fn delete(&self) -> BoxFuture<'_, Result<(), StorageError>>;
 }
 
-/// The client or group that owns a Kafka topic, and the incarnation of its queue. `None` matches
-/// any incarnation.
+/// The client or group that owns a Kafka topic, and the incarnation of its queue. An incarnation of
+/// `None` matches any incarnation.
 pub type TopicOwner = (QueueKey, Option<u64>);
 
 /// The Kafka topics of APPLICATION clients and groups. A topic is left over if Kafka was

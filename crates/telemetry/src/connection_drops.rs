@@ -82,8 +82,8 @@ impl DropCounters {
     /// Passes all new counts to `add`, and removes the counters of closed connections.
     pub(super) fn take(&self, mut add: impl FnMut(&DropCounter, u64)) {
         self.0.lock().retain(|counter| {
-            // Check this before reading the count, because the connection can increment it until it
-            // is closed.
+            // Check whether the connection is open before reading the count. In the opposite order,
+            // the connection could count another drop and close in between.
             let in_use = Arc::strong_count(counter) > 1;
             let count = counter.count.swap(0, Ordering::Acquire);
             if count > 0 {

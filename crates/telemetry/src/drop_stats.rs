@@ -245,7 +245,8 @@ impl DropTable {
         let mut times: Vec<u64> = self.rows.values().map(|totals| totals.last_ms).collect();
         let surplus = self.rows.len() - ROWS_MAX * 9 / 10;
         let (older, &mut cutoff_ms, _) = times.select_nth_unstable(surplus - 1);
-        // Many rows can have the time of the cutoff. Only some of them are removed.
+        // Many rows can have a `last_ms` equal to the cutoff. Remove only as many of them as
+        // needed.
         let mut ties_to_remove = 1 + older.iter().filter(|time_ms| **time_ms == cutoff_ms).count();
         self.rows.retain(|_, totals| {
             let is_removed_tie = totals.last_ms == cutoff_ms && ties_to_remove > 0;
@@ -375,7 +376,7 @@ pub fn changes(cursor: Cursor) -> Changes {
     let table = STATS.table.lock();
     let is_complete = cursor.removals != Some(table.removals);
     let from_ms = if is_complete { 0 } else { cursor.read_at_ms };
-    // An empty row overwrites the old count in the caller's copy.
+    // A row with a count of 0 overwrites the old count in the caller's copy.
     let include_empty = !is_complete;
     let rows = table.since(from_ms, include_empty);
     let cursor = Cursor { read_at_ms: now_ms, removals: Some(table.removals) };

@@ -122,8 +122,9 @@ fn json_subscriber<W: Write + 'static>(
     builder.map_event_format(SanitizedJson).finish()
 }
 
-/// Writes the events of `emit` to standard output instead of the log. They are JSON lines like
-/// those of the log, but they are not truncated, and the level is INFO regardless of `RUST_LOG`.
+/// Calls `emit`, and writes the events that it logs to standard output instead of the log. They are
+/// JSON lines like those of the log, but they are not truncated, and the level is INFO regardless
+/// of `RUST_LOG`.
 pub fn print_as_json(emit: impl FnOnce()) {
     let builder = tracing_subscriber::fmt().with_writer(io::stdout).json().flatten_event(true);
     tracing::subscriber::with_default(builder.finish(), emit);

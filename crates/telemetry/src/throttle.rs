@@ -40,7 +40,7 @@ impl Throttle {
         }
     }
 
-    /// Allows this many lines a minute, all of them at once if necessary.
+    /// Allows `lines_per_minute` lines a minute on average, and bursts of that many lines.
     pub fn bursts(lines_per_minute: u32) -> Throttle {
         let period_ms = 60_000 / u64::from(lines_per_minute.max(1));
         let burst_ms = period_ms * u64::from(lines_per_minute.saturating_sub(1));

@@ -135,8 +135,9 @@ async fn store(
 ) -> Result<Vec<String>, BoxError> {
     let Import { credentials, other_credentials, blocks, sessions, retained, .. } = import;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
-    // `marker` sees the settings table while `security` loads it. It passes the other rows on to
-    // `SharedSubscriptions`, which the import does not use.
+    // While `security` loads the settings table, `marker` looks for the row that an unfinished
+    // import or restore leaves behind. It passes all other rows to a `SharedSubscriptions`, which
+    // the import does not use.
     let marker = IncompleteMarker::new(Arc::<SharedSubscriptions>::default());
     security.load(Arc::clone(&marker) as _)?;
     let is_repeated = match marker.incomplete() {
@@ -178,8 +179,8 @@ async fn store(
     let report =
         security.import_credentials(None, credentials, check_only).await.map_err(add_advice)?;
     if let Some((index, error)) = report.errors.first() {
-        // This import has stored nothing. Unless an earlier one was interrupted, the broker can
-        // start.
+        // This import has stored nothing, so delete the marker to let the broker start. Keep the
+        // marker if an earlier import was interrupted.
         if !is_repeated {
             writer.put(vec![IncompleteMarker::deletion()]).await?;
         }

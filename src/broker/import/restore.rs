@@ -133,7 +133,8 @@ async fn replace_all(
     file: File,
 ) -> Result<(), BoxError> {
     writer.append_rows(vec![IncompleteMarker::row(Incomplete::Restore)]).await?;
-    // The marker must stay when the tables are replaced.
+    // The marker keeps nodes from starting until the restore is complete, so `replace_tables` must
+    // not delete it.
     loaded.rows.push(IncompleteMarker::row(Incomplete::Restore));
     writer.discard_log().await?;
     // Delete the queues of the existing sessions.
@@ -170,7 +171,7 @@ async fn store_sessions(
     loaded: &BackupTables,
 ) -> Result<Vec<(QueueKey, u64)>, BoxError> {
     // The ID of an integration's message contains the incarnation. If the old incarnation were
-    // reused, the target could discard new messages as duplicates.
+    // reused, the integration's target could discard new messages as duplicates.
     let reuses_incarnation = |(incarnation, (id, old)): (u64, &(ClientId, OfflineSession))| {
         is_integration(id.as_str()) && incarnation == old.incarnation
     };

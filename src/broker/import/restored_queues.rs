@@ -20,8 +20,8 @@ use super::writer::{ImportAppends, restore_packet_ids};
 use crate::broker::BoxError;
 use crate::cluster_backup::{decode_message, decode_queue};
 
-/// Limits for one append, in messages and in bytes. Below 1000 messages, the Redis script
-/// `append.lua` can use its fast path.
+/// Limits for one *page*, the messages that are appended together. Below 1000 messages, the Redis
+/// script `append.lua` can use its fast path.
 const PAGE_MESSAGES: usize = 900;
 const PAGE_BYTES: usize = 1 << 20;
 /// How many queues are opened or checked at the same time.

@@ -24,7 +24,7 @@ const BODY: &str = "clientConfiguration.body";
 
 const DEFAULT_TIMEOUT_MS: u64 = 10_000;
 
-/// A longer response body is ignored. The status still decides the outcome.
+/// A response body above this size is ignored. The status still decides the outcome.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// Maximum number of characters of a response body quoted in an error.

@@ -378,7 +378,7 @@ async fn an_invalid_path_does_not_block_other_messages() {
 async fn a_rejection_does_not_reveal_the_url() {
     let server = Server::start(|_| status(200)).await;
     let target = server.target(json!({"restEndpointUrl": "/secret/${topic}"}), json!({}));
-    let rejected = Outcome::Rejected("the path of the URL contains . or ..".into());
+    let rejected = Outcome::Rejected("the path of the URL contains a . or .. segment".into());
     assert_eq!(target.deliver(&[message("..", "1")]).await, Ok(vec![rejected]));
 }
 

@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-/// The maximum number of denied topics. When it is reached, the map is cleared. It is large enough
-/// for the topics of the largest batch.
+/// The maximum number of denied topics that are remembered, enough for the largest batch. One more
+/// topic clears [`Denials::topics`].
 const MAX_TOPICS: usize = 10_000;
 
 #[derive(Debug, Default)]

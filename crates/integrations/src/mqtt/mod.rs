@@ -51,9 +51,10 @@ pub(crate) struct MqttTarget {
 struct RemoteBroker {
     /// Identifies this bridge in the [`ORIGIN`] user property, which it adds to every message that
     /// it sends or receives. It is random, because bridges of different brokers can have the same
-    /// client ID. It changes whenever the integration restarts, so if another bridge or
-    /// integration brings back a message from before the restart, the message can cross this bridge
-    /// one more time. A two-way bridge still recognizes the messages that it sent by its client ID.
+    /// client ID. It changes whenever the integration restarts, so if another bridge or integration
+    /// brings back a message from before the restart, the message can cross this bridge one more
+    /// time. A two-way bridge also marks the messages that it sends with its client ID, so it
+    /// recognizes those even after a restart.
     origin_id: String,
     endpoint: Endpoint,
     connect: Connect,
@@ -151,7 +152,8 @@ impl MqttTarget {
             put(ForwardedProperty::User(name, value))?;
         }
         if self.receiver.is_some() {
-            // Unlike the origin ID, this lets the receiver recognize the message after a restart.
+            // Unlike the origin ID, the client ID lets the receiver recognize the message after a
+            // restart.
             put(ForwardedProperty::User(ORIGIN, &self.broker.connect.client_id))?;
         }
         put(ForwardedProperty::User(ORIGIN, &self.broker.origin_id))?;

@@ -34,9 +34,9 @@ const TOPIC: &str = "clientConfiguration.receiveTopicName";
 /// A bridge adds it to every message, with [`RemoteBroker::origin_id`] as the value, and neither
 /// sends nor accepts a message that already carries this value.
 ///
-/// The origin ID changes when the integration restarts. A two-way bridge therefore also adds the
-/// property with its client ID to the messages that it sends, and ignores received messages with
-/// that value too.
+/// The origin ID changes when the integration restarts. A two-way bridge therefore adds the
+/// property a second time to each message that it sends, with its client ID as the value. It also
+/// ignores received messages that carry this second value.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
 /// How long the other broker keeps messages while Sluice is down.
@@ -144,8 +144,8 @@ impl Receiver {
             }
             *saved_ids = unreleased;
             // Acknowledge even after an error. Otherwise, the other broker would repeat the stored
-            // messages on every connection. They would use up Sluice's throughput quota each time,
-            // so the later ones would never be stored.
+            // messages on every connection. The repeats would use up Sluice's throughput quota each
+            // time, so the messages after them would never be stored.
             let written = session.write(&acks).await;
             result.and(written)?;
             session.read_or_ping().await?;

@@ -267,7 +267,10 @@ impl BridgeSession {
             .map_err(|error| error.to_string())?;
         if packets.len() - start > self.max_packet_bytes {
             packets.truncate(start);
-            return Err(format!("the broker accepts at most {} bytes", self.max_packet_bytes));
+            return Err(format!(
+                "the broker accepts only packets of up to {} bytes",
+                self.max_packet_bytes
+            ));
         }
         self.next_id = self.next_id.next();
         Ok(packet_id)

@@ -306,8 +306,9 @@ async fn a_qos_2_packet_id_released_in_the_same_read_can_be_reused() {
     assert_eq!(*inbox.stored.lock(), [7_u8, 8]);
 }
 
-/// Otherwise, a backlog that exceeds the throughput quota would never shrink: the other broker
-/// would send the same messages on every connection, and the first ones would use up the quota.
+/// Without these acknowledgements, a backlog that exceeds the throughput quota would never shrink:
+/// the other broker would send the same messages on every connection, and the first ones would use
+/// up the quota.
 #[tokio::test]
 async fn the_messages_before_a_refused_one_are_acknowledged() {
     const FIRST_PUBACK: [u8; 4] = [0x40, 2, 0, 1];
@@ -317,8 +318,8 @@ async fn the_messages_before_a_refused_one_are_acknowledged() {
     assert!(sent.ends_with(&FIRST_PUBACK), "{sent:?}");
 }
 
-/// Returns a bridge to a broker that sends `last_packet` and closes the connection when a payload
-/// ends with `!`. Topics must be one byte long.
+/// Returns a bridge to a fake broker. When a payload ends with `!`, the broker sends `last_packet`
+/// and closes the connection. Topics must be one byte long.
 async fn bridge_to_disconnecting_broker(
     client_id: &str,
     version: u8,

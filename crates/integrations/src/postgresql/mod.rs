@@ -115,7 +115,10 @@ impl PostgresqlTarget {
         let format = Format::read(settings);
         if format.field_names().next().is_none() || format.field_names().any(|name| name == "*") {
             let example = r#"{"time": "time", "device": "levels[1]", "value": "payload.value"}"#;
-            settings.error(FIELDS, format!("required: a value for each column, such as {example}"));
+            settings.error(
+                FIELDS,
+                format!("expected an expression for each column (without *), such as {example}"),
+            );
         }
         let tls = has_tls.then(|| credentials::checked(settings, HOST, credentials.tls.load()));
         let mut config = Config::new();

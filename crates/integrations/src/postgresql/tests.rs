@@ -25,7 +25,7 @@ fn command(name: &str, folder: &Path) -> Command {
     if owner != 0 {
         return Command::new(program(name));
     }
-    // Unlike runuser, setpriv starts no child process, which would outlive the test.
+    // Use `setpriv`, because `runuser` would start a child process that outlives the test.
     let mut command = Command::new("setpriv");
     command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program(name));
     command
@@ -272,7 +272,8 @@ async fn an_abandoned_insert_is_not_committed() {
     assert_eq!((row.get(0), row.get(1)), ("sent", "10s 50s"));
 }
 
-/// PostgreSQL reports these values as a syntax error and as an exceeded limit, not as invalid data.
+/// PostgreSQL reports the first message as a syntax error and the second as an exceeded limit, not
+/// as invalid data.
 #[tokio::test]
 async fn a_value_that_cannot_be_converted_is_rejected_whatever_the_error_class() {
     let Some(server) = postgresql().await else { return };

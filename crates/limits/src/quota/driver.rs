@@ -1,5 +1,6 @@
-//! The task that draws tokens from the bucket. No other task waits for the bucket, so a node never
-//! has more than one draw from Redis in progress (QUO-6).
+//! The task that draws tokens from the shared token bucket into this node's lease, normally one
+//! *block* ([`super::QuotaSettings::block`]) at a time. No other task waits for the bucket, so a
+//! node never has more than one draw from Redis in progress (QUO-6).
 
 use std::sync::atomic::Ordering;
 
@@ -109,8 +110,8 @@ impl Quota {
         }
     }
 
-    /// Gives unused tokens back to the bucket (QUO-7). A node that has drawn since the previous
-    /// call keeps them if they amount to half a block or less.
+    /// Gives unused tokens back to the bucket (QUO-7). If `has_drawn` is set, the node has drawn
+    /// tokens since the previous call, and keeps the unused ones unless they exceed half a block.
     async fn return_unused(&self, has_drawn: bool) {
         if self.is_unavailable() {
             return;

@@ -1,5 +1,5 @@
-//! The tokens that a node has leased. One atomic value holds the token count and its minimum since
-//! the last call of [`Lease::take_unused`].
+//! The tokens that a node has drawn from the shared token bucket, but not spent yet. One atomic
+//! value holds the token count and its minimum since the last call of [`Lease::take_unused`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -61,8 +61,8 @@ pub struct QuotaSettings {
     pub purpose: Purpose,
     /// The number of tokens up to which a draw normally fills the lease (QUO-6).
     pub block: u64,
-    /// The pause after a draw that found the bucket empty: the time that the bucket needs to refill
-    /// one block, but at least `MIN_BACK_OFF` and at most `MAX_BACK_OFF`.
+    /// The *back-off*, or pause, after a draw that found the bucket empty: the time that the bucket
+    /// needs to refill one block, but at least `MIN_BACK_OFF` and at most `MAX_BACK_OFF`.
     pub back_off: Duration,
     /// Whether to pause even after a draw that got all requested tokens, if a recent draw found the
     /// bucket empty. This is off if the bucket refills more than one block during a pause, because
@@ -240,9 +240,9 @@ impl Quota {
         }
     }
 
-    /// Takes `n` tokens, for messages that cannot wait. Where [`Self::take`] would wait for a
-    /// bucket in Redis, this admits the message, and deducts its tokens from the next draw. Returns
-    /// `None` if the message is refused.
+    /// Takes `n` tokens, for messages that cannot wait. If a draw from Redis would be needed,
+    /// admits the message at once, and deducts its tokens from the next draw. Returns `None` if the
+    /// message is refused.
     pub fn take_now(&self, n: u64) -> Option<Charge> {
         match self.attempt(n) {
             Attempt::Admitted(charge) => Some(charge),

@@ -209,7 +209,7 @@ async fn an_idle_lease_is_returned() {
     assert_eq!(node.quota.leased(), 300);
     sleep(2.1).await;
     assert_eq!(node.quota.leased(), 0);
-    assert_eq!(bucket.inner.draw(10_000).await.expect("draws"), 900);
+    assert_eq!(bucket.inner.draw(10_000).await.expect("a local bucket cannot fail"), 900);
 }
 
 /// QUO-2.
@@ -264,7 +264,8 @@ async fn leased_tokens_are_used_during_an_outage() {
     let node = Node::new(&bucket, 1000, Some(100));
     assert!(node.admits(10).await);
     bucket.set_fails(true);
-    // This needs more than the 90 leased tokens. The draw fails, so it is admitted without tokens.
+    // The message needs more than the 90 leased tokens. The draw fails, so the message is admitted
+    // without tokens.
     assert!(node.admits(500).await, "in the grace period");
     sleep(40.0).await;
     assert_eq!(bucket.returns.load(Ordering::Relaxed), 0);
@@ -460,5 +461,5 @@ async fn random_operations_match_the_model() {
     // Both leases are returned, and the bucket is full.
     sleep(4.0).await;
     assert_eq!(nodes.iter().map(|node| node.quota.leased()).sum::<u64>(), 0);
-    assert_eq!(bucket.inner.draw(10_000).await.expect("draws"), 500);
+    assert_eq!(bucket.inner.draw(10_000).await.expect("a local bucket cannot fail"), 500);
 }

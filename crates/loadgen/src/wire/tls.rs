@@ -186,8 +186,8 @@ mod tests {
         (client, socket, server.join().unwrap())
     }
 
-    /// No socket event announces these bytes. Without `has_unread`, the benchmark would count their
-    /// messages as lost.
+    /// Bytes that are buffered in the TLS layer cause no socket event. Without `has_unread`, the
+    /// benchmark would count their messages as lost.
     #[test]
     fn decrypted_bytes_that_do_not_fit_into_the_buffer_are_reported_as_unread() {
         let (mut client, socket, mut server) = connect();

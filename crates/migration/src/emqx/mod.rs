@@ -51,7 +51,8 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
         ));
     }
     // EMQX lets everybody connect until an authenticator is enabled. Sluice has no topic rules for
-    // anonymous clients, so it must refuse them if EMQX restricted them in any way.
+    // anonymous clients, so it must refuse them if a translated topic rule or a listener setting
+    // restricted them in EMQX.
     let allows_anonymous = users::allows_anonymous(&archive)
         && !rules.restricts_anonymous_clients()
         && restrictions.is_empty();
@@ -59,7 +60,7 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     if allows_anonymous {
         import.notes.push(
             "the export contains no authentication, so the settings above let everybody connect; \
-             check whether emqx.conf or a listener requires it"
+             check whether emqx.conf or a listener requires authentication"
                 .into(),
         );
     }

@@ -53,7 +53,7 @@ fn message(row: &Term) -> Option<ImportedMessage> {
 /// Encodes the properties that are forwarded to subscribers.
 fn properties(map: &Term) -> Vec<u8> {
     let mut encoded = Vec::new();
-    // EMQX has received these values in MQTT packets, so they fit, and encoding cannot fail.
+    // Encoding cannot fail: these values came from MQTT packets, so none of them is too long.
     let mut put = |property: ForwardedProperty<'_>| {
         let _result = put_forwarded_property(&mut encoded, property);
     };

@@ -43,8 +43,9 @@ impl Rules {
         let sources = config["sources"].as_array();
         let mut default_allow = match config["no_match"].as_str() {
             Some(action) => action == "allow",
-            // The database has rules, which EMQX ignores by default. So authorization is probably
-            // configured in `emqx.conf`, which is not exported. Deny by default, to be safe.
+            // The database has rules, but EMQX uses them only if the database is listed in
+            // `sources`. So `sources` is probably set in `emqx.conf`, which is not exported. Deny
+            // by default, to be safe.
             None if sources.is_none() && !archive.rows("emqx_acl").is_empty() => {
                 notes.push(
                     "authorization settings: the export does not contain them, so users may use \

@@ -49,7 +49,7 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
             } else {
                 let location = format!("listeners.{transport}.{name}");
                 import.notes.push(format!(
-                    "{location}: Sluice has one listener for each of tcp, ssl, ws and wss"
+                    "{location}: not imported, because Sluice has one listener for each of tcp, ssl, ws and wss"
                 ));
             }
         }

@@ -102,8 +102,8 @@ impl Term {
         pairs.iter().find(|(key, _)| key.is_atom(name)).map(|(_, value)| value)
     }
 
-    /// Decodes the output of `erlang:term_to_binary/1`. An error is the end of a sentence, such as
-    /// "is truncated".
+    /// Decodes the output of `erlang:term_to_binary/1`. An error text has no subject, for example
+    /// "is truncated". The caller adds one.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let mut reader = BinaryTermReader(bytes);
         if reader.u8()? != VERSION {

@@ -78,8 +78,8 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     }
     if !skipped.is_empty() {
         import.notes.push(format!(
-            "users whose passwords Sluice cannot check, because the hash is too weak or the \
-             user exists on only one listener: {}; not imported",
+            "users who have an unsupported password hash or belong to a single listener: {}; \
+             not imported",
             skipped.join(", ")
         ));
     }
@@ -209,7 +209,8 @@ fn address(parts: &[Term]) -> Option<IpAddr> {
 /// its text.
 fn regex(value: &Term) -> Option<String> {
     let text = value.as_tuple().last().unwrap_or(value).as_text()?;
-    // Without `s`, a dot does not match a line break, which a client could use to evade the ban.
+    // The `s` flag makes `.` match line breaks too. Otherwise a client could evade the ban by
+    // putting a line break in its name.
     Some(format!("(?s:.*)(?:{text})(?s:.*)"))
 }
 

@@ -51,7 +51,7 @@ impl Acl {
         Ok(acl)
     }
 
-    /// Adds one line. `user` is the index of the user whose section it is in.
+    /// Adds one line. `user` is the index in `users` of the user named by the last `user` line.
     fn add(&mut self, line: &str, user: &mut Option<usize>) -> Result<(), String> {
         if line.is_empty() || line.starts_with('#') {
             return Ok(());
@@ -91,7 +91,7 @@ impl Acl {
         self.users.iter().map(|(name, _)| name.as_str())
     }
 
-    /// Whether the `topic` lines for clients without a user name allow less than all topics.
+    /// Whether the `topic` lines restrict the topics that clients without a user name may use.
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
         let allows_all = |entry: &AclEntry| {
             entry.filter == "#" && entry.permission == Permission::Allow(Operation::All)
@@ -233,7 +233,7 @@ mod tests {
         }
     }
 
-    /// Mosquitto reads `${…}` literally, but Sluice would replace it with a value of the client.
+    /// Mosquitto reads `${…}` literally, but Sluice would expand it, for example to the client ID.
     #[test]
     fn literal_text_does_not_become_a_placeholder() {
         let acl = parse("pattern u/%u/#").expect("the file is valid");

@@ -31,7 +31,7 @@ mod chunk {
     pub(super) const CLIENT: u32 = 6;
 }
 
-/// States of a message for a client.
+/// Delivery states in a `CLIENT_MESSAGE` chunk, which links a stored message to a client.
 mod state {
     pub(super) const WAIT_FOR_PUBACK: u8 = 3;
     pub(super) const WAIT_FOR_PUBREC: u8 = 5;
@@ -130,7 +130,7 @@ struct MosquittoDatabase {
     sessions: Vec<ImportedSession>,
     /// Maps a client ID to an index into `sessions`.
     session_by_client: HashMap<String, usize>,
-    /// Mosquitto also writes the file periodically while it runs.
+    /// `false` if Mosquitto saved the file while it was still running, as it does periodically.
     written_at_shutdown: bool,
     expired_sessions: usize,
     /// The number of skipped QoS 0 messages. Sluice does not queue them for offline clients.

@@ -71,12 +71,12 @@ pub(super) enum Login {
 /// A Mosquitto listener, with those of its settings that affect the import.
 #[derive(Debug)]
 pub(super) struct MosquittoListener {
-    /// Identifies the listener in notes, usually by its file and line.
+    /// Identifies the listener in the notes of the import report, usually by its file and line.
     pub(super) location: String,
     pub(super) access: Access,
     pub(super) is_imported: bool,
     address: Address,
-    /// The names of its boolean settings for client certificates that are `true`.
+    /// The names of the enabled client certificate options, such as `require_certificate`.
     flags: BTreeSet<String>,
     uses_websockets: bool,
     uses_pre_shared_keys: bool,
@@ -108,7 +108,8 @@ impl MosquittoListener {
         }
     }
 
-    /// The listener to which the settings before the first `listener` of a file belong.
+    /// Creates Mosquitto's default listener. In each file, the settings before the first `listener`
+    /// line apply to it.
     pub(super) fn default_on(host: &str) -> Self {
         let address = Address::Tcp { port: DEFAULT_PORT.into(), host: host.into() };
         Self::at("default listener".into(), address)
@@ -131,8 +132,8 @@ impl MosquittoListener {
         Self::at(format!("{} {value}", setting.location()), address)
     }
 
-    /// Applies a setting to this listener. Returns `false` if the caller should note that Sluice
-    /// has no such setting. For [`RESTRICTIONS`], [`select`] adds the note instead.
+    /// Applies a setting to this listener. Returns `false` if the caller should report that Sluice
+    /// has no such setting. Returns `true` for [`RESTRICTIONS`], because [`select`] reports those.
     pub(super) fn set(&mut self, setting: &ConfigLine) -> bool {
         let value = setting.value.clone();
         let translated = match (setting.key.as_str(), &mut self.address) {
@@ -224,7 +225,8 @@ impl MosquittoListener {
         self.setting(CERT_FILE).is_some()
     }
 
-    /// Mosquitto ignores these flags on a listener without TLS.
+    /// Whether the option `name` is in effect. Mosquitto ignores client certificate options on a
+    /// listener without TLS.
     fn has_tls_flag(&self, name: &str) -> bool {
         self.uses_tls() && self.flags.contains(name)
     }
@@ -258,7 +260,9 @@ impl MosquittoListener {
     /// or `None` if it would not.
     fn unsupported_reason(&self) -> Option<String> {
         if let Some(key) = &self.restriction {
-            Some(format!("Sluice has no {key}, so its clients would have more access"))
+            Some(format!(
+                "Sluice has no {key} setting, so the listener's clients would have more access"
+            ))
         } else if self.uses_pre_shared_keys && !self.uses_tls() {
             Some("Sluice does not support pre-shared keys".into())
         } else if self.login() != Login::Password && !self.requires_certificate() {
@@ -402,12 +406,15 @@ fn select(listeners: &mut [MosquittoListener], notes: &mut Vec<String>) {
         let has_own_users = listener.login() == Login::Password || listener.access.has_plugin;
         if has_own_users && !listener.access.accepts_users_of(&users) {
             listener.is_imported = false;
-            skip(listener, "its users or rules differ, and Sluice has one set for all listeners");
+            skip(
+                listener,
+                "its users or ACL rules differ from the imported ones, which apply to all listeners",
+            );
         }
     }
 }
 
-/// Adds the settings for the listeners that Sluice can replace, and disables its other listeners.
+/// Adds the settings for the listeners that can be imported, and disables Sluice's other listeners.
 /// `max_packet` is the size limit for packets, if one is configured.
 pub(super) fn translate(
     listeners: &mut Vec<MosquittoListener>,

@@ -17,8 +17,8 @@ use super::{Import, ImportError};
 use config::MosquittoConfig;
 use users::Users;
 
-/// Reads everything that this configuration file refers to. Sessions and messages that have expired
-/// at `now_s`, in seconds since the epoch, are left out.
+/// Reads the configuration file at `path`, and the files that it refers to. Sessions and messages
+/// that have expired at `now_s`, in seconds since the Unix epoch, are left out.
 pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     let config = MosquittoConfig::read(path)?;
     let mut import = Import::default();
@@ -49,8 +49,8 @@ fn database_file(config: &MosquittoConfig) -> Option<PathBuf> {
     (config.last("persistence") == Some("true")).then(|| Path::new(folder).join(name))
 }
 
-/// Adds a note with the client IDs that Sluice will refuse, because they would add levels or
-/// wildcards to the topic filter of a rule.
+/// Adds a note to the import report that lists the client IDs that Sluice will refuse. Substituting
+/// such an ID for `%c` in an ACL rule would add levels or wildcards to the rule's topic filter.
 fn note_refused_client_ids(import: &mut Import) {
     let ids = import.sessions.iter().map(|session| session.client_id.as_str());
     let refused: Vec<&str> = ids.filter(|id| id.contains(['/', '+', '#'])).collect();

@@ -1,4 +1,4 @@
-//! Reads the password file. Sluice checks passwords against the same hashes.
+//! Reads Mosquitto's password file. The hashes are imported unchanged: Sluice can verify them.
 
 use std::path::Path;
 

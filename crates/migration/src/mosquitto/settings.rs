@@ -15,7 +15,8 @@ const FIXED_BEHAVIOUR: [(&str, &str); 3] = [
 ];
 
 /// Settings that need no counterpart: Sluice logs to standard error, persists every change
-/// immediately, and leaves process management to systemd.
+/// immediately, and leaves process management to systemd. The import itself still reads
+/// `per_listener_settings` and the `persistence*` settings.
 const NOT_NEEDED: [&str; 16] = [
     "autosave_interval",
     "autosave_on_changes",
@@ -69,8 +70,8 @@ const MAX_QUEUE_LIMIT: usize = 100_000_000;
 const DEFAULT_QUEUED: usize = 1000;
 const DEFAULT_IN_FLIGHT: usize = 20;
 
-/// Adds the translated settings to `import`, with a note for each Mosquitto setting that has no
-/// counterpart. Returns all listeners, including those that are not imported.
+/// Adds the translated settings to `import`, and a note for the user about each Mosquitto setting
+/// that has no counterpart. Returns all listeners, including those that are not imported.
 pub(super) fn translate(config: &MosquittoConfig, import: &mut Import) -> Vec<MosquittoListener> {
     let mut listeners = read_listeners(config, import);
     for setting in &config.settings {

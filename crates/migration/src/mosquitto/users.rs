@@ -114,8 +114,8 @@ impl Users {
         if !self.names.is_empty() {
             self.has_client_id_rules |= acl.as_ref().is_some_and(Acl::has_client_id_rules);
         }
-        // Enable passwords even if there are no users. Otherwise, Sluice would treat a client with
-        // any user name as anonymous, whereas Mosquitto's files give it no access.
+        // Enable password authentication even if there are no users. Otherwise, Sluice would treat
+        // a client with an unknown user name as anonymous, and give it more access than Mosquitto.
         import.settings.push(("security.mqtt.basic.enabled".into(), "true".into()));
         // If certificate users were imported (into `other_credentials`), assume that the remaining
         // names in the ACL file belong to them.
@@ -152,8 +152,8 @@ fn credential(username: String, hash: Option<String>, acl: Option<&Acl>) -> Impo
     }
 }
 
-/// Sluice cannot apply topic rules to anonymous clients, so it allows them only on the listeners on
-/// which Mosquitto did not restrict them.
+/// Allows anonymous clients only on the listeners where Mosquitto accepted them and did not
+/// restrict their topics, because Sluice cannot apply topic rules to anonymous clients.
 fn set_anonymous_access(
     listeners: &[MosquittoListener],
     import: &mut Import,

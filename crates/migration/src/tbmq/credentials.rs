@@ -166,8 +166,8 @@ impl TbmqCredential {
             password: value.password.map(ImportedPassword::Hash),
             publish: rules.publish,
             subscribe: rules.subscribe,
-            // In TBMQ, an empty `publish` or `subscribe` list denies all topics. In an import, it
-            // allows all topics unless `rules` is present, so add an empty `rules` list.
+            // In TBMQ, an empty `publish` or `subscribe` list denies all topics. In an
+            // `ImportedCredential`, it does so only if `rules` is `Some`, so set an empty list.
             rules: has_empty_list.then(Vec::new),
         }))
     }
@@ -260,8 +260,8 @@ fn translate_rules(rules: Option<AuthRules>) -> Result<AuthRules, String> {
     rules.invalid_reason().map_or(Ok(rules), Err)
 }
 
-/// Sluice also reads an expression such as `cmd/#` as a topic filter, but TBMQ does not. Wrapping
-/// the expression in `(?:…)` prevents this.
+/// Sluice treats a rule such as `cmd/#` both as a regular expression and as a topic filter. TBMQ
+/// treats it only as a regular expression. Wrapping the rule in `(?:…)` makes Sluice do the same.
 ///
 /// Most subscribe rules must still act as filters: in TBMQ, `cmd/#` and `cmd/\+` allow a wildcard
 /// subscription, and the client then receives all matching messages. So a subscribe rule is wrapped

@@ -28,8 +28,8 @@ pub trait RestApi {
     fn get(&mut self, path: &str) -> Result<Option<Value>, String>;
 }
 
-/// Reads the data and settings of TBMQ. Blocks that have expired at `now_s`, in seconds since the
-/// epoch, are left out.
+/// Reads the data and settings of TBMQ. A blocked client is left out if its block has expired at
+/// `now_s`, in seconds since the Unix epoch.
 ///
 /// `credentials` is a dump of TBMQ's credentials table, with one JSON object per line. It is needed
 /// for TBMQ 2.2 and later, whose REST API does not return password hashes.
@@ -208,8 +208,8 @@ struct TbmqProvider {
     enabled: bool,
 }
 
-/// Removes the basic credentials that TBMQ ignores, because Sluice would accept them: those with a
-/// client ID if TBMQ's strategy is `USERNAME`, and those with a user name if it is `CLIENT_ID`.
+/// Removes the basic credentials that TBMQ ignores but Sluice would accept: those with a client ID
+/// if TBMQ's `authStrategy` is `USERNAME`, and those with a user name if it is `CLIENT_ID`.
 fn apply_basic_strategy(api: &mut dyn RestApi, import: &mut Import) -> Result<(), String> {
     let provider = api.get("/api/mqtt/auth/provider/type/MQTT_BASIC")?.unwrap_or_default();
     let strategy = provider["configuration"]["authStrategy"].as_str().unwrap_or_default();

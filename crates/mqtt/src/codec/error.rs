@@ -58,7 +58,8 @@ pub enum EncodeError {
     TooLarge { limit: u32 },
     #[error("a string or binary field is longer than 65 535 bytes")]
     FieldTooLong,
-    /// AUTH in v3.x, or CONNECT, SUBSCRIBE or UNSUBSCRIBE without the `client` feature.
+    /// The packet is an AUTH and the version is v3.x. Also returned for CONNECT, SUBSCRIBE and
+    /// UNSUBSCRIBE if the crate's `client` feature is disabled.
     #[error("a server does not send this packet in this MQTT version")]
     NotInVersion,
     /// The packet contains a `TopicError` instead of a filter, so there is no text to encode.

@@ -10,8 +10,8 @@ pub const MAX_PACKET_SIZE: u32 = 5 + MAX_VARINT;
 /// The largest Variable Byte Integer (section 1.5.5).
 pub(super) const MAX_VARINT: u32 = 268_435_455;
 
-/// The sender of a packet. A broker decodes packets from clients; bridges, tests and tools also
-/// decode packets from servers.
+/// The sender of a packet. The broker decodes packets from clients. MQTT integrations, tests and
+/// tools decode packets from servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Peer {
     Client,
@@ -85,7 +85,9 @@ pub fn frame_length(
             return Ok(Some(FrameLength { header, total }));
         }
         if index == 3 {
-            return Err(DecodeError::malformed("Remaining Length has five bytes (MQTT-1.5.5-1)"));
+            return Err(DecodeError::malformed(
+                "Remaining Length has more than four bytes (MQTT-1.5.5-1)",
+            ));
         }
         // Another byte follows. The final byte of the Remaining Length cannot be 0, so the length
         // is at least this value.
@@ -106,7 +108,7 @@ fn check_first_byte(
     from: Peer,
 ) -> Result<(), DecodeError> {
     let flags = first & 0x0f;
-    // Most packets are PUBLISH, and both peers can send it.
+    // Fast path: most packets are PUBLISH, which both peers may send.
     if first >> 4 == PacketType::Publish as u8 && version.is_some() {
         return check_publish_flags(flags);
     }

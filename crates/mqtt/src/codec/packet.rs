@@ -175,8 +175,9 @@ pub struct Subscribe {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubscribeFilter {
-    /// An invalid wildcard in v5 rejects only this filter, with 0x8F (SUB-7). Any other invalid
-    /// filter, including an invalid wildcard in v3.x, makes the packet malformed.
+    /// `Err` if a v5 filter has a misplaced wildcard. The server then rejects only this filter,
+    /// with Topic Filter Invalid (SUB-7). Any other invalid filter, including a misplaced wildcard
+    /// in v3.x, makes the packet malformed.
     pub filter: Result<TopicFilter, TopicError>,
     pub options: SubscriptionOptions,
 }

@@ -42,8 +42,8 @@ pub(super) trait Authenticator: Send + Sync {
         security: &'a Security,
     ) -> BoxFuture<'a, Result<AuthOutcome, Busy>>;
 
-    /// Runs in the background while the provider is enabled, for example to renew keys. It is
-    /// cancelled when an administrator disables the provider, and started again when it is enabled.
+    /// Does background work while the provider is enabled, such as renewing keys. The future is
+    /// dropped when an administrator disables the provider. Enabling the provider calls this again.
     fn run(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
@@ -158,9 +158,9 @@ fn checked<T>(
     if enabled { settings.checked(key, result) } else { result.ok() }
 }
 
-/// Returns `None` if only one of the settings in `keys` is set. They name the certificate and the
-/// private key with which the provider authenticates itself to an external service. Like
-/// [`checked`], reports the error only for an enabled provider.
+/// Checks that both settings in `keys` are set, or neither, and returns `None` otherwise. They name
+/// the certificate and the private key with which the provider authenticates itself to an external
+/// service. Like [`checked`], reports the error only for an enabled provider.
 fn check_client_certificate(
     settings: &mut Reader<'_>,
     enabled: bool,

@@ -133,6 +133,6 @@ async fn background_work_runs_while_the_provider_is_enabled() {
             }
         };
         let applied = tokio::time::timeout(Duration::from_secs(10), applied).await;
-        applied.expect("the work starts and stops");
+        applied.expect("the task runs only while the provider is enabled");
     }
 }

@@ -1,8 +1,8 @@
 //! The event history and audit log: what happened, when and why.
 //!
-//! Recording an event only adds it to a list in memory. Once a second, or sooner if many events
-//! are waiting, a task stores the new events and reads those of all nodes. Every node can therefore
-//! answer all queries from memory.
+//! Recording an event only adds it to a list in memory. Once a second, or sooner if many events are
+//! waiting, a task stores the new events and loads the events that any node has stored. Every node
+//! can therefore answer all queries from memory.
 
 mod client_event;
 mod event_list;

@@ -11,8 +11,8 @@ use super::RESTART_DELAY;
 use super::status::SharedStatus;
 use crate::session::{IntegrationQueue, PublishError, ServerMessage, Sessions};
 
-/// Publishes under the client ID of the integration's session. That session's subscriptions exclude
-/// the messages that it has published itself, so received messages are not sent back to the target.
+/// Publishes received messages under the client ID of the integration's session. A message is never
+/// routed to the integration that published it, so it is not sent back to the target.
 pub(super) struct SessionInbox {
     sessions: Sessions,
     publisher: Arc<Publisher>,

@@ -1,12 +1,12 @@
 //! Integrations send messages to other systems, called *targets*.
 //!
 //! An integration is a subscriber with a durable queue, like a persistent APPLICATION client
-//! (docs/decisions/025). Its [`worker`] reads the queue, and advances its position only when the
-//! target has confirmed the messages. Publishers therefore never wait for a target. After a crash,
-//! messages may be sent again. The queue drops unsent messages only if it exceeds its retention
-//! limits. A message that the target rejects is set aside as a *dead letter*.
+//! (docs/decisions/025). Its [`worker`] reads the queue, and advances the queue position only when
+//! the target has confirmed the messages. Because of the queue, publishers never wait for a target.
+//! After a crash, messages may be sent again. The queue drops unsent messages only if it exceeds
+//! its retention limits. A message that the target rejects is set aside as a *dead letter*.
 //!
-//! In a cluster, the node that owns the session of the integration runs it.
+//! In a cluster, an integration runs on the node that owns its session.
 
 mod inbox;
 mod settings;
@@ -47,8 +47,8 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before restarting an integration that has failed, for example because storage was
 /// unavailable.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// After each panic, the restart delay doubles up to this maximum. It starts again from
-/// [`RESTART_DELAY`] if the integration had been running for longer than this when it panicked.
+/// After each panic, the restart delay doubles, up to this maximum. The delay is reset to
+/// [`RESTART_DELAY`] if the integration ran for longer than this maximum before it panicked.
 const PANIC_DELAY_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for requests in progress when an integration stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -104,15 +104,15 @@ pub struct Integrations {
     change_lock: tokio::sync::Mutex<()>,
 }
 
-/// A target that is shared by the running integration and by requests that send an example or dead
-/// letters. It closes when none of them uses it.
+/// A target that the running integration shares with the API requests that send an example message
+/// or resend dead letters. The target closes when its last user drops it.
 struct OpenTarget {
     r#type: String,
     configuration: Value,
     target: Weak<dyn Target>,
 }
 
-/// The source of the age of the oldest unsent message, which the status shows.
+/// How the status learns the age of the oldest unsent message.
 #[derive(Clone, Copy)]
 enum LagSource {
     /// The worker reports it.
@@ -220,8 +220,8 @@ impl Integrations {
         }
     }
 
-    /// Deletes the dead letters of deleted integrations. They can appear after the deletion,
-    /// because a target can still reject messages until its integration has stopped.
+    /// Deletes the dead letters of deleted integrations. A deleted integration can still store dead
+    /// letters until its worker has stopped.
     async fn delete_orphaned_dead_letters(&self) {
         if let Err(error) = self.store.delete_orphans().await {
             tracing::warn!(%error, "cannot delete dead letters; will retry at the next start");
@@ -351,8 +351,8 @@ impl Integrations {
         Ok(target)
     }
 
-    /// Rewinds the queue position, and then saves the integration without `rewind_to_ms`, which
-    /// restarts it.
+    /// Rewinds the queue position, and then saves the integration without `rewind_to_ms`. Saving
+    /// restarts the integration.
     async fn rewind_queue(
         &self,
         stored: &StoredIntegration,
@@ -446,7 +446,8 @@ impl Integrations {
         self.store.get(id).map(|stored| without_secrets(&stored.integration))
     }
 
-    /// The [`StatusView`] of each integration that runs on this node, for the other nodes.
+    /// The [`StatusView`] of each integration that runs on this node. The node reports these to the
+    /// rest of the cluster.
     pub fn statuses(&self) -> BTreeMap<String, Value> {
         let ids: Vec<String> = self.statuses.lock().keys().cloned().collect();
         let status = |id: String| Some((id.clone(), serde_json::to_value(self.status(&id)?).ok()?));
@@ -610,7 +611,8 @@ impl Integrations {
         self.change(id, |_| {}).await
     }
 
-    /// Resends the messages that were received since `since_ms` and are still stored.
+    /// Resends the messages that the broker has received since `since_ms`, if they are still
+    /// stored.
     pub async fn rewind(&self, id: &str, since_ms: u64) -> Result<Integration, IntegrationError> {
         self.change(id, |integration| {
             // An earlier request may still be pending, and may go back further.

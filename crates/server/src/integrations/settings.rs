@@ -132,7 +132,7 @@ fn read_filter(value: &Value) -> Result<TopicFilter, &'static str> {
         return Err("shared subscriptions are not supported");
     }
     if filter.as_str().starts_with('$') {
-        return Err("integrations cannot receive topics that begin with $");
+        return Err("topic filters that begin with $ are not supported");
     }
     Ok(filter)
 }

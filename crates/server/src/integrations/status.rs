@@ -30,7 +30,7 @@ pub enum IntegrationState {
 #[serde(rename_all = "camelCase")]
 pub struct ReceiveFailure {
     pub error: String,
-    /// When the first attempt failed, as Unix time in milliseconds.
+    /// When the first of the consecutive failures happened, as Unix time in milliseconds.
     pub since_ms: u64,
     /// When the next attempt begins.
     pub next_ms: u64,

@@ -31,7 +31,7 @@ const MAX_REASON_CHARS: usize = 1000;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An integration as it is stored. The field names match TBMQ's.
+/// An integration as it is stored. The field names are the same as in the TBMQ broker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Integration {
@@ -71,7 +71,7 @@ pub(super) struct StoredIntegration {
 struct DeadLetterRow {
     reason: String,
     failed_ms: u64,
-    /// The message as a batch of its own.
+    /// An encoded [`Batch`] that contains only this message.
     batch: Vec<u8>,
 }
 
@@ -209,8 +209,8 @@ impl Store {
         }
     }
 
-    /// Stores the rows in several steps, because in a cluster, each `put` must fit into one Kafka
-    /// record. Like a batch of messages, a part exceeds [`BATCH_BYTES`] by at most one row.
+    /// Splits the rows across several calls to `put`, because in a cluster, the rows of one call
+    /// must fit into one Kafka record. Each part exceeds [`BATCH_BYTES`] by at most one row.
     async fn put_in_parts(&self, rows: Vec<Row>) -> Result<(), StorageError> {
         let mut part = Vec::new();
         let mut bytes = 0;
@@ -418,7 +418,8 @@ mod tests {
         }
     }
 
-    /// INT-3: an integration cannot continue until its dead letters are stored.
+    /// INT-3: an integration cannot continue until its dead letters are stored, so storing them
+    /// must not fail because of their size.
     #[tokio::test]
     async fn dead_letters_are_stored_even_if_they_exceed_one_record() {
         let storage = Memory::new(MemoryConfig::default());

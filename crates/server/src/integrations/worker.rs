@@ -26,11 +26,11 @@ use super::status::{IntegrationState, SharedStatus};
 use super::store::{DeadLetter, Store};
 use crate::session::IntegrationQueue;
 
-/// The worker stops reading when it is this many batches per send queue ahead of the integration's
-/// position. The limit applies to all send queues together.
+/// Limits how far the worker reads ahead of the integration's position: this many full batches,
+/// multiplied by the number of send queues. A single send queue may use the whole limit.
 const BATCHES_PER_SEND_QUEUE: usize = 2;
 /// The byte limit for messages that were read but not yet completed, across all send queues. It can
-/// be exceeded by one page.
+/// be exceeded by one *page*, which is the result of one read from the durable queue.
 const MAX_PENDING_BYTES: usize = 32 << 20;
 const PAGE_MESSAGES: usize = 1000;
 const PAGE_BYTES: usize = 4 << 20;
@@ -469,8 +469,8 @@ mod tests {
         }
     }
 
-    /// INT-3: if each of the 500 dead letters counted the whole batch of more than 50 KB, they
-    /// would exceed their limit of 16 MiB, and the oldest would be deleted.
+    /// INT-3: the 500 messages share one batch of more than 50 KB. If each dead letter had the size
+    /// of that batch, they would exceed the limit of 16 MiB, and the oldest would be deleted.
     #[tokio::test]
     async fn the_size_of_a_dead_letter_excludes_its_batch() {
         let storage = Memory::new(MemoryConfig::default());

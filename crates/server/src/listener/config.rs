@@ -30,8 +30,9 @@ pub struct ListenerConfig {
     /// an IP address, which use the UNIX socket, are exempt.
     pub connection_rate: ConnectionRateConfig,
     /// Maximum number of connections that have not sent a complete CONNECT, across all listeners.
-    /// At the limit, a new connection evicts the oldest one if that connection is older than
-    /// `HANDSHAKE_GRACE_MS`. Otherwise, it waits. The limit is capped at half of `max_connections`.
+    /// At the limit, a new connection waits until the oldest of them is `HANDSHAKE_GRACE_MS` old,
+    /// and then evicts it, unless one of them finishes first. The limit is capped at half of
+    /// `max_connections`.
     pub max_handshakes: usize,
     /// Maximum time from accept to a complete CONNECT (KAL-4).
     pub connect_timeout: Duration,

@@ -1,8 +1,8 @@
-//! Lets idle TCP connections wait without a session task (docs/decisions/029).
+//! Lets idle TCP connections *hibernate*: wait without a session task (docs/decisions/029).
 //!
 //! One task watches the sockets of all hibernating connections. A connection gets a new session
-//! task when its client sends something, or when another task ends it or takes over its session.
-//! Writing to the client does not need the session task.
+//! task when its client sends something, or when another task closes the connection or takes over
+//! its session. Writing to the client does not need the session task.
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};

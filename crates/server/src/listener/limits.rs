@@ -1,5 +1,5 @@
-//! Limits for connections: in total, for each listener, for each client address, and before
-//! CONNECT.
+//! Limits the number of connections: in total, for each listener, and for each client address. Also
+//! limits the number of *handshakes*: connections that have not sent a CONNECT yet.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -120,7 +120,7 @@ impl Drop for ConnectionPermit {
 // === connections that have not sent a CONNECT ===
 
 /// Limits how many accepted connections may be waiting for their CONNECT. If no permit is free, a
-/// new connection evicts the oldest one, once that one has had its permit for [`GRACE`].
+/// new connection evicts the oldest connection, provided that its permit is at least [`GRACE`] old.
 #[derive(Debug, Default)]
 struct HandshakeLimit {
     limit: usize,

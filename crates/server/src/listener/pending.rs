@@ -140,7 +140,7 @@ struct Established<S> {
 }
 
 /// Handles the PROXY header and the CONNECT of a plain TCP connection, then passes the connection
-/// to `hibernation`. This task ends there, which frees the memory needed for these steps.
+/// to `hibernation`. The handshake task then ends, which frees the memory needed for these steps.
 pub(super) async fn serve_tcp(
     stream: TcpStream,
     pending: Box<PendingConnection>,

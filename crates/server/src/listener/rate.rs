@@ -15,7 +15,7 @@ const SWEEP_INTERVAL: u32 = 64;
 /// A [`RateTable`] can also limit bytes, but a connection has no size.
 const NO_BYTES: usize = 0;
 
-/// All connections share one entry in the table of the node.
+/// The table for the per-node limit has a single entry, which all connections share.
 const NODE_KEY: &str = "";
 
 static LOG_THROTTLE: Throttle = Throttle::per_minute();

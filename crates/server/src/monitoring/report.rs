@@ -62,8 +62,8 @@ pub struct Load {
     pub bytes_out_per_second: f64,
     /// How far routing is behind the log.
     pub log_lag_ms: f64,
-    /// The average time to store a batch durably; 0 if there was none. Absent in reports of older
-    /// versions.
+    /// The average time to store a batch durably, or 0 if no batch was stored. Absent in reports of
+    /// older versions.
     #[serde(default)]
     pub storage_latency_ms: f64,
 }

@@ -8,8 +8,9 @@ use super::report::Load;
 
 const FINE: Resolution = Resolution { step_ms: 5_000, steps_kept: 15 * 60 / 5 + 1 };
 const COARSE: Resolution = Resolution { step_ms: 60_000, steps_kept: 7 * 24 * 60 + 1 };
-/// Consecutive steps are averaged so that the requested period fits into this many values. Rounding
-/// its start down to a multiple of the resulting step length can add one more value.
+/// Consecutive steps are averaged so that the requested period fits into this many values. There
+/// can be one more value, because the period's start is rounded down to a multiple of the resulting
+/// step length.
 const MAX_VALUES: u64 = 500;
 
 /// The resolution and the length of a recorded series.

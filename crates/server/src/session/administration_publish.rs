@@ -12,7 +12,7 @@ use super::overview::SubscriptionView;
 use super::sessions::Sessions;
 use super::wills;
 
-/// The client ID of messages that administrators publish.
+/// The client ID under which administrators publish messages.
 const ADMINISTRATION_CLIENT_ID: &str = "sluice-administration";
 
 /// A message from an administrator or an integration rather than from an MQTT client.
@@ -74,7 +74,7 @@ impl Sessions {
     }
 
     /// Returns a reason if retrying the message cannot help: it is too large for the log, or it
-    /// costs more than the throughput quota allows in a whole period.
+    /// needs more tokens than the throughput quota provides in a whole period.
     pub(crate) fn permanent_refusal(
         &self,
         publisher: &ClientId,

@@ -1,5 +1,5 @@
 //! Authenticates clients at CONNECT, with an exchange of AUTH packets if the client requests one,
-//! and again while they are connected (MQTT 5 section 4.12). The `sluice-security` crate makes the
+//! and handles re-authentication (MQTT 5 section 4.12). The `sluice-security` crate makes the
 //! decisions.
 
 use std::sync::Arc;

@@ -66,9 +66,9 @@ async fn store_again(context: Arc<Context>) {
     }
 }
 
-/// When the wall clock jumps, offline sessions keep their remaining time. Their rows contain
-/// wall-clock times, so they are stored again. Otherwise, the sessions would end too early or too
-/// late after a restart.
+/// Stores the rows of offline sessions again after the wall clock has jumped. The sessions keep
+/// their remaining time until expiry, but their rows contain wall-clock times. With the old rows,
+/// the sessions would end too early or too late after a restart.
 async fn check_clock(context: Arc<Context>) {
     let mut stored_offset_ms = 0;
     let mut last_jump = Instant::now();
@@ -78,8 +78,8 @@ async fn check_clock(context: Arc<Context>) {
         if offset_ms.abs_diff(stored_offset_ms) < MIN_CLOCK_JUMP_MS {
             if last_jump.elapsed() > context.max_message_ttl {
                 // Message expiry ignores a forward jump at first, so that queued messages do not
-                // expire early. By now, those from before the last jump have expired, unless they
-                // have a longer Message Expiry Interval.
+                // expire early. By now, the messages from before the last jump have expired, unless
+                // they have a longer Message Expiry Interval.
                 clock::accept_forward_jump(offset_ms);
             }
             continue;

@@ -30,8 +30,9 @@ const RETAIN: u8 = 0x01;
 const PINGREQ: u8 = 0xc0;
 const PINGRESP: u8 = 0xd0;
 
-/// Forwards to `log`, and records the number of messages and bytes of each batch. Like Kafka, it
-/// rejects a batch that is too large, but only in `append_addressed`, which retained replays use.
+/// Forwards to `log`, and records the number of messages and bytes of each batch.
+/// `append_addressed`, which retained replays use, also rejects a batch that is too large, as Kafka
+/// does.
 struct RecordingLog {
     log: Arc<dyn PublishLog>,
     sizes: Arc<Mutex<Vec<(usize, usize)>>>,

@@ -8,7 +8,8 @@ use tokio::sync::Semaphore;
 /// on 32-bit platforms.
 const PERMIT_BYTES: usize = 64;
 
-/// If the budget is exhausted, connections stop reading and wait; no message is dropped.
+/// The bytes that all connections share. If they are used up, connections stop reading and wait; no
+/// message is dropped.
 #[derive(Debug)]
 pub(super) struct Budget {
     semaphore: Semaphore,

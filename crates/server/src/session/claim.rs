@@ -74,7 +74,7 @@ async fn claim_exclusively(
     // Step 10: give the session to the new connection, and close the older one.
     let owner = take_over(context, &mut locked, &request, claim, permits);
 
-    // Step 11: put CONNACK into the outbox, and then let messages reach it.
+    // Step 11: put CONNACK into the outbox, and then start delivering messages.
     start_delivery(context, &mut locked, &request, owner, connack).await
 }
 
@@ -234,8 +234,9 @@ fn session_permit(
         return Err(SessionLimit::Sessions.reject());
     }
     if let Some(existing) = existing {
-        // Do not update the permit's byte count yet, because the claim may still be refused.
-        // A take-over can add the Will of the older connection to the pending Wills.
+        // Do not update the permit's byte count yet, because the claim may still be refused. The
+        // list of pending Wills needs a free slot, because the take-over may add the older
+        // connection's Will to it.
         let can_add_will = existing.pending_wills.len() < wills::MAX_PENDING_WILLS;
         return can_add_will
             .then(|| Arc::clone(&existing.permit))
@@ -297,8 +298,8 @@ async fn open_before_connack(
     opened.map(Some)
 }
 
-/// Abandons a stored claim. No CONNACK was sent, so the session is offline, and the Will of this
-/// CONNECT does not apply.
+/// Marks the session as offline when the client is refused after its claim was stored. The
+/// connection was never accepted, so the Will of this CONNECT is discarded.
 fn abandon_claim(context: &Arc<Context>, client_id: &ClientId, locked: &mut Locked<'_>) {
     if let Some(session) = locked.session() {
         session.conn = None;

@@ -25,8 +25,8 @@ pub(super) struct ClaimGuard<'a> {
 impl ClaimOrder {
     /// Waits for the claims before this one. Cancel safe: yes.
     pub(super) async fn lock<'a>(&'a self, client_id: &'a ClientId) -> ClaimGuard<'a> {
-        // Create the guard first, so that it is dropped last if the wait is cancelled. It can only
-        // remove the map entry after this function's reference to the mutex is gone.
+        // Create the guard first, so that it is dropped last if the wait is cancelled. The guard
+        // can only remove the map entry after this function's reference to the mutex is gone.
         let mut guard = ClaimGuard { claim_order: self, client_id, held: None };
         let mutex = Arc::clone(self.0.lock().entry(client_id.clone()).or_default());
         guard.held = Some(mutex.lock_owned().await);

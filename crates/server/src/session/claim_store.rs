@@ -1,5 +1,6 @@
 //! The steps of a claim that differ between a single node and a cluster (docs/decisions/018).
-//! `ownership.rs` contains the protocol that runs them.
+//! `ownership.rs` contains the protocol that runs them. A *claim* is the table row that a new
+//! connection stores to become the owner of its session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,7 +71,7 @@ enum Mode<'a> {
     /// the result.
     SingleNode,
     /// Other nodes may claim the session at the same time, so the node stores the claim first.
-    /// Every node evaluates it at its position in the log, and updates its directory.
+    /// Every node evaluates the claim when it reads it from the log, and updates its [`Directory`].
     Cluster(&'a Directory),
 }
 
@@ -235,9 +236,9 @@ impl<'a> ClaimStore<'a> {
         error: ClaimError,
     ) -> ClaimError {
         let Self { context, client_id, .. } = self;
-        // The session remains, so it must again return messages to its shared groups when it ends.
-        // In a cluster, its queue stays closed until the next claim, but still contains the
-        // messages of groups that had no other member.
+        // The session survives the failed claim, so it must return messages to its shared groups
+        // again when it ends. This also applies in a cluster: although the queue stays closed until
+        // the next claim, it still contains the messages of groups that had no other member.
         if let Some(session) = locked.session() {
             session.group_messages_returned = false;
         }
@@ -370,8 +371,9 @@ fn evaluate_on_single_node(
 }
 
 /// Returns the row that stores the result of a claim on a single node. If the new session needs no
-/// durable row, this deletes the durable row of the `old` session. If there is none, the claim is
-/// still appended, without a sync: [`Context::next_epoch`] relies on it.
+/// durable row, this deletes the durable row of the `old` session. If neither session has a durable
+/// row, the claim is appended without a sync, because [`Context::next_epoch`] relies on every
+/// connection appending a record.
 fn single_node_row(
     client_id: &ClientId,
     old: Option<&Session>,

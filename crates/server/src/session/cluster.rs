@@ -1,6 +1,7 @@
 //! Handles changes of session ownership that no CONNECT on this node waits for. This node gives up
 //! sessions that other nodes have claimed, takes over sessions of nodes that have left the cluster,
-//! and finishes its own abandoned claims. It also executes commands from other nodes.
+//! and finishes its own claims that were stored after their callers stopped waiting. It also
+//! executes commands from other nodes.
 
 use std::sync::Arc;
 
@@ -42,9 +43,10 @@ pub(super) async fn run(context: Arc<Context>) {
         }
         let latest = Arc::clone(&member_updates.borrow_and_update());
         let previous = std::mem::replace(&mut members, latest);
-        // A node that fails before it reads one of this node's claims never records that its
-        // connection was taken over, so add that event to the history here. This check runs after
-        // every heartbeat, because each one replaces the member list.
+        // When this node claims a session, the client's previous node records the end of the old
+        // connection in the history. If that node fails before it reads the claim, record the event
+        // here. This check runs after every heartbeat, because each heartbeat replaces the member
+        // list.
         if !Arc::ptr_eq(&previous, &members) {
             for lost in directory.displaced.take_lost(&members) {
                 context.record_lost_connection(&lost.client_id, &lost.row, lost.displaced_ms);
@@ -82,7 +84,7 @@ async fn reconcile(context: &Arc<Context>, directory: &Directory, client_id: &Cl
         }
         Some(_) => {}
         // This cannot race with a local claim: a claim in progress holds the session's lock, and a
-        // failed one leaves its session in the registry.
+        // failed claim leaves the session in the registry.
         None if owned => take_over(context, directory, client_id, row, &mut locked),
         None => {}
     }

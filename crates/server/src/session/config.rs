@@ -14,14 +14,13 @@ pub struct Config {
     /// The maximum time to claim the session after the client has been authenticated. After that,
     /// the client gets CONNACK 0x88 (v3: 3).
     pub claim_timeout: Duration,
-    /// If the client is still connected to another node, the maximum time that a CONNECT waits
-    /// until that connection has ended.
+    /// The maximum time that a CONNECT waits for the client's connection to another node to end.
     pub disconnect_wait: Duration,
-    /// Packets that may arrive together with the CONNECT. A client that sends more is refused with
-    /// 0x97 (v3: 3), and the packets are counted as `Quota exceeded` (MET-3).
+    /// Maximum number of packets that may arrive together with the CONNECT. A client that sends
+    /// more is refused with 0x97 (v3: 3), and the packets are counted as `Quota exceeded` (MET-3).
     pub pre_connect_packets: usize,
-    /// Messages of one connection that may await storage (IN-4). While the limit is reached, the
-    /// socket is not read.
+    /// Maximum number of messages of one connection that may await storage (IN-4). While the limit
+    /// is reached, the socket is not read.
     pub read_ahead_messages: usize,
     /// The same limit in bytes. The last packet that is read may exceed it (IN-4).
     pub read_ahead_bytes: usize,
@@ -29,8 +28,9 @@ pub struct Config {
     /// connections are read in turn. Buffers for large packets have a separate budget of this size.
     pub inbound_budget_bytes: usize,
     /// A publisher is disconnected if the log has not confirmed one of its appends within this time
-    /// (IN-7). A stored append that waits to be read back is exempt. This also limits other waits
-    /// for the log, such as those of administrative requests.
+    /// (IN-7). In a cluster, the timeout stops once an append is stored and only waits for this
+    /// node to read it back from the log. The timeout also limits other waits for the log, such as
+    /// those of administrative requests.
     pub append_timeout: Duration,
     /// Publishers are paused while more bytes than this wait to be routed (IN-8).
     pub dispatch_lag_max_bytes: u64,

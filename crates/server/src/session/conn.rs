@@ -130,8 +130,9 @@ pub(super) struct Conn {
     /// The broker has paused reading. Meanwhile the keep alive does not expire (IN-5).
     read_paused: AtomicBool,
     /// The client has recently published or acknowledged a message, or has sent PINGREQs at short
-    /// intervals. An active connection does not hibernate, so a failed attempt to hibernate also
-    /// sets this flag.
+    /// intervals. Only an inactive connection *hibernates*, that is, waits for its socket without a
+    /// session task. A failed attempt to hibernate also sets this flag, so that it is not retried
+    /// at once.
     is_active: AtomicBool,
     /// When the oldest unconfirmed append began, in milliseconds since `started`, plus one. 0 means
     /// that there is none.
@@ -172,8 +173,9 @@ impl ApplicationGauges {
 
 impl Owner for Conn {
     /// Ends the session task after the outbox was closed. The task could otherwise wait for a
-    /// client that keeps its side open. If the socket fails while the outbox is open, the task
-    /// notices that itself, after it has read the remaining packets, such as a DISCONNECT.
+    /// client that keeps its side open. This is not called if the socket fails while the outbox is
+    /// open: the task then notices the failure after it has read the remaining packets, such as a
+    /// DISCONNECT.
     fn write_side_ended(&self) {
         self.end(EndReason::Closed);
     }

@@ -69,16 +69,16 @@ pub struct Dependencies {
     pub refill_limit: u64,
 }
 
-/// Members of shared groups that may hold messages which other members could receive. Bounded by
-/// the number of sessions.
+/// Members of shared groups whose queues may hold messages that other members could receive. Each
+/// collection has at most one entry per session.
 #[derive(Debug, Default)]
 pub(super) struct GroupMembers {
     /// Offline members, each with the time of the next attempt to reassign its messages. After a
     /// failed attempt, the next one is delayed.
     pub(super) offline: Mutex<BTreeMap<ClientId, Instant>>,
-    /// Clients that have left a group. When they are next offline, this node returns the group's
-    /// messages from their queues. This set is not stored, so a session that ends checks
-    /// `Session::has_left_group` as well.
+    /// Clients that have left a group. When they are next offline, this node moves the group's
+    /// messages from their queues back to the group. This set is not stored, so a session that ends
+    /// checks `Session::has_left_group` as well.
     pub(super) left: Mutex<BTreeSet<ClientId>>,
 }
 
@@ -99,7 +99,8 @@ pub(super) struct Context {
     /// In a cluster, the sessions whose last write has failed and must be retried.
     pub(super) unstored_sessions: Arc<UnstoredSessions>,
     /// On a single node, a failed claim may still be in the log, so `restore_row` overwrites it.
-    /// This set holds the clients for which it is waiting to retry, so that only one task waits.
+    /// This set holds the clients for which that write is waiting to be retried, so that only one
+    /// task per client retries it.
     pub(super) rows_to_restore: Mutex<BTreeSet<ClientId>>,
     /// Limits how many long retained replays run at the same time.
     pub(super) replay_permits: Semaphore,
@@ -267,8 +268,8 @@ impl Context {
         max.total.saturating_sub(sessions + self.subscriptions.bytes())
     }
 
-    /// Returns a number above every epoch and incarnation so far, including earlier runs of the
-    /// broker. The end offset of the log is such a number, because every connection appends at
+    /// Returns a number above every epoch and incarnation so far, including those from before a
+    /// restart. The end offset of the log is such a number, because every connection appends at
     /// least its claim to the log.
     pub(super) fn next_epoch(&self) -> u64 {
         let end = self.log.end(0).offset;

@@ -76,7 +76,7 @@ impl Drop for ClaimInProgress<'_> {
 pub(super) struct PendingWork {
     /// Sessions whose local state this node has to reconcile with their rows in the log.
     pub(super) clients: BTreeSet<ClientId>,
-    /// Sessions that this node has claimed although nobody waits for the claim any more.
+    /// Sessions for which a claim of this node took effect, but its caller has stopped waiting.
     pub(super) abandoned_claims: BTreeSet<ClientId>,
     /// Commands from other nodes for this node's sessions, with the session's epoch.
     pub(super) commands: BTreeMap<ClientId, (u64, SessionCommand)>,

@@ -38,7 +38,7 @@ pub(super) fn log_disconnect(context: &Context, conn: &Conn, end: EndReason) {
     }
 }
 
-/// Ends a connection that has no session task yet, if a panic drops this guard.
+/// A guard that ends a connection if its handshake panics.
 pub(super) struct EndOnPanic {
     context: Arc<Context>,
     conn: Arc<Conn>,
@@ -59,8 +59,8 @@ impl Drop for EndOnPanic {
 }
 
 /// Ends the connection after a panic. Otherwise, the session would stay connected, keep counting
-/// towards the session limits, and never publish its Will. A new task does the work, because it has
-/// to wait, and because a second panic during unwinding would abort the process.
+/// towards the session limits, and never publish its Will. The cleanup runs in a new task, because
+/// it is asynchronous, and because a second panic during unwinding would abort the process.
 pub(super) fn end_after_panic(
     context: &Arc<Context>,
     conn: &Arc<Conn>,

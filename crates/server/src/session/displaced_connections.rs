@@ -1,4 +1,5 @@
-//! Finds connections whose node has failed before it could record that they were taken over.
+//! Finds connections whose node has failed before it could record their take-over in the client's
+//! history.
 //!
 //! When a client moves to another node, its old node ends the old connection and records why. If
 //! the old node has failed, the node that has claimed the session records the event instead.
@@ -22,7 +23,7 @@ pub(super) struct DisplacedConnection {
 }
 
 /// Client connections on other nodes whose sessions this node has claimed. Each is kept until its
-/// node has read the claim, or has left, failed or restarted. This takes seconds.
+/// node has read the claim, or has left, failed or restarted. That normally happens within seconds.
 #[derive(Debug, Default)]
 pub(super) struct DisplacedConnections(Mutex<Vec<DisplacedConnection>>);
 
@@ -35,8 +36,8 @@ impl DisplacedConnections {
         self.0.lock().push(DisplacedConnection { client_id, row, displaced_ms, claim_offset });
     }
 
-    /// Removes and returns the connections whose nodes have failed or restarted. Also removes those
-    /// whose nodes record the disconnect themselves.
+    /// Removes and returns the connections whose nodes have failed or restarted. Connections whose
+    /// nodes record the disconnect themselves are removed, but not returned.
     pub(super) fn take_lost(&self, members: &Members) -> Vec<DisplacedConnection> {
         let mut lost = Vec::new();
         self.0.lock().retain(|connection| {
@@ -75,7 +76,7 @@ mod tests {
         let failed = MembershipRecord::Failed { node: "old".into(), run: 2 };
         let left = MembershipRecord::Left { node: "old".into() };
         // Node "new" joins at position 1, node "old" at 2, and the client connects to "old" at 10.
-        // The claim is at position 20. `run` is the run that writes `record`.
+        // The claim is at position 20. `run` identifies the process that writes `record`.
         for (run, record, is_lost) in [
             (1, failed.clone(), true),
             (2, left, false),

@@ -19,8 +19,8 @@ const LOAD_BALANCER_DELAY: Duration = Duration::from_secs(5);
 const MAX_STEPS_PER_SECOND: usize = 10;
 
 impl Sessions {
-    /// Disconnects the connected clients in steps with 0x8B (v3.x: closes the connection), so that
-    /// they do not all connect to the other nodes at once. If `per_second` is 0, this does nothing,
+    /// At shutdown, disconnects the clients in steps, so that they do not all connect to the other
+    /// nodes at once. MQTT 5 clients get DISCONNECT 0x8B. If `per_second` is 0, this does nothing,
     /// and [`Self::stop`] disconnects all of them at once.
     pub async fn move_clients(&self, per_second: usize) {
         if per_second > 0 {
@@ -44,7 +44,7 @@ impl Sessions {
     pub async fn drain_when_requested(self, per_second: usize) {
         let mut draining = self.context.draining.subscribe();
         while draining.wait_for(|draining| *draining).await.is_ok() {
-            tracing::info!("draining this node: refusing new clients and disconnecting the others");
+            tracing::info!("draining this node: refusing new clients and closing connections");
             tokio::select! {
                 _ = draining.wait_for(|draining| !draining) => {}
                 () = self.drain(per_second) => {}

@@ -172,9 +172,9 @@ async fn a_former_member_that_has_reconnected_returns_its_messages() {
     assert_eq!(other.receive().await, b'm');
 }
 
-/// SHR-5: the node crashes after it has assigned a message to a member whose session has a queue,
-/// but an expiry interval of 0, set either by DISCONNECT or by a CONNECT that resumes the session.
-/// After the restart, the other member receives the message.
+/// SHR-5: the node crashes after it has assigned a message to a member. The member's session has a
+/// queue, but a DISCONNECT or a resuming CONNECT has set its expiry interval to 0. After the
+/// restart, the other member receives the message.
 #[tokio::test(start_paused = true)]
 async fn a_crash_loses_no_message_of_a_session_that_is_about_to_end() {
     let delay = Duration::from_secs(1);
@@ -300,7 +300,7 @@ async fn a_busy_backlog_does_not_postpone_the_removal_of_an_unused_one() {
 }
 
 /// Offline members return their messages one after another, and each waits for the slow log. The
-/// message `z` in the backlog must be delivered long before the last of them has finished.
+/// message `z` in the backlog must be delivered long before the last member has finished.
 #[tokio::test(start_paused = true)]
 async fn a_backlog_does_not_wait_for_all_offline_members() {
     let node = slow_node(Duration::from_millis(100), is_move);

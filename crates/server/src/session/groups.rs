@@ -1,6 +1,7 @@
 //! The session side of shared subscriptions (docs/decisions/010). When a session ends or its client
-//! disconnects, it *returns* the unacknowledged messages of its shared subscriptions: they go back
-//! to their groups. A task, [`run`], delivers waiting messages to members that can take them.
+//! disconnects, the session *returns* the unacknowledged messages of its shared subscriptions: they
+//! go back to their groups. A task, [`run`], delivers waiting messages to members that can take
+//! them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -160,7 +161,8 @@ async fn return_messages_of_offline_member(
     client_id: &ClientId,
     has_left: bool,
 ) -> Result<bool, StorageError> {
-    // Update the lists while the session is locked. Otherwise, this could undo a later disconnect.
+    // Update `offline` and `left` while the session is locked. Otherwise, this could remove the
+    // entry that a later disconnect has added.
     let mut locked = context.registry.lock(client_id).await;
     let members = &context.group_members;
     let mut is_done = true;
@@ -188,7 +190,7 @@ async fn return_messages_of_offline_member(
     Ok(is_done)
 }
 
-/// Describes the queue of a session that continues.
+/// Describes the queue of a session that is not ending.
 fn member_queue(client_id: &ClientId, session: &Session) -> MemberQueue {
     let incarnation = session.incarnation;
     let epoch = session.epoch;

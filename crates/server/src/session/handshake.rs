@@ -264,9 +264,9 @@ where
     Ok(connect)
 }
 
-/// Returns the response to a malformed CONNECT. A v5 client receives the reason code, a v3.x client
-/// only if its version has a return code for it. If the packet is not a CONNECT, there is no
-/// response.
+/// Returns the response to a malformed CONNECT. A v5 client receives the reason code. A v3.x client
+/// receives a response only if MQTT 3.x has a return code for the error. If the packet is not a
+/// CONNECT, there is no response.
 fn connack_for_malformed(unread: &[u8], error: DecodeError) -> Option<ErrorConnack> {
     tracing::debug!(%error, "malformed CONNECT");
     let level = codec::peek_protocol_level(unread)?;
@@ -448,7 +448,7 @@ mod tests {
             buffer: ReadBuffer::default(),
             max_packet_bytes: 1024,
         };
-        let Ok(connect) = read_connect(&mut stream).await else { panic!("CONNECT is valid") };
+        let Ok(connect) = read_connect(&mut stream).await else { panic!("CONNECT rejected") };
         assert_eq!(connect.properties.user_properties.capacity(), 0);
         assert_eq!(stream.buffer.unread().len(), 2);
         stream.close(Some(Vec::new())).await;

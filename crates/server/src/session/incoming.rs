@@ -1,4 +1,4 @@
-//! A connection as a listener passes it to its session task.
+//! The information that a listener passes to the session task of a new connection.
 
 use std::fmt;
 use std::future::Future;
@@ -53,7 +53,7 @@ pub struct IncomingConnection {
     /// while the socket is full.
     pub socket: Option<Arc<dyn Socket>>,
     /// Resolves when the listener evicts this connection to make space for a new one, because
-    /// `listener.max_handshakes` is reached. Dropping it releases the handshake permit.
+    /// `listener.max_handshakes` is reached. Dropping this future releases the handshake permit.
     pub evicted: Evicted,
 }
 

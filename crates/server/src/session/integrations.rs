@@ -116,9 +116,10 @@ impl Sessions {
         Ok(IntegrationQueue { key, incarnation, state, publisher })
     }
 
-    /// Replaces the topic filters of an integration whose queue exists. Its queue receives all
-    /// messages that are published after this has returned. `definition` is the row with the
-    /// integration's settings, if they have changed. It is stored atomically with the filters.
+    /// Replaces the topic filters of an integration. Its queue must already exist, and receives all
+    /// matching messages that are published after this function has returned. `definition` is the
+    /// row with the integration's settings, if they have changed. It is stored atomically with the
+    /// filters.
     pub(crate) async fn set_integration_filters(
         &self,
         id: &str,
@@ -243,7 +244,7 @@ mod tests {
         assert_eq!(filters.iter().map(TopicFilter::as_str).collect::<Vec<_>>(), ["new"]);
     }
 
-    /// INT-2: a rewind resends the messages since a given time, so a later time is a shorter
+    /// INT-2: a rewind resends the messages since a given time, so a later time means a shorter
     /// rewind. Nothing runs the integration here, so each rewind stays pending.
     #[tokio::test(start_paused = true)]
     async fn a_shorter_rewind_does_not_replace_a_pending_one() {

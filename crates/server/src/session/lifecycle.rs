@@ -109,7 +109,7 @@ pub(super) fn handle_offline_session(
     }
     publish_wills(context, client_id, session);
     if !session.pending_wills.is_empty() {
-        // `will_stored` continues from here. Until then, the row must contain the Will.
+        // `will_stored` calls this function again. Until then, the row must contain the Will.
         return context.timers.set(&mut session.timer_ms, None, client_id);
     }
     if !session.has_expired() {
@@ -176,7 +176,7 @@ async fn will_stored(context: &Arc<Context>, client_id: &ClientId, epoch: u64) {
     }
 }
 
-/// Returns an expired session's messages to their shared groups, and then ends the session.
+/// Moves an expired session's messages back to their shared groups, and then ends the session.
 fn return_messages_and_end(context: &Arc<Context>, client_id: &ClientId) {
     let context = Arc::clone(context);
     let client_id = client_id.clone();
@@ -316,8 +316,8 @@ pub(super) fn close_connection(context: &Context, client_id: &ClientId, session:
 }
 
 /// Cleans up the previous session `old` after a claim: cancels its timer, and closes its
-/// connection. Its Will is not published here, because the claim has already dealt with it. Unless
-/// the claim `resumes` the session, the session's data is deleted.
+/// connection. Its Will is not published here, because the claim has already cancelled the Will or
+/// made it pending. Unless the claim `resumes` the session, the session's data is deleted.
 pub(super) fn displace(
     context: &Context,
     client_id: &ClientId,
@@ -374,8 +374,8 @@ pub(super) async fn store_again(context: &Arc<Context>, client_id: &ClientId, ro
 }
 
 /// On a single node, overwrites the row of a failed claim with the current state of the session.
-/// Retries until that is stored or the node stops. The claim may be in the log although it has
-/// failed, and a restart would then apply it.
+/// Retries until that is stored or the node stops. A failed claim may still be in the log, and a
+/// restart would then apply it.
 pub(super) async fn restore_row(context: &Arc<Context>, client_id: &ClientId) {
     while !store_current_row(context, client_id).await && !context.is_stopping() {
         if !context.rows_to_restore.lock().insert(client_id.clone()) {

@@ -24,8 +24,8 @@ const ROWS_PER_PAGE: usize = 1024;
 /// Reading pauses while this many pages are waiting to be applied.
 const MAX_WAITING_PAGES: usize = 8;
 
-/// Loads the stored sessions, subscriptions and retained messages, and follows their changes from
-/// then on. Clients that were connected when the process ended have `will_grace` to reconnect
+/// Loads the stored sessions, subscriptions and retained messages, and registers observers for
+/// later changes. Clients that were connected when the process ended have `will_grace` to reconnect
 /// before their Wills are published.
 pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), StorageError> {
     let is_cluster = context.is_cluster();
@@ -116,10 +116,11 @@ fn load_session(
             return Ok(None);
         }
     } else {
-        // A session can have a queue although its expiry interval is 0: if it was resumed with that
-        // interval, or if a DISCONNECT or an administrator's removal of the session set it to 0.
-        // `has_left_group` (the client has unsubscribed from a shared group) also implies a queue.
-        // Log replay must refill the queue, so that the session can return messages to its groups.
+        // A session with an expiry interval of 0 can still have a queue: the client may have
+        // resumed it with that interval, or a DISCONNECT or a removal by an administrator may have
+        // set the interval to 0. `has_left_group` (the client has unsubscribed from a shared group)
+        // also implies a queue. Log replay must refill the queue, so that the session can return
+        // messages to its groups.
         let may_have_queue =
             row.incarnation != row.epoch || row.offline_since_ms.is_some() || row.has_left_group();
         context.session_handles.ensure(client_id).set(SessionSnapshot {

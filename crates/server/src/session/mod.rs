@@ -28,6 +28,7 @@
 //!   node that manages it, and the connection that may append its messages to the log.
 //! * A *share* is a record that an administrator creates to configure shared groups.
 //! * A *grant* contains the permissions of an authenticated client.
+//! * A session *handle* (`SessionHandle`) is the part of a session that the dispatcher uses.
 //! * The *read-ahead* limits how many messages and bytes of one connection may wait for the log.
 
 mod administration_publish;

@@ -48,8 +48,8 @@ pub struct SessionView {
     /// A persistent session keeps the type with which it was created. For other sessions, this is
     /// the type that the client got when it authenticated.
     pub client_type: ClientType,
-    /// Messages that are waiting or unacknowledged, if this node knows the number without querying
-    /// the storage engine.
+    /// The number of waiting or unacknowledged messages, if this node knows it without querying the
+    /// storage engine.
     pub lag: Option<u64>,
     pub username: Option<String>,
     /// The authentication provider that accepted the client. `None` if the client is anonymous, or
@@ -69,7 +69,7 @@ pub struct SubscriptionView {
     pub connected: bool,
 }
 
-/// Why a client was not disconnected, or its session not deleted.
+/// Why a client could not be disconnected, or its session could not be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionError {
     NotFound,

@@ -82,8 +82,8 @@ pub(super) async fn claim_session(
 /// Stores the claim, and returns its result.
 ///
 /// In a cluster, a claim has no effect if the log contains an earlier claim that this node did not
-/// know of. It is then retried, but only until the deadline, so that the claim of a refused CONNECT
-/// never displaces a newer connection.
+/// know of. This function then retries, but only until the deadline, so that the claim of a refused
+/// CONNECT never displaces a newer connection.
 async fn store_claim(
     context: &Arc<Context>,
     client_id: &ClientId,
@@ -190,8 +190,8 @@ async fn return_missed_group_messages(
     drop(timeout_at(deadline, returned).await);
 }
 
-/// Takes the session that the claim replaces: from this node's memory if it is current there,
-/// otherwise from its row.
+/// Takes the session that the claim replaces out of the registry. If this node does not have the
+/// session at its newest epoch, the session is rebuilt from its row instead.
 fn take_previous(
     context: &Context,
     client_id: &ClientId,
@@ -224,7 +224,8 @@ pub(super) fn session_of_other_node(
     let mut exchanges = session.inbound_state.exchanges();
     for id in context.dedup.open_exchanges_of(client_id, session.incarnation) {
         // The QoS 2 message is in the log. But if it has the RETAIN flag, the row for the retained
-        // message may not have been stored. In this state, a repeated PUBLISH is stored again.
+        // message may not have been stored. In the state `InDoubt`, a repeated PUBLISH is stored
+        // again.
         exchanges.set(id, ExchangeState::InDoubt);
     }
     drop(exchanges);

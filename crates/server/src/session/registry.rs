@@ -38,8 +38,8 @@ pub(super) fn memory_of(client_id: &ClientId, will: Option<&WillRow>) -> u64 {
 /// previous connection. Only a client that keeps sending, or an overloaded node, needs that long.
 const READ_WAIT: Duration = Duration::from_secs(1);
 
-/// The time that the previous connection still gets if the CONNECT has used up [`READ_WAIT`] in the
-/// queue behind earlier CONNECTs (see [`Deadlines::extended_read`]).
+/// How long a CONNECT still waits for the previous connection's packets to be processed if it has
+/// already spent [`READ_WAIT`] waiting behind earlier CONNECTs (see [`Deadlines::extended_read`]).
 const MIN_READ_WAIT: Duration = Duration::from_millis(250);
 
 /// The deadlines for a CONNECT that takes over a session.
@@ -100,7 +100,7 @@ pub(super) struct Session {
     /// The identity that owns the session. If `None`, any client may take it over.
     pub(super) owner: Option<Arc<str>>,
     /// Which connection may append to the log, and the open QoS 2 exchanges for the client's
-    /// PUBLISHes. They outlive a connection.
+    /// PUBLISHes. This state outlives a connection.
     pub(super) inbound_state: Arc<InboundState>,
     /// When the session's timer fires, as a [`clock::steady_ms`] time.
     pub(super) timer_ms: Option<u64>,
@@ -170,7 +170,8 @@ impl Session {
         .owned_by(self.owner.clone())
     }
 
-    /// Updates the session's memory use for `mqtt.sessions-max-bytes`. It depends on the Will.
+    /// Updates the session's memory use for `mqtt.sessions-max-bytes`, which includes the size of
+    /// its Will.
     pub(super) fn update_memory_use(&self, client_id: &ClientId) {
         self.permit.set_bytes(memory_of(client_id, self.will.as_deref()));
     }
@@ -324,7 +325,7 @@ impl Registry {
 
     /// Returns up to `max` clients, in the order of their IDs, beginning after `after`.
     pub(super) fn clients_after(&self, after: &str, max: usize) -> Vec<ClientId> {
-        // Each shard is sorted, so merge them with a heap that holds the next id of each shard.
+        // Each shard is sorted, so merge them with a heap that holds the next ID of each shard.
         let shards = self.entries.each_ref().map(|shard| shard.lock());
         let from = (Bound::Excluded(after), Bound::Unbounded);
         let mut rest = shards.each_ref().map(|shard| shard.range::<str, _>(from));

@@ -1,8 +1,8 @@
 //! Sends retained messages to new subscribers (OUT-2, docs/decisions/022).
 //!
 //! A connection has at most one task for this. It handles SUBSCRIBE packets in order, and sends as
-//! fast as the client reads. Messages for the queue of a persistent session go through the log.
-//! Their number is limited, so that they never displace live messages from the queue.
+//! fast as the client reads. Messages for the queue of a persistent session go through the log. A
+//! replay fills the queue only up to a limit, so that it never displaces live messages.
 //!
 //! A long replay is split into short steps, and only a few such steps run at the same time, so that
 //! replays do not delay other connections.
@@ -41,9 +41,9 @@ const SHORT_REPLAY: usize = 1024;
 /// none.
 const SEARCH_COST: usize = 16;
 
-/// Sends the retained messages for these filters after those of earlier SUBSCRIBEs. `sender` was
-/// created before the subscriptions took effect, so that the outbox knows which topics the client
-/// has already received live.
+/// Sends the retained messages for these filters, once the replays for earlier SUBSCRIBEs are done.
+/// `sender` was created before the subscriptions took effect, so that the outbox knows which topics
+/// the client has already received live.
 pub(super) fn replay(
     context: &Arc<Context>,
     conn: &Arc<Conn>,
@@ -132,7 +132,8 @@ impl ReplayTask {
         }
     }
 
-    /// Sends the newest messages under `$SYS/broker`. The throughput quota does not apply to them.
+    /// Sends the latest message of each matching `$SYS/broker` topic. The throughput quota does not
+    /// apply to these messages.
     async fn send_broker_state(&self, request: &ReplayRequest) {
         let filter = &request.filter;
         let state = self.context.system_topics.state(filter.plain());
@@ -337,9 +338,9 @@ impl ReplayTask {
         let (callback, pending) = pending_append();
         let to = QueueKey::of(&self.conn.client_id, self.conn.application.is_some());
         let (batch, copies) = (Arc::clone(&record.batch), Arc::clone(&record.copies));
-        // When the dispatcher reaches the copy in the log, it checks that this is still the topic's
-        // retained message. The copy must therefore not be written between a newer retained PUBLISH
-        // and the table row that stores it.
+        // When the dispatcher reaches the copy in the log, it checks that the original is still the
+        // topic's retained message. The copy must therefore not be written between a newer retained
+        // PUBLISH and the table row that stores it.
         self.context.retained.with_exclusive_order_lock(|| {
             self.context.log.append_addressed(
                 to,
@@ -385,9 +386,10 @@ impl ReplayTask {
     }
 }
 
-/// The time of receipt for a copy of `message`. A Message Expiry Interval counts from the original
-/// time. A copy without one gets `now_ms`: the retained message may be older than the queue's time
-/// to live, and the copy would then expire at once.
+/// The time of receipt for a copy of `message`. If the message has a Message Expiry Interval, the
+/// copy keeps the original time, from which the interval counts. Other copies get `now_ms`: the
+/// retained message may be older than the queue's time to live, and a copy with the original time
+/// would then expire at once.
 fn time_of_receipt(message: &MessageRef, now_ms: u64) -> u64 {
     if message.expires_at_ms().is_some() { message.batch().received_at_ms() } else { now_ms }
 }

@@ -169,8 +169,8 @@ impl SessionRow {
         Some(since_ms.saturating_add(u64::from(self.expiry_s) * 1000))
     }
 
-    /// Lets an offline session expire now, without a grace period, if its node stopped before it
-    /// executed [`SessionCommand::Remove`].
+    /// Makes an offline session expire now, without a grace period, if its node stopped before
+    /// executing [`SessionCommand::Remove`].
     pub(super) fn apply_pending_removal(&mut self) {
         if self.command == Some(SessionCommand::Remove) {
             self.expiry_s = 0;
@@ -186,9 +186,9 @@ impl SessionRow {
     /// Returns the Wills that are to be published when another connection claims the session.
     ///
     /// A Will is published if it has no delay and the claim displaces its connection, if its delay
-    /// is over, or if the session ends. It is cancelled if the client reconnects before that
-    /// (MQTT-3.1.3-9). After a node restarts, its clients have a grace period in which reconnecting
-    /// cancels their Wills, even with a clean start.
+    /// is over, or if the session ends. It is cancelled if the client resumes the session before
+    /// the delay is over (MQTT-3.1.3-9). After a node restarts, its clients have a grace period in
+    /// which reconnecting cancels their Wills, even with a clean start.
     pub(super) fn wills_after_claim(&self, resumes: bool, now_ms: u64) -> Vec<PendingWill> {
         let mut pending_wills = self.pending_wills.clone();
         let Some(will) = &self.will else { return pending_wills };
@@ -196,7 +196,8 @@ impl SessionRow {
             None => will.delay_s == 0 || !resumes,
             Some(since_ms) if self.has_grace_period() && now_ms < since_ms => false,
             Some(since_ms) => {
-                // The two times can come from different clocks, but the disconnect was first.
+                // The two times can come from different clocks, but the disconnect always precedes
+                // the claim.
                 let now_ms = now_ms.max(since_ms);
                 let delay_ms = u64::from(will.delay_s) * 1000;
                 let due_ms =
@@ -514,8 +515,8 @@ mod tests {
         SessionRow::decode(row.value.as_ref().expect("not a tombstone")).expect("the row is valid")
     }
 
-    /// SHR-5: a claim that only moves a session to another node keeps it, whatever its expiry
-    /// interval. Otherwise, its messages would never be returned to their shared groups.
+    /// SHR-5: a claim that only moves a session to another node does not end the session, whatever
+    /// its expiry interval. Otherwise, its messages would never be returned to their shared groups.
     #[test]
     fn a_transfer_keeps_a_session_whose_expiry_has_changed_meanwhile() {
         let client_id = ClientId::new("c");
@@ -605,8 +606,8 @@ mod tests {
         assert!(resolved(Some(&mine), 30, by(Some("me"))).is_some());
     }
 
-    /// MQTT-3.14.4-3, INV-2: a claim does not displace a connection that its node does not know of.
-    /// That connection may have received a DISCONNECT, or may be newer than the claim.
+    /// MQTT-3.14.4-3, INV-2: a claim does not displace a connection that the claiming node does not
+    /// know of. That connection may have received a DISCONNECT, or may be newer than the claim.
     #[test]
     fn a_claim_displaces_only_known_connections() {
         let expecting = |node: &str, epoch| {
@@ -674,8 +675,8 @@ mod tests {
         assert_eq!(read(&stored), offline.with_left_group(true));
     }
 
-    /// A command applies only to the newest claim, and is removed when the node writes the row
-    /// again.
+    /// A command applies only to the newest claim, and is removed when the session's node writes
+    /// the row again.
     #[test]
     fn a_command_applies_to_one_connection() {
         let client = ClientId::new("c");

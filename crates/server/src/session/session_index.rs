@@ -2,7 +2,7 @@
 //!
 //! Claims are counted in the order of the log. All nodes therefore agree on which claims exceed
 //! `mqtt.sessions-limit` or `mqtt.application-clients-limit`, however many are in progress. A claim
-//! that exceeds a limit is not counted, and the node that made it withdraws it.
+//! that exceeds a limit is not counted, and the claiming node then ends the session.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -262,7 +262,7 @@ mod tests {
         assert!(index.remove(&id("d")).is_some() && index.is_full(SessionLimit::Sessions));
     }
 
-    /// When a session changes to the APPLICATION type, it counts towards both limits.
+    /// An APPLICATION session counts towards both limits, even if it replaces a DEVICE session.
     #[test]
     fn applications_are_counted_among_the_sessions() {
         let mut index = limited(3, 1);

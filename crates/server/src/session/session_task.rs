@@ -187,8 +187,8 @@ impl SessionTask {
         // A connection that wakes from hibernation must read at least once, or it would be woken
         // again immediately.
         let mut has_read = false;
-        // It must also read before it checks whether to pause. Otherwise, a full outbox would keep
-        // it from reading a DISCONNECT that has just arrived.
+        // A woken connection must also read before it checks whether to pause. Otherwise, a full
+        // outbox would keep it from reading a DISCONNECT that has just arrived.
         let mut read_first = self.buffer.unread().is_empty();
         loop {
             if !std::mem::take(&mut read_first)

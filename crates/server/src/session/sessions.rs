@@ -57,7 +57,8 @@ impl Sessions {
             let mut locked = registry.lock(&client_id).await;
             let Some(session) = locked.session() else { continue };
             for id in dedup.open_exchanges_of(&client_id, session.incarnation) {
-                // The message is in the log, but if it is retained, its table row may be missing.
+                // The message is in the log, but if it has the RETAIN flag, its table row may be
+                // missing. In the state `InDoubt`, a repeated PUBLISH is stored again.
                 session.inbound_state.exchanges().set(id, ExchangeState::InDoubt);
                 restored.insert(session.incarnation);
             }

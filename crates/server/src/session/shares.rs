@@ -148,8 +148,10 @@ impl Sessions {
             }
             (share.partitions, share.created_ms) = (old.partitions, old.created_ms);
         } else if let Some(existing) = existing {
-            let text =
-                format!("a shared subscription with this topicFilter exists: {}", existing.id);
+            let text = format!(
+                "a shared subscription with this topicFilter already exists: {}",
+                existing.id
+            );
             return Err(ShareError::Conflict(text));
         }
         self.context.put_durably(share.row()).await.ok_or(ShareError::Storage)?;

@@ -145,8 +145,9 @@ impl SubscribeHandler<'_> {
             subscriptions: max_count.saturating_sub(count),
             plus_filters: max_plus_filters.saturating_sub(subscriptions.count_plus(handle.id())),
             bytes: free_bytes.min(self.context.free_bytes()),
-            // Above this limit, subscriptions that need a replay are refused. Pausing reads instead
-            // could deadlock, because a replay may be waiting for the client's acknowledgements.
+            // If too many replays are waiting, subscriptions that need a replay are refused.
+            // Pausing reads instead could deadlock, because a replay may be waiting for the
+            // client's acknowledgements.
             may_replay: self.conn.replays.len() <= count + PENDING_REPLAYS,
         }
     }
@@ -251,7 +252,8 @@ impl SubscribeHandler<'_> {
         let directory = self.context.directory.as_ref();
         let epoch = self.conn.epoch;
         if directory.is_some() {
-            // With the epoch, the nodes can ignore a row that follows a newer claim in the log.
+            // Add the connection's epoch to each subscription row, so that the nodes can ignore a
+            // row that follows a newer claim in the log.
             let with_epoch = |row: Row| {
                 let is_subscription = row.table == Table::Subscriptions;
                 if is_subscription { SubscriptionRow::with_epoch(row, epoch) } else { row }

@@ -69,7 +69,7 @@ pub(super) fn load(
     directory.index.lock().load(client_id, row, stored);
 }
 
-/// A connection has claimed the session. The position of the claim in the log is its epoch.
+/// A connection has claimed the session. The connection's epoch is the log offset of the claim.
 fn session_claimed(
     context: &Context,
     directory: &Directory,
@@ -105,7 +105,8 @@ fn session_claimed(
         application: new_row.is_application(),
         outbox: handle.snapshot().outbox.filter(|_| is_local),
     });
-    // The dispatcher sets the owner of an existing handle when it reaches the claim in the log.
+    // For an existing handle, the dispatcher records the owning node when it reaches the claim in
+    // the log.
     if is_new_handle {
         handle.set_claim(&directory.node_name(&new_row.node), new_row.epoch);
         handle.set_remote(!is_local);

@@ -436,7 +436,7 @@ async fn node_with_open_exchange_at_the_retained_limit() -> Node {
 
 /// QOS-1, INV-2: a repeated retained message is already in the log, so it is not rejected when the
 /// table of retained messages has become full. After a rejection, the client would reuse the packet
-/// id without a PUBREL, and its next message would be dropped as a duplicate.
+/// ID without a PUBREL, and its next message would be dropped as a duplicate.
 #[tokio::test(start_paused = true)]
 async fn a_stored_retained_message_is_not_rejected_when_it_is_repeated_at_the_limit() {
     let node = node_with_open_exchange_at_the_retained_limit().await;
@@ -480,7 +480,7 @@ async fn rejecting_a_message_that_is_in_doubt_frees_its_packet_id() {
 }
 
 /// QOS-1: if a PUBREL was not stored, it is stored when the client resends it, so that the packet
-/// id can be used for the next message.
+/// ID can be used for the next message.
 #[tokio::test(start_paused = true)]
 async fn a_repeated_pubrel_is_stored_if_the_first_one_was_not() {
     for level in [4, 5] {
@@ -635,7 +635,8 @@ async fn a_subscription_that_cannot_be_stored_is_rejected() {
     assert_eq!(client.receive().await, b'2', "the client is still subscribed");
 }
 
-/// MEM-8: a client that has used its share of `mqtt.sessions-max-bytes` leaves space for others.
+/// MEM-8: a client that has reached its per-client part of `mqtt.sessions-max-bytes` cannot add
+/// subscriptions, but other clients can.
 #[tokio::test(start_paused = true)]
 async fn one_client_cannot_use_all_memory_for_subscriptions() {
     // Enough for two subscriptions. Each filter has one byte, which counts twice.

@@ -97,7 +97,7 @@ async fn a_will_that_was_cancelled_while_another_was_pending_is_not_published_af
 }
 
 /// The row of a session contains its pending Wills, and must fit into a Kafka record. A CONNECT
-/// with a further Will is therefore refused while they exceed `MAX_PENDING_BYTES`.
+/// with another Will is therefore refused while the pending ones exceed `MAX_PENDING_BYTES`.
 #[tokio::test(start_paused = true)]
 async fn the_size_of_pending_wills_is_limited() {
     // An MQTT 5 CONNECT for the client `w`, with a Will of 60,000 bytes.
@@ -120,7 +120,9 @@ async fn the_size_of_pending_wills_is_limited() {
     drop(clients);
 }
 
-/// RET-18: the table can recognize a late deletion only if its row names the publisher.
+/// RET-18: an empty retained message that is stored late must not delete a message from a later
+/// connection of the same client. To detect this, the table of retained messages needs a row that
+/// names the publisher.
 #[tokio::test(start_paused = true)]
 async fn an_empty_retained_will_names_its_publisher() {
     let node = Node::new(1 << 20);
@@ -139,7 +141,7 @@ async fn an_empty_retained_will_names_its_publisher() {
     let message = retained_message(value).expect("the row decodes");
     let publisher = message.batch().publisher();
     assert_eq!(publisher.client_id.as_str(), "w");
-    assert_ne!(publisher.epoch, 0, "a message with epoch 0 is never late");
+    assert_ne!(publisher.epoch, 0, "the epoch is needed to detect a late deletion");
     assert!(message.view().payload.is_empty());
     assert_eq!((&deletion.key, &deletion.value), (&will.key, &None));
 }

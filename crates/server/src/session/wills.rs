@@ -62,9 +62,9 @@ fn count_denied() {
 }
 
 /// Called when `session` replaces `old`. `session` already contains the pending Wills of `old`;
-/// this copies the list of those that are being published. If the Will of `old` has become pending
-/// but the client may no longer publish it, removes that Will and returns `true`: the session's row
-/// must then be stored again.
+/// this function copies `wills_in_progress`, the list of those that are being published. If the
+/// Will of `old` has become pending but the client may no longer publish it, removes that Will and
+/// returns `true`: the session's row must then be stored again.
 pub(super) fn inherit(session: &mut Session, old: &Session) -> bool {
     session.wills_in_progress.clone_from(&old.wills_in_progress);
     if old.will.as_ref().is_none_or(|will| is_allowed(old, will)) {
@@ -135,7 +135,7 @@ pub(super) fn try_charge_quota(context: &Context, batch: &Batch) -> bool {
 }
 
 /// Appends a message and, if it is retained, its row in the table of retained messages. To learn
-/// whether that row was stored, the caller can wrap its callback with `wrap_row_callback`.
+/// whether that row was stored, the caller can wrap the row's callback with `wrap_row_callback`.
 pub(super) fn append(
     context: &Context,
     batch: &Arc<Batch>,

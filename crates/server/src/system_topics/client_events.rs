@@ -70,7 +70,7 @@ mod tests {
         let topic_of = |id: &str| topic(&event(ClientEventKind::Connected, id));
         let expected = "$SYS/brokers/n%2F1/clients/a%2Fb%2B%23%252F/connected";
         assert_eq!(topic_of("a/b+#%2F").as_deref(), Some(expected));
-        assert!(is_client_event(expected), "subscribing to this topic needs an explicit rule");
+        assert!(is_client_event(expected), "this topic needs an explicit authorization rule");
         assert_eq!(topic_of(&"x".repeat(65_535)), None, "the topic would be too long");
         assert_eq!(topic(&event(ClientEventKind::Refused, "c")), None);
     }

@@ -68,7 +68,7 @@ impl<T> RecordAccumulator<T> {
         }
     }
 
-    /// Records whether this node has a backlog of records that it has read but not yet routed.
+    /// Sets whether this node has a backlog of records that it has read but not yet routed.
     pub(super) fn set_read_backlog(&self, has_backlog: bool) {
         self.has_read_backlog.store(has_backlog, Ordering::Relaxed);
     }

@@ -245,7 +245,7 @@ impl KafkaCheckpointer {
 
     /// The position below which all rows are in their table topics.
     fn tables_written_below(&self) -> u64 {
-        // Take this position first: any row that the reader adds afterwards lies at or above it.
+        // Get this position first: any row that is added to `unwritten` later is at or above it.
         let read_to = self.queue.read_to();
         let unwritten = self.tables.unwritten.lock();
         let first =
@@ -272,7 +272,8 @@ impl KafkaCheckpointer {
         }
         let Some(row_writer) = &mut state.row_writer else { return Ok(()) };
         // Another node may have to start from an older commit. It needs the subscriptions and
-        // retained messages as they were then, so write these only up to the oldest commit.
+        // retained messages as they were then, so write their rows (`after_commit`) only up to the
+        // oldest commit.
         let members = self.peers.members();
         let oldest_other = members.min_commit_except(self.peers.node()).unwrap_or(u64::MAX);
         let oldest_commit = state.committed.position.min(oldest_other);

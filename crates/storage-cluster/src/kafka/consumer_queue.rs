@@ -1,6 +1,6 @@
 //! The queue between the thread that reads the log and the dispatcher that consumes it.
 //!
-//! When it is full, the reader waits, and the rest of the log stays in Kafka.
+//! When the queue is full, the reader waits, and the rest of the log stays in Kafka.
 //!
 //! All offsets in this module are those of [`Position`], that is, Kafka offsets plus 1.
 
@@ -45,7 +45,7 @@ enum ConsumerEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewBatch {
     Never,
-    /// Only if the batch contains addressed copies ([`LogItem::Addressed`]). These may move
+    /// Only if the current batch contains addressed copies ([`LogItem::Addressed`]). These may move
     /// messages out of a session's queue, and must be checked against the connection that owned the
     /// session at their position in the log.
     AfterAddressedCopies,
@@ -193,7 +193,8 @@ impl ConsumerQueue {
         (inner.unrouted_bytes, age_ms)
     }
 
-    /// Takes the next batch, or retained rows that must be applied before it.
+    /// Takes the next batch. If rows of retained messages must be applied before that batch,
+    /// returns those rows instead.
     fn take(&self, incarnation: u64) -> TakeResult {
         let mut inner = self.inner.lock();
         let mut items = Vec::new();
@@ -279,9 +280,9 @@ pub(super) struct KafkaLogConsumer {
     pub(super) retained: Option<(Position, Vec<Row>)>,
 }
 
-/// Records the cluster members for a later commit. A record that does not change the membership,
-/// such as a heartbeat, replaces the last entry, so the list stays short even if there is no commit
-/// for a long time.
+/// Records the cluster members for a later commit. If the membership has not changed, as after a
+/// heartbeat, this updates the last entry instead of adding one. The list therefore stays short
+/// even if there is no commit for a long time.
 fn remember_members(list: &mut VecDeque<(u64, Arc<Members>)>, offset: u64, members: &Arc<Members>) {
     match list.back_mut().filter(|(_, last)| last.last_change() == members.last_change()) {
         Some((_, last)) => *last = Arc::clone(members),

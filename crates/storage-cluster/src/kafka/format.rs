@@ -46,9 +46,9 @@ pub(super) enum RecordKind {
     /// Messages that were published.
     Publishes = 1,
     /// Copies of messages that a node has addressed to one queue: retained messages for a
-    /// new subscription, imported messages, or messages of a shared group. Also used for copies
-    /// that a rate limit has refused, and for fences, which invalidate late writes to a group
-    /// member's queue (docs/decisions/010).
+    /// new subscription, imported messages, or messages of a shared group. Such a record can also
+    /// note that a rate limit has refused a copy, or be a *fence*, which invalidates late writes to
+    /// a group member's queue (docs/decisions/010).
     Addressed = 2,
     /// The rows of one `TableStore::put`, in the log.
     Rows = 3,
@@ -138,7 +138,7 @@ struct CopyFields {
     qos: u8,
     retain: bool,
     subscription_ids: Vec<u32>,
-    /// `None` unless the message belongs to a shared group, or a rate limit has refused the copy.
+    /// Set only if the message belongs to a shared group, or if a rate limit has refused the copy.
     decision: Option<DecisionFields>,
 }
 
@@ -340,7 +340,8 @@ fn split_retained_indices(payload: &[u8]) -> Result<(&[[u8; 4]], &[u8]), Storage
 }
 
 /// The rows that a `PublishesWithRetained` record sets or deletes, in order. A deletion has a value
-/// too, because it may be late: see [`retained_row_with_publisher`].
+/// too, which names its publisher, so that an outdated deletion can be ignored. See
+/// [`retained_row_with_publisher`].
 pub(super) fn retained_rows(payload: &[u8], batch: &Arc<Batch>) -> Result<Vec<Row>, StorageError> {
     let (indices, _) = split_retained_indices(payload)?;
     let row = |index: &[u8; 4]| {
@@ -505,7 +506,7 @@ mod tests {
     }
 
     /// A PUBLISH and the retained message that it sets are stored in one record. The row of an
-    /// empty message names its publisher too, because the deletion may be late.
+    /// empty message names its publisher too, so that an outdated deletion can be ignored.
     #[test]
     fn a_record_contains_its_retained_rows() {
         let batch = batch_of("p", &["a", "b", ""], None);

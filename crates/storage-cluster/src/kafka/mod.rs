@@ -8,7 +8,8 @@
 //! Each table has a compacted topic of its own, to which the checkpointer copies rows from the log.
 //! The state topic (`tbmq.sys.state`) contains the commit of each node: the position up to which
 //! its dispatcher has routed the log, and the dispatcher's state. When a node starts, it reads the
-//! table topics and the oldest commit of all cluster members, and then the log from there.
+//! table topics, picks the oldest among the commits of all cluster members, and reads the log from
+//! that commit's position.
 //!
 //! ```text
 //! append, put ─▶ LogWriter ─▶ log topic ─▶ LogReader ─┬─▶ ConsumerQueue ─▶ dispatcher

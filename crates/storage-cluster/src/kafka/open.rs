@@ -168,7 +168,8 @@ fn start_timer(timeout: Duration) -> impl Fn() -> bool {
     move || Instant::now() > deadline
 }
 
-/// A summary of the log after the commit from which this node starts.
+/// A summary of the part of the log that follows this node's start commit (see
+/// `StateTopicContents::start_commit`).
 struct LogTail {
     /// The end of the log when it was read.
     end: u64,
@@ -415,8 +416,8 @@ impl KafkaStartup {
         self.write_state(key, encode_state(committed))
     }
 
-    /// Reads the log from the commit's position, or from the first row that is not in the table
-    /// topics yet if that is earlier. Passes these missing rows to `tables`.
+    /// Reads the log from the commit's `position` or `tables_written_below`, whichever is lower.
+    /// Passes the rows that are not in the table topics yet to `tables`.
     fn read_tail(
         &self,
         tables: &KafkaTableStore,
@@ -434,9 +435,9 @@ impl KafkaStartup {
             // The rows at this position may not be in their table topics yet.
             let is_unwritten = at.offset >= committed.tables_written_below;
             // Rows and addressed copies that a node wrote after it was declared failed have no
-            // effect. The commit tells which nodes were alive, but only back to the last membership
-            // change before it. Older records all count as valid, because ignoring a valid one
-            // would lose its rows.
+            // effect. The commit's list of members is accurate only from the last membership change
+            // before the commit. All records before that change count as valid, because ignoring a
+            // valid one would lose its rows.
             let knows_members = is_after_commit || at.offset > committed.members.last_change();
             let is_valid = !knows_members || tail.members.is_active(record.header.writer);
             match kind {

@@ -43,8 +43,8 @@ struct Inner {
 #[derive(Default)]
 pub(super) struct PendingAppends {
     inner: Mutex<Inner>,
-    /// Held while callbacks run, so that outcomes stay in order across threads. Appending does
-    /// not need it.
+    /// Held while callbacks run, so that outcomes stay in order across threads. [`Self::push`] does
+    /// not take this lock.
     callback_order: Mutex<()>,
     /// One past the highest position that was reported to a caller.
     end: AtomicU64,
@@ -84,8 +84,8 @@ impl PendingAppends {
     }
 
     /// Sets the outcome of an append that the reader has read back, replacing any earlier outcome.
-    /// If the append has already left `appends`, keeps its outcome and subtracts `bytes` from the
-    /// unread bytes.
+    /// If [`Self::run_callbacks`] has already processed the append, its outcome does not change,
+    /// and `bytes` is subtracted from the unread bytes instead.
     pub(super) fn set_read_outcome(&self, number: u64, bytes: u64, outcome: AppendOutcome) {
         let mut inner = self.inner.lock();
         inner.read_below = inner.read_below.max(number + 1);

@@ -107,8 +107,9 @@ impl LogReader {
     }
 
     /// Whether a record has no effect because the node that wrote it was not a cluster member at
-    /// that position. For example, it may have been declared failed without knowing it. Messages
-    /// that clients published through such a node are still delivered, but its Wills are ignored.
+    /// that position. For example, the node may not know yet that it was declared failed. Messages
+    /// that clients published through such a node are still delivered, but the Wills that the node
+    /// publishes are ignored.
     fn is_void(&self, record: &StoredRecord<'_>) -> Result<bool, StorageError> {
         if self.members.lock().is_active(record.header.writer) {
             return Ok(false);

@@ -88,8 +88,8 @@ pub(super) fn scan_topic(
     visit: &mut dyn FnMut(StoredRecord<'_>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     let mut config = config.clone();
-    // librdkafka reports the end of a partition when a fetch returns no records. This makes such a
-    // fetch return at once.
+    // librdkafka reports the end of a partition when a fetch returns no records. A short wait time
+    // makes such a fetch return almost at once.
     config.set("fetch.wait.max.ms", "10");
     let consumer = open_consumer(&config, health, topic, partitions, from)?;
     // Under steady traffic there may never be an end-of-partition event, so compare offsets, too.

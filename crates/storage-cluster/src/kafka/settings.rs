@@ -15,8 +15,8 @@ const PRODUCER_MAX_BYTES: usize = 1_000_000_000;
 /// The log producer's `linger.ms`. Compared with 1 ms, this halves the CPU time of Kafka and the
 /// node at 5,000 messages per second.
 const LOG_LINGER_MS: &str = "3";
-/// The `linger.ms` of the other producers. The producer of application logs replaces it, because it
-/// is [flushed](super::flush) instead.
+/// The `linger.ms` of the other producers. The producer of application logs overrides this value,
+/// because that producer is [flushed](super::flush) explicitly.
 const LINGER_MS: &str = "1";
 /// The space that a Kafka message needs for its key and its header, in addition to the payload.
 const KEY_AND_HEADER_BYTES: usize = 3 * 65_536;
@@ -181,14 +181,14 @@ impl KafkaSettings {
         producer
     }
 
-    /// The producer of application logs. Only the topic decides whether a record is too large: the
-    /// message may have been accepted under a higher packet limit than this node has now.
+    /// The producer of application logs. Only the topic's size limit applies to its records,
+    /// because a message may have been accepted under a higher packet limit than this node has now.
     pub(super) fn application_producer(&self) -> ClientConfig {
         self.large_record_producer(&self.config.topics.application, PRODUCER_MAX_BYTES)
     }
 
     /// The producer of commits and membership records. [`Self::row_producer`] inherits this
-    /// configuration, so a batch must also fit into the table topics.
+    /// configuration, so a Kafka record batch must also fit into the table topics.
     pub(super) fn state_producer(&self) -> ClientConfig {
         let max_bytes = self.max_message_bytes().max(STATE_BYTES);
         self.large_record_producer(&self.config.topics.state, max_bytes)

@@ -31,9 +31,9 @@ type ValidClaim = (ClientId, Arc<str>);
 
 /// Rows for observers that are not registered yet.
 ///
-/// It grows only during startup, and shares most of its data with [`UnwrittenRows`]. It has no
-/// limit of its own: a node that skipped a row would route with the wrong subscriptions or
-/// sessions, and a node that refused to start would find the same rows at its next start.
+/// This map grows only during startup, and shares most of its data with [`UnwrittenRows`]. It has
+/// no limit of its own: a node that skipped a row would route with the wrong subscriptions or
+/// sessions, and a node that aborted startup at a limit would find the same rows at its next start.
 type UnobservedRows = BTreeMap<Table, VecDeque<(Position, Row)>>;
 
 /// The observers and resolvers of all tables.
@@ -47,8 +47,8 @@ struct Observers {
     /// valid rows, so the rows that arrive meanwhile are kept as they are, and resolved after the
     /// load.
     waiting_resolvers: BTreeMap<Table, Resolver>,
-    /// The position and current value of each key, for the table that has an active resolver but no
-    /// observer yet (there can be only one at a time).
+    /// The position and current value of each key of the table that has an active resolver but no
+    /// observer yet. Only one table at a time can be in that state.
     current_values: HashMap<Bytes, (u64, Bytes), ahash::RandomState>,
 }
 
@@ -440,8 +440,8 @@ mod tests {
         assert_eq!(Vec::from_iter(observers.current_values), [(key, (20, "new".into()))]);
     }
 
-    /// The resolver of subscriptions usually looks at the observer's state, which is still empty
-    /// during a load.
+    /// The resolver of subscriptions normally gets no previous value and uses the observer's state
+    /// instead. During a load, that state is still empty.
     #[test]
     fn every_resolver_gets_the_previous_value_until_its_table_is_observed() {
         let table = Table::Subscriptions;
@@ -457,7 +457,7 @@ mod tests {
         let loaded = NewestRows::from([(Bytes::from("loaded"), (10, Some("old".into())))]);
         observers.activate_resolver(table, &loaded, &mut unwritten);
         assert_eq!(unwritten.after_commit, [(20, row("recovered"))]);
-        assert!(observers.resolve(30, row("loaded")).is_none(), "it arrives during the load");
+        assert!(observers.resolve(30, row("loaded")).is_none(), "the key was already loaded");
     }
 
     #[test]

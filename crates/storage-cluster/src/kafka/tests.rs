@@ -44,8 +44,8 @@ impl Fixture {
     }
 
     /// Starts a node whose log already contains these records. A `State` record goes to the state
-    /// topic instead. It is this node's commit if [`EARLIER_RUN`] wrote it, and otherwise that of
-    /// node `a`.
+    /// topic instead. If its writer is [`EARLIER_RUN`], it is stored as this node's commit, and
+    /// otherwise as the commit of node `a`.
     async fn with_log(records: Vec<(RecordHeader, Vec<u8>)>) -> Self {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         let mut config =
@@ -230,7 +230,8 @@ async fn a_starting_node_ignores_the_retained_will_of_a_dead_node() {
     fixture.stop().await;
 }
 
-/// The table topics lag behind the commit, so a starting node also recovers rows from below it.
+/// The table topics lag behind the commit, so a starting node also recovers rows that precede the
+/// commit's position.
 #[tokio::test]
 async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
     const ALIVE: u64 = 6;
@@ -303,7 +304,7 @@ async fn a_returning_node_replaces_its_outdated_commit() {
 }
 
 /// The node that writes the table topics also deletes the commits of former members. If such a
-/// member is just joining again, this can delete the commit that it wrote at startup.
+/// member is rejoining at that moment, it can lose the commit that it wrote at startup.
 #[tokio::test]
 async fn a_deleted_start_commit_is_written_again() {
     let fixture = Fixture::new().await;

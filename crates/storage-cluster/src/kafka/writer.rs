@@ -1,7 +1,7 @@
 //! Appends records to the log.
 //!
-//! Each node uses one idempotent producer for the log. The producer never skips a record, and is
-//! replaced after a fatal error (docs/decisions/020).
+//! Each node uses one idempotent producer for its messages and table rows. The producer never skips
+//! a record, and is replaced after a fatal error (docs/decisions/020).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,8 +41,8 @@ pub(super) struct AllPendingAppends {
     /// reads the record back, whichever happens first. If its callback `waits_for_read_back`, a
     /// stored append completes only when it is read back.
     pub(super) messages: PendingAppends,
-    /// An append of table rows completes when the log reader has applied them. Its delivery report
-    /// is used only to detect a failure.
+    /// An append of table rows completes when the log reader has applied the rows. The delivery
+    /// report is used only to detect a failure.
     pub(super) rows: PendingAppends,
 }
 
@@ -418,7 +418,7 @@ mod tests {
         assert!(is_sent);
     }
 
-    /// A message may be rejected only if it is known not to be stored (docs/decisions/021).
+    /// Sluice may reject a PUBLISH only if it is known not to be stored (docs/decisions/021).
     #[test]
     fn only_a_rejected_record_is_certainly_not_stored() {
         let outcome = |code| outcome_of(&KafkaError::MessageProduction(code));

@@ -18,8 +18,8 @@ use crate::redis_settings::RedisKind;
 
 /// Roughly the number of appends that a master processes in 10 ms.
 const APPENDS_PER_PIPELINE: usize = 512;
-/// A pipeline is full once its messages reach this size. It contains a copy of a message for each
-/// queue, and must complete within one read timeout.
+/// A pipeline is full once its messages reach this size. The limit is needed because a pipeline
+/// contains a separate copy of a message for each queue, and must complete within one read timeout.
 const PIPELINE_BYTES: usize = 4 << 20;
 /// How many times an append is sent if the server lacks the script or redirects the call. With
 /// Redis Cluster, `max_redirects` sets the limit instead.
@@ -191,10 +191,11 @@ impl Appender {
                         if let Appended::Added { first_seq, skipped } = reply
                             && !append.request.entries.is_empty()
                         {
-                            // After a failover, this append is replayed. If the new master lacks
-                            // the skipped duplicates, it stores them too. So the replay must start
-                            // at their sequence numbers, which directly precede `first_seq`. If all
-                            // entries were duplicates, their sequence numbers are unknown.
+                            // After a failover, this append is replayed. The new master may lack
+                            // the entries that were skipped as duplicates, and then stores them
+                            // too. So the replay must start at their sequence numbers, which
+                            // directly precede `first_seq`. If all entries were duplicates, their
+                            // sequence numbers are unknown.
                             let all_skipped = skipped == append.request.entries.len();
                             let (next_seq, repeated) = match all_skipped {
                                 true => (first_seq, skipped as u64),

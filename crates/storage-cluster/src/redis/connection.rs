@@ -26,8 +26,9 @@ use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSetting
 /// That replica may have been promoted to master, which Sentinel announces within this time.
 const PROMOTION_DELAY: Duration = Duration::from_secs(4);
 
-/// Identifies a *term*: the time for which one Redis process is the master without interruption.
-/// A hash of the `run_id` and `master_replid` that a Redis server reports. All bytes zero: no term.
+/// Identifies a *term*: the time during which one Redis process is the master without interruption.
+/// The value is a hash of the server's `run_id` and `master_replid`. A value of all zeros means "no
+/// term".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct MasterTerm(pub(super) [u8; 8]);
 

@@ -19,7 +19,7 @@ use super::shards::{ConnectionPurpose, Shards};
 const ATTEMPTS: usize = 3;
 const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A session, and the connection that accesses it.
+/// A session, and the MQTT connection (identified by `epoch`) that accesses it.
 #[derive(Clone, Debug)]
 pub(crate) struct SessionRef {
     pub(crate) queue: QueueKey,
@@ -97,6 +97,6 @@ impl DeliveryStateStore {
             }
             metrics::REDIS_REPLICA_LATE.inc();
         }
-        Err(unavailable("no replica has received a delivery state"))
+        Err(unavailable("no Redis replica confirmed the write of a delivery state"))
     }
 }

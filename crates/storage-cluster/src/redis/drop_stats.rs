@@ -1,7 +1,8 @@
 //! Shares the statistics of dropped messages between the nodes.
 //!
 //! Each node writes its rows to its own Redis hash, and reads those of the others. The caller
-//! defines the content of the rows. They are not in the log, because nothing depends on them.
+//! defines the content of the rows. The rows are not stored in the publish log, because message
+//! delivery does not depend on them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,7 +37,8 @@ impl ClusterDropStats {
         Self { keys: SharedKeys::new(shards), node: node.to_owned(), deletions }
     }
 
-    /// Returns whether another node has deleted all rows since the previous call.
+    /// Stores this node's rows. Returns whether another node has deleted all rows since the
+    /// previous call.
     async fn put_rows(
         &self,
         replace_all: bool,

@@ -37,7 +37,8 @@ const MESSAGE_EXPIRES: u8 = 1 << 4;
 const QOS_MASK: u8 = 0b11;
 const U48_MAX: u64 = (1 << 48) - 1;
 
-/// Encodes an entry. `expires_at_ms` is the entry's own expiry time, or else the default one.
+/// Encodes an entry. For `expires_at_ms`, pass the entry's expiry time, or the default expiry time
+/// if the entry has none.
 pub(super) fn encode(entry: &QueueEntry, expires_at_ms: u64) -> Vec<u8> {
     let view = entry.message.view();
     let batch = entry.message.batch();
@@ -75,8 +76,8 @@ fn put_bytes(out: &mut Vec<u8>, value: &[u8]) {
     out.extend_from_slice(value);
 }
 
-/// Decodes the entries of one page. If consecutive entries have the same publisher or subscription
-/// IDs, they share one allocation.
+/// Decodes the entries that one read of a queue returns. If consecutive entries have the same
+/// publisher or subscription IDs, they share one allocation.
 #[derive(Debug, Default)]
 pub(super) struct EntryDecoder {
     publisher: Option<Arc<Publisher>>,

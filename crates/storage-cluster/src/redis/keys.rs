@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use sluice_storage::QueueKey;
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
-/// Scripts compare longer IDs by their digest, so that calls stay small.
+/// If an ID is longer than this, the scripts compare its digest instead, so that calls stay small.
 const MAX_INLINE_ID_BYTES: usize = 64;
 const BASE64_DIGITS: &[u8; 64] =
     b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";

@@ -166,10 +166,10 @@ impl Redis {
         Ok(())
     }
 
-    /// Makes the send positions ([`SendPositionKind`]) final again for queues that have sent
-    /// nothing since they were opened, so that their next connections do not set DUP needlessly. A
-    /// connection stores its final send position when it ends, and opening the queue makes that
-    /// position provisional.
+    /// Marks the send position ([`SendPositionKind`]) as final again for each queue from which
+    /// nothing was sent since it was opened. A connection stores its final send position when it
+    /// ends, and reopening the queue makes that position provisional. If it stayed provisional, the
+    /// next connection would set DUP on messages that were never sent.
     fn restore_send_positions(&self) {
         for (epoch, position) in self.shards.open_queues.previous_positions() {
             let keys = Arc::new(RedisKeys::new(&self.shards.settings.prefix, &position.queue));

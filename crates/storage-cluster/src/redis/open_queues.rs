@@ -25,9 +25,9 @@ pub(super) struct OpenQueue {
     pub(super) previous_position: Option<PreviousSendPosition>,
 }
 
-/// The send position that a queue's previous connection reported when it ended: no entry from
-/// `sent_below` on was sent. It is still valid, because the current connection has not sent
-/// anything.
+/// The send position that a queue's previous connection reported when it ended: no entry at or
+/// above `sent_below` was sent. The position is still valid, because the current connection has not
+/// sent anything.
 #[derive(Clone, Debug)]
 pub(super) struct PreviousSendPosition {
     pub(super) queue: QueueKey,

@@ -32,8 +32,8 @@ const CALLS_PER_PIPELINE: usize = 256;
 /// The limit on reads in the first pipeline after an idle period, when the size of the replies is
 /// unknown.
 const INITIAL_READS: usize = 8;
-/// The target size of the pages that one pipeline reads. The timeout applies to a whole pipeline,
-/// and Redis serves no other client while it builds the replies.
+/// The target for the total size of the pages that one pipeline reads. It is limited because the
+/// timeout applies to a whole pipeline, and Redis serves no other client while it builds replies.
 const READ_BYTES_PER_PIPELINE: usize = 8 << 20;
 /// The size of a sequence number in the arguments and replies of the scripts.
 pub(super) const SEQ_BYTES: usize = 6;
@@ -101,7 +101,7 @@ pub(super) enum QueueOperation {
         range: PacketIdRange,
     },
     Remove,
-    /// Recreates a lost queue, or continues one that has lost its newest entries, at `next_seq`.
+    /// Recreates the queue if it is lost, and raises its next sequence number to `next_seq`.
     Restore {
         next_seq: u64,
     },
@@ -164,7 +164,7 @@ impl WaitingCalls {
         self.take(count)
     }
 
-    /// Puts calls that were not executed back at the front.
+    /// Puts calls that still have to be sent, or sent again, back at the front.
     fn put_back(&mut self, calls: Vec<Call>) {
         self.last_acks.clear();
         for call in calls.into_iter().rev() {
@@ -466,7 +466,7 @@ impl CallPipeline {
     }
 }
 
-/// Sends the calls of one pipeline for as long as the Redis storage runs.
+/// Sends the calls of a [`CallPipeline`], one Redis pipeline at a time, until the storage stops.
 pub(super) async fn run_pipeline(
     shards: Arc<Shards>,
     shard: Arc<Shard>,
@@ -680,8 +680,8 @@ async fn wait_for_replica(
         metrics::REDIS_REPLICA_LATE.inc();
         // No replica has confirmed. One may have been promoted to master, so ask the Sentinels.
         sentinel::poll(&shards.settings).await.confirm(&connection.address)?;
-        // Or the replica may have disconnected. `role` checks whether the server still has
-        // replicas, so that this loop does not wait forever.
+        // Or the replica may have disconnected. `role` also records whether the server still has
+        // replicas. Without any, `wait_for_replica` returns `true`, which ends this loop.
         if !connection.role().await?.is_master {
             return Err(unavailable("the server is no longer the Redis master"));
         }

@@ -98,8 +98,8 @@ impl RedisQueues {
         if number(0)? == 0 {
             return Err(StorageError::Fenced);
         }
-        let of_earlier_session = number(1)?;
-        keys.count_dropped(DropReason::SessionEnded, of_earlier_session);
+        let dropped_from_earlier_session = number(1)?;
+        keys.count_dropped(DropReason::SessionEnded, dropped_from_earlier_session);
         let trimmed = number(2)?;
         keys.count_dropped(DropReason::QueueLimitExceeded, trimmed);
         let Some(Value::BulkString(id_ranges)) = fields.get(7) else { return Err(unexpected()) };

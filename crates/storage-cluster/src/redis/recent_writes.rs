@@ -137,8 +137,8 @@ impl RecentWrites {
 /// A new master may not have the queue, or may have lost its newest entries.
 ///
 /// Writes that open the backlog of a shared group are ignored. All nodes append the same entries to
-/// a backlog. So after a lagging node has opened it, the node may still append entries that other
-/// nodes have already stored with lower sequence numbers.
+/// a backlog, so a lagging node may open it and then append entries that other nodes have already
+/// stored. Their sequence numbers are below the one that opening the backlog returned.
 pub(super) fn first_seqs(
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> HashMap<(u128, u64), ReplayStart> {
@@ -206,9 +206,10 @@ mod tests {
         assert_eq!(first_seq(&[appended(5, 0), appended(5, 4), appended(5, 0)]), Some(1));
     }
 
-    /// All nodes append the same entries to a backlog, and another node is ahead. This node appends
-    /// entry 1 when the backlog ends with 1, and entry 2 when it ends with 3. If the replay started
-    /// at 2, entry 1 would get a new sequence number, and its replayed removal would miss it.
+    /// All nodes append the same entries to a backlog, and another node is ahead. When this node
+    /// appends entry 1, the backlog already has it. When it appends entry 2, the backlog already
+    /// has entries up to 3. If the replay started at 2, entry 1 would get a new sequence number,
+    /// and its replayed removal would miss it.
     #[tokio::test]
     async fn a_node_that_falls_behind_replays_entries_with_their_old_sequence_numbers() {
         let writes = [2, 4].map(|next_seq| {
@@ -227,7 +228,7 @@ mod tests {
         assert!(first_seqs(&[(Instant::now(), Arc::new(open))]).is_empty());
     }
 
-    /// INV-5.
+    /// INV-5: every buffer has a limit.
     #[tokio::test]
     async fn the_oldest_writes_are_discarded_at_the_limit() {
         let recent = RecentWrites::new(Duration::from_secs(5));

@@ -55,7 +55,7 @@ pub(super) enum ConnectionPurpose {
 /// A set of slots and their master. Without Redis Cluster, there is one shard with all slots, whose
 /// master may change its address.
 pub(super) struct Shard {
-    /// `None` without Redis Cluster.
+    /// The address of the master in Redis Cluster. `None` in other deployments.
     address: Option<RedisAddress>,
     /// Indexed by [`ConnectionPurpose`].
     connections: [ConnectionCell; 3],

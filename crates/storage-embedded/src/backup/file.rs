@@ -178,8 +178,9 @@ impl<R: Read> BlockReader<R> {
         let version = u32::from_le_bytes(version);
         if !(FIRST_VERSION..=FORMAT_VERSION).contains(&version) {
             return Err(BackupError::new(format!(
-                "unsupported version {version} of the backup format (expected {FORMAT_VERSION}): \
-                 restore the backup with the release that made it, or a newer one"
+                "unsupported version {version} of the backup format (expected {FIRST_VERSION} to \
+                 {FORMAT_VERSION}): restore the backup with the release that made it, or a newer \
+                 one"
             )));
         }
         Ok(Self { source, version, crc: 0, bytes_read: FILE_HEADER_BYTES as u64, data: Vec::new() })

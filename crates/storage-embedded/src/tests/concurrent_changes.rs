@@ -162,14 +162,14 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     assert_eq!(node.texts().await, [(1, "1".to_owned()), (2, "2".to_owned())]);
 }
 
-/// A queue is opened for a new incarnation during a checkpoint. After a crash, it has this
-/// incarnation and its entries.
+/// A queue is opened for a new incarnation during a checkpoint. After a crash, the queue still has
+/// the new incarnation and its entries.
 #[tokio::test]
 async fn a_queue_opened_during_a_checkpoint_is_kept() {
     let node = open(SimDisk::new(4), Arc::default());
     let old_incarnation = 7;
     node.stores.queues.open(&client("c"), old_incarnation).await.expect("opens");
-    // The checkpoint will write this row before the queues, which triggers the hook.
+    // The checkpoint writes this row before the queues. That write triggers the hook.
     let rows = vec![Row { table: Table::Settings, key: "k".into(), value: None }];
     let outcomes = Arc::new(AppendOutcomes::default());
     let callback = Arc::<AppendOutcomes>::clone(&outcomes);
@@ -214,9 +214,9 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     }
 }
 
-/// STO-3: a new session replaces a long queue after a checkpoint has written it. The checkpoint
-/// then deletes the old queue's list of chunks (the records that store its entries), so it must not
-/// keep the queue record that refers to this list.
+/// STO-3: a running checkpoint has written a long queue when a new session replaces that queue. The
+/// checkpoint then deletes the old queue's list of chunks (the records that store its entries), so
+/// it must not keep the queue record that refers to this list.
 #[tokio::test]
 async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     let node = open(SimDisk::new(5), Arc::default());
@@ -256,7 +256,8 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
 }
 
 /// The entries of a queue can be found only through its record. If a checkpoint overwrote the
-/// record of a replaced queue before deleting its entries, a crash would leave them there forever.
+/// record of a replaced queue before deleting its entries, a crash would leave them in the database
+/// forever.
 #[tokio::test]
 async fn an_interrupted_checkpoint_leaves_no_entries_of_a_replaced_queue() {
     let mut engine = Harness::new(settings());

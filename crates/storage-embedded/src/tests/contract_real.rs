@@ -1,5 +1,5 @@
-//! Runs the contract tests on a real folder. A crash is simulated by dropping the engine, so
-//! everything after the last checkpoint must come from the log.
+//! Runs the tests that every storage engine must pass, in a real folder. A crash is simulated by
+//! dropping the engine, so everything after the last checkpoint must come from the log.
 
 use std::time::Duration;
 

@@ -222,14 +222,14 @@ async fn the_send_position_is_ignored_after_a_crash() {
     let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
     engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, 100);
     engine.outcomes.stored(100).await;
-    // An empty acknowledgement reports that the connection closed. It has sent only message 1.
+    // An empty acknowledgement reports that the connection closed. Only message 1 was sent.
     engine.stores.queues.ack(&engine.queue, 1, &[], 2);
     engine.checkpoint();
     let state = engine.stores.queues.open(&engine.queue, 1).await.expect("opens");
     assert_eq!(state.sent_below, 2);
     let engine = engine.crash();
     let state = engine.stores.queues.open(&engine.queue, 1).await.expect("opens");
-    assert_eq!(state.sent_below, 10, "ids up to sequence 9 were reserved");
+    assert_eq!(state.sent_below, 10, "packet IDs were reserved up to sequence number 9");
 }
 
 fn segment_file(base: u64) -> String {
@@ -363,7 +363,8 @@ async fn qos_0_messages_lost_in_a_power_failure_are_not_damage() {
     assert_eq!(engine.stores.log.damage(), None);
 }
 
-/// INT-1: a failed sync also loses such messages, although the log continues in a new segment.
+/// INT-1: a failed sync can also lose QoS 0 messages in the queue of an integration, although the
+/// log continues in a new segment.
 #[tokio::test]
 async fn qos_0_messages_lost_in_a_failed_sync_are_not_damage() {
     let key = QueueKey::Application(ClientId::new("$integration/1"));
@@ -393,7 +394,7 @@ async fn qos_0_messages_lost_in_a_failed_sync_are_not_damage() {
     assert_eq!(engine.stores.log.damage(), None);
 }
 
-/// Adds 100 KB of messages that no queue needs to the log.
+/// Fills the log with 100 KB of messages that no queue needs.
 async fn fill_log(engine: &mut Harness) {
     let filler = "x".repeat(500);
     for _ in 0..200 {

@@ -67,7 +67,8 @@ async fn retained_after_will(observer: Arc<dyn TableObserver>, payload: &[u8]) -
 }
 
 /// Like [`retained_after_will`], but the Will is written and routed while the checkpoint starts:
-/// after it has read `applied`, and before it reads the dispatcher's commit.
+/// after the checkpoint has read `applied` (the offset up to which the log has been applied), and
+/// before it reads the dispatcher's commit.
 async fn retained_after_will_during_checkpoint(
     observer: Arc<dyn TableObserver>,
     payload: &[u8],
@@ -97,7 +98,7 @@ fn retained_payloads(engine: &Harness) -> Vec<Vec<u8>> {
     values.into_iter().map(payload_of).collect()
 }
 
-/// RET-18: a Will is late if it is retried, or published again after a crash.
+/// RET-18: a Will can be late if it is retried, or published again after a crash.
 #[tokio::test]
 async fn a_late_will_does_not_replace_the_retained_message() {
     let retained = retained_after_will(Arc::new(EverythingIsLate), b"offline").await;
@@ -112,7 +113,7 @@ async fn an_empty_will_deletes_the_retained_message_unless_it_is_late() {
 }
 
 /// RET-18: recovery reads the Will from the log again, but the observer does not see it again,
-/// because it is below the stored commit.
+/// because the Will's offset is below the dispatcher's stored commit.
 #[tokio::test]
 async fn a_will_that_is_rejected_during_a_checkpoint_stays_rejected_after_a_crash() {
     for payload in ["offline", ""] {

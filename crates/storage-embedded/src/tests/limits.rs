@@ -19,8 +19,8 @@ use sluice_telemetry::{Direction, DropReason, clock, dropped_so_far};
 
 use super::harness::{Harness, numbers, settings};
 
-/// IN-8, INV-5: however far the consumer is behind, only a limited number of items is in memory. It
-/// reads the others from the log in order, including the rows of retained messages.
+/// IN-8, INV-5: however far the consumer is behind, only a limited number of items is in memory.
+/// The consumer reads the others from the log in order, including the rows of retained messages.
 #[tokio::test]
 async fn a_slow_consumer_reads_older_items_from_the_log() {
     let mut settings = settings();
@@ -196,8 +196,8 @@ async fn lowering_the_limit_of_an_integration_keeps_the_newest_messages() {
     assert!((900..1050).contains(&kept), "{kept} messages are left");
 }
 
-/// INT-4: messages that arrived while the clock was set back do not make the age limit remove the
-/// valid messages before them.
+/// INT-4: messages that arrive while the clock is set back look too old. The age limit must not
+/// remove the valid messages before them.
 #[tokio::test]
 async fn the_age_limit_stops_at_the_first_valid_message() {
     let mut engine = Harness::new(settings());

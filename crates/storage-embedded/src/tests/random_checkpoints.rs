@@ -120,7 +120,8 @@ impl Node {
         let database = Arc::new(PausingDatabase(database));
         let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings);
         let (embedded, stores) = opened.expect("opens");
-        // The engine's own checkpoints would block this thread while the test pauses one.
+        // Stop the engine's own checkpoints. They would block this thread while the test's
+        // checkpoint is paused.
         embedded.checkpointer.checkpoint_trigger.stop();
         let (_, consumer) = stores.log.consumer(0);
         Self { disk, database, embedded, stores, consumer }
@@ -178,7 +179,7 @@ impl Node {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Presence {
     Required,
-    /// The entry has expired, or a crash may have restored it.
+    /// The entry has expired, or it was removed and a crash may have restored it.
     Optional,
     /// The entry was removed after this many checkpoints had started.
     RemovedAfter(u64),

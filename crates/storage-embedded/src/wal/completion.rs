@@ -1,5 +1,5 @@
-//! Reports the outcomes of a group of appends, on several threads if the group is large
-//! (docs/decisions/027).
+//! Reports the outcomes of a *group* of appends, which the log has written together. Large groups
+//! use several threads (docs/decisions/027).
 //!
 //! The callback of a publisher's append writes PUBACK to the socket. With many publishers,
 //! these writes take far longer than the sync that they share.
@@ -31,7 +31,8 @@ impl Completion {
     }
 
     /// Assigns the append to one of `jobs` jobs. All appends of a callback go to the same job, so
-    /// they keep their order. Addresses are aligned, so they must be hashed to spread evenly.
+    /// they keep their order. The callback's address selects the job. It is hashed, because aligned
+    /// addresses would not spread evenly.
     fn job_index(&self, jobs: usize) -> usize {
         let address = Arc::as_ptr(&self.callback).addr();
         ahash::RandomState::with_seeds(0, 0, 0, 0).hash_one(address) as usize % jobs
@@ -125,8 +126,8 @@ impl Jobs {
     fn run_next(&self) -> bool {
         let Some(job) = self.waiting.lock().pop() else { return false };
         run_each(&job);
-        // Count the job before its callbacks are dropped. A callback can hold the last handle of
-        // the log, and dropping that handle waits for the log thread.
+        // Count the job as finished before its callbacks are dropped. A callback can hold the last
+        // handle of the log, and dropping that handle waits for the log thread.
         let mut unfinished = self.unfinished.lock();
         *unfinished -= 1;
         if *unfinished == 0 {

@@ -1,4 +1,4 @@
-//! Reads the frames of one segment through a buffer.
+//! Reads the frames (records) of one segment (file) of the log through a buffer.
 
 use std::io;
 use std::ops::Range;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// After a wait that collects too few frames (an *unproductive* wait), the log backs off: it skips
-/// waiting for up to this many syncs.
+/// A wait that collects too few frames (log records) is *unproductive*. After such a wait, the log
+/// backs off: it skips waiting for up to this many syncs.
 const BACK_OFF_MAX: u32 = 1024;
 /// A wait counts as unproductive if it collects fewer frames than this, or if none arrives in the
 /// last quarter of the interval. Only frames that need a sync count.

@@ -185,7 +185,8 @@ impl Wal {
     }
 
     /// The end of the log. It never decreases while the log is open. After a crash, it can be lower
-    /// than before (see [`Self::lost_tails`]), but not lower than `replay_from`.
+    /// than before (see [`Self::lost_tails`]), but not lower than the `replay_from` that was passed
+    /// to [`Self::open`].
     pub fn end(&self) -> u64 {
         self.inner.segments.end()
     }
@@ -219,7 +220,7 @@ impl Wal {
     }
 
     /// Fails if a segment has damage that would keep [`Self::open`] from replaying it. `next` is
-    /// the following segment, or `None` for the active one. Blocks.
+    /// the following segment, or `None` if `segment` is still being written. Blocks.
     pub fn check_segment(
         &self,
         segment: &SegmentInfo,

@@ -110,7 +110,7 @@ impl NextSegment {
         self.in_background = true;
     }
 
-    /// Starts creating the next segment, if a background thread is allowed. If this fails, `take`
+    /// Starts creating the next segment, unless `in_background` is false. If this fails, `take`
     /// tries again and returns any error.
     pub(super) fn request(&mut self, header: SegmentHeader) {
         if !self.in_background {

@@ -19,7 +19,7 @@ const FILL_STEP_BYTES: u64 = 1 << 20;
 /// the page cache, and ext4 visits all blocks of a folio for every later write and sync.
 const FILL_WRITE_BYTES: u64 = 64 << 10;
 
-/// A folder that is locked against other processes.
+/// The folder that contains the log's files. It is locked, so that no other process can use it.
 #[derive(Debug)]
 pub struct RealDisk {
     folder: PathBuf,

@@ -30,7 +30,8 @@ pub(super) struct RecoveredLog {
     pub(super) prepared: PreparedSegment,
     /// Damage in segments that were not replayed.
     pub(super) damage: Vec<SegmentDamage>,
-    /// The offsets between the last valid frame of each unsealed segment and the next segment.
+    /// For each segment without a *seal* (the frame that ends a complete segment), the offsets
+    /// between its last valid frame and the next segment.
     pub(super) lost_tails: Vec<Range<u64>>,
 }
 
@@ -264,12 +265,13 @@ fn replay_segments(
     Ok(stops)
 }
 
-/// Stores the replayed frames that are not known to be durable. `stops` has one entry per segment.
+/// Rewrites and syncs the replayed frames that are not known to be durable. `stops` has one entry
+/// per segment.
 fn make_durable(replayed: &[SegmentReader], stops: &[Stop]) -> Result<(), StorageError> {
     let synced = stops.iter().map(|stop| stop.synced).max().unwrap_or(0);
     for (segment, stop) in replayed.iter().zip(stops) {
-        // The seal must survive too. Recovery keeps the segment after it even if that is empty, and
-        // its header does not say where this one ends.
+        // The seal must survive too. Recovery keeps the next segment even if it is empty, and that
+        // segment's header does not say where this segment ends.
         segment.make_durable(synced.max(segment.header.base)..stop.end_with_seal())?;
     }
     Ok(())

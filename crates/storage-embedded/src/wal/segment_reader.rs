@@ -1,4 +1,4 @@
-//! Reads the frames of one segment during recovery, or to check it for damage.
+//! Reads the frames (records) of one log segment. Recovery and the check for damage use this.
 
 use std::cell::OnceCell;
 use std::io::{self, IoSlice};
@@ -39,12 +39,14 @@ struct OpenFile {
 pub(super) struct Stop {
     pub(super) at: u64,
     pub(super) reason: StopReason,
-    /// The segment's header and the frames before `at` show that the log was durable up to here.
+    /// The offset up to which the log was durable, according to the segment's header and the frames
+    /// before `at`.
     pub(super) synced: u64,
 }
 
 impl Stop {
-    /// The end of the frames that were read, including the seal if there is one.
+    /// The end of the frames that were read, including the *seal* (the frame that ends a segment)
+    /// if there is one.
     pub(super) fn end_with_seal(&self) -> u64 {
         if self.reason == StopReason::Sealed { self.at + FRAME_HEADER as u64 } else { self.at }
     }
@@ -63,8 +65,8 @@ pub(super) enum StopReason {
 }
 
 impl SegmentReader {
-    /// Reads the header of a segment file. If the header is invalid, returns an error message
-    /// together with a reader that has a placeholder header.
+    /// Reads the header of the segment that begins at the log offset `base`. If the header is
+    /// invalid, returns an error message together with a reader that has a placeholder header.
     pub(super) fn open(
         disk: &Arc<dyn Disk>,
         base: u64,
@@ -129,7 +131,8 @@ impl SegmentReader {
                 .map_err(|error| self.unavailable("cannot write", &error))?;
         }
         file.sync().map_err(|error| self.unavailable("cannot sync", &error))?;
-        // The kernel may have evicted such data between the replay and the rewrite.
+        // Check the frames again: the kernel may have evicted unwritten data from the page cache
+        // between the replay and the rewrite.
         let stop = self.walk_range(offsets.clone(), &mut |_, _, _, _, _| Ok(()))?;
         if stop.end_with_seal() < offsets.end {
             return Err(StorageError::Unavailable(format!(
@@ -148,8 +151,7 @@ impl SegmentReader {
             .map_err(|error| self.unavailable("cannot truncate", &error))
     }
 
-    /// Creates an error that names the file, and the byte position of the log offset `offset` in
-    /// it.
+    /// Creates an error that names the file, the log offset, and its byte position in the file.
     pub(super) fn damaged(&self, offset: u64, what: &str) -> StorageError {
         let byte = offset.saturating_sub(self.header.base).saturating_add(HEADER_BLOCK);
         let file = self.location();

@@ -1,4 +1,4 @@
-//! The list of the log's segments, and random access to their frames.
+//! The list of the log's segments (files), and random access to their frames (records).
 
 use std::collections::VecDeque;
 use std::io;
@@ -190,7 +190,8 @@ impl Segments {
         Ok(FrameReader::new(file, offsets, self.incarnation, read_bytes))
     }
 
-    /// Reads a frame: kind, metadata, body, end. Returns `None` at the end of the segment.
+    /// Reads the frame at offset `at`. Returns its kind, metadata, body and end offset, or `None`
+    /// at the end of the segment.
     pub(super) fn frame(
         &self,
         reader: &mut FrameReader,

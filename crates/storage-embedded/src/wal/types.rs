@@ -48,12 +48,12 @@ pub struct Frame {
     pub metadata: Bytes,
     /// The main contents, which can be large. A large body is written without being copied.
     pub body: Bytes,
-    /// The decoded contents of a new frame with messages or table rows. `None` for other kinds, and
-    /// for frames that were read from disk.
+    /// The decoded messages or table rows of a frame that is being appended. `None` for other
+    /// kinds, and for frames that were read from disk.
     pub decoded: Option<Decoded>,
 }
 
-/// The contents of a new frame, so that they need not be parsed again.
+/// The contents of a frame that is being appended. They are kept to avoid parsing the frame.
 #[derive(Clone, Debug)]
 pub enum Decoded {
     Batch(Arc<Batch>),

@@ -1,12 +1,13 @@
 //! Writes groups of frames to the current segment, syncs them if requested, passes them to the
-//! `Applier`, and reports the outcome of each frame to its callback.
+//! `Applier`, and reports the outcome of each frame to its callback. A *frame* is the record of one
+//! append. A *group* consists of the frames that were submitted since the previous group.
 //!
 //! ```text
 //! writing ──segment full──▶ next segment ──▶ writing
 //!    │                          └─not available─▶ frames that still fit are written, others are
 //!    │                                            rejected; retry after `retry_after` ──▶ writing
-//!    └─write or sync failed─▶ segment abandoned; the header of the next one says how much of it
-//!                             is valid ──▶ writing
+//!    └─write or sync failed─▶ segment abandoned; the next segment's header records where the
+//!                             valid data ends ──▶ writing
 //! ```
 
 use std::io;
@@ -348,8 +349,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Rewrites the segment's header if the next frame is larger than the segment, or if the
-    /// previous segment was abandoned. A successful write also proves that the disk works again.
+    /// Updates the header of `prepared` if the next frame does not fit into that segment, or if the
+    /// current segment was abandoned. A successful write also proves that the disk works again.
     fn update_header(
         &self,
         prepared: &mut PreparedSegment,

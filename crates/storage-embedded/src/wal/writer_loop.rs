@@ -24,7 +24,7 @@ const FULL_GROUP_BYTES: usize = 16 << 10;
 pub(super) struct SubmissionQueue {
     waiting: Mutex<WaitingSubmissions>,
     wake: Notify,
-    /// Ends the wait for more messages early.
+    /// Wakes `collect_until`, which waits for more messages so that they can share one sync.
     became_urgent: Condvar,
 }
 
@@ -86,7 +86,7 @@ impl SubmissionQueue {
     }
 
     /// Blocks until the deadline, or until the submissions are urgent. If the wait lasts until the
-    /// deadline, reports its result to `group_commit`.
+    /// deadline, tells `group_commit` how many durable frames arrived, and when the last one did.
     fn collect_until(&self, deadline: Instant, group_commit: &mut GroupCommit) {
         let mut waiting = self.waiting.lock();
         self.became_urgent.wait_while_until(

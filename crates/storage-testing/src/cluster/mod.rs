@@ -58,7 +58,7 @@ pub struct LinkFaults {
     /// How many requests with messages or table rows, per thousand, get no response from the log.
     /// Half of these are stored.
     pub in_doubt_per_mille: u32,
-    /// This traffic waits until the fault is removed.
+    /// The kinds of traffic that stall until the fault is removed.
     pub blocked: &'static [Traffic],
 }
 

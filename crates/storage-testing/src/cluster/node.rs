@@ -58,10 +58,11 @@ pub(super) struct NodeLog {
     /// identifies its append.
     unsent: Mutex<Unsent>,
     has_unsent: Notify,
-    /// Messages are reported as stored when the response arrives or this node reads them back.
+    /// Pending appends of messages. They complete when the response arrives, or when this node
+    /// reads them back from the log.
     messages: NodeAppends,
-    /// Table rows are reported as stored only when this node has read them back from the log. So
-    /// are messages whose callback asks for this.
+    /// Pending appends that are reported as stored only when this node has read them back from the
+    /// log: table rows, and messages whose callback returns `true` from `waits_for_read_back`.
     awaiting_reader: NodeAppends,
     pub(super) observers: Mutex<SimulatedObservers>,
     pub(super) unrouted: Unrouted,
@@ -79,7 +80,7 @@ struct Unsent {
 impl NodeLog {
     /// Reads the committed log positions of all nodes, and joins the cluster.
     pub(super) async fn join(shared: Arc<SharedLog>, name: &str, mut rng: Rng) -> Arc<Self> {
-        // The *run* distinguishes this start of the node from its other ones.
+        // The *run* is a random number that identifies this start of the node.
         let run = 1 + rng.below(1 << 30);
         let link = Arc::new(Link::new(rng));
         let (earlier_run_commit, committed) = shared.start_commit(name);

@@ -34,7 +34,8 @@ impl NodeAppends {
         self.run_callbacks();
     }
 
-    /// Tells the callback that its append is stored, if the append is still in this list.
+    /// Tells the callback that the log has stored its append, which completes once this node has
+    /// read it back. Does nothing if the append is not in this list.
     pub(super) fn report_awaiting_reader(&self, number: u64) {
         let pending = self.0.lock();
         let Some(append) = pending.iter().find(|append| append.number == number) else { return };

@@ -1,4 +1,4 @@
-//! Sends one node's calls to the simulated queue server, in order.
+//! Sends one node's calls to the simulated queue server (Redis in production), in order.
 //!
 //! Some calls must not be lost, such as those that acknowledge messages, record a PUBREC or remove
 //! a queue. They are repeated until they are answered. The others have a deadline: they are

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use crate::memory::MemoryQueue;
 
-/// The maximum number of messages in a queue (DEV-5). APPLICATION queues have no limit here.
+/// The maximum number of unsent messages in a queue (DEV-5). APPLICATION queues have no limit here.
 pub(super) const QUEUE_LIMIT: u64 = 10_000;
 /// The epoch of a write that does not come from a connection. Newer connections do not fence it.
 pub(super) const NO_EPOCH: u64 = 0;
@@ -47,7 +47,8 @@ pub(super) enum QueueChange {
     Reserve(PacketIdRange),
     Remove,
     /// Recreates a queue that was lost completely or in part. Its next entry gets at least this
-    /// sequence number. An estimated number applies only if the whole queue was lost.
+    /// sequence number. If `is_estimate` is set, the number is used only if the whole queue was
+    /// lost.
     Restore(ReplayStart),
 }
 

@@ -1,4 +1,7 @@
-//! Implements `DurableQueues` for one node.
+//! Implements `DurableQueues` for one node of the simulated cluster.
+//!
+//! The queue server simulates a Redis master with a replica. A failover can lose the newest writes,
+//! so the node keeps its recent writes and *replays* them on the new master.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -81,7 +84,7 @@ pub(super) struct NodeQueues {
     open: Mutex<BTreeMap<QueueKey, CachedQueue>>,
     master: Mutex<SimulatedMaster>,
     recent_writes: Mutex<VecDeque<UnreplicatedWrite>>,
-    /// As in the cluster engine, there are three pipelines: for new messages, for calls from
+    /// As in the real cluster engine, there are three pipelines: for new messages, for calls from
     /// sessions, and for those calls from sessions that must reach a replica.
     appends: Arc<Pipeline>,
     sessions: Arc<Pipeline>,
@@ -204,8 +207,8 @@ impl NodeQueues {
             (QueueChange::Open, ServerReply::Opened { state, .. }) => {
                 let (epoch, next_seq) = (write.epoch, state.next_seq);
                 open.insert(write.queue.clone(), CachedQueue { epoch, next_seq });
-                // As in the cluster engine, opening the queue of a shared group does not determine
-                // where a replay starts.
+                // As in the real cluster engine, opening the queue of a shared group does not
+                // determine where a replay starts.
                 (write.queue.client().map(|_| next_seq), 0)
             }
             // An empty append changes nothing, so there is nothing to replay.

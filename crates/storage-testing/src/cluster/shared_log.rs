@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 
 use super::tracer::{self, Tracer};
 
-/// If the log grows beyond this many records, the nodes are in an endless loop, during which
-/// simulated time may stand still.
+/// If the log grows beyond this many records, the nodes are in an endless loop. A timeout cannot
+/// detect such a loop, because simulated time may not advance during it.
 const MAX_RECORDS: u64 = 20_000;
 
 /// A record of the log. Its position is its index plus 1.
@@ -44,8 +44,8 @@ pub(super) enum SharedRecord {
 }
 
 impl SharedRecord {
-    /// Whether the record takes effect only if a live node wrote it. Messages that clients have
-    /// published take effect in any case, but Wills do not.
+    /// Whether the record takes effect only if a live node wrote it. This is true for Wills,
+    /// addressed copies and table rows, but not for messages that clients have published.
     fn needs_live_node(&self) -> bool {
         match self {
             Self::Messages { item: LogItem::Publishes(batch), .. } => {

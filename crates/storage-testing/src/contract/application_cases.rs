@@ -1,6 +1,6 @@
-//! Queues of APPLICATION clients and groups. An engine may append an entry again after a replay, as
-//! long as no client receives it twice, so these cases do not check whether `append` detects
-//! duplicates.
+//! Test cases for the queues of APPLICATION clients and their shared groups. An engine may append
+//! an entry again after a replay, as long as no client receives it twice. These cases therefore do
+//! not check whether `append` detects duplicates.
 
 use std::sync::Arc;
 

@@ -383,7 +383,7 @@ impl Harness {
 
 /// Assigns `count` packet IDs, from `first_id` on, to the entries from `first_seq` on.
 pub(super) fn id_range(first_seq: u64, first_id: u16, count: u16) -> PacketIdRange {
-    let first_id = PacketId::new(first_id).expect("cases use ids above 0");
+    let first_id = PacketId::new(first_id).expect("a packet ID must not be 0");
     PacketIdRange { first_seq, first_id, count }
 }
 

@@ -218,8 +218,8 @@ pub async fn cancelling_next_loses_nothing(factory: &dyn Factory) {
     assert_eq!(harness.drain().await, ["one"]);
 }
 
-/// The consumer reaches the end of the log even if it contains only table rows. Callers can wait
-/// for a row to be processed without a later PUBLISH.
+/// The consumer reaches the end of a log that contains only table rows. So a caller that waits for
+/// a row to be processed does not depend on a later PUBLISH.
 pub async fn the_consumer_reaches_the_end_of_the_log(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     for crashed in [false, true] {

@@ -1,4 +1,7 @@
 //! Test cases for `DurableQueues` and `TokenBucket` without crashes.
+//!
+//! `sent_below` is a sequence number. The messages below it may have been sent already, so the next
+//! connection sends them with DUP=1.
 
 use std::sync::Arc;
 
@@ -65,8 +68,8 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
     assert_eq!(depths, [3, 1, 0]);
 }
 
-/// DEV-8: each message, identified by its `SourceId`, is added only once, even if only some of the
-/// entries are new.
+/// DEV-8: each message, identified by its `SourceId`, is added only once, even if an append mixes
+/// new entries with old ones.
 pub async fn each_message_is_added_once(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
@@ -237,7 +240,7 @@ pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
     let queue = client("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     harness.reserve(&queue, 1, id_range(1, 1, 9)).await;
-    // The connection has sent 1 to 3. The client acknowledges 2, and the connection ends.
+    // The connection has sent entries 1 to 3. The client acknowledges 2, and the connection ends.
     harness.stores.queues.ack(&queue, 1, &[2], 4);
     harness.stores.queues.ack(&queue, 1, &[], 4);
     // This read waits for the acknowledgements. Otherwise, the next append could overtake them in
@@ -275,7 +278,7 @@ pub async fn messages_marked_as_sent_are_never_dropped(factory: &dyn Factory) {
     assert!(harness.open(&queue, 1).await.sent_below >= 6, "4 and 5 may have been sent");
 }
 
-/// MQTT-4.3.3-8: after a PUBREC, the message is marked as `received` until it is acknowledged.
+/// MQTT-4.3.3-6: after a PUBREC, the message is marked as `received` until it is acknowledged.
 pub async fn a_pubrec_marks_its_message_as_received(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
@@ -298,7 +301,7 @@ pub async fn packet_id_ranges_are_kept_until_acknowledged(factory: &dyn Factory)
     harness.reserve(&queue, 1, id_range(3, 2, 4)).await;
     let state = harness.open(&queue, 1).await;
     assert_eq!(state.id_ranges, [id_range(1, 65_535, 2), id_range(3, 2, 4)]);
-    assert!(state.sent_below >= 5, "messages with reserved ids may have been sent");
+    assert!(state.sent_below >= 5, "messages with reserved packet IDs may have been sent");
     harness.stores.queues.ack(&queue, 1, &[1, 2], 4);
     assert_eq!(harness.open(&queue, 1).await.id_ranges, [id_range(3, 2, 4)]);
     harness.stores.queues.ack(&queue, 1, &[3, 4], 5);

@@ -1,4 +1,7 @@
 //! Test cases for queues and commits after crashes and restarts.
+//!
+//! `sent_below` is a sequence number. The messages below it may have been sent already, so the next
+//! connection sends them with DUP=1.
 
 use sluice_storage::Durability;
 

@@ -160,8 +160,8 @@ pub async fn unsynced_and_durable_rows_of_a_key_keep_their_order(factory: &dyn F
     assert!(completed.windows(2).all(|pair| pair[0].0 < pair[1].0), "puts complete in order");
 }
 
-/// Retained rows are applied when the consumer has processed everything before them, so that live
-/// and retained messages are consistent.
+/// Retained rows are applied when the consumer has processed everything before them, so that a
+/// new subscriber receives a message either live or as a retained message, but not twice.
 pub async fn retained_rows_wait_for_the_consumer(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let seen = observe(&harness, Table::Retained);

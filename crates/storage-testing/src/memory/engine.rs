@@ -1,5 +1,5 @@
-//! The state of the engine: a log, the tables and queues that are built from it, and snapshots that
-//! a crash can restore.
+//! The state of the in-memory engine: a log, the tables and queues that are built from it, and the
+//! snapshots from which the engine recovers after a simulated crash.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -19,7 +19,8 @@ use super::{Faults, MemoryConfig};
 
 const MAX_SNAPSHOTS: usize = 4;
 
-/// A record of the log. Records about a queue start with its key and its incarnation.
+/// A record of the log. In a record about a queue, the first two fields are the queue's key and
+/// incarnation.
 #[derive(Clone, Debug)]
 pub(super) enum MemoryRecord {
     Item(LogItem),

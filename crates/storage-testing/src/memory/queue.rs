@@ -1,4 +1,4 @@
-//! One durable queue. Both in-memory engines use it.
+//! One durable queue. The in-memory engine and the simulated cluster both use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ pub(crate) struct MemoryQueue {
     trimmed: BTreeSet<u64>,
     /// The connection has reported that it has sent all entries below this sequence number.
     pub(crate) sent_below: u64,
-    /// The connection has ended after it reported `sent_below`, so no later entry was sent.
+    /// Whether the connection reported `sent_below` as it ended, so that no later entry was sent.
     sent_below_exact: bool,
     /// The end of the reserved ranges at the last crash or failover. Entries below it count as
     /// sent, unless `sent_below` is exact.
@@ -159,7 +159,8 @@ impl MemoryQueue {
         self.received.extend(unacked);
     }
 
-    /// Adds a range and removes those that it overlaps. Ignores a range that no entry can need.
+    /// Adds a range and removes those that it overlaps. Ignores a range that is empty, or that lies
+    /// entirely below the oldest unacknowledged entry.
     pub(crate) fn reserve(&mut self, range: PacketIdRange) {
         if range.count > 0 && end_seq(&range) > self.lowest_unacked() {
             self.id_ranges.retain(|_, known| {

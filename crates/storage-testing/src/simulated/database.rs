@@ -26,8 +26,8 @@ struct MemoryState {
 }
 
 impl MemoryDatabase {
-    /// The database after a power failure that has kept the first `keep` batches since the last
-    /// sync. The result is an independent copy.
+    /// Simulates a power failure, and returns the surviving data as an independent copy. Of the
+    /// batches since the last sync, only the first `keep` survive.
     #[must_use]
     pub fn crash(&self, keep: usize) -> MemoryDatabase {
         let state = self.state.lock();

@@ -280,8 +280,8 @@ impl SimDisk {
         self.state.lock().faults.writes_to_fail = count;
     }
 
-    /// All further writes find the disk full. On a copy-on-write file system, even overwriting
-    /// needs space.
+    /// Makes all further writes fail with `StorageFull`. On a copy-on-write file system, even
+    /// overwriting needs space.
     pub fn fill_up(&self) {
         self.state.lock().faults.writes_find_no_space = true;
     }

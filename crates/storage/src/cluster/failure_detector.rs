@@ -8,7 +8,7 @@ pub struct FailureDetector {
     /// A node has failed after this time without a heartbeat.
     timeout_ms: u64,
     /// If this node has not read one of its own heartbeats from the log for this long, it assumes
-    /// that the log is unavailable, and declares no node failed.
+    /// that the log is unavailable, and does not declare any other node failed.
     own_timeout_ms: u64,
     /// When this node last received a heartbeat from each of the others. The key is the ID of the
     /// run, which changes whenever a node restarts.

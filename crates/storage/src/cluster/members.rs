@@ -18,8 +18,8 @@ pub enum MembershipRecord {
     /// longer alive, or if `run` has already ended.
     Failed { node: String, run: u64 },
     /// The node is alive. It has routed everything below `commit`. If it is the
-    /// [`Members::table_writer`], the table topics contain all rows below the offset
-    /// `tables_written_below`.
+    /// [`Members::table_writer`], the table topics (compacted Kafka topics) contain all table rows
+    /// below the offset `tables_written_below`.
     Heartbeat { node: String, commit: u64, tables_written_below: u64 },
 }
 
@@ -161,9 +161,9 @@ impl Members {
         self.alive().next().map(|(name, _)| name)
     }
 
-    /// The owner of a session that the node `claimed_by` claimed at position `claimed`. `client` is
-    /// the hash of the client ID. If that run of `claimed_by` has ended, all nodes choose the same
-    /// new owner.
+    /// Returns the node that owns a session. `client` is the hash of the client ID, `claimed_by` is
+    /// the node that wrote the session's claim, and `claimed` is the claim's position. If the run
+    /// that wrote the claim has ended, all nodes choose the same new owner.
     pub fn owner(&self, client: u64, claimed_by: &str, claimed: u64) -> Option<&str> {
         match self.nodes.get_key_value(claimed_by) {
             Some((name, member)) if member.left_at.is_none() && member.joined <= claimed => {
@@ -239,8 +239,8 @@ mod tests {
         assert_eq!(members.completed_below("b"), 0);
     }
 
-    /// A session belongs to the run that claimed it. After that run, all nodes choose the same
-    /// owner.
+    /// A session belongs to the run that claimed it. After that run has ended, all nodes choose the
+    /// same owner.
     #[test]
     fn all_nodes_choose_the_same_new_owner() {
         let mut members = three_nodes();

@@ -1,5 +1,6 @@
-//! Rendezvous hashing. The node with the highest hash of node and key is responsible for the key.
-//! When a node fails, only its keys move, and they are distributed evenly.
+//! Rendezvous hashing. Each node's name is hashed together with the key, and the node with the
+//! highest hash is responsible for the key. When a node fails, only its keys move, and they are
+//! distributed evenly.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

@@ -242,8 +242,8 @@ catalogue! {
     "publishLogLagBytes", "Size of the messages in the publish log that are not routed yet." =>
         Gauge LOG_LAG_BYTES;
     "publishLogLagMs",
-    "Age of the oldest message that is not routed yet or, while all queues are available, not \
-     yet stored in its queues, in milliseconds." =>
+    "Age in milliseconds of the oldest message that is not routed yet. While all queues are \
+     available, this includes messages that are not yet stored in their queues." =>
         Gauge LOG_LAG_MS;
     "throughputQuotaDegraded_total",
     "Messages that could not be checked against the throughput quota because Redis was \

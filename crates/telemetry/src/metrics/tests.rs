@@ -46,7 +46,7 @@ fn a_timer_is_a_histogram_in_seconds() {
     assert_eq!(value(&page, "retainedMsgLookup_seconds_bucket{le=\"+Inf\"}"), count);
     let up_to =
         |le: &str| value(&page, &format!("retainedMsgLookup_seconds_bucket{{le=\"{le}\"}}"));
-    assert!(up_to("0.001") > up_to("0.0005"), "700 us are between these bounds");
+    assert!(up_to("0.001") > up_to("0.0005"), "700 microseconds is between these bounds");
 }
 
 /// MEM-5.

@@ -1,4 +1,5 @@
-//! AUTH (MQTT 5 section 3.15). The session checks which reason codes are allowed at which time.
+//! AUTH (MQTT 5 section 3.15). The caller must check that the reason code is valid at the current
+//! step of the authentication exchange.
 
 use super::Result;
 use crate::ReasonCode;

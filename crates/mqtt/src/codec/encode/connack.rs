@@ -54,7 +54,7 @@ fn put_properties(
 ) -> Result<()> {
     put_u32_property(out, id::SESSION_EXPIRY, properties.session_expiry_s);
     put_u16_property(out, id::RECEIVE_MAXIMUM, properties.receive_maximum);
-    // QoS 2 is the default and has no encoding.
+    // The property can only be 0 or 1. Omitting it means that QoS 2 is supported.
     let maximum_qos = properties.maximum_qos.filter(|qos| *qos != QoS::ExactlyOnce);
     put_u8_property(out, id::MAXIMUM_QOS, maximum_qos.map(QoS::bits));
     let flag = |out: &mut Vec<u8>, id, value: Option<bool>| {

@@ -9,7 +9,7 @@ use crate::codec::writer::{
 };
 use crate::codec::{Auth, Disconnect, EncodeError};
 
-/// In v3.x, only clients send DISCONNECT, and it has no body. The session must not send it to v3.x
+/// In v3.x, only clients send DISCONNECT, and it has no body. The caller must not send it to v3.x
 /// clients (CON-13).
 pub(super) fn disconnect(
     disconnect: &Disconnect,

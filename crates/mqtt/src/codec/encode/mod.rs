@@ -60,7 +60,7 @@ impl Diagnostics {
 ///
 /// A CONNECT is encoded in the protocol version that it contains, regardless of `version`.
 /// In MQTT 5, acknowledgements omit the reason code and the property length where that is allowed.
-/// DISCONNECT and CONNACK always contain both, because some clients misread them otherwise.
+/// DISCONNECT and CONNACK always contain both, because some clients misread the short forms.
 pub fn encode(packet: &Packet<'_>, version: ProtocolVersion, out: &mut Vec<u8>) -> Result<()> {
     encode_with(packet, version, Diagnostics::All, out)
 }

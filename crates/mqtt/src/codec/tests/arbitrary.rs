@@ -149,7 +149,7 @@ fn user_properties() -> BoxedStrategy<Vec<UserProperty>> {
 fn forwarded() -> BoxedStrategy<Vec<u8>> {
     let encoded = |property: ForwardedProperty<'_>| {
         let mut properties = Vec::new();
-        put_forwarded_property(&mut properties, property).expect("short");
+        put_forwarded_property(&mut properties, property).expect("the property is not too long");
         properties
     };
     let user = (text(), text())
@@ -171,7 +171,7 @@ fn forwarded() -> BoxedStrategy<Vec<u8>> {
 }
 
 fn reason_code(bytes: &'static [u8]) -> BoxedStrategy<ReasonCode> {
-    select(bytes).prop_map(|byte| ReasonCode::from_byte(byte).expect("known")).boxed()
+    select(bytes).prop_map(|byte| ReasonCode::from_byte(byte).expect("a valid reason code")).boxed()
 }
 
 // === packets ===

@@ -69,7 +69,7 @@ fn connack_size(connack: &Connack) -> usize {
 }
 
 fn heap_size(packet: &Packet<'_>) -> usize {
-    // An `Arc<str>` contains two counters.
+    // The 16 bytes are the two reference counts of an `Arc<str>`.
     let filter_size = |filter: &TopicFilter| filter.as_str().len() + 16;
     match packet {
         Packet::Connect(connect) => connect_size(connect),
@@ -115,7 +115,7 @@ fn heap_size(packet: &Packet<'_>) -> usize {
     }
 }
 
-/// PAR-5: a decoded packet needs memory at most in proportion to its length. The worst cases are
+/// PAR-5: the memory of a decoded packet grows at most linearly with its size. The worst cases are
 /// many one-byte filters in a SUBSCRIBE and many empty User Properties, just after their `Vec` has
 /// doubled its capacity.
 const MAX_HEAP_PER_BYTE: usize = 32;
@@ -241,11 +241,13 @@ fn invalid_packets_are_rejected_before_their_body_arrives() {
     assert_eq!(whole, Some(FrameLength { header: 2, total: 128 }));
     assert_eq!(frame_length(&[0x30, 0x80], V5, Peer::Client, 130), Ok(None));
     let largest = [0x30, 0xff, 0xff, 0xff, 0x7f];
-    let largest = frame_length(&largest, V5, Peer::Client, MAX).expect("fits").expect("known");
+    let largest = frame_length(&largest, V5, Peer::Client, MAX)
+        .expect("fits")
+        .expect("the fixed header is complete");
     assert_eq!(largest.total, MAX_PACKET_SIZE as usize);
 }
 
-/// Only the start of a packet may be available when it is rejected.
+/// A packet can be rejected before all of its bytes have arrived.
 #[test]
 fn protocol_level_and_size_can_be_read_from_an_incomplete_packet() {
     let v5 = b"\x10\x0f\x00\x04MQTT\x05\x02";
@@ -271,7 +273,7 @@ fn v31_fields_can_be_missing_although_their_flag_is_set() {
         let mut frame = b"\x10\x00\x00\x06MQIsdp\x03".to_vec();
         frame.extend([flags, 0, 60, 0, 1, b'c']);
         frame.extend(rest);
-        frame[1] = u8::try_from(frame.len() - 2).expect("short");
+        frame[1] = u8::try_from(frame.len() - 2).expect("fits in one byte");
         match decode(&frame, None, Peer::Client) {
             Ok(Packet::Connect(connect)) => Ok((connect.username, connect.password)),
             Ok(other) => panic!("{other:?}"),
@@ -291,7 +293,7 @@ fn v31_fields_can_be_missing_although_their_flag_is_set() {
 }
 
 fn v3_publish(topic: &[u8]) -> Vec<u8> {
-    let len = u8::try_from(topic.len()).expect("short");
+    let len = u8::try_from(topic.len()).expect("fits in one byte");
     [&[0x30, len + 2, 0, len], topic].concat()
 }
 
@@ -321,9 +323,9 @@ fn the_same_rules_apply_to_all_strings() {
         b"\xf4\x90\x80\x80",
     ];
     let user_property = |text: &[u8]| {
-        let len = u8::try_from(text.len()).expect("short");
+        let len = u8::try_from(text.len()).expect("fits in one byte");
         let block = [&[0x26, 0, len], text, &[0, 0]].concat();
-        let block_len = u8::try_from(block.len()).expect("short");
+        let block_len = u8::try_from(block.len()).expect("fits in one byte");
         [&[0x30, block_len + 4, 0, 1, b't', block_len], &block[..]].concat()
     };
     for text in good {

@@ -313,7 +313,7 @@ fn a_disconnect_from_mqttbytes_is_decoded() {
         }),
     };
     let mut out = BytesMut::new();
-    theirs.write(&mut out).expect("writes");
+    theirs.write(&mut out).expect("mqttbytes encodes the packet");
     let mut expected = Disconnect::new(ReasonCode::DisconnectWithWill);
     expected.session_expiry_s = Some(9);
     expected.reason_string = Some("bye".to_owned());

@@ -122,7 +122,8 @@ proptest! {
         prop_assert_eq!(read, Packet::Publish(publish.clone()));
     }
 
-    /// MQTT-3.3.2-4, -15 to -20.
+    /// v3.x has no properties, so the rules for forwarding them (MQTT-3.3.2-4, -15 to -20) do not
+    /// apply.
     #[test]
     fn a_publish_for_v3_has_no_v5_properties(
         sample in publish(ProtocolVersion::V5, Peer::Server),
@@ -282,9 +283,9 @@ fn small_packets_are_encoded_as_the_expected_bytes() {
 fn forwarded_properties_are_borrowed_if_they_are_contiguous() {
     let publish = |properties: &[u8]| {
         let mut frame = vec![0x30, 0, 0, 1, b't'];
-        frame.push(u8::try_from(properties.len()).expect("short"));
+        frame.push(u8::try_from(properties.len()).expect("fits in one byte"));
         frame.extend_from_slice(properties);
-        frame[1] = u8::try_from(frame.len() - 2).expect("short");
+        frame[1] = u8::try_from(frame.len() - 2).expect("fits in one byte");
         frame
     };
     let user = |text: u8| [0x26, 0, 1, text, 0, 1, text];

@@ -53,7 +53,8 @@ struct HttpConfig {
     service: HttpClientConfig,
     /// Whether to send a POST request with a body rather than a GET request.
     is_post: bool,
-    /// The body with placeholders. `None`: a JSON object with one field per placeholder name.
+    /// The request body, with placeholders such as `${clientId}`. `None`: a JSON object with one
+    /// field per placeholder name.
     body: Option<String>,
     content_type: String,
     /// Maximum number of simultaneous requests. Others wait.
@@ -173,7 +174,8 @@ struct ResponseBody {
     client_type: Option<String>,
     #[serde(default)]
     auth_rules: AuthRules,
-    /// A Sluice extension to TBMQ's format: the connection ends after this time.
+    /// The connection ends after this time. Sluice adds this field to the response format of TBMQ,
+    /// another MQTT broker.
     expires_in_seconds: Option<u64>,
 }
 
@@ -500,8 +502,8 @@ mod tests {
         }
     }
 
-    /// Otherwise, anybody could keep the circuit breaker open, and lock out all clients, by sending
-    /// very long user names.
+    /// If such a URL counted as a failure, anybody could keep the circuit breaker open, and lock
+    /// out all clients, by sending very long user names.
     #[tokio::test]
     async fn a_url_that_is_too_long_is_not_a_failure_of_the_service() {
         let url = "http://localhost/?user=${username}".into();
@@ -550,7 +552,7 @@ mod tests {
             assert!(matches!(outcome, Ok(AuthOutcome::Unavailable(_))));
         }
         assert_eq!(*provider.circuit_breaker.lock(), CircuitBreaker::Closed(0));
-        // A service that cannot be reached still opens it.
+        // A service that cannot be reached still opens the circuit breaker.
         drop(service);
         for _ in 0..limits::SERVICE_FAILURES {
             assert!(matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_))));

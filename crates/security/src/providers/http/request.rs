@@ -1,6 +1,7 @@
-//! Inserts the values of a CONNECT into the URL and the body of a request. Each value is escaped,
-//! so that it cannot change the meaning of the text around it. The exception is a body that is
-//! neither JSON nor form data: its values are inserted unchanged.
+//! Inserts the values of a CONNECT into the URL and the body of a request to the HTTP
+//! authentication service. Each value is escaped, so that it cannot change the meaning of the text
+//! around it. The exception is a body that is neither JSON nor form data: its values are inserted
+//! unchanged.
 
 use hyper::Method;
 use hyper::header::HeaderValue;
@@ -100,7 +101,8 @@ impl RequestTemplate {
         let body =
             (self.method == Method::POST).then(|| (self.content_type.clone(), body().into_bytes()));
         let path = self.path.fill(|name| match value(name).unwrap_or_default() {
-            // Otherwise, a client could be accepted by selecting a path that always returns 200.
+            // Without this check, a client could get accepted by selecting a path that always
+            // returns 200.
             text if changes_path(text) => {
                 Err(format!("{name} is not a valid segment of a URL path"))
             }

@@ -18,8 +18,8 @@ use tokio::time::{Instant, timeout};
 
 use super::{EDDSA, RSA};
 
-/// After a load, tokens cannot cause another one for this long. A failed load is retried after the
-/// same pause, or after the refresh interval if that is shorter.
+/// The minimum time between a load and a reload that a token triggers. A failed load is retried
+/// after the same pause, or after the refresh interval if that is shorter.
 const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(limits::JWKS_REFRESH_MIN_MS);
 
 static FAILURE_LOG: Throttle = Throttle::per_minute();
@@ -144,7 +144,7 @@ impl KeySet {
         self.last_attempt.read().is_none_or(|last| last.elapsed() >= MIN_REFRESH_PAUSE)
     }
 
-    /// Loads the key set periodically, until the task is aborted.
+    /// Loads the key set periodically and when a token needs a reload. Never returns.
     pub(super) async fn refresh_periodically(&self) {
         loop {
             let result = self.load().await;
@@ -194,7 +194,9 @@ impl KeySet {
         if set.keys.is_empty() {
             // The issuer has revoked all keys. The error causes a warning and an early retry.
             *self.keys.write() = Arc::default();
-            return Err("the key set is empty, so all its keys are revoked".to_owned());
+            return Err(
+                "the key set is empty, so all previously loaded keys are revoked".to_owned()
+            );
         }
         let keys: Vec<JwksKey> = set.keys.iter().filter_map(JwksKey::from_jwk).collect();
         if keys.is_empty() {
@@ -209,7 +211,7 @@ impl KeySet {
 mod tests {
     use super::*;
 
-    /// Nothing listens on the port. A failed load counts as an attempt, too.
+    /// The load fails because nothing listens on the port, but it still counts as an attempt.
     #[tokio::test(start_paused = true)]
     async fn a_request_during_a_load_does_not_cause_another_load() {
         let config = HttpClientConfig {

@@ -207,7 +207,7 @@ impl TokenVerifier {
                 return Err(format!("the JWT secret is shorter than {MIN_SECRET_BYTES} bytes"));
             }
             let key = DecodingKey::from_secret(secret.as_bytes());
-            keys.push((HMAC, key.map_err(|error| format!("the JWT secret: {error}"))?));
+            keys.push((HMAC, key.map_err(|error| format!("invalid JWT secret: {error}"))?));
         }
         if let Some(path) = &config.public_key_file {
             let file = path.display();
@@ -273,8 +273,8 @@ impl TokenVerifier {
         };
         let verified_username = username.filter(|_| self.config.username_claim.is_some());
         let is_client_id_verified = self.config.client_id_claim.is_some();
-        // The owner decides which clients may take over the session, so it must be a name that the
-        // token proves.
+        // Only a client with the same owner may take over the session, so the owner must be an
+        // identity that the token proves.
         let owner = subject
             .map(|name| format!("sub:{name}"))
             .or_else(|| verified_username.map(owner_of_user))

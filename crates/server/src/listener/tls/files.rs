@@ -73,14 +73,14 @@ pub(in crate::listener) fn load(config: &TlsConfig) -> Result<LoadedTls, Vec<Tls
     };
     let resolver = Arc::new(CertificateResolver { identities });
     let mut server = builder.with_cert_resolver(Arc::<CertificateResolver>::clone(&resolver));
-    // Sessions are resumed with tickets, which need no memory on the server. Each configuration has
-    // its own ticket key, so a client whose certificate a reload has revoked cannot resume.
+    // Sessions are resumed with tickets, which need no memory on the server. Each reload creates a
+    // new ticket key, so a client cannot bypass a new revocation list by resuming a session.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.ticketer = ring::Ticketer::new().map_err(suites_error)?;
     Ok(LoadedTls { config: Arc::new(server), anchors: anchors.unwrap_or_default(), resolver })
 }
 
-/// The standard name, such as `TLS_AES_128_GCM_SHA256`, which TBMQ also uses.
+/// The standard name, such as `TLS_AES_128_GCM_SHA256`, which the TBMQ broker also uses.
 fn suite_name(suite: &SupportedCipherSuite) -> String {
     let name = suite.suite().as_str().unwrap_or_default();
     name.replacen("TLS13_", "TLS_", 1)
@@ -224,7 +224,7 @@ pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
     match found {
         Ok(found) if !found.is_empty() => Ok(found),
         Ok(_) => Err(format!("{}: no certificate in PEM format", path.display())),
-        // The parser's error quotes a line, which may contain the private key.
+        // Omit the parser's error: it quotes a line, which may contain the private key.
         Err(_) => {
             Err(format!("{}: invalid PEM: check the line breaks and the END line", path.display()))
         }

@@ -34,8 +34,8 @@ mod tag {
 /// Selects a certificate by the host name that the client requests (SNI).
 #[derive(Debug)]
 pub(super) struct CertificateResolver {
-    /// Certificates whose key type the client does not support are skipped. The first of the others
-    /// is used if the client requests no host name, or a name that none of them matches.
+    /// Only certificates whose key type the client supports are considered. If the client requests
+    /// no host name, or a name that none of them matches, it gets the first of them.
     pub(super) identities: Vec<Arc<CertifiedKey>>,
 }
 

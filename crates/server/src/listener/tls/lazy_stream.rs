@@ -1,5 +1,5 @@
-//! TLS for the admin HTTP server. The first read or write performs the handshake.
-//! The handshake therefore does not block the accept loop, and is covered by the read timeouts.
+//! TLS for the admin HTTP server. The first read or write performs the handshake. The handshake
+//! therefore does not block the accept loop, and the HTTP server's read timeouts apply to it.
 
 use std::future::Future;
 use std::io::{self, IoSlice};

@@ -59,7 +59,8 @@ pub(super) fn join_errors(errors: &[TlsConfigError]) -> String {
     texts.collect::<Vec<String>>().join("; ")
 }
 
-/// Performs the handshake, and holds one of `permits` whenever it uses the CPU.
+/// Performs the handshake. Holds one of `permits` while it computes, but not while it waits for
+/// I/O.
 pub(super) async fn accept(
     stream: TcpStream,
     tls: LoadedTls,
@@ -75,7 +76,8 @@ pub(super) async fn accept(
 }
 
 impl AsyncRead for Tls {
-    /// Returns all buffered records that fit into `buf`, because one system call can read several.
+    /// Decrypts all buffered TLS records that fit into `buf`, because one system call can read
+    /// several records.
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

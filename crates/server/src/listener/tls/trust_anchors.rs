@@ -49,7 +49,8 @@ impl TrustAnchors {
             return chain;
         }
         let Ok(client) = EndEntityCert::try_from(client) else { return chain };
-        // The certificates can form several paths, so apply the same checks as the handshake did.
+        // The certificates can form several paths to an authority. Apply the same checks as the
+        // handshake, so that a path through a revoked certificate is not chosen.
         let lists: Vec<_> = authorities.revocation_lists.iter().collect();
         let revocation = RevocationOptionsBuilder::new(&lists)
             .map(|options| options.with_status_policy(UnknownStatusPolicy::Allow).build());

@@ -1,5 +1,5 @@
-//! MQTT over WebSocket. The payloads of all binary frames from the client form one byte stream, as
-//! do the bytes that the broker writes.
+//! MQTT over WebSocket. The payloads of all binary frames from the client form one byte stream. The
+//! bytes that the broker writes are sent as binary frames in the same way.
 //!
 //! A read half and a write half share each [`Ws`], under the lock of `tokio::io::split`. Control
 //! frames can be sent only between two data frames. The read half sends them if the write half is
@@ -290,7 +290,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Ws<S> {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        // In the middle of a data frame, the client would take a close frame for payload.
+        // In the middle of a data frame, the client would mistake a close frame for payload.
         if this.frame.is_complete() {
             this.queue_close();
             ready!(this.poll_send_control(cx))?;

@@ -13,7 +13,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use super::super::WsConfig;
 use super::super::networks::Networks;
 
-/// The path that clients must request, unless `any_path` is set. TBMQ uses the same one.
+/// The path that clients must request, unless `any_path` is set. The TBMQ broker uses the same
+/// path.
 const PATH: &str = "/mqtt";
 /// `Sec-WebSocket-Accept` is the hash of the client's key followed by this string.
 const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
@@ -212,7 +213,7 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse
 }
 
 /// Whether pages with this origin come from the browser's own machine. `null` does not count as
-/// local, because any page can open a frame with this origin.
+/// local, because any page can create an iframe with this origin.
 fn is_local(origin: &str) -> bool {
     let Some((_, authority)) = origin.split_once("://") else { return false };
     let host = match authority.rsplit_once(':') {

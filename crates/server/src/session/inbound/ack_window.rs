@@ -88,7 +88,7 @@ pub(super) struct PendingTotals {
     pub(super) exchanges: usize,
 }
 
-/// The messages of one read, and the acknowledgements to send when they are stored.
+/// The messages from one socket read, and the acknowledgements to send when they are stored.
 #[derive(Debug, Default)]
 pub(super) struct Append {
     pub(super) acks: Vec<OutgoingAck>,
@@ -166,8 +166,9 @@ impl AckWindow {
         self.inner.lock().oldest_unconfirmed()
     }
 
-    /// Exempts a stored append from the append timeout. The log reader stops while routing is
-    /// stalled, which must pause publishers (IN-8) instead of disconnecting them.
+    /// Exempts a stored append from the append timeout. Such an append only waits for this node to
+    /// read it back from the log, and the log reader stops while routing is stalled. A stall must
+    /// pause publishers (IN-8), not disconnect them.
     pub(super) fn stop_timeout(&self, append_id: u64) {
         let mut inner = self.inner.lock();
         let Some(pending) = inner.get_mut(append_id) else { return };
@@ -234,8 +235,8 @@ impl AckWindow {
             }
             AckKind::Puback | AckKind::Pubrel => !in_doubt,
         };
-        // IN-2: the message was definitely not stored. A v5 client is told so; PUBCOMP and MQTT 3.x
-        // have no reason code for it.
+        // IN-2: the message was definitely not stored. A v5 client gets an error code. PUBCOMP and
+        // MQTT 3.x have no such code, so in those cases the connection ends.
         if can_reject && self.conn.version.is_v5() {
             ack.reason = ReasonCode::UnspecifiedError;
             return Some(ack);
@@ -324,8 +325,9 @@ impl AppendCallback for AckWindow {
     }
 
     /// Two connections of a client share their QoS 2 state, so their appends must not complete at
-    /// the same time. They never do: the claim of the newer connection lies between them in the
-    /// log, and the claim's callback does not allow parallel calls.
+    /// the same time. Returning `true` is still safe: the claim of the newer connection lies
+    /// between their appends in the log, and the claim's callback never runs in parallel with
+    /// others.
     fn may_run_in_parallel(&self) -> bool {
         true
     }

@@ -41,7 +41,7 @@ const DENIED_V3: DecodeError =
     DecodeError::protocol("PUBLISH denied by topic rules; MQTT 3.x has no reason code for this")
         .with_reason(ReasonCode::NotAuthorized);
 const INVALID_TOPIC_V3: DecodeError =
-    DecodeError::protocol("PUBLISH rejected; MQTT 3.x has no reason code for this")
+    DecodeError::protocol("invalid or reserved topic name; MQTT 3.x has no reason code for this")
         .with_reason(ReasonCode::TopicNameInvalid);
 const RETAINED_LIMIT_V3: DecodeError =
     DecodeError::protocol("mqtt.retain-msg limit reached; MQTT 3.x has no reason code for this")
@@ -81,7 +81,8 @@ pub(super) enum PublishResult {
     WaitForQuota,
 }
 
-/// Messages and acknowledgements of the current read, until they are appended to the log.
+/// The messages from the current socket read and their acknowledgements, until the messages are
+/// appended to the log.
 #[derive(Debug, Default)]
 struct CurrentRead {
     batch: Option<BatchBuilder>,
@@ -157,8 +158,9 @@ impl Inbound {
             let is_stored =
                 matches!(exchange, Some(ExchangeState::Received | ExchangeState::Releasing));
             // If the first copy is in the log, a duplicate is stored only if it has the RETAIN
-            // flag. The client may have just resent an earlier QoS 1 message, which replaced the
-            // retained message with an older value.
+            // flag. In that case, the client may have just resent an earlier QoS 1 message, which
+            // replaced the retained message with an older value. Storing the duplicate restores the
+            // newer value.
             if is_stored && !publish.retain {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
@@ -449,7 +451,7 @@ impl Inbound {
         let Some(mut current) = self.current.take() else { return Ok(()) };
         match current.batch.take() {
             Some(batch) => self.append_batch(batch, *current, bytes),
-            // These acknowledgements need no append, but are sent after those that do.
+            // There is nothing to append, but these acknowledgements must wait for earlier ones.
             None => {
                 let CurrentRead { acks, exchanges, .. } = *current;
                 self.window.push(Append { acks, exchanges, ..Append::default() });

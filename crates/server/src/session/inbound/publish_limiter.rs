@@ -42,8 +42,8 @@ struct CachedFanOut {
     fan_out: u64,
 }
 
-/// Applies the rate limits to the messages of one connection. It allocates no memory while they are
-/// disabled.
+/// Applies the rate limits to the messages of one connection. It allocates no memory while the
+/// limits are disabled.
 #[derive(Debug)]
 pub struct PublishLimiter {
     /// Identifies the client in the table of rate limits. `None` if there is no per-client limit.

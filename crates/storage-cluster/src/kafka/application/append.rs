@@ -1,4 +1,4 @@
-//! Appends messages to the logs of APPLICATION clients and groups.
+//! Appends messages to the logs of APPLICATION clients, shared groups and integrations.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +22,7 @@ const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const FLUSH_END_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// An append whose entries are not all stored yet.
-struct PendingAppend<'a> {
+struct PartialAppend<'a> {
     append: &'a QueueAppend,
     log: Arc<ApplicationLog>,
     /// The number of entries that were given to the producer.
@@ -76,9 +76,9 @@ impl Inner {
 
     /// Appends to all logs concurrently. Each log receives its messages in order.
     ///
-    /// If one log fails, the caller repeats all appends, possibly for hours. So the logs of a
-    /// failed request are tried one at a time. Otherwise, every attempt would add duplicates to the
-    /// working logs, until their retention limit deletes unread messages.
+    /// If one log fails, the caller repeats all appends, possibly for hours. After a failure, this
+    /// method therefore retries the logs one at a time. Otherwise, every attempt would add
+    /// duplicates to the working logs, until their retention limit deletes unread messages.
     pub(super) async fn append(
         self: &Arc<Self>,
         appends: &[QueueAppend],
@@ -90,7 +90,7 @@ impl Inner {
             let Some(log) = self.get_or_load_log(&append.queue, append.incarnation).await? else {
                 continue;
             };
-            let pending = PendingAppend { append, log, enqueued: 0, result };
+            let pending = PartialAppend { append, log, enqueued: 0, result };
             if failed_queues.contains(&append.queue) {
                 self.append_in_rounds(vec![pending]).await?;
                 self.failed_queues.lock().remove(&append.queue);
@@ -105,11 +105,12 @@ impl Inner {
         Ok(appended)
     }
 
-    /// In each round, sends one Kafka batch to every log and waits for the results. librdkafka
-    /// would wait in a busy loop to send a second batch (see [`crate::kafka::flush`]).
+    /// In each round, sends one Kafka batch to every log and waits for the results. If a log had a
+    /// second batch, librdkafka would spin in a busy loop until it could send it (see
+    /// [`crate::kafka::flush`]).
     async fn append_in_rounds(
         self: &Arc<Self>,
-        mut appends: Vec<PendingAppend<'_>>,
+        mut appends: Vec<PartialAppend<'_>>,
     ) -> Result<(), StorageError> {
         while !appends.is_empty() {
             let batches: Vec<_> = appends.iter_mut().map(|next| self.enqueue_batch(next)).collect();
@@ -133,7 +134,7 @@ impl Inner {
     /// Enqueues as many of the unsent entries as fit into one Kafka batch, and returns them.
     fn enqueue_batch<'a>(
         &self,
-        pending: &mut PendingAppend<'a>,
+        pending: &mut PartialAppend<'a>,
     ) -> (&'a [QueueEntry], Arc<PendingDelivery>) {
         let unsent = &pending.append.entries[pending.enqueued..];
         let records = unsent.iter().map(|entry| log_record(&pending.log, entry));

@@ -1,4 +1,4 @@
-//! Reads application logs: the Kafka topics of APPLICATION clients and of their shared groups.
+//! Reads application logs: the Kafka topics of APPLICATION clients, shared groups and integrations.
 //!
 //! All logs of a node share a few consumers. Each log that is read has its own partition queue in
 //! one of them. librdkafka fetches records into that queue until it is full, so fetching stops
@@ -306,7 +306,7 @@ mod tests {
     use super::*;
     use crate::KafkaConfig;
 
-    /// APP-1: Kafka has created a topic, but its brokers show it to clients only seconds later.
+    /// APP-1: a new topic can take several seconds to appear in the metadata of Kafka's brokers.
     #[test]
     fn bounds_waits_until_a_new_topic_is_visible() {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
@@ -323,8 +323,8 @@ mod tests {
         assert_eq!(bounds.expect("can be read"), expected);
     }
 
-    /// APP-3: the reader needs Kafka to find the first remaining record. If that fails, its next
-    /// read must try again.
+    /// APP-3: after `Removed`, the reader asks Kafka for the first remaining record. If that
+    /// request fails, the next read must return `Removed` again, so that the reader retries.
     #[test]
     fn a_stream_reports_removed_records_until_it_is_closed() {
         let mock = MockCluster::new(1).expect("creates a mock cluster");

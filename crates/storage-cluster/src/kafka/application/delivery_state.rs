@@ -391,7 +391,8 @@ mod tests {
         assert_eq!(state.queue_state(1, 5).sent_below, 2);
     }
 
-    /// INT-2: a rewind to a time after the last message that was sent sets the same position again.
+    /// INT-2: if the target time of a rewind is later than that of the last sent message, the
+    /// rewind sets the current position again.
     #[test]
     fn a_rewind_to_the_current_position_does_not_deliver_a_duplicate() {
         let mut state = DeliveryState::new();
@@ -464,7 +465,7 @@ mod tests {
                 state.ack(&[seq], seq + 1);
             }
         }
-        // A mark can arrive after the acknowledgement.
+        // `mark_received` can be called after the acknowledgement.
         state.mark_received(&[2]);
         let mut loaded = DeliveryState::decode(&state.encode()).expect("decodes");
         assert_eq!(loaded.received, BTreeSet::from([1]));

@@ -33,8 +33,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often to poll a stream, in case a notification was missed.
 const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// If at least this many acknowledged records follow, the reader skips them by opening a new
-/// stream. It reads and discards a shorter run, because a new stream may have to wait for its
-/// consumer's current fetch request.
+/// stream. If there are fewer, it reads and discards them, because a new stream may have to wait
+/// for its consumer's current fetch request.
 const MIN_SEEK_RECORDS: u64 = 10_000;
 
 /// The callback and append ID of a caller that waits until a change is saved.
@@ -331,7 +331,7 @@ impl ApplicationLog {
         StorageError::Unavailable(format!("topic {} is not accepting messages", self.topic))
     }
 
-    /// The error to return while an ACL denies the topic.
+    /// The error to return while a Kafka ACL denies writes to the topic.
     pub(super) fn append_denied(&self) -> StorageError {
         StorageError::Unavailable(format!("no permission to write to Kafka topic {}", self.topic))
     }

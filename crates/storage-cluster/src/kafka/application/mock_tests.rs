@@ -18,7 +18,7 @@ use super::ApplicationLogs;
 use super::log::ApplicationLog;
 use crate::{KafkaConfig, KafkaSettings, Redis, RedisAddress, RedisKind, RedisSettings};
 
-/// The backlog of a shared group.
+/// A mock Kafka cluster with one application log: the backlog of a shared group.
 struct Fixture {
     log: Arc<ApplicationLog>,
     logs: ApplicationLogs,
@@ -209,7 +209,8 @@ async fn a_message_above_the_packet_limit_of_this_node_is_stored() {
 }
 
 /// APP-3: no member of the group may receive message 1, so it stays in the backlog until retention
-/// removes it. Of the ten messages, only message 2 is delivered, so nine are lost or remain.
+/// removes it. Of the ten messages, only message 2 is delivered, so each of the other nine is
+/// either counted as lost or still in the backlog.
 #[tokio::test]
 async fn a_denied_message_that_retention_has_removed_is_counted_once() {
     let fixture = Fixture::new(|_| {});

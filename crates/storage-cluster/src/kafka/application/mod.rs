@@ -81,8 +81,8 @@ struct Inner {
     other_queues: Arc<dyn DurableQueues>,
     /// One log for each session and group that this node appends to or reads from.
     logs: Mutex<HashMap<QueueKey, Arc<ApplicationLog>, ahash::RandomState>>,
-    /// The queues of the last [`Self::append`] whose concurrent writes failed. They are retried one
-    /// at a time, and each is removed from the set when its retry succeeds.
+    /// All queues of the last [`Self::append`] call that failed while writing concurrently. They
+    /// are retried one at a time, and each is removed from the set when its retry succeeds.
     failed_queues: Mutex<HashSet<QueueKey>>,
     is_stopped: Arc<AtomicBool>,
 }
@@ -280,15 +280,17 @@ impl Inner {
         let queue_state = log.state.lock().queue_state(incarnation, log.end());
         // The previous connection saved how far it had sent, and marked this position as final. The
         // new connection can send further messages without another save, using packet IDs that are
-        // already reserved. After a crash, they would be resent without DUP, so first save that the
-        // position is no longer final. If no IDs are reserved, the first reservation does this.
+        // already reserved. After a crash, those messages would be resent without DUP, so first
+        // save that the position is no longer final. If no IDs are reserved, the first reservation
+        // does this.
         if !queue_state.id_ranges.is_empty() && log.state.lock().take_send_position_final() {
             let queues = ApplicationQueues(Arc::clone(self));
             let save = queues.flush_position(&log.queue, incarnation);
             let not_saved = |_| StorageError::Unavailable("cannot save the delivery state".into());
             let saved = tokio::time::timeout(SAVE_TIMEOUT, save).await;
             if let Err(error) = saved.map_err(not_saved).flatten() {
-                // Nothing was sent, so the position is still final. This also closes the stream.
+                // Nothing was sent, so mark the position as final again. An empty `ack` does that,
+                // and closes the stream.
                 queues.ack(&log.queue, incarnation, &[], queue_state.sent_below);
                 return Err(error);
             }

@@ -58,8 +58,8 @@ pub(super) enum AppendResult {
     },
     /// The append failed and can be retried. Some of its records may have been stored.
     Failed,
-    /// An ACL denies the topic. The append can be retried, and succeeds once an operator has
-    /// granted the permission.
+    /// A Kafka ACL denies writes to the topic. The append can be retried, and succeeds once an
+    /// operator has granted the permission.
     Denied,
     /// Kafka has permanently rejected a record, because it is too large or invalid (IN-9). The
     /// rejected record may belong to a concurrent append. Some of the other records may have been
@@ -249,7 +249,7 @@ impl ApplicationProducer {
         delivery
     }
 
-    /// Starts sending the enqueued records. The task ends when the flush does.
+    /// Starts sending the enqueued records. The returned task ends when the flush is complete.
     pub(super) fn flush(self: &Arc<Self>) -> JoinHandle<()> {
         let this = Arc::clone(self);
         tokio::task::spawn_blocking(move || {

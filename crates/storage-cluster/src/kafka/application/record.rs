@@ -1,4 +1,4 @@
-//! The format of a message in an APPLICATION client's log.
+//! The format of a message in an application log.
 
 use std::sync::Arc;
 

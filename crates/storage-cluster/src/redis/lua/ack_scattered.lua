@@ -1,4 +1,6 @@
--- The slow path of an acknowledgement: with gaps, or out of order.
+-- The slow path of `ack.lua`, whose local variables it uses. It handles acknowledgements that are
+-- out of order or have gaps, and queues that have empty strings, parked entries or trimmed entries.
+-- `core.lua` explains the terms and the fields of `m`.
 local head, has_gaps = 0, count_empty(m) > 0
 -- `missing` collects the acknowledged numbers that have no entry: they may have been trimmed.
 local base, stop, missing = m.base, m.next, {}

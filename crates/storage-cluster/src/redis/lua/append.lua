@@ -1,9 +1,9 @@
 -- Appends entries, skipping duplicates. `core.lua` explains the terms and the fields of `m`.
 -- ARGV: identity, incarnation, limit, source (log incarnation I8 and partition I4), positions
--- (offset I8 and index I4 of each entry), the current time, entries. Returns the first sequence
--- number, the number of entries skipped as duplicates, the depth, and the numbers of entries
--- dropped at the limit and as expired. Returns 0 if there is no queue. The slow path continues in
--- `append_trim.lua`.
+-- (offset I8 and index I4 of each entry), the current time, entries. Returns the sequence number of
+-- the first new entry, the number of entries skipped as duplicates, the depth, the number of
+-- entries dropped because of the limit, and the number of expired entries that were removed.
+-- Returns 0 if there is no queue. The slow path continues in `append_trim.lua`.
 local m = load(false)
 if not m then return 0 end
 local limit, source, positions, count = tonumber(ARGV[3]), ARGV[4], ARGV[5], #ARGV - 6

@@ -1,6 +1,9 @@
--- The slow path of an append, taken if the queue is over its limit, has early PUBRECs, or gets a
--- large batch. After a failover, a PUBREC can arrive before its entry has been appended again. Set
--- the PUBREC bit of such entries now.
+-- The slow path of `append.lua`, whose local variables it uses. It runs if the queue is over its
+-- limit, has early PUBRECs, or gets a large batch. `core.lua` explains the terms and the fields of
+-- `m`.
+
+-- After a failover, a PUBREC can arrive early, before its entry has been appended again. Set the
+-- PUBREC bit of such entries now.
 m.early_pubrecs = without_seqs(m.early_pubrecs, function(seq)
   if seq < first or seq >= m.next then return false end
   local at = 7 + skipped + seq - first
@@ -12,8 +15,9 @@ local stored
 for at = 7 + skipped, #ARGV, 1000 do
   stored = call('RPUSH', KEYS[2], unpack(ARGV, at, math.min(at + 999, #ARGV)))
 end
--- If Redis has evicted the list, it contains only the entries appended since then. Forget the
--- others. Otherwise, the code below would drop the new entries instead, or never finish.
+-- If Redis has evicted the list, the new list contains only the entries appended since then. Remove
+-- the lost entries from `m`. Otherwise, the code below would drop the new entries instead, or never
+-- finish.
 if stored < m.next - m.base then
   m.base, m.depth = m.next - stored, m.parked
   for _, entry in ipairs(call('LRANGE', KEYS[2], 0, -1)) do

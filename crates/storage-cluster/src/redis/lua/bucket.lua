@@ -1,6 +1,7 @@
--- A token bucket. KEYS[1] contains for each window: tokens I8, time of the last refill I8. ARGV:
--- tokens to take, unused tokens to put back, and then the capacity and the period (in microseconds)
--- of each window. Returns the number of tokens that were taken.
+-- A token bucket with one or more windows, each of which allows a number of tokens per period. For
+-- each window, KEYS[1] contains: tokens I8, time of the last refill I8.
+-- ARGV: tokens to take, unused tokens to put back, and then the capacity and the period (in
+-- microseconds) of each window. Returns the number of tokens that were taken.
 local now = redis.call('TIME')
 now = now[1] * 1000000 + now[2]
 local stored = redis.call('GET', KEYS[1]) or ''

@@ -1,16 +1,19 @@
+-- This file is the first part of every queue script (see `script.rs`). In all of them, `m` is the
+-- queue's meta string, as decoded by `load`.
+--
 -- A queue consists of a meta string (KEYS[1]), a list of entries (KEYS[2]) and sometimes a hash of
 -- parked entries (KEYS[3]).
 --
--- The list contains the sequence numbers base to next - 1. An entry that was acknowledged before an
--- earlier one is replaced by an empty string until it reaches the head of the list. If there are
--- too many empty strings, the remaining entries are parked: they move to the hash. A queue that is
--- over its limit also parks the entries that were sent.
+-- The list contains the entries with the sequence numbers `base` to `next - 1`. An entry that was
+-- acknowledged before an earlier one is replaced by an empty string until it reaches the head of
+-- the list. If there are too many empty strings, the remaining entries are parked: they move to the
+-- hash. A queue that is over its limit also parks the entries that were sent.
 --
 -- Field types are `struct.pack` codes. The meta string contains, little endian:
 --   version B, incarnation c8, epoch c8 (big endian), final term c8, next I6, base I6,
 --   sent below I6, depth I4, parked I4;
---   the numbers H of last sources, id ranges, early PUBRECs and trimmed entries, the length H of
---   the identity;
+--   the counts (H each) of the four lists below: last sources, id ranges, early PUBRECs and
+--   trimmed entries; the length of the identity H;
 --   the identity;
 --   for each partition, the last source that was appended: log incarnation and partition c12,
 --   offset I8, index I4 (`expire.lua` keeps its state in one such record);
@@ -18,25 +21,28 @@
 --   entries whose PUBREC arrived before they were appended: I6;
 --   entries that were trimmed while in flight: I6.
 -- "Sent below" is the send position: a connection has reported that it sent the entries below this
--- sequence number. When the connection ends, it reports its final send position. The final term is
--- the master's term (see `connection.rs`) in which that happened. The depth is the number of
--- unacknowledged entries, including parked ones. A source is the position of a message in the
--- publish log. An entry is trimmed if it is removed because the queue is over its limit.
+-- sequence number. When the connection ends, it reports its final send position. "Final term" is
+-- the Redis master's term (see `connection.rs`) at the time of that report, or zero if the send
+-- position is not final. The depth is the number of unacknowledged entries, including parked ones.
+-- A source is the position of a message in the publish log. An entry is trimmed if it is removed
+-- because the queue is over its limit.
 --
 -- ARGV[1] is the identity: the kind of the queue, and the id of its client or group. A long id is
 -- replaced by its hash, and stored in full in KEYS[4]. ARGV[2] is the incarnation.
 --
--- Functions that are rarely needed are defined after the common case: defining one costs time in
--- every call. A script blocks all other Redis clients, so it must not search or copy a part of the
--- meta string once per entry.
+-- Functions that are rarely needed are defined after the common case: each definition takes time
+-- whenever the script reaches it. A script blocks all other Redis clients, so it must not search or
+-- copy a part of the meta string once per entry.
 local pack, unpack_at, sub = struct.pack, struct.unpack, string.sub
 local FORM = '<Bc8c8c8I6I6I6I4I4HHHHH'
 local ZERO = '\0\0\0\0\0\0\0\0'
 
 -- Redis does not undo the writes of a failed script, so repeating it could duplicate or remove
--- entries. The node never retries a call whose error contains "SLUICE".
+-- entries. To prevent this, such errors are marked with "SLUICE": Sluice never retries a call whose
+-- error contains that word.
 local has_written = false
--- A script sets this if `save` is the only call that follows its first write.
+-- A script sets this if `save` is the only call that follows its first write. `call` then skips the
+-- ACL checks for all other commands.
 local only_saves = false
 local function call(command, ...)
   if not has_written then
@@ -75,7 +81,8 @@ local function call(command, ...)
   return reply
 end
 
--- Returns nil if there is no queue, or, unless `any` is set, if it has a different incarnation.
+-- Reads and decodes the meta string. Returns nil if there is no queue. Unless `any` is set, also
+-- returns nil if the queue's incarnation differs from ARGV[2].
 local function load(any)
   local s = call('GET', KEYS[1])
   if not s then return nil end
@@ -105,8 +112,8 @@ local function save(m)
     #m.trimmed / 6, #m.id) .. m.id .. m.last_sources .. m.id_ranges .. m.early_pubrecs .. m.trimmed)
 end
 
--- Returns whether the caller's epoch is older than the queue's. If it is newer, the queue adopts
--- it. A caller with epoch zero is never fenced.
+-- Returns whether the caller's epoch is older than the queue's. If the caller's epoch is newer, it
+-- replaces the one in `m`. A caller with epoch zero is never fenced.
 local function fenced(m, epoch)
   if epoch == m.epoch or epoch == ZERO then return false end
   local high, low = unpack_at('>I4I4', epoch)

@@ -1,6 +1,9 @@
--- Reads a page for a backup, and changes nothing. ARGV: identity, incarnation, after, approximate
--- maximum size. Returns next, the sequence number below which entries may have been sent, reserved
--- packet ids, and then the sequence number and content of each entry; or 0 if there is no queue.
+-- Reads a page of entries for a backup, and changes nothing. `core.lua` explains the terms and the
+-- fields of `m`.
+-- ARGV: identity, incarnation, the sequence number after which to read, approximate maximum size in
+-- bytes. Returns `m.next`, the sequence number below which entries may have been sent, the reserved
+-- packet ids, and then the sequence number and content of each entry. Returns 0 if there is no
+-- queue.
 local m = load(false)
 if not m then return 0 end
 local after, space = tonumber(ARGV[3]), tonumber(ARGV[4])

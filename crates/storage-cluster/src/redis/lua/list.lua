@@ -1,9 +1,12 @@
--- The number of empty strings in the list.
+-- Helper functions for the queue scripts. `core.lua` explains the terms and the fields of `m`.
+
+-- The number of empty strings in the list. They mark the places of removed entries.
 local function count_empty(m)
   return m.next - m.base - m.depth + m.parked
 end
 
--- The sequence numbers of parked entries from `from` on, in ascending order. Reads all keys.
+-- The sequence numbers of parked entries at or above `from`, in ascending order. Reads all field
+-- names of the hash.
 local function sorted_parked(m, from)
   local seqs = {}
   if m.parked == 0 then return seqs end
@@ -16,7 +19,8 @@ local function sorted_parked(m, from)
 end
 
 -- Returns an iterator over the numbers that `sorted_parked` returns. It looks up one number at a
--- time, and switches to `sorted_parked` once the misses have cost about as much as that function.
+-- time, and switches to `sorted_parked` once the failed lookups have cost about as much as one call
+-- of that function.
 local function parked(m, from)
   local misses_left, rest, at = m.parked / 4, nil, 0
   return function()
@@ -53,7 +57,7 @@ local function trim_start(m)
 end
 
 -- The lowest sequence number that is not acknowledged, or `m.next` if the queue is empty. Reads all
--- keys of the hash.
+-- field names of the hash.
 local function lowest_unacked(m)
   local lowest = m.base
   if m.parked == 0 then return lowest end
@@ -76,8 +80,8 @@ local function is_clearly_needed(m, start, count)
   return false
 end
 
--- Returns a function that tells whether a sequence number has a reserved packet id. For ascending
--- numbers, it passes over the sorted ranges only once.
+-- Returns a function that tells whether a sequence number has a reserved packet id. If it is called
+-- with ascending numbers, it scans the sorted ranges only once.
 local function id_lookup(m)
   local at, start, stop, previous = 1, 0, 0, 0
   return function(seq)

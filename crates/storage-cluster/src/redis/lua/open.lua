@@ -1,8 +1,11 @@
--- ARGV: identity, incarnation, epoch, term, the full id if the identity is a hash (else empty),
--- whether nodes may still replay writes after a failover. Returns { 0 } if the caller is fenced.
--- Otherwise, returns in this order:
---   1, how many entries of an earlier session were deleted, how many trimmed entries are lost;
---   next, the sequence number below which entries may have been sent, depth;
+-- Opens a queue for a new connection. Creates the queue if it is missing or belongs to another
+-- session. `core.lua` explains the terms and the fields of `m`.
+-- ARGV: identity, incarnation, epoch, the master's term, the full id if the identity is a hash
+-- (else empty), whether nodes may still replay writes after a failover. Returns { 0 } if the caller
+-- is fenced. Otherwise, returns in this order:
+--   the constant 1, how many entries of an earlier session were deleted;
+--   how many entries were trimmed in flight and never acknowledged (they now count as dropped);
+--   `m.next`, the sequence number below which entries may have been sent, depth;
 --   whether the last connection reported its final send position in this term;
 --   the reserved packet ids, and the send position that was last reported.
 local m = load(true)
@@ -20,7 +23,7 @@ if not m or m.incarnation ~= ARGV[2] then
 end
 local lost = #m.trimmed / 6
 local is_final = m.final_term == term
--- Keep the ranges needed by unacknowledged or future entries.
+-- Keep only the ranges of packet ids that unacknowledged or future entries need.
 local needed, reserved, parked_seqs, index = {}, 0, sorted_parked(m, 0), 1
 for at = 1, #m.id_ranges, 10 do
   local start, _, count = unpack_at('<I6HH', m.id_ranges, at)
@@ -40,8 +43,8 @@ for at = 1, #m.id_ranges, 10 do
   if is_needed then needed[#needed + 1] = sub(m.id_ranges, at, at + 9) end
 end
 local id_ranges = table.concat(needed)
--- Normally, nothing from `next` on was sent. After a failover, however, a node may still replay
--- lost entries with those numbers, and they may have been sent.
+-- Normally, no entry at or above `m.next` was sent. After a failover, however, a node may still
+-- replay lost entries with those numbers, and they may have been sent.
 if ARGV[6] ~= '1' then reserved = math.min(reserved, m.next) end
 local sent = m.sent_below
 if not is_final then sent = math.max(sent, reserved) end

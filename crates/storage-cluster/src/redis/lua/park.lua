@@ -1,4 +1,4 @@
--- Moves all unacknowledged entries from the list to the hash.
+-- Moves all unacknowledged entries from the list to the hash of parked entries (see `core.lua`).
 local function park(m)
   for at, entry in ipairs(call('LRANGE', KEYS[2], 0, -1)) do
     if entry ~= '' then call('HSET', KEYS[3], m.base + at - 1, entry) end

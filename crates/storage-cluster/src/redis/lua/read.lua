@@ -1,13 +1,17 @@
--- ARGV: identity, incarnation, epoch, after, maximum number of messages, approximate maximum size.
+-- Reads a page of entries. `core.lua` explains the terms and the fields of `m`.
+-- ARGV: identity, incarnation, epoch, the sequence number after which to read, maximum number of
+-- messages, approximate maximum size in bytes.
 -- Returns, in this order:
---   next, depth, the number of dropped entries, the number of parked entries in this page;
+--   `m.next`, depth, the number of dropped entries, the number of parked entries in this page;
 --   the sequence number and content of each of these parked entries;
---   a sequence number, and the entries of the list from there on (empty if acknowledged).
+--   unless the parked entries have overflowed the page: a sequence number, and the entries of the
+--   list from there on (an empty string for each removed entry).
 -- Returns 0 if there is no queue or the caller is fenced. The slow path continues in
 -- `read_parked.lua`.
 local m = load(false)
 if not m or fenced(m, ARGV[3]) then return 0 end
--- Redis has lost this connection's epoch in a failover. Store it again, to fence earlier ones.
+-- If the stored epoch is older, Redis has lost this connection's epoch in a failover. Store it
+-- again, to fence earlier connections.
 if m.has_new_epoch then save(m) end
 local after, max_messages, max_bytes = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])
 local reply, n, size = { m.next, m.depth, 0, 0 }, 0, 0

@@ -1,5 +1,6 @@
--- The slow path of a read: there are trimmed or parked entries. This connection has sent nothing
--- above `after`, so trimmed entries there are lost.
+-- The slow path of `read.lua`, whose local variables it uses. It runs if the queue has trimmed or
+-- parked entries (see `core.lua`). This connection has sent nothing above `after`, so trimmed
+-- entries above it will never be acknowledged, and count as dropped.
 local kept = without_seqs(m.trimmed, function(seq) return seq > after end)
 if #kept < #m.trimmed then
   reply[3], m.trimmed = (#m.trimmed - #kept) / 6, kept

@@ -1,5 +1,6 @@
--- Marks entries whose PUBREC has arrived. ARGV: identity, incarnation, epoch, sequence numbers
--- (I6). Returns 1, or 0 if there is no queue or the caller is fenced.
+-- Marks entries whose PUBREC has arrived. `core.lua` explains the terms and the fields of `m`.
+-- ARGV: identity, incarnation, epoch, sequence numbers (I6). Returns 1, or 0 if there is no queue
+-- or the caller is fenced.
 local m = load(false)
 if not m or fenced(m, ARGV[3]) then return 0 end
 local seqs, early, is_new = ARGV[4], {}, {}

@@ -1,3 +1,4 @@
+-- Deletes a queue. `core.lua` explains the terms and the fields of `m`.
 -- ARGV: identity, incarnation. Returns how many entries were deleted.
 local m = load(false)
 if not m then return 0 end

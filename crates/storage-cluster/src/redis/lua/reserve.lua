@@ -1,12 +1,14 @@
--- Reserves packet ids. ARGV: identity, incarnation, epoch, range (first sequence number I6, first
--- id H, count H). Returns 1 if the range was added, and otherwise 0.
+-- Reserves packet ids. `core.lua` explains the terms and the fields of `m`.
+-- ARGV: identity, incarnation, epoch, range (first sequence number I6, first id H, count H).
+-- Returns 1 if the range was added, and otherwise 0.
 local m = load(false)
 if not m or fenced(m, ARGV[3]) then return 0 end
 local first, _, count = unpack_at('<I6HH', ARGV[4])
 if count == 0 then return 0 end
 if not is_clearly_needed(m, first, count) and first + count <= lowest_unacked(m) then return 0 end
--- The new range replaces those that it overlaps. They are from an earlier connection, which can
--- write after a failover until this one has written again.
+-- The new range replaces those that it overlaps. Such ranges come from an earlier connection: if a
+-- failover loses the current connection's epoch, the earlier connection can write again until that
+-- epoch is restored.
 local earlier_end, later_at = 0, 1
 for at = 1, #m.id_ranges, 10 do
   if sub(m.id_ranges, at, at + 9) == ARGV[4] then
@@ -20,9 +22,9 @@ for at = 1, #m.id_ranges, 10 do
 end
 -- A reservation without an epoch is from a connection that has ended, so it must replace nothing.
 if ARGV[3] == ZERO and later_at > earlier_end + 1 then return 0 end
--- Acknowledgements remove only the oldest ranges, so a parked entry would keep all later ones.
--- Remove the ranges whose entries are all acknowledged. This lists the parked entries, so skip it
--- if there are more than 16 of them per range. A range has 10 bytes.
+-- Acknowledgements remove only the oldest ranges, so one parked entry would keep all later ranges
+-- in the queue. Remove the ranges whose entries are all acknowledged. This requires listing the
+-- parked entries, so skip it if there are more than 16 of them per range. A range has 10 bytes.
 local earlier = sub(m.id_ranges, 1, earlier_end)
 if m.parked > 0 and m.parked <= 16 * #earlier / 10 then
   local needed, parked_seqs, index = {}, sorted_parked(m, 0), 1

@@ -1,7 +1,9 @@
--- Recreates a lost queue, or continues a truncated one, at the sequence number that the node
--- expects. ARGV: identity, incarnation, next sequence number, the full id if the identity is a hash
--- (else empty), and optionally 1 if the number is an estimate, which must not change an existing
--- queue. Returns the next sequence number, or 0 if the queue belongs to a newer session.
+-- Prepares a queue for the replay of writes after a failover. Recreates the queue if it was lost.
+-- If only its last entries were lost, advances it to the sequence number that the node expects.
+-- `core.lua` explains the terms and the fields of `m`.
+-- ARGV: identity, incarnation, next sequence number, the full id if the identity is a hash (else
+-- empty), and optionally 1 if the sequence number is an estimate. An estimate never advances an
+-- existing queue. Returns the next sequence number, or 0 if the queue belongs to a newer session.
 local m, next = load(true), tonumber(ARGV[3])
 if m and m.incarnation ~= ARGV[2] then
   local low, high = unpack_at('<I4I4', ARGV[2])

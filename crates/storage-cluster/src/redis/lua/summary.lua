@@ -1,5 +1,7 @@
--- ARGV: identity, incarnation. Returns the depth, and when the oldest entry was received (0: there
--- is none); or 0 if there is no queue. `entry.rs` describes the format of entries.
+-- Summarizes a queue. `core.lua` explains the terms and the fields of `m`.
+-- ARGV: identity, incarnation. Returns the depth, and the time at which the oldest entry was
+-- received (0 if the queue is empty). Returns 0 instead of this pair if there is no queue.
+-- `entry.rs` describes the format of entries.
 local m = load(false)
 if not m then return 0 end
 if m.depth == 0 then return { 0, 0 } end

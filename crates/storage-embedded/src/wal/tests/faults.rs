@@ -64,8 +64,8 @@ async fn after_a_failed_sync_the_segment_is_abandoned() {
     }
 }
 
-/// STO-3: after a failed sync, a restarted broker can still read the frames from the page cache. It
-/// must write them again before it relies on them, because the kernel will not.
+/// STO-3: after a failed sync, a restarted broker can still read the frames from the page cache.
+/// The kernel will never write them to disk, so the broker must write them again.
 #[tokio::test(start_paused = true)]
 async fn frames_that_are_replayed_after_a_failed_sync_survive_a_power_failure() {
     for seed in 0..20 {
@@ -102,6 +102,7 @@ async fn the_log_does_not_open_if_an_unsynced_frame_changes_after_its_replay() {
     assert_eq!(append_ids(&open(&disk).1), [0], "the next start succeeds");
 }
 
+/// Recovery rewrites the frames that may not be durable yet, which can fail if the disk is full.
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_during_the_rewrite_is_reported_with_advice() {
     let disk = SimDisk::new(1);
@@ -109,11 +110,13 @@ async fn a_full_disk_during_the_rewrite_is_reported_with_advice() {
     store(&wal, &callback, 0..1, 100).await;
     let image = disk.crash();
     image.fill_up();
-    let error = open_at(&image.disk(), small_segments(), 0).expect_err("it is full").to_string();
+    let error =
+        open_at(&image.disk(), small_segments(), 0).expect_err("the disk is full").to_string();
     assert!(error.contains("the disk is full") && error.contains("do not delete"), "{error}");
 }
 
-/// STO-3: if the next segment does not say where its predecessor ends, only the seal does.
+/// STO-3: recovery must also write a segment's *seal* (its end marker) again. If the next segment's
+/// header was not updated, only the seal shows where the segment ends.
 #[tokio::test(start_paused = true)]
 async fn a_seal_that_is_replayed_after_a_failed_sync_survives_a_power_failure() {
     for seed in 0..20 {
@@ -125,7 +128,7 @@ async fn a_seal_that_is_replayed_after_a_failed_sync_survives_a_power_failure() 
         store(&wal, &callback, 1..2, 3000).await;
         disk.limit(None);
         tokio::time::sleep(Duration::from_secs(2)).await;
-        // The seal is written but not synced, and the next segment's second header is not written.
+        // The seal is written but not synced, and the update of the next segment's header fails.
         disk.fail_syncs(1);
         disk.fail_write_after(format::FRAME_HEADER as u64);
         store(&wal, &callback, 2..3, 3000).await;
@@ -169,7 +172,7 @@ async fn the_log_recovers_from_a_full_disk() {
     let previous_end = wal.end();
     disk.limit(None);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(wal.problem(), None, "it recovers without new frames");
+    assert_eq!(wal.problem(), None, "the log recovers without new frames");
     store(&wal, &callback, 20..21, 1000).await;
     assert!(callback.offset(20) >= previous_end);
 }

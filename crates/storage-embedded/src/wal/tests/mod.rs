@@ -102,7 +102,7 @@ fn small_segments() -> WalConfig {
     WalConfig { segment_bytes: 4096, incarnation: Some(INCARNATION), ..WalConfig::default() }
 }
 
-/// A frame with the append ID in its metadata, and a body that depends on it.
+/// A frame whose metadata is the append ID, and whose body is derived from that ID.
 fn frame(append_id: u64, body_len: usize) -> Frame {
     let kinds = [
         FrameKind::Publishes,
