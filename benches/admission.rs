@@ -1,8 +1,11 @@
 //! Measures the cost of rate-limiting an incoming PUBLISH and of recording a dropped message.
 //!
-//! `cargo bench --bench admission`: `off` is the cost without limits. `all on` has a message and a
-//! byte limit per client and the throughput quota, without subscribers. The others add a lookup of
-//! the subscribers for each PUBLISH, and a fan-out to a thousand persistent sessions.
+//! Run it with `cargo bench --bench admission`. The cases are:
+//!
+//! * `off`: no limits.
+//! * `all on`: per-client message and byte limits and the throughput quota, but no subscribers.
+//! * `varying topics`: the same limits, with a lookup of the subscribers for each PUBLISH.
+//! * `fan-out of 1000`: the same limits, with a thousand persistent subscribers.
 
 use std::hint::black_box;
 use std::sync::Arc;

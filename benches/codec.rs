@@ -43,7 +43,7 @@ fn user_properties() -> Vec<u8> {
         ForwardedProperty::User("trace", "00f067aa0ba902b7"),
         ForwardedProperty::User("unit", "celsius"),
     ] {
-        put_forwarded_property(&mut blob, property).expect("short");
+        put_forwarded_property(&mut blob, property).expect("the property is not too long");
     }
     blob
 }
@@ -51,7 +51,7 @@ fn user_properties() -> Vec<u8> {
 fn publish(c: &mut Criterion) {
     let blob = user_properties();
     let cases = [
-        ("v4", ProtocolVersion::V311, &[][..]),
+        ("v3.1.1", ProtocolVersion::V311, &[][..]),
         ("v5", ProtocolVersion::V5, &[][..]),
         ("v5 with properties", ProtocolVersion::V5, &blob[..]),
     ];

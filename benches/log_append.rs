@@ -1,9 +1,9 @@
 //! Time from `submit` to the completion of one append, using the system's temporary directory and
 //! the server's allocator.
 //!
-//! `batch` is the number of messages (300 bytes each) in a frame, and `in_flight` the number of
-//! appends that have not completed yet: 1 shows the latency of a single publisher, 64 the effect of
-//! group commit. Encoding, tables, routing and reading are not measured.
+//! `batch` is the number of messages (300 bytes each) in a frame, which is one record of the log.
+//! `in_flight` is the maximum number of pending appends: 1 shows the latency of a single publisher,
+//! and 64 the effect of group commit. Encoding, tables, routing and reading are not measured.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

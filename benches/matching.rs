@@ -4,11 +4,16 @@
 //! `cargo bench --bench matching -- report` prints results at full size: a million subscriptions
 //! (60 % exact, 15 % with `+`, 15 % with `#`, 10 % shared) and half a million retained topics.
 //!
-//! Memory in the report is the growth of resident memory while the allocator returns free pages at
-//! once. It includes filters, nodes, tables and entries (24 bytes each), but not the sessions and
-//! their own lists of filters. A lookup visits all matching subscriptions of a random topic on one
-//! thread, and includes 20 to 40 ns for the clock, but no lock and no delivery. The rates of
-//! subscribe and unsubscribe include parsing the `TopicFilter`, but not storage and SUBACK.
+//! What the report measures:
+//!
+//! * Memory is the growth of resident memory, with the allocator set to release free pages
+//!   immediately. It includes the index's filters, nodes, tables and entries (24 bytes each), but
+//!   not the sessions and their own lists of filters.
+//! * A lookup visits all subscriptions that match a random topic, on one thread. Its time includes
+//!   20 to 40 ns for reading the clock, but no locking and no delivery. The percentiles cover only
+//!   lookups with at most 20 matches.
+//! * The subscribe and unsubscribe rates include parsing the `TopicFilter`, but not storage and
+//!   SUBACK.
 #![allow(clippy::print_stdout, reason = "this program prints a report")]
 #![allow(clippy::disallowed_types, reason = "a bench measures real time")]
 
@@ -46,7 +51,7 @@ impl Random {
 
 const DEVICES: usize = 20_000;
 
-/// Filter number `n`, for the topics of [`topic`].
+/// Returns the `n`th filter of the mixed workload. [`topic`] generates the topics to look up.
 fn filter(n: usize) -> String {
     let (device, round) = (n % DEVICES, n / DEVICES);
     let site = device % 1000;
@@ -339,7 +344,8 @@ fn small(criterion: &mut Criterion) {
     });
 }
 
-/// mimalloc reads this variable when the process starts.
+/// Makes mimalloc release free pages immediately. It reads this variable only at startup, so `main`
+/// runs the report in a child process.
 const RETURN_PAGES: (&str, &str) = ("MIMALLOC_PURGE_DELAY", "0");
 
 fn main() {

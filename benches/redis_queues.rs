@@ -1,5 +1,5 @@
-//! Cost of a message in a persistent queue in Redis: time, and CPU of this process and of Redis, to
-//! append it, read it in a page, and acknowledge it.
+//! Measures the cost of appending, reading and acknowledging a message in a durable queue in Redis.
+//! Reports the elapsed time, and the CPU time of this process and of Redis.
 //!
 //! Starts its own redis-server on a free port of 127.0.0.1. In each round, `clients` queues receive
 //! `batch` messages of 256 bytes. Kafka, client sockets and the disk are not measured. Redis syncs
@@ -189,7 +189,8 @@ async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
     }
 }
 
-/// The full queue of a connected client: every appended message displaces one with a packet ID.
+/// Measures appends to the full queue of a connected client. Each new message evicts an old message
+/// that already has a reserved packet ID.
 async fn measure_full_queue(server: &Server) {
     const BATCH: u32 = 500;
     const ROUNDS: u64 = 80;
@@ -207,7 +208,7 @@ async fn measure_full_queue(server: &Server) {
     let work = phase(server, async {
         for round in 1..=ROUNDS {
             queues.append(vec![append(0, round, &message, BATCH)]).await.expect("appends");
-            // The client acknowledges a few of the displaced messages.
+            // The client acknowledges a few of the evicted messages.
             let last = round * u64::from(BATCH);
             queues.ack(&queue, 1, &(last - 20..last).collect::<Vec<_>>(), 0);
             queues.read(&queue, 1, last, 20, 1 << 20).await.expect("reads");

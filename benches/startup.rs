@@ -2,9 +2,9 @@
 //! process to the first CONNACK.
 //!
 //! `cargo bench --bench startup`. First, 1000 persistent clients with 1000 filters each (exact,
-//! `+` and `#`) and one publisher create the data, which is not measured. Then the broker starts
-//! after `kill -9`, when it replays the log since the last checkpoint, and after SIGTERM. The data
-//! is in the page cache; reading it from a disk takes longer.
+//! `+` and `#`) and one publisher create the data, which is not measured. Then two starts are
+//! measured: one after `kill -9`, which replays the log from the last checkpoint, and one after
+//! SIGTERM. The data is in the page cache; reading it from a disk takes longer.
 
 #![allow(
     clippy::print_stdout,

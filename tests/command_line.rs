@@ -91,7 +91,8 @@ fn a_misspelled_environment_variable_is_an_error() {
     assert!(err.contains("LISTENER_TCP_BIND_PORT"), "{err}");
 }
 
-/// Kubernetes sets such variables for every service in the namespace.
+/// Kubernetes sets variables such as `NAME_SERVICE_HOST` and `NAME_PORT` for every service in the
+/// namespace.
 #[test]
 fn environment_variables_of_kubernetes_services_are_ignored() {
     let mut command = sluice(Path::new("/"));

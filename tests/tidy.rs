@@ -50,7 +50,7 @@ fn modules_have_no_import_cycles() {
     }
 }
 
-/// INV-8, for the modules whose crates depend on Tokio.
+/// Checks INV-8 for modules in crates that depend on Tokio, where the compiler cannot enforce it.
 #[test]
 fn pure_modules_use_neither_tokio_nor_a_clock() {
     let pure = [
@@ -136,7 +136,8 @@ fn every_mutation_patch_applies() {
     assert_none(mutations::check(&list, &patches, &rust_files(&CODE)));
 }
 
-/// The series `totalMsgs` includes the others, so their sum would count every message twice.
+/// A query must filter by the label `statsName`. The series `totalMsgs` includes the other series,
+/// so a sum over all of them would count every message twice.
 #[test]
 fn dashboard_queries_select_a_stats_name() {
     let metrics = source::read("docs/metrics.md").unwrap();

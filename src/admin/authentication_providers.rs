@@ -37,7 +37,8 @@ struct ProviderBody {
     #[serde(rename = "enabledBySettings")]
     enabled_by_settings: bool,
     /// The zero-based position in the list. Enabled providers come first, in the order in which
-    /// they are tried. `SCRAM` is the last of them, and is used only by clients that select it.
+    /// they are tried. If `SCRAM` is enabled, it is the last enabled provider. Only clients that
+    /// request it as their Authentication Method use it.
     position: u64,
 }
 

@@ -55,9 +55,9 @@ struct ConnectionBody {
     receive_maximum: u16,
     /// Bytes that wait in the broker because the client's socket has not accepted them yet.
     unsent_bytes: usize,
-    /// Whether sending is paused because the client was reading too slowly. It resumes when the
-    /// client has read earlier messages. For a client with a durable queue, Sluice then waits until
-    /// the client has acknowledged them, or for about 30 seconds.
+    /// Whether sending is paused because the client was reading too slowly. Sending resumes when
+    /// the client has caught up. Delivery from a durable queue stays paused until the client has
+    /// also acknowledged the messages in flight, but for at most about 30 seconds.
     sending_paused: bool,
     /// Whether reading from the client is paused. This happens if it sends faster than its messages
     /// can be stored or than a quota allows, or if it does not read its acknowledgements.

@@ -96,8 +96,8 @@ struct ImportResult {
 /// of regular expressions removes the existing ones: all topics are then allowed, unless the
 /// credential has `rules`. If a line is invalid, nothing is imported.
 ///
-/// Each password takes 20 to 30 ms to hash, so do not send more than 100 at once.
-/// `sluice ctl credentials import` splits large files.
+/// Each password takes 20 to 30 ms to hash, so send at most 100 plain-text passwords in one
+/// request. `sluice ctl credentials import` splits large files.
 #[utoipa::path(post, path = "/api/mqtt/client/credentials/bulk_import", tag = "credentials",
     request_body = ImportBody,
     responses((status = 200, body = ImportResult), (status = 400, body = ErrorBody)))]

@@ -93,8 +93,9 @@ impl Default for SaveOptions {
     }
 }
 
-/// An integration in a response. Passwords and keys are `null`. For viewers, so are the request
-/// body and most header values, and the URL is reduced to its scheme, host and port.
+/// An integration in a response. Passwords and keys are `null`. For the role `VIEWER`, the body
+/// and most header values of requests to the target are also `null`, and the URL is reduced to its
+/// scheme, host and port.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct IntegrationView {

@@ -42,8 +42,9 @@ struct ShareBody {
     /// The definition to change. Omit it to create a new one.
     id: Option<String>,
     name: String,
-    /// The complete filter of one group, including `$share/…`. A filter without this prefix applies
-    /// to all groups that use it, whatever their share name. It cannot be changed.
+    /// The complete filter of one group, including `$share/…`. Without this prefix, the definition
+    /// applies to all groups with this filter, whatever their share name. The filter cannot be
+    /// changed.
     topic_filter: String,
     /// 1 to 1000. Default: 1. It cannot be changed. The value has no effect, because any number of
     /// members can share the backlog of a group. It exists for compatibility.

@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 use super::node::PARTITION;
 use crate::config::Config;
 
-/// How often the DEVICE queue quota returns unused leased tokens to its token bucket. This equals
-/// the default for the throughput quota.
+/// How often the quota for messages to DEVICE queues returns unused tokens to its token bucket.
+/// The throughput quota uses the same interval by default.
 const DEVICE_LEASE_RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {

@@ -289,7 +289,7 @@ impl Broker {
             biased;
             () = shutdown => {}
             reason = self.engine.fenced() => {
-                // Dropping the storage engine can wait for Kafka, too.
+                // Dropping the storage engine can block on Kafka, so this needs a deadline too.
                 deadline.set_step("stopping after the cluster has excluded this node");
                 deadline.start();
                 return Err(self.abort(&reason));

@@ -1,5 +1,5 @@
-//! A node without its storage engine and listeners. Both the broker and the simulation tests run
-//! it.
+//! Loads, starts and stops all parts of a node except its storage engine and its listeners. The
+//! broker and the simulation tests share this code.
 
 use std::sync::Arc;
 use std::time::Duration;

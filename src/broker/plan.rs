@@ -69,7 +69,8 @@ mod tests {
         Plan { name: "p".into(), throughput: 500, sessions, expires_at_s: 1_900_000_000 }
     }
 
-    /// QUO-1: a plan enables the quota, and settings can only reduce the number of sessions.
+    /// QUO-1: a plan always enables the throughput quota. Settings can lower the plan's session
+    /// limit, but cannot raise any limit.
     #[test]
     fn settings_cannot_exceed_the_plan() {
         for env in [

@@ -61,7 +61,8 @@ fn topic(r: &mut Reader<'_>, section: &str, prefix: &str, suffix_bytes: usize) -
     }
 }
 
-/// All tables are written by one producer, which uses the settings of the state topic.
+/// Reads the settings of a topic that stores a table. Warns if the topic has producer settings: one
+/// producer writes all tables, and it uses the settings in `queue.kafka.state`.
 fn table_topic(r: &mut Reader<'_>, section: &str, prefix: &str) -> TopicConfig {
     let topic = topic(r, section, prefix, 0);
     if !topic.producer.is_empty() {

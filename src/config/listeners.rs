@@ -64,7 +64,8 @@ fn connection_rate(r: &mut Reader<'_>) -> ConnectionRateConfig {
 fn listener(r: &mut Reader<'_>, name: &str, default_proxy: bool) -> Option<TcpListenerConfig> {
     let key = |setting: &str| format!("listener.{name}.{setting}");
     let is_enabled = r.flag(&key("enabled"));
-    // This TBMQ setting has no effect. Sluice still validates its value.
+    // This setting exists for compatibility with TBMQ, another MQTT broker. Sluice validates its
+    // value, but does not use it.
     r.seconds(&key("netty.shutdown_timeout"), 0..=600);
     let config = TcpListenerConfig {
         bind: r.socket(&key("bind_address"), &key("bind_port")),

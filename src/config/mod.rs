@@ -43,7 +43,7 @@ pub struct Config {
     pub integrations: sluice_integrations::TargetRestrictions,
     /// How often the state of the broker is published below `$SYS`; `None`: never.
     pub system_topics_interval: Option<Duration>,
-    /// The file with the signed plan, if there is one.
+    /// The optional license file (see [`crate::plan`]).
     pub plan_file: Option<PathBuf>,
     /// The value and origin of every setting, with secrets redacted, for display to operators.
     pub settings: Arc<[EffectiveSetting]>,
@@ -58,10 +58,10 @@ pub struct ServiceConfig {
     pub memory_bytes: Option<u64>,
     /// Threads of the runtime; `None`: one per processor.
     pub worker_threads: Option<usize>,
-    /// How long a shutdown waits for connections to end. In a cluster, it then waits up to this
-    /// long (but at least 15 s) for the pending writes of APPLICATION queues, and as long again for
-    /// those to Redis. The deadline for the whole shutdown, which is this timeout plus 20 s, can
-    /// cut these waits short.
+    /// How long a shutdown waits for connections to end. A cluster node then waits for its pending
+    /// writes, first to APPLICATION queues and then to Redis. Each of these two steps has the same
+    /// timeout, raised to at least 15 s. The deadline for the whole shutdown is this timeout plus
+    /// 20 s, and can cut these steps short.
     pub shutdown_timeout: Duration,
     /// How fast a cluster node disconnects its clients when it is drained or shuts down.
     pub disconnects_per_second: usize,

@@ -129,7 +129,7 @@ fn session(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> session::Config {
             lease_return: Some(r.millis("mqtt.rate-limits.total.lease-return-ms", 0..=3_600_000))
                 .filter(|period| !period.is_zero()),
         },
-        // Only a plan sets this, when the broker starts.
+        // Not a setting: the broker sets this at startup if it has a plan (a license file).
         new_sessions_until_ms: None,
         disconnects_logged_per_minute: r.limit("logging.disconnects-per-minute", "lines", 60_000),
     }
@@ -296,7 +296,7 @@ fn check(r: &mut Reader<'_>, config: &Config) {
 pub(super) fn check_engine(engine: EngineKind, has_cluster_feature: bool) -> Result<(), String> {
     if engine == EngineKind::Cluster && !has_cluster_feature {
         return Err(
-            "storage.type is cluster, but this program was built without the cluster backend: \
+            "storage.type is cluster, but this program was built without the cluster engine: \
              build it with `cargo build --release --features cluster`, or use the Docker image"
                 .to_owned(),
         );

@@ -30,8 +30,8 @@ pub struct StorageConfig {
     /// Only for the cluster engine. The broker fills in the queue limits and the rate limits from
     /// other settings when it opens Redis.
     pub redis: RedisSettings,
-    /// Maximum number of messages in the queue of a DEVICE client (DEV-5). Above it, the oldest are
-    /// dropped.
+    /// Maximum number of messages in the queue of a DEVICE client (DEV-5). A full queue drops its
+    /// oldest messages.
     pub device_queue_messages: usize,
     /// How long a queued message is kept if it has no Message Expiry Interval (DEV-6).
     pub device_message_ttl: Duration,
@@ -41,8 +41,8 @@ pub struct StorageConfig {
     pub application_shared: Retention,
 }
 
-/// Limits a queue by its total size and by the age of its messages. Above the limit, the oldest are
-/// dropped. `None`: no limit.
+/// Limits a queue by its total size and by the age of its messages. A queue that exceeds a limit
+/// drops its oldest messages. `None`: no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
     pub bytes: Option<u64>,
@@ -60,7 +60,7 @@ pub struct EmbeddedConfig {
     pub segment_bytes: u64,
     /// Interval between checkpoints. A restart replays the log from the last one.
     pub checkpoint_period: Duration,
-    /// If the disk has less free space, the node reports the status DOWN. 0: no check.
+    /// The node reports the status DOWN if the free disk space falls below this. 0: no check.
     pub min_free_bytes: u64,
 }
 

@@ -9,6 +9,7 @@ use tempfile::NamedTempFile;
 
 use super::*;
 
+/// A configuration file of TBMQ, another MQTT broker. Sluice accepts such files unchanged.
 const TBMQ: &str = include_str!("testdata/tbmq.yml");
 
 fn try_load(yaml: &str, env: &[(&str, &str)]) -> Result<Loaded, ConfigErrors> {
@@ -334,7 +335,7 @@ fn all_errors_are_reported_together() {
 fn the_error_names_a_file_that_cannot_be_read() {
     let missing = load(Some("/nowhere/sluice.yml".as_ref()), &Env::new()).unwrap_err().to_string();
     assert!(missing.contains("/nowhere/sluice.yml"), "{missing}");
-    assert!(errors("a: [", &[])[0].contains("line"), "the error contains the line");
+    assert!(errors("a: [", &[])[0].contains("line"), "the error must give the line number");
 }
 
 /// OUT-1: the low-water mark must not be 0 or above the high-water mark.
@@ -540,7 +541,7 @@ fn kafka_settings_of_tbmq_are_supported() {
 #[test]
 fn a_topic_name_must_fit_into_kafkas_limit_with_its_prefix() {
     let prefix = "p".repeat(60);
-    // Sluice appends a client ID or a filter, and a number, to the last two names.
+    // The last two names have lower limits: Sluice appends a client ID or a filter, and a number.
     for (section, max) in
         [("msg-all", 249), ("app-persisted-msg", 99), ("app-persisted-msg-shared", 130)]
     {

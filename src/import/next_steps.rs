@@ -128,7 +128,7 @@ impl User {
     }
 
     fn can_read(&self, path: &Path) -> bool {
-        // A separate thread switches to the user, because it cannot switch back.
+        // Use a separate thread, because a thread that drops root privileges cannot regain them.
         let open = || -> io::Result<File> {
             set_thread_groups(&self.groups)?;
             set_thread_gid(Gid::from_raw(self.owner.group))?;

@@ -92,7 +92,7 @@ fn the_commands_sign_and_inspect_a_plan() {
          MC4CAQAwBQYDK2VwBCIEINTuctv5E1hK1bbY8fdp+K06/nwoy/HU++CXqI9EdVhC\n\
          -----END PRIVATE KEY-----\n",
     );
-    // RFC 8410 section 10.1: the public key for it.
+    // RFC 8410 section 10.1: the matching public key.
     let public = write(
         "key.pub",
         "-----BEGIN PUBLIC KEY-----\n\

@@ -80,8 +80,8 @@ fn wildcard_filters_do_not_reveal_denied_topics() {
     assert!(broker.dropped("Not authorized") > 0);
 }
 
-/// ACL-2: the receiver's current rules apply to each delivery. Retained messages stay if their
-/// publisher loses the permission later. Both also apply after a crash.
+/// ACL-2: the receiver's current rules apply to each delivery. A retained message stays even if its
+/// publisher later loses the permission to publish it. A crash changes neither behaviour.
 #[test]
 fn changed_rules_apply_to_stored_messages() {
     let (mut broker, operator, id) = with_rules(&allow(&["a/#"]));
@@ -269,8 +269,8 @@ fn rules_apply_to_wills() {
     broker.await_dropped("Not authorized", 1);
 }
 
-/// As in TBMQ, there is one list of expressions for publishing and one for subscribing. An
-/// expression must match the whole topic or filter.
+/// As in TBMQ, another MQTT broker, there is one list of regular expressions for publishing and one
+/// for subscribing. An expression must match the whole topic or filter.
 #[test]
 fn regular_expressions_match_as_in_tbmq() {
     let rules = json!({ "pubAuthRulePatterns": ["out/.*", "x|y"],
@@ -365,7 +365,7 @@ fn messages_wait_for_a_group_member_with_permission() {
 }
 
 /// SHR-1, ACL-2: messages are dropped as not authorized if no member may read them. If an offline
-/// member may read them, they wait, and a member whose rules change receives them.
+/// member may read them, they wait. A connected member receives them once its rules allow it.
 #[test]
 fn changed_rules_apply_to_messages_of_shared_groups() {
     let (broker, operator, id) = with_rules(&deny_secrets());

@@ -10,7 +10,8 @@ use crate::certificate_authority::Authority;
 use crate::operator::{self, Operator, PASSWORD};
 use crate::support::{Broker, Client, Connect, Level, Start, free_port};
 
-/// Every documented request needs a valid token, except health, metrics and the login itself.
+/// Every documented endpoint needs a valid token, except those for login and token refresh. The
+/// `/actuator` endpoints need none.
 #[test]
 fn the_rest_api_requires_a_login() {
     let broker = operator::start().start();
@@ -125,7 +126,7 @@ fn login_attempts_are_limited() {
     assert!(!broker.log().contains("guess"));
 }
 
-/// A new password in the settings replaces the old one, for example if it was lost.
+/// The password in the settings replaces the stored one, so a lost password can be reset.
 #[test]
 fn the_configured_admin_password_is_set_at_each_start() {
     let folder = tempfile::TempDir::new().unwrap();
@@ -148,7 +149,7 @@ fn credentials_are_managed_through_the_rest_api() {
     let broker = operator::start().start();
     let operator = Operator::login(&broker);
     let path = "/api/mqtt/client/credentials";
-    // TBMQ sends the value as a string of JSON.
+    // TBMQ, whose REST API Sluice follows, sends `credentialsValue` as a string of JSON.
     let text = json!({ "userName": "u0", "password": "secret-pw" }).to_string();
     let tbmq = json!({ "name": "n0", "clientType": "APPLICATION",
         "credentialsType": "MQTT_BASIC", "credentialsValue": text });
@@ -233,7 +234,7 @@ fn sessions_can_be_listed_disconnected_and_removed() {
     };
     assert_eq!(ids("/api/client-session?pageSize=10"), ["offline", "online"]);
     assert_eq!(ids("/api/client-session?textSearch=ONL"), ["online"]);
-    assert_eq!(ids("/api/v2/client-session?textSearch=127.0.0"), ["online"], "by its address");
+    assert_eq!(ids("/api/v2/client-session?textSearch=127.0.0"), ["online"], "matches the address");
     assert_eq!(ids("/api/v2/client-session?connectedStatusList=DISCONNECTED"), ["offline"]);
     let totals = operator.get("/api/client-session/info").ok();
     assert_eq!((&totals["connectedCount"], &totals["totalCount"]), (&json!(1), &json!(2)));
@@ -290,7 +291,7 @@ fn retained_messages_can_be_listed_and_deleted() {
     Operator::login(&broker).get("/api/retained-msg?topicName=a/1").refused(404);
 }
 
-/// Lists of any length can be read from beginning to end.
+/// The `scan` endpoints use a cursor, so that lists of any length can be read completely.
 #[test]
 fn all_sessions_and_retained_messages_can_be_scanned() {
     let broker = operator::start().start();
@@ -317,7 +318,7 @@ fn all_sessions_and_retained_messages_can_be_scanned() {
     operator.get("/api/retained-msg/scan?cursor=%2B").refused(400);
 }
 
-/// The filter `#` does not match topics that begin with `$`, so it cannot be the default.
+/// The default filter cannot be `#`, because `#` does not match topics that begin with `$`.
 #[test]
 fn without_a_filter_all_retained_messages_are_listed() {
     let broker = operator::start().start();

@@ -39,7 +39,7 @@ fn dev(id: &str) -> Connect {
     Connect::v5(id).user("dev").persistent()
 }
 
-/// Publishes numbers, with at most 100 unacknowledged at a time.
+/// Publishes one message per number, with at most 100 unacknowledged at a time.
 fn publish_numbers(publisher: &mut Client, topic: &str, numbers: std::ops::Range<usize>, qos: u8) {
     let numbers: Vec<usize> = numbers.collect();
     for chunk in numbers.chunks(100) {
@@ -116,7 +116,7 @@ fn application_clients_receive_all_missed_messages() {
         "the 100 messages of QoS 2 count twice"
     );
     let timed = broker.metric("appProcessor_latency_seconds_count");
-    assert!(timed.is_some_and(|timed| (2.0..=2100.0).contains(&timed)), "{timed:?} were timed");
+    assert!(timed.is_some_and(|timed| (2.0..=2100.0).contains(&timed)), "{timed:?} measurements");
     publish_numbers(&mut publisher, "t/1", 2000..2500, 1);
     take_numbers(&mut client, 2000..2500);
     client.expect_silence(QUIET);
@@ -124,8 +124,9 @@ fn application_clients_receive_all_missed_messages() {
     broker.await_metric("activeAppProcessors", 0.0);
 }
 
-/// APP-2: after a reconnect, a restart or a crash, unacknowledged messages are sent
-/// again with DUP and the same packet ID. Later messages follow without a gap.
+/// APP-2: after a reconnect or a restart, unacknowledged messages are sent again with DUP and the
+/// same packet ID. After a crash, acknowledged ones may be repeated, too. Later messages follow
+/// without a gap.
 #[test]
 fn only_unacknowledged_messages_are_sent_again() {
     let (mut broker, _) = start_broker(operator::start_basic());
@@ -265,8 +266,8 @@ fn retention_drops_and_counts_the_oldest_messages() {
     client.expect_silence(QUIET);
 }
 
-/// APP-1: a clean start or an administrator deletes the session with its queue. Its messages count
-/// as dropped, and the next session starts empty.
+/// APP-1: a clean start or an administrator deletes the session with its queue. The queued messages
+/// count as dropped, and the next session starts empty.
 #[test]
 fn the_queue_is_deleted_with_its_session() {
     let (broker, operator) = start_broker(operator::start_basic());
@@ -359,7 +360,8 @@ fn the_number_of_application_clients_is_limited() {
     Client::connect(&broker, &app("c")).disconnect();
 }
 
-/// The existing connection continues, so its Will still needs memory.
+/// When a take-over is refused, the existing connection stays open. Its Will must therefore still
+/// count towards `mqtt.sessions-max-bytes`, which leaves no room for a second large Will.
 #[test]
 fn a_refused_takeover_frees_no_session_memory() {
     let start = operator::start_basic()

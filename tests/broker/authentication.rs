@@ -158,7 +158,8 @@ fn the_credentials_file_is_loaded_at_each_start() {
     assert!(!log.contains("secret-"), "no password in the log: {log}");
 }
 
-/// The request body that TBMQ's console sends for a CSV import. Fields can be quoted.
+/// The request body for a CSV import, as the console of the TBMQ broker sends it. Fields can be
+/// quoted.
 fn csv(file: &str, columns: &[&str]) -> Value {
     let columns: Vec<Value> = columns.iter().map(|column| json!({ "type": column })).collect();
     json!({ "file": file, "mapping": {
@@ -258,7 +259,8 @@ fn an_import_can_mix_passwords_and_hashes() {
 }
 
 /// Administrators can enable, disable and reorder providers. Disabling a provider disconnects the
-/// clients that it authenticated. A restart keeps the selection, until it is reset to the settings.
+/// clients that it authenticated. The selection survives a restart. Deleting the selection restores
+/// the providers from the settings.
 #[test]
 fn providers_can_be_selected_while_the_broker_runs() {
     const PROVIDERS: &str = "/api/mqtt/auth/providers";
@@ -561,7 +563,8 @@ fn salt(broker: &Broker) -> String {
     server_first.split(',').find(|part| part.starts_with("s=")).unwrap().to_owned()
 }
 
-/// A salt that changed would reveal that the user does not exist.
+/// The broker makes up a salt for an unknown user. If a restart changed that salt, an attacker
+/// could tell that the user does not exist.
 #[test]
 fn an_unknown_scram_user_gets_the_same_salt_after_a_restart() {
     let mut broker = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true").start();
@@ -570,7 +573,8 @@ fn an_unknown_scram_user_gets_the_same_salt_after_a_restart() {
     assert_eq!(salt(&broker), first);
 }
 
-/// A new salt counts as a new password, which disconnects the user's clients on all nodes.
+/// Loading the credentials file must not generate a new salt for an unchanged password. That would
+/// count as a password change, and disconnect the user's clients on all nodes.
 #[test]
 fn an_unchanged_scram_entry_keeps_its_salt_after_a_restart() {
     let folder = tempfile::TempDir::new().unwrap();

@@ -29,8 +29,8 @@ fn slow_subscriber(broker: &Broker, connect: &Connect, qos: u8) -> Client {
 }
 
 /// Publishes and receives message 0, which makes the broker reserve packet IDs for the session
-/// (docs/decisions/016). It can then send later messages at once, without reading them from the
-/// queue, until the connection is unwritable.
+/// (docs/decisions/016-packet-ids.md). The broker can then send later messages at once, without
+/// reading them from the queue, until the connection is unwritable.
 fn take_first(client: &mut Client, publisher: &mut Client) {
     publish_large(publisher, 0..1, 1);
     assert_eq!(number(&client.take().payload()), 0);
@@ -133,7 +133,7 @@ fn tcp_backpressure_slows_fast_publishers() {
         monitor.join().unwrap()
     });
     let grown = peak.saturating_sub(before);
-    assert!(grown < 48 * 1024, "{grown} KiB for {} KiB", PUBLISHERS * MESSAGES * 60);
+    assert!(grown < 48 * 1024, "grew by {grown} KiB for {} KiB sent", PUBLISHERS * MESSAGES * 60);
     let got = client.drain(QUIET).len();
     let dropped = broker.dropped("Channel not writable");
     assert_eq!(got + dropped, PUBLISHERS * MESSAGES, "delivered or counted as dropped");
@@ -161,9 +161,9 @@ fn paused_connections_are_always_read_again() {
     });
 }
 
-/// IN-5, OUT-4, INV-10: the broker stops reading from a client that does not read its
-/// responses, and does not count that time against the keep alive. It resumes once the client has
-/// read them.
+/// IN-5, OUT-4, INV-10: the broker stops reading from a client that does not read its responses,
+/// and does not count that time against the keep alive. Reading resumes once the client has read
+/// the responses.
 #[test]
 fn the_keep_alive_timer_stops_while_a_connection_is_paused() {
     // The responses exceed the limit of the outbox and the socket buffers.
@@ -206,8 +206,8 @@ fn a_paused_client_that_disconnects_is_noticed() {
 
 /// OUT-1, OUT-2, OUT-3, MET-1: above the high-water mark, the broker drops and counts QoS 0
 /// messages. If buffering in memory is disabled, it does the same with all messages for
-/// non-persistent subscribers. The gauge counts unwritable connections until they recover or close.
-/// Other subscribers are not affected.
+/// non-persistent subscribers. The gauge `nonWritableClients` counts unwritable connections until
+/// they recover or close. Other subscribers are not affected.
 #[test]
 fn messages_for_unwritable_connections_are_dropped_and_counted() {
     const MESSAGES: usize = 200;
@@ -273,14 +273,14 @@ fn slow_subscribers_use_limited_memory() {
     let before = broker.rss_kib();
     publish_large(&mut publisher, 0..1000, 1);
     let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 16 * 1024, "{grown} KiB for {SLOW} subscribers and 4 MB");
+    assert!(grown < 16 * 1024, "grew by {grown} KiB for {SLOW} subscribers and 4 MB sent");
     // Half of the subscribers stay writable: their Receive Maximum is 1, and one message does not
     // fill the buffer.
     broker.await_metric("nonWritableClients", SLOW as f64 / 2.0);
 }
 
-/// DEV-1, DEV-2, INV-2, INV-4: a slow persistent subscriber receives every message once and
-/// in order, even if the broker crashes in between.
+/// DEV-1, DEV-2, INV-2, INV-4: a slow persistent subscriber receives every message in order, even
+/// if the broker crashes in between. Only the crash can cause duplicates, and they have DUP set.
 #[test]
 fn slow_persistent_subscribers_receive_everything() {
     const MESSAGES: usize = 400;
@@ -398,11 +398,12 @@ fn a_full_queue_keeps_the_messages_in_flight() {
         for number in 0..8_u64 {
             publisher.publish(id, number.to_string(), qos);
             packet_ids.push(client.expect_publish().id);
-            // Redis answers this query after it has stored the send position, so the next message
-            // cannot overtake the position.
+            // In a cluster, Redis answers this query only after it has stored the send position,
+            // which records how far the queue has been sent. So this message is known to be in
+            // flight before the next one is queued.
             await_queued(number + 1);
         }
-        // The limit applies to the messages that cannot be sent.
+        // The client has no credit left, so these messages wait. The limit applies only to them.
         for number in 8..13 {
             publisher.publish(id, number.to_string(), qos);
         }

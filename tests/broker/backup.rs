@@ -66,7 +66,8 @@ fn session(number: usize) -> Connect {
     Connect::v5(format!("device-{number}")).persistent()
 }
 
-/// Publishes the next numbers to the topic of a session, and waits until they are acknowledged.
+/// Publishes `BATCH_SIZE` messages, numbered from `from`, to the topic of a session, and waits
+/// until they are acknowledged.
 fn publish_batch(publisher: &mut Client, session: usize, from: usize) {
     let mut packets = Vec::new();
     for id in 1..=BATCH_SIZE {
@@ -123,7 +124,7 @@ fn a_backup_under_load_contains_all_queued_messages() {
         publish_to_all();
     }
 
-    // The history is stored once a second.
+    // The history (client events and the audit log) is written to disk once a second.
     broker.eventually("the history is stored", |broker| {
         // The first event creates the folder.
         let files = std::fs::read_dir(broker.data().join("events")).into_iter().flatten().flatten();
@@ -280,7 +281,8 @@ fn a_backup_that_could_not_be_restored_fails() {
     start.env("STORAGE_EMBEDDED_PATH", data.display()).start();
 }
 
-/// Another user may have put a link at the path of the backup's temporary file.
+/// The backup is first written to a temporary file, `backup.part`. Another user may have put a
+/// symbolic link at that path, and the command must not follow it.
 #[test]
 fn a_backup_does_not_reuse_an_existing_file() {
     let broker = operator::start().start();

@@ -18,8 +18,8 @@ fn start_bridge(broker: &Broker, settings: &str) -> Option<Mosquitto> {
     Mosquitto::start(TempDir::new().unwrap(), &bridge)
 }
 
-/// CLI-10: bridges set bit 7 of the protocol level. They retry without that bit if the broker
-/// rejects them with a CONNACK in their protocol version.
+/// CLI-10: Mosquitto bridges set bit 7 of the protocol level. They retry without that bit if the
+/// broker rejects them with a CONNACK in their protocol version.
 #[test]
 fn the_bridge_bit_is_rejected_with_the_connack_of_its_version() {
     let broker = Broker::start();
@@ -137,8 +137,9 @@ fn an_integration_sends_and_receives_without_loops() {
     while local.take().payload() != "while Sluice was down" {}
 }
 
-/// INT-6: a bridge has crashed during a QoS 2 exchange with the other broker. If it resumed that
-/// session, the other broker would mistake its first new message for a duplicate, and discard it.
+/// INT-6: an integration has crashed during a QoS 2 exchange with the other broker. If the
+/// integration resumed that session, the other broker would mistake the first new message for a
+/// duplicate, and discard it.
 #[test]
 fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
     let other = Broker::start();
@@ -214,7 +215,8 @@ fn restricted_broker() -> (Broker, Value) {
 }
 
 /// INT-3: a message that the other broker denies is retried until that broker accepts a different
-/// one. Then it counts as rejected. The messages behind it are neither blocked nor sent twice.
+/// one. The denied message then counts as rejected. Later messages are neither blocked nor sent
+/// twice.
 #[test]
 fn a_denied_message_is_rejected_when_others_are_accepted() {
     let (_other, client) = restricted_broker();
@@ -258,8 +260,8 @@ fn a_denied_subscription_is_reported() {
     assert!(error.contains("cannot receive messages"), "{error}");
 }
 
-/// INT-6: the other broker repeats a message until it is acknowledged, so a retained message that
-/// exceeds the limit must not be refused.
+/// INT-6: the other broker resends a message until it is acknowledged, so Sluice must not refuse a
+/// message that exceeds the limit for retained messages. Sluice delivers it without retaining it.
 #[test]
 fn the_limit_for_retained_messages_does_not_block_a_bridge() {
     let other = Broker::start();
@@ -283,8 +285,8 @@ fn the_limit_for_retained_messages_does_not_block_a_bridge() {
     broker.await_dropped("Quota exceeded", 1);
 }
 
-/// INV-7: the other broker repeats a message that the quota has refused, so its retained copy
-/// must not count as dropped.
+/// INV-7: the second message exceeds both the throughput quota and the limit for retained messages.
+/// The quota refuses it, so the other broker will resend it. It must not count as dropped yet.
 #[test]
 fn a_refused_message_does_not_count_as_a_dropped_retained_message() {
     let other = Broker::start();
@@ -311,7 +313,8 @@ fn a_refused_message_does_not_count_as_a_dropped_retained_message() {
     assert_eq!(broker.dropped("Quota exceeded"), 0);
 }
 
-/// INT-6: the quota would refuse this message each time that the other broker repeats it.
+/// INT-6: a message for five queues costs more tokens than the throughput quota ever allows. If
+/// Sluice refused it, the other broker would resend it forever, so Sluice drops it.
 #[test]
 fn a_message_that_costs_more_than_the_quota_does_not_block_a_bridge() {
     let other = Broker::start();

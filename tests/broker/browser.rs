@@ -29,7 +29,7 @@ fn library() -> Option<String> {
     std::fs::read_to_string(installed().join("node_modules/mqtt/dist/mqtt.min.js")).ok()
 }
 
-/// Covers all protocol versions and QoS levels, and packets larger than a WebSocket frame.
+/// Covers all protocol versions and QoS levels, with small payloads and payloads of 50 KB.
 #[test]
 fn mqttjs_works_in_a_browser() {
     let (Some(program), Some(library)) = (chromium(), library()) else {

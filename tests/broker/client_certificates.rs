@@ -172,7 +172,8 @@ fn revoked_certificates_are_rejected() {
     assert_eq!(tls.connack(Some(&kept), &Connect::new(Level::V311, "c")), Some(5));
 }
 
-/// Devices that share the credential of their authority do not share their topics.
+/// The credential matches the intermediate authority, but `${cn}` in its rules stands for the
+/// common name of the device. So devices that share this credential do not share their topics.
 #[test]
 fn rules_use_the_common_name_of_the_client() {
     let tls = TlsBroker::start("required", |start, _| start);
@@ -184,8 +185,8 @@ fn rules_use_the_common_name_of_the_client() {
     assert_eq!(client.publish("d/factory", "m", 1), 0x87);
 }
 
-/// In TBMQ, a pattern can match any part of the common name, and the rules of all matching patterns
-/// are combined.
+/// Credentials that are imported from the TBMQ broker keep its semantics: a pattern can match any
+/// part of the common name, and the rules of all matching patterns are combined.
 #[test]
 fn certificates_of_tbmq_keep_their_permissions() {
     let mut tls = TlsBroker::start("required", |start, _| start);

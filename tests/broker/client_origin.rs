@@ -20,7 +20,8 @@ fn proxy_header(number: usize) -> Vec<u8> {
     format!("PROXY TCP4 {REMOTE} 10.0.0.1 {} 1883\r\n", 50_000 + number).into_bytes()
 }
 
-/// Connects, and returns the code in CONNACK. `first` is sent before the handshakes.
+/// Connects, and returns the code in CONNACK. `first`, such as a PROXY protocol header, is sent
+/// before the TLS and WebSocket handshakes.
 fn connect_code(
     listeners: &Listeners,
     transport: Transport,
@@ -85,7 +86,7 @@ fn the_address_from_the_proxy_protocol_is_used_everywhere() {
         let ended = second.read_to_end(&mut Vec::new());
         assert!(
             ended.is_ok_and(|read| read == 0),
-            "a second connection from one address over {transport:?}"
+            "a second connection from the same address is closed ({transport:?})"
         );
         client.ping();
         client.disconnect();
@@ -145,7 +146,7 @@ fn the_address_from_x_forwarded_for_is_used_everywhere() {
     assert_eq!(
         second.read_to_end(&mut Vec::new()).unwrap_or(0),
         0,
-        "a second connection from one address"
+        "a second connection from the same address is closed"
     );
     let block = json!({ "type": "IP_ADDRESS", "value": REMOTE });
     operator.post("/api/blockedClient", &block).ok();
@@ -163,8 +164,8 @@ fn the_address_from_x_forwarded_for_is_used_everywhere() {
     assert_eq!(session["clientIpAdr"], "127.0.0.1");
 }
 
-/// Any web page can connect to a broker on the user's own machine. Pages from other hosts therefore
-/// need credentials there, and so do clients behind an HTTP proxy.
+/// Any web page can connect to a broker on the user's own machine. So pages from other hosts do not
+/// count as local clients, and need credentials. The same applies to clients behind an HTTP proxy.
 #[test]
 fn web_pages_of_other_hosts_need_credentials() {
     let connect_code = |listeners: &Listeners, header: &str, connect: &Connect| {

@@ -1,4 +1,5 @@
-//! CONNECT packets: which ones the broker accepts, and how it rejects the others (CON).
+//! CONNECT packets: which ones the broker accepts, and how it rejects the others (the CON
+//! requirements).
 
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ fn v5_clients_without_an_id_are_assigned_one() {
     }
     let mut resumed = Client::connect(&broker, &Connect::v5(&ids[2]).persistent());
     assert!(resumed.session_present, "the session has the assigned ID");
-    assert_eq!(resumed.connack.bytes(0x12), None, "the client has sent an ID");
+    assert_eq!(resumed.connack.bytes(0x12), None, "the client sent its own ID");
     resumed.ping();
 }
 
@@ -182,7 +183,7 @@ fn a_second_connect_is_a_protocol_error() {
         let client = Client::connect(&broker, &Connect::new(level, "second").resume());
         assert!(!client.session_present, "{level:?}: the second CONNECT created a session");
         client.disconnect();
-        // In MQTT 3, the last connection has left a persistent session.
+        // In MQTT 3, the previous connection has left a persistent session. Delete it.
         Client::connect(&broker, &Connect::new(level, "second")).disconnect();
     }
 }

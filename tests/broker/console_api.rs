@@ -52,7 +52,7 @@ fn the_history_of_clients_survives_a_crash() {
     broker.kill_and_restart();
     let operator = Operator::login(&broker);
     broker.eventually("the events are loaded", |_| operator.get(path).ok() == events);
-    broker.eventually("the crash has ended a connection", |_| {
+    broker.eventually("the history shows the connection that the crash ended", |_| {
         let events = operator.get(lost_path).ok();
         column(&events, "type") == ["DISCONNECTED", "CONNECTED"]
             && column(&events, "reason")[0].starts_with("connection lost: node")
@@ -219,7 +219,7 @@ fn messages_can_be_published_through_the_rest_api() {
     }
 }
 
-/// ADM-4: a viewer sees no more messages after its account was deleted.
+/// ADM-4: a viewer receives no more live messages once the viewer's account is deleted.
 #[test]
 fn the_live_stream_ends_when_the_account_is_deleted() {
     let broker = operator::start().start();
@@ -518,7 +518,8 @@ fn the_history_shows_why_a_publish_ended_a_v3_connection() {
     }
 }
 
-/// ADM-2: the client closes its connection at different moments during the request.
+/// ADM-2: every change is in the audit log, even if the HTTP client closes its connection before
+/// the response. The test closes the connection at different moments during the request.
 #[test]
 fn a_change_is_audited_even_if_its_client_disconnects() {
     let broker = operator::start().start();

@@ -17,7 +17,7 @@ use crate::operator::{self, Operator, PASSWORD};
 use crate::support::{Broker, Client, Connect, TIMEOUT};
 use crate::third_party_clients::text;
 
-/// A user of the command line, with a folder for the stored logins.
+/// Runs `sluice ctl` against one broker, with a temporary folder for the stored logins.
 struct Ctl {
     folder: TempDir,
     url: String,
@@ -312,7 +312,8 @@ fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {
     let master = openpt(flags).unwrap();
     unlockpt(&master).unwrap();
     let terminal = ioctl_tiocgptpeer(&master, flags).unwrap();
-    // Tests that a shell has started in the background inherit an ignored SIGINT.
+    // If a shell starts the tests in the background, SIGINT is ignored, and child processes inherit
+    // that. `env` restores the default action.
     let child = Command::new("env")
         .args(["-i", "--default-signal=INT"])
         .arg(format!("XDG_CONFIG_HOME={}", ctl.folder.path().display()))
@@ -365,7 +366,8 @@ fn the_stored_login_applies_to_a_url_with_a_trailing_slash() {
     ctl.run(&["clients", "list", "--url", &format!("{}/", ctl.url)]);
 }
 
-/// INT-8
+/// INT-8: `ctl` creates, tests, pauses, resumes, rewinds and deletes an integration, and manages
+/// its dead letters.
 #[test]
 fn integrations_are_managed_on_the_command_line() {
     let service = HttpService::start(|request| match request.body.contains("invalid") {
@@ -394,7 +396,7 @@ fn integrations_are_managed_on_the_command_line() {
     assert_eq!(row, ["shop", "HTTP", "PAUSED", "0", "0", "2"], "{list}");
 
     run(&["resume", "shop"]);
-    broker.eventually("one is rejected", |_| {
+    broker.eventually("the invalid message is a dead letter", |_| {
         run(&["dead-letters", "shop"]).contains("no such product")
     });
     run(&["dead-letters", "shop", "--send"]);
@@ -402,7 +404,7 @@ fn integrations_are_managed_on_the_command_line() {
     run(&["dead-letters", "shop", "--delete"]);
     assert_eq!(show()["deadLetters"], 0);
     run(&["rewind", "shop", "1h"]);
-    broker.eventually("the other one arrives again", |_| count("apple") == 2);
+    broker.eventually("the valid message arrives again", |_| count("apple") == 2);
     run(&["delete", "shop"]);
     assert_eq!(ctl.json(&["integrations", "list"])["totalElements"], 0);
 }

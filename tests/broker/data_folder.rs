@@ -59,7 +59,7 @@ fn an_unusable_data_folder_aborts_startup() {
     }
 }
 
-/// The data contains messages and password hashes.
+/// The folder must be private, because it contains messages and password hashes.
 #[test]
 fn other_users_cannot_read_a_new_data_folder() {
     let broker = Broker::start();
@@ -100,8 +100,9 @@ fn expect_position(log: &str, path: &Path, expected: RangeInclusive<usize>) {
     assert!(byte.is_some_and(|byte| expected.contains(&byte)), "no byte {expected:?} in:\n{log}");
 }
 
-/// An incomplete record at the end of the log is normal after a crash, but damage before it could
-/// lose acknowledged messages. The error names the file and the position, and no file changes.
+/// An incomplete record at the end of the log is normal after a crash. Skipping a damaged record in
+/// the middle, however, could lose acknowledged messages. So startup fails with an error that names
+/// the file and the position, and leaves all files unchanged.
 #[test]
 fn damage_in_the_middle_of_the_log_aborts_startup() {
     let late_checkpoint = Start::new().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
@@ -154,7 +155,8 @@ fn an_incomplete_data_folder_aborts_startup() {
     }
 }
 
-/// The name of a part of a segment, a function that damages it, and how many messages may be lost.
+/// A test case: the part of a segment to damage, a function that damages it, and how many messages
+/// may be lost.
 type Damage = (&'static str, fn(&Path), RangeInclusive<usize>);
 
 fn flip_bit(path: &Path, position: impl Fn(&[u8]) -> usize) {

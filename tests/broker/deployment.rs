@@ -1,5 +1,5 @@
-//! The health command, and checks of the container files that need no Docker Engine. The tests in
-//! `tests/containers` start the containers.
+//! `sluice health`, and those checks of the Dockerfile, Compose files and Grafana dashboard that
+//! run without Docker. The tests in `tests/containers` start the containers.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

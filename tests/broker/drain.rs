@@ -12,8 +12,8 @@ fn health(broker: &Broker) -> (u16, Value) {
     (code, body["components"]["listeners"]["status"].clone())
 }
 
-/// ADM-11: a drained node refuses new clients, disconnects the others, and reports that it is not
-/// ready, until it is resumed or restarted. Draining the last node requires `force`.
+/// ADM-11: a drained node refuses new clients, disconnects existing ones, and reports that it is
+/// not ready, until it is resumed or restarted. Draining the last node requires `force`.
 #[test]
 fn a_drained_node_has_no_clients() {
     let mut broker = operator::start().start();

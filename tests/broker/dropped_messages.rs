@@ -43,7 +43,7 @@ fn publish_undeliverable(broker: &Broker) {
 }
 
 /// MET-2: the list has a row for each client, topic, reason and direction. It can be filtered,
-/// sorted and read in pages. Deleting it does not change the counter.
+/// sorted and read in pages. Clearing the list does not change the counter `droppedMsgs_total`.
 #[test]
 fn the_list_of_dropped_messages_matches_the_counter() {
     let broker =

@@ -11,7 +11,7 @@ use crate::support::{
 };
 
 const QUIET: Duration = Duration::from_millis(150);
-/// The reason for messages that are dropped while they wait for credit.
+/// The reason under which messages are counted if they are dropped while they wait for credit.
 const WINDOW_EXCEEDED: &str = "Inflight window exceeded";
 
 fn publisher(broker: &Broker) -> Client {
@@ -35,7 +35,7 @@ fn publish_numbers(client: &mut Client, numbers: std::ops::Range<usize>, qos: u8
     }
 }
 
-/// Publishes numbers at QoS 1 as fast as the broker's Receive Maximum allows.
+/// Publishes `count` numbered messages at QoS 1, in bursts of 500.
 fn publish_fast(broker: &Broker, count: usize) {
     publish_fast_padded(broker, count, 1);
 }
@@ -171,8 +171,8 @@ fn the_wrong_type_of_acknowledgement_closes_the_connection() {
     }
 }
 
-/// FLO-4, RM-1, RM-3, MQTT-3.3.4-7: an MQTT 5 client may have as many open exchanges as CONNACK
-/// allows. One more closes the connection with 0x93.
+/// FLO-4, RM-1, RM-3, MQTT-3.3.4-7: an MQTT 5 client may have as many unfinished QoS 1 and 2
+/// exchanges as the Receive Maximum in CONNACK allows. One more closes the connection with 0x93.
 #[test]
 fn exceeding_the_receive_maximum_closes_the_connection() {
     let broker = Start::new().env("MQTT_MAX_IN_FLIGHT_MSGS", 5).start();
@@ -510,9 +510,9 @@ fn slow_clients_without_a_queue_receive_everything() {
     broker.await_metric("flowControl_delayedQueueSize", 0.0);
 }
 
-/// RM-2, INV-7: there are byte limits for the waiting messages of one client and of all clients.
-/// Above them, messages are dropped and counted. When messages are sent, other clients can use the
-/// memory.
+/// RM-2, INV-7: byte limits apply to the waiting messages of each client, and of all clients
+/// together. Messages that exceed a limit are dropped and counted. Sending the waiting messages
+/// frees their memory for other clients.
 #[test]
 fn the_size_of_messages_waiting_for_credit_is_limited() {
     const MESSAGES: usize = 300;

@@ -1,4 +1,5 @@
-//! Idle TCP connections wait without a session task (docs/decisions/029). Clients must not notice.
+//! Idle TCP connections *hibernate*: they have no session task until they need one again
+//! (docs/decisions/029). Clients must not notice a difference.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire}
 /// Longer than the silence after which an active connection hibernates.
 const SILENCE: Duration = Duration::from_secs(11);
 
-/// Active connections hibernate after a silence. New ones hibernate at once, which most other tests
-/// already cover.
+/// A connection that has published a message is *active*, and hibernates after ten seconds of
+/// silence. New connections hibernate at once, which most other tests already cover.
 #[test]
 fn connections_work_after_a_long_silence() {
     let mut broker = Broker::start();
@@ -52,7 +53,8 @@ fn many_connections_wake_up_at_once() {
     }
 }
 
-/// A hibernated connection reads once when it wakes up, even if its outbox is full.
+/// When a hibernated connection wakes up, the broker reads from its socket once, even if its outbox
+/// is full.
 #[test]
 fn a_disconnect_is_read_while_the_outbox_is_full() {
     let broker = Start::new().env("NETTY_SO_SEND_BUFFER", 8).start();

@@ -49,7 +49,8 @@ fn user(name: &str) -> Connect {
 }
 
 /// The service receives the client's data, and its response determines the result, the rules and
-/// the expiry. If it returns `skipped`, the next provider decides. The log contains no passwords.
+/// when the connection expires. If the service returns `skipped`, the next authentication provider
+/// decides. The log contains no passwords.
 #[test]
 fn an_http_service_authenticates_clients() {
     let service = HttpService::start(respond);
@@ -104,8 +105,8 @@ fn the_service_is_not_asked_about_blocked_clients() {
     assert!(bodies.len() == 1 && !bodies[0].contains("blocked"), "{bodies:?}");
 }
 
-/// The broker escapes the values of placeholders in the URL. It caches the response for the same
-/// user name and password only.
+/// The broker escapes the values of placeholders in the URL. It reuses a cached response only for
+/// the same user name and password.
 #[test]
 fn placeholders_are_replaced_and_responses_cached() {
     let service = HttpService::start(|request| match request.line.contains("rejected") {
@@ -205,8 +206,8 @@ fn a_slow_service_does_not_delay_other_clients() {
     assert_eq!(max_parallel.load(Ordering::SeqCst), 2);
 }
 
-/// While the service is unavailable, its clients are rejected with 0x88. When it is available
-/// again, they can connect.
+/// While the service is unavailable, clients that depend on it are rejected with 0x88. They can
+/// connect again when the service recovers.
 #[test]
 fn an_unavailable_service_is_retried() {
     let service = HttpService::start(respond);

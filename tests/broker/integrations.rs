@@ -68,7 +68,7 @@ fn file_integration() -> Value {
     })
 }
 
-/// Creates the integration, and returns its path.
+/// Creates the integration, and returns its path in the REST API.
 fn create(operator: &Operator, integration: &Value) -> String {
     let saved = operator.post("/api/integration", integration).ok();
     format!("/api/integration/{}", saved["id"].as_str().expect("an id"))
@@ -156,10 +156,10 @@ fn integrations_can_be_paused_and_rewound() {
     assert_eq!(received.0.lock()[1]["topicName"], "a/b");
 
     operator.post(&format!("{path}/pause"), &json!({})).ok();
-    broker.eventually("it is paused", |_| status(&operator, &path, "state") == "PAUSED");
+    broker.eventually("the state is PAUSED", |_| status(&operator, &path, "state") == "PAUSED");
     publisher.publish("a/b", "while paused", 0);
     publisher.ping();
-    broker.eventually("one is queued", |_| status(&operator, &path, "lagMessages") == 1);
+    broker.eventually("one message waits", |_| status(&operator, &path, "lagMessages") == 1);
     assert_eq!(received.payloads(), first);
     operator.post(&format!("{path}/resume"), &json!({})).ok();
     let all = [&first[..], &["while paused"]].concat();
@@ -173,8 +173,8 @@ fn integrations_can_be_paused_and_rewound() {
     assert_eq!(received.ids(), [&ids[..], &ids].concat());
 }
 
-/// INT-1: a restored broker reuses sequence numbers. A target that ignores duplicates would discard
-/// its new messages if they also had the same IDs.
+/// INT-1: a broker that is restored from a backup reuses sequence numbers. If it also reused
+/// message IDs, a target that ignores duplicates would discard the new messages.
 #[test]
 fn message_ids_are_not_reused_after_a_restore() {
     let received = Received::default();
@@ -185,13 +185,13 @@ fn message_ids_are_not_reused_after_a_restore() {
     let (file, data) = (folder.path().join("backup"), folder.path().join("data"));
     succeeds(&back_up(&original, &file));
     Client::connect(&original, &Connect::v5("publisher")).publish("t", "old", 1);
-    original.eventually("it has arrived", |_| received.payloads() == ["old"]);
+    original.eventually("the message has arrived", |_| received.payloads() == ["old"]);
     original.stop();
 
     succeeds(&restore(&file, &data, &[]));
     let restored = operator::start().env("STORAGE_EMBEDDED_PATH", data.display()).start();
     Client::connect(&restored, &Connect::v5("publisher")).publish("t", "new", 1);
-    restored.eventually("it has arrived", |_| received.payloads() == ["old", "new"]);
+    restored.eventually("the message has arrived", |_| received.payloads() == ["old", "new"]);
     let ids = received.ids();
     assert_ne!(ids[0], ids[1]);
 }
@@ -205,17 +205,17 @@ fn a_rewind_survives_a_crash() {
     let operator = Operator::login(&broker);
     let path = create(&operator, &integration(&service, "#"));
     Client::connect(&broker, &Connect::v5("publisher")).publish("t", "1", 1);
-    broker.eventually("it is sent", |_| status(&operator, &path, "sent") == 1);
+    broker.eventually("the message is sent", |_| status(&operator, &path, "sent") == 1);
     operator.post(&format!("{path}/pause"), &json!({})).ok();
     // Restart cleanly, so that the old position is on disk when the rewind begins.
     broker.stop();
     broker.start_again();
     let operator = Operator::login(&broker);
     operator.post(&format!("{path}/rewind"), &json!({ "since": 1 })).ok();
-    broker.eventually("it is rewound", |_| status(&operator, &path, "lagMessages") == 1);
+    broker.eventually("the message waits again", |_| status(&operator, &path, "lagMessages") == 1);
     broker.kill_and_restart();
     let operator = Operator::login(&broker);
-    broker.eventually("it has started", |_| status(&operator, &path, "state") == "PAUSED");
+    broker.eventually("the integration is up", |_| status(&operator, &path, "state") == "PAUSED");
     assert_eq!(status(&operator, &path, "lagMessages"), 1);
 }
 
@@ -288,8 +288,8 @@ fn rejected_messages_are_kept() {
     assert!(last.starts_with("invalid"), "{last}");
 }
 
-/// INT-3: rejected messages must be resent through the running integration, because a folder can
-/// have only one writer.
+/// INT-3: a FILE integration can resend rejected messages while it is running. It must use its
+/// existing writer for them, because a folder can have only one writer.
 #[test]
 fn rejected_messages_are_written_to_the_same_folder() {
     let files = TempDir::new().unwrap();
@@ -301,7 +301,7 @@ fn rejected_messages_are_written_to_the_same_folder() {
     let path = create(&operator, &draft);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     publisher.publish("t", "text", 1);
-    broker.eventually("it is rejected", |_| operator.get(&path).ok()["deadLetters"] == 1);
+    broker.eventually("the message is rejected", |_| operator.get(&path).ok()["deadLetters"] == 1);
     draft["id"] = path.replace("/api/integration/", "").into();
     draft["configuration"]["fields"] = Value::Null;
     operator.post("/api/integration", &draft).ok();
@@ -337,7 +337,7 @@ fn the_retention_limit_drops_the_oldest_messages() {
     draft["enabled"] = json!(false);
     draft["configuration"]["retention"] = json!({ "maxBytes": 1 << 20 });
     let path = create(&operator, &draft);
-    broker.eventually("it is paused", |_| status(&operator, &path, "state") == "PAUSED");
+    broker.eventually("the state is PAUSED", |_| status(&operator, &path, "state") == "PAUSED");
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     for number in 0..MESSAGES {
         publisher.publish("t", format!("{number:050000}"), 1);
@@ -363,14 +363,14 @@ fn a_failed_integration_does_not_fill_the_disk() {
     let start = operator::start().env("STORAGE_EMBEDDED_PATH", first_broker.data().display());
     let broker = start.allow_log("files are disabled").start();
     let operator = Operator::login(&broker);
-    broker.eventually("it has failed", |_| status(&operator, &path, "state") == "FAILED");
+    broker.eventually("the state is FAILED", |_| status(&operator, &path, "state") == "FAILED");
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     for number in 0..40 {
         publisher.publish("t", format!("{number:050000}"), 1);
     }
     broker.eventually("the oldest are dropped", |_| broker.dropped("Queue limit exceeded") > 0);
-    broker.eventually("they are counted", |_| status(&operator, &path, "lost") != 0);
-    broker.eventually("the overview reports it", |_| {
+    broker.eventually("lost messages are counted", |_| status(&operator, &path, "lost") != 0);
+    broker.eventually("the overview reports both problems", |_| {
         let problems = operator.get("/api/overview").ok()["problems"].to_string();
         problems.contains("archive has used") && problems.contains("has failed")
     });
@@ -394,7 +394,7 @@ fn the_limit_drops_only_excess_messages_after_a_crash() {
     }
     broker.kill_and_restart();
     let operator = Operator::login(&broker);
-    broker.eventually("it has started", |_| status(&operator, &path, "state") == "RETRYING");
+    broker.eventually("the integration is up", |_| status(&operator, &path, "state") == "RETRYING");
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     for number in 180..210 {
         publisher.publish("t", format!("{number:010000}"), 1);
@@ -404,7 +404,8 @@ fn the_limit_drops_only_excess_messages_after_a_crash() {
     assert!(dropped <= 20, "{dropped}");
 }
 
-/// INT-5: viewers can neither read nor search the responses of a target, which may echo secrets.
+/// INT-5: accounts with the VIEWER role can neither read nor search the responses of a target,
+/// because responses may echo secrets.
 #[test]
 fn viewers_do_not_see_the_responses_of_a_target() {
     let service = HttpService::start(|request| {
@@ -418,7 +419,7 @@ fn viewers_do_not_see_the_responses_of_a_target() {
     let viewer = Operator::login_as(&broker, "viewer", "p");
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     publisher.publish("t", "invalid", 1);
-    broker.eventually("it is rejected", |_| operator.get(&path).ok()["deadLetters"] == 1);
+    broker.eventually("the message is rejected", |_| operator.get(&path).ok()["deadLetters"] == 1);
     publisher.publish("t", "waits", 1);
     let letters = format!("{path}/dead-letters");
     for shown in [path.as_str(), letters.as_str(), "/api/integrations", "/api/overview"] {
@@ -610,7 +611,8 @@ fn bridges_to_their_own_broker_do_not_loop() {
     let mut client = Client::connect(&broker, &Connect::v5("client"));
     client.subscribe("#", 1);
     client.publish("sent", "1", 1);
-    // Each bridge sends two messages: the original and the other bridge's copy.
+    // Each bridge sends the original and the other bridge's copy of it, which makes five messages
+    // in total. It skips the three copies that have already passed through it.
     broker.eventually("the copies are skipped", |_| {
         senders.iter().all(|path| {
             let status = operator.get(path).ok()["status"].clone();
@@ -621,8 +623,8 @@ fn bridges_to_their_own_broker_do_not_loop() {
         assert_eq!(client.take().topic(), "sent");
     }
 
-    // The integration subscribes some time after it is created. A retained message reaches it
-    // whenever that happens.
+    // The next bridge subscribes some time after it is created. Use a retained message, which
+    // reaches the bridge however late it subscribes.
     client.retain("received", "1");
     assert_eq!(client.take().topic(), "received");
     let receiver = bridge("receiver", json!([]), json!(["received", "end"]));
@@ -680,8 +682,8 @@ fn messages_above_the_maximum_age_are_dropped() {
     draft["configuration"]["retention"] = json!({ "maxAgeMs": 1000 });
     let path = create(&operator, &draft);
     Client::connect(&broker, &Connect::v5("publisher")).publish("t", "old", 1);
-    broker.eventually("it is counted as lost", |_| status(&operator, &path, "lost") == 1);
-    broker.eventually("nothing waits", |_| status(&operator, &path, "lagMessages") == 0);
+    broker.eventually("the message is lost", |_| status(&operator, &path, "lost") == 1);
+    broker.eventually("the backlog is empty", |_| status(&operator, &path, "lagMessages") == 0);
 }
 
 #[test]
@@ -701,7 +703,7 @@ fn a_batch_is_sent_when_it_is_full_or_its_wait_time_has_passed() {
         for _ in 0..messages {
             publisher.publish(name, "1", 1);
         }
-        broker.eventually("they were sent", |_| status(&operator, &path, "sent") == messages);
+        broker.eventually("messages are sent", |_| status(&operator, &path, "sent") == messages);
         let sizes = service.requests().into_iter().map(|request| request.body.lines().count());
         assert_eq!(sizes.filter(|size| *size > 0).collect::<Vec<_>>(), expected);
     }

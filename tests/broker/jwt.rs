@@ -184,7 +184,8 @@ fn key_set_changes_are_followed() {
     refused(&broker, &connect_with(jsonwebtoken::encode(&header, &claims, &key).unwrap()), 0x86);
 }
 
-/// A token without a key ID cannot name the new key, so only its signature shows the change.
+/// If a token has no key ID, the broker cannot tell that its key is unknown. It therefore reloads
+/// the key set when no key verifies the signature.
 #[test]
 fn a_new_key_is_loaded_for_a_token_without_a_key_id() {
     let [old, new] = [None; 2].map(|id| Issuer::new(Algorithm::ES256, id));

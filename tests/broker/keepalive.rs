@@ -97,8 +97,8 @@ fn every_complete_packet_keeps_a_client_alive() {
     client.ping();
 }
 
-/// KAL-3, section 3.1.2.10: clients with keep alive 0 are never disconnected if the settings have
-/// no maximum.
+/// KAL-3, section 3.1.2.10: clients with keep alive 0 never time out if no maximum keep alive is
+/// configured.
 #[test]
 fn keep_alive_0_disables_the_timeout() {
     let broker = Start::new().env("MQTT_KEEP_ALIVE_MAX_KEEP_ALIVE_SEC", 0).start();

@@ -6,7 +6,7 @@ use crate::support::{Broker, Client, Connect, Level, Start, wire};
 
 const MIB: usize = 1 << 20;
 
-/// PRP-4: the log contains the client, topic and size, and names the setting.
+/// PRP-4: the log line contains the client ID, topic and size, and names the setting for the limit.
 #[test]
 fn packets_over_the_size_limit_are_logged() {
     let broker = Start::new().env("TCP_NETTY_MAX_PAYLOAD_SIZE", 1000).start();

@@ -46,7 +46,7 @@ impl Listeners {
         stream
     }
 
-    /// Connects a client over a socket on which it sends `first` before anything else.
+    /// Connects a client. `first`, such as a PROXY header, is sent before any handshake.
     pub(crate) fn client(&self, transport: Transport, first: &[u8], connect: &Connect) -> Client {
         let mut socket = self.socket(transport);
         socket.write_all(first).unwrap();
@@ -119,8 +119,8 @@ fn all_listeners_share_the_same_sessions() {
     }
 }
 
-/// All listeners read the client's address from PROXY headers of both versions and accept LOCAL and
-/// UNKNOWN. They close connections without a header.
+/// All listeners read the client's address from PROXY headers of both versions. They also accept
+/// headers without an address (LOCAL and UNKNOWN), but close connections without a header.
 #[test]
 fn all_listeners_support_the_proxy_protocol() {
     let start = Start::new()
@@ -414,7 +414,7 @@ fn invalid_certificate_files_abort_startup() {
     }
 }
 
-/// Clients can also connect after a crash has left the old socket file behind.
+/// Clients can connect through a Unix socket, even if a crash has left the old socket file behind.
 #[test]
 fn clients_can_connect_through_a_unix_socket() {
     let folder = tempfile::tempdir().unwrap();

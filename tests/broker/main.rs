@@ -87,7 +87,7 @@ mod websocket;
 mod will;
 
 /// Settings for Kafka and Redis from the file in `SLUICE_TESTS_SERVICES`, which `tests/services`
-/// writes. Without it, the brokers use embedded storage.
+/// writes. If the variable is not set, the brokers use embedded storage.
 pub(crate) fn services() -> Vec<(String, String)> {
     let Some(file) = std::env::var_os("SLUICE_TESTS_SERVICES") else { return Vec::new() };
     let lines = std::fs::read_to_string(file).expect("SLUICE_TESTS_SERVICES names a file");

@@ -74,8 +74,8 @@ fn server_packets_from_a_client_are_a_protocol_error() {
     }
 }
 
-/// PAR-5: memory is limited for clients with long IDs and user names, incomplete packets, and
-/// 60,000 filters in one SUBSCRIBE.
+/// PAR-5: memory usage stays bounded when clients send long IDs and user names, incomplete packets,
+/// or 60,000 filters in one SUBSCRIBE.
 #[test]
 fn crafted_input_does_not_inflate_memory() {
     let broker = Start::new().env("TCP_NETTY_MAX_PAYLOAD_SIZE", 1_048_576).start();
@@ -221,8 +221,8 @@ fn packets_may_arrive_byte_by_byte() {
     }
 }
 
-/// PAR-5, INV-4: removing filters is as fast as adding them, however many a client has, and other
-/// clients are served meanwhile.
+/// PAR-5, INV-4: removing filters is about as fast as adding them, however many a client has, and
+/// other clients are served meanwhile.
 #[test]
 fn removing_many_filters_does_not_delay_other_clients() {
     const FILTERS: usize = 40_000;

@@ -43,7 +43,7 @@ fn a_backlog_is_sent_at_the_clients_pace() {
         }
         if got % 2000 == 0 {
             client.ping();
-            assert!(client.recv_within(Duration::from_millis(50)).is_none(), "more than 20");
+            assert!(client.recv_within(Duration::from_millis(50)).is_none(), "window exceeded");
         }
         got += outstanding.len();
         let acks: Vec<u8> = outstanding.drain(..).flat_map(|id| wire::ack(4, id)).collect();
@@ -58,7 +58,8 @@ fn a_backlog_is_sent_at_the_clients_pace() {
 #[test]
 fn queues_of_offline_clients_are_limited() {
     const CLIENTS: usize = 60;
-    // The publisher is faster than the queues. On a busy machine, the broker pauses it.
+    // On a busy machine, the queues cannot be written fast enough, and the broker pauses the
+    // publisher.
     let broker = Start::new()
         .env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", 50)
         .allow_log("pausing publishers")
@@ -180,6 +181,7 @@ fn reconnecting_after_oversized_packets_is_rate_limited() {
             other => panic!("{other:?}"),
         }
     }
+    // The test harness used the first of the 11 connections, to see whether the port is open.
     assert_eq!((accepted, refused), (10, 20));
     let lines = |broker: &Broker| broker.log().matches("connection rate limit exceeded").count();
     broker.eventually("the limit is logged", |broker| lines(broker) > 0);

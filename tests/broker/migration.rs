@@ -162,7 +162,7 @@ fn everything_is_imported_from_mosquitto() {
     }
     check_settings(&shown);
     if let Ok(state) = fs::metadata(broker.data().join("state")) {
-        assert!(!is_root || state.uid() == NOBODY, "the service could not use the data");
+        assert!(!is_root || state.uid() == NOBODY, "the owner of the data has changed");
     }
     let output = import(&broker, &mosquitto, &[]);
     let shown = text(&output);
@@ -214,7 +214,7 @@ fn check_settings(shown: &str) {
     assert!(notes.contains("retain_available: Sluice has no such setting"), "{notes}");
 }
 
-/// Splits a report where its notes begin.
+/// Splits an import report into the part with the settings, and the notes about differences.
 pub(crate) fn settings_and_notes(shown: &str) -> (&str, &str) {
     shown.split_once("\nDifferent in Sluice").unwrap()
 }
@@ -238,8 +238,8 @@ fn check_access(broker: &Broker) {
     assert_eq!(pump_client.take().payload(), "for pump");
 }
 
-/// Operators have to learn about invalid users before they stop Mosquitto. The refused import must
-/// not keep the broker from starting.
+/// Operators have to learn about invalid users before they stop Mosquitto. Sluice must still be
+/// able to start after an import was refused.
 #[test]
 fn a_dry_run_reports_users_that_the_import_would_refuse() {
     let mut broker = Broker::start();
@@ -259,8 +259,8 @@ fn a_dry_run_reports_users_that_the_import_would_refuse() {
     broker.start_again();
 }
 
-/// Mosquitto stores no expiry time for a connected client. Its queue holds more messages than
-/// `max_queued_messages`, because those in flight do not count.
+/// Mosquitto stores no expiry time for a connected client. Such a client's queue can hold more
+/// messages than `max_queued_messages`, because those in flight do not count.
 #[test]
 fn the_session_of_a_connected_client_is_imported() {
     let Some(mut mosquitto) = start_persistent("max_queued_messages 10") else {
@@ -283,7 +283,7 @@ fn the_session_of_a_connected_client_is_imported() {
     for line in ["persistent sessions: 1\n", "queued messages: 30\n", ".limit: 30\n"] {
         assert!(shown.contains(line), "{line} is missing in: {shown}");
     }
-    // The limit also covers a queue that is longer than the configuration allows.
+    // The imported queue limit fits the longest queue, even if Mosquitto's own limit is lower.
     let config = fs::read_to_string(mosquitto.config_file()).unwrap();
     fs::write(mosquitto.config_file(), config + "max_queued_messages 1\n").unwrap();
     let shown = text(&import(&broker, &mosquitto, &["--dry-run", "--config", "new.yml"]));
@@ -343,7 +343,7 @@ fn new_files_belong_to_the_user_who_ran_sudo() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    // With the second mode, the user cannot reach the data folder.
+    // With mode 0o700, the user who ran `sudo` cannot enter the parent of the data folder.
     for mode in [0o755, 0o700] {
         let folder = TempDir::new().unwrap();
         fs::set_permissions(&folder, Permissions::from_mode(mode)).unwrap();

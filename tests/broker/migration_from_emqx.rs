@@ -187,7 +187,7 @@ fn everything_is_imported_from_an_emqx_export() {
 }
 
 /// Sluice trims the names of credentials. A user whose name ends with a space must not silently
-/// replace the user without it.
+/// replace the user who has the same name without the space.
 #[test]
 fn a_name_with_whitespace_does_not_replace_another_user() {
     let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
@@ -328,7 +328,8 @@ fn report_for_listeners(listeners: &str) -> String {
     import(&format!("listeners {{\n{listeners}\n}}"), &tables).1
 }
 
-/// The export does not contain the files of a TLS listener, so the operator has to name them.
+/// The export does not contain the certificate files of a TLS listener, so the operator has to add
+/// their paths to `sluice.yml`.
 #[test]
 fn listeners_stay_disabled_and_keep_requiring_certificates() {
     let config = "listeners {

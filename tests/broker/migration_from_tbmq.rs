@@ -170,9 +170,9 @@ fn everything_is_imported_from_the_tbmq_rest_api() {
     Client::connect(&broker, &Connect::v5("open")).disconnect();
 }
 
-/// If the REST API hides the password hash of a credential, the import skips that credential,
-/// because it would accept any password. `--credentials` supplies the hashes from an export of
-/// TBMQ's database.
+/// If the REST API hides the password hash of a credential, the import skips that credential.
+/// Without the hash, Sluice would accept any password. `--credentials` supplies the hashes from an
+/// export of TBMQ's database.
 #[test]
 fn credentials_without_their_password_hash_are_not_imported() {
     let service = HttpService::start(|request| respond(request, true));
@@ -193,7 +193,9 @@ fn credentials_without_their_password_hash_are_not_imported() {
     assert!(shown.contains("users: 1") && !shown.contains("add --credentials"), "{shown}");
 }
 
-/// Restarts the broker with these credentials (name, type and value), and returns the report.
+/// Stops the broker, imports these credentials (name, type and value), and starts it again. Returns
+/// the import report.
+///
 /// `resources` contains the response of the REST API for each path.
 pub(crate) fn import_rows(
     broker: &mut Broker,

@@ -1,4 +1,5 @@
-//! `sluice import` writes Sluice's configuration file, so that clients continue on the same ports.
+//! `sluice import` writes Sluice's configuration file, so that clients can keep using the same
+//! ports.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, Write};
@@ -15,7 +16,7 @@ use crate::mosquitto::Mosquitto;
 use crate::support::{Client, Connect, Level, free_port, wire};
 use crate::third_party_clients::{skipped, text};
 
-/// The default size would cause heavy disk I/O.
+/// Log segments of the default size would cause heavy disk I/O.
 const SMALL_SEGMENTS: (&str, &str) = ("STORAGE_EMBEDDED_SEGMENT_BYTES", "1048576");
 
 /// Runs `sluice import mosquitto` in `folder`.
@@ -91,7 +92,8 @@ impl TlsListener {
         self.open(&self.authority.device(cn, 2)).handshake(connect)
     }
 
-    /// Checks the permissions of certificates. Both brokers must pass.
+    /// Checks where clients with various certificates may publish. The results must be the same for
+    /// Mosquitto and Sluice.
     fn check_rules(&self) {
         let device = |cn| self.authority.device(cn, 2);
         let signed_by_pump = self.authority.intermediate("pump").device("new", 3);
@@ -100,7 +102,8 @@ impl TlsListener {
             (device("pump"), "2", false, &["plant/a", "all"]),
             (device("new"), "3", false, &["own/new/3", "all"]),
             (device("a+b"), "4", false, &[]),
-            // Neither a password nor the name of a CA replaces the name of the client.
+            // The user name is the CN of the client's certificate, even if CONNECT or the issuing
+            // CA has the name of another user.
             (device("new"), "5", true, &["own/new/5", "all"]),
             (signed_by_pump, "6", false, &["own/new/6", "all"]),
         ] {
@@ -172,7 +175,7 @@ fn clients_continue_on_the_same_ports_after_one_command() {
     tls.check_rules();
 }
 
-/// Adds lines to the configuration of `write_config`, which has one user.
+/// Writes a Mosquitto configuration with one user and these settings, and returns its path.
 fn write_config_with(folder: &Path, settings: &str) -> PathBuf {
     let file = write_config(folder, &valid_user(), "");
     fs::write(&file, fs::read_to_string(&file).unwrap() + settings).unwrap();
@@ -203,12 +206,12 @@ fn the_settings_and_comments_of_the_operator_are_kept() {
 
     assert!(run(&["--overwrite"]).status.success());
     assert_eq!(fs::read_to_string(&file).unwrap(), merged);
-    // An import that is refused because of its data adds no settings.
+    // An import that is refused because its users already exist adds no settings.
     write_config_with(folder, "listener 1884\nmax_keepalive 99\n");
     assert!(text(&run(&[])).contains("add --overwrite"));
     assert_eq!(fs::read_to_string(&file).unwrap(), merged);
 
-    // A user who was deleted in Mosquitto can still log in.
+    // Sluice keeps a user who was deleted in Mosquitto after the first import, and reports that.
     fs::write(folder.join("passwd"), "").unwrap();
     let shown = text(&run(&["--overwrite"]));
     assert!(shown.contains("removed from the old broker:\n  pump\n"), "{shown}");
@@ -257,7 +260,8 @@ fn the_import_refuses_unknown_files_and_unsafe_links() {
     }
 }
 
-/// The import also saves the data path from its environment, which the broker does not inherit.
+/// Also checks that the import saves `STORAGE_EMBEDDED_PATH` in `sluice.yml`, because the broker is
+/// started without this variable.
 #[test]
 fn websocket_clients_keep_their_path_and_their_ip_version() {
     let (folder, port) = (TempDir::new().unwrap(), free_port());

@@ -1,4 +1,4 @@
-//! Mosquitto, another MQTT broker.
+//! Runs the Mosquitto broker for tests that need a second broker.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::PathBuf;

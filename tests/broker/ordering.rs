@@ -241,7 +241,8 @@ fn a_large_fan_out_reaches_the_queues_of_offline_clients() {
     }
 }
 
-/// INV-3: several threads acknowledge the messages of many publishers that share one sync.
+/// INV-3: when one sync to disk stores the messages of many publishers, several threads send the
+/// acknowledgements. Each publisher still receives its own in order.
 #[test]
 fn many_publishers_get_their_acknowledgements_in_order() {
     const ROUNDS: u16 = 20;

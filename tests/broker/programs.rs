@@ -12,7 +12,8 @@ pub(crate) fn installed() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(target).join("third_party")
 }
 
-/// Prints that a test is skipped because a program is missing, or fails if all are required.
+/// Prints that a test is skipped because a program is missing. With `SLUICE_TESTS_REQUIRE_ALL=1`,
+/// the test fails instead.
 pub(crate) fn skipped(program: &str) {
     let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some_and(|value| value == "1");
     assert!(!required, "{program} is not installed, but SLUICE_TESTS_REQUIRE_ALL=1 is set");

@@ -140,7 +140,8 @@ fn a_resumed_publish_gets_one_pubrec() {
 }
 
 /// QOS-6, MQTT-4.3.3-12, section 4.1: completed deliveries are stored promptly. After a crash, no
-/// completed QoS 2 message is repeated, only the latest QoS 1 messages are, and none is lost.
+/// message is lost, and no completed QoS 2 delivery is repeated. At QoS 1, only the latest
+/// deliveries may be repeated.
 #[test]
 fn completed_deliveries_stay_completed_after_a_kill() {
     const MESSAGES: usize = 600;

@@ -1,5 +1,5 @@
-//! The throughput quota, and the rate limit for copies in persistent queues. The refill periods are
-//! so long that no tokens are added during a test.
+//! The throughput quota, and the rate limit for copying messages into durable queues. The refill
+//! periods are so long that no tokens are added during a test.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ fn quota_state(broker: &Broker) -> Value {
     Operator::login(broker).get("/api/license/throughput").ok()
 }
 
-/// The number of messages that the broker has sent so far.
+/// Receives the messages that the broker has sent to this client so far, and returns their number.
 fn sent_so_far(client: &mut Client) -> usize {
     client.ping();
     client.drain(Duration::from_millis(20)).len()
@@ -168,7 +168,7 @@ fn a_rejected_publish_sets_the_quota_indicator() {
     let raised = quota_state(&broker);
     assert_eq!(raised["reached"], true);
     assert!(raised["reachedSince"].as_u64() > Some(1_700_000_000_000));
-    broker.eventually("the log shows it", |broker| broker.log().contains(QUOTA_EXCEEDED));
+    broker.eventually("a warning is logged", |broker| broker.log().contains(QUOTA_EXCEEDED));
     assert_eq!(broker.log().matches(QUOTA_EXCEEDED).count(), 1, "logged at most once per minute");
     let operator = Operator::login(&broker);
     let response = operator.request("POST", "/api/license/throughput/acknowledge", None);
@@ -197,8 +197,8 @@ fn resent_messages_are_not_rejected_by_the_quota() {
     assert_eq!(publish(&mut publisher, "t/y", 1), [0x97]);
 }
 
-/// QUO-1: there is no quota unless a licence plan or a setting defines one. A plan is accepted only
-/// if the binary was built with a public key to verify it.
+/// QUO-1: there is no quota unless a setting or a plan (a signed license file) defines one. A plan
+/// is accepted only if the binary was built with a public key to verify it.
 #[test]
 fn without_a_plan_or_setting_there_is_no_quota() {
     let broker = operator::start().start();
@@ -238,7 +238,7 @@ fn copies_into_persistent_queues_are_rate_limited() {
     take(&mut plain, 3);
     broker.eventually("dropped messages are counted", |broker| broker.dropped("Rate limits") == 4);
     assert_eq!(broker.metric("rateLimited_total"), Some(4.0));
-    // The broker counts refused copies first, and records them in its message log afterwards. Once
+    // The broker counts refused copies first, and records them in the publish log afterwards. Once
     // a later message has been routed, that record is stored.
     publish(&mut publisher, "later", 1);
     take(&mut plain, 1);
@@ -263,8 +263,8 @@ fn rest_messages_above_the_quota_do_not_count_as_retained() {
         let message = json!({ "topic": number.to_string(), "payload": "m", "retain": true });
         operator.post("/api/mqtt/publish", &message).status != 202
     };
-    // The number varies: while the node fetches tokens from the bucket, it accepts messages and
-    // charges them later.
+    // The number of refusals varies: while the node waits for tokens from the bucket, it accepts
+    // messages and charges them later.
     let refused = (0..40).filter(is_refused).count();
     // All refusals come from the quota. If refused messages counted as retained, the limit of 30,
     // which is checked first, would cause some of them.

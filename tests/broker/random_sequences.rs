@@ -19,7 +19,7 @@ const INVALID_PACKETS: [&str; 5] =
 struct ModelClient {
     client: Client,
     filters: Vec<String>,
-    /// Expected messages of plain subscriptions.
+    /// Expected messages of non-shared subscriptions.
     expected: Vec<String>,
     /// Received messages of all subscriptions.
     received: Vec<String>,
@@ -134,8 +134,8 @@ impl RandomTest {
         self.compare();
     }
 
-    /// Checks that every plain subscription received its messages, and the remaining ones are
-    /// exactly those of the groups.
+    /// Checks that every non-shared subscription received its messages, and that the remaining
+    /// messages are exactly those expected for the shared groups.
     fn compare(&mut self) {
         let mut remaining: BTreeMap<String, usize> = BTreeMap::new();
         let state = self.describe();

@@ -75,8 +75,8 @@ fn v5_clients_are_told_of_each_publish_over_the_limit() {
     assert_eq!(broker.metric("rateLimited_total"), Some(270.0));
 }
 
-/// LIM-2, QTA-1: MQTT 3 has no such reason code, so the broker closes the connection. The messages
-/// that it accepted before are stored.
+/// LIM-2, QTA-1: MQTT 3 has no reason code for an exceeded limit, so the broker closes the
+/// connection. The messages that it accepted before are stored.
 #[test]
 fn v3_clients_over_the_limit_are_disconnected() {
     for level in [Level::V31, Level::V311] {
@@ -192,8 +192,8 @@ fn outgoing_qos_0_messages_are_limited_per_subscriber() {
     broker.await_dropped("Rate limits", 30);
 }
 
-/// Above the limit for its address, a connection is closed before the broker reads from it, and
-/// counted.
+/// If an address exceeds its connection rate, the broker closes its new connections without reading
+/// from them, and counts them.
 #[test]
 fn the_connection_rate_is_limited() {
     let broker = Start::new()

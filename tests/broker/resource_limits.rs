@@ -39,7 +39,7 @@ fn the_number_of_retained_messages_is_limited() {
     assert_eq!(got.iter().map(|one| one.topic()).collect::<Vec<_>>(), ["t/1", "t/3", "t/9"]);
 }
 
-/// At the limit in bytes, a retained message can only be replaced by one that is not larger.
+/// At the size limit, a retained message can only be replaced by one of the same size or smaller.
 #[test]
 fn the_size_of_retained_messages_is_limited() {
     let broker = Start::new().env("MQTT_RETAIN_MSG_MAX_BYTES", 1000).start();
@@ -55,7 +55,7 @@ fn the_size_of_retained_messages_is_limited() {
     assert_eq!(publisher.retain("c", payload(499)), 0);
 }
 
-/// The Will counts as dropped, although connected subscribers receive it.
+/// A Will that cannot be retained counts as dropped, although connected subscribers receive it.
 #[test]
 fn a_will_over_the_retained_limit_is_sent_but_not_retained() {
     let broker = Start::new().env("MQTT_RETAIN_MSG_MAX_COUNT", 1).start();
@@ -154,8 +154,8 @@ fn the_memory_of_sessions_and_subscriptions_is_limited() {
     let _accepted = Client::connect(&broker, &Connect::v5("large").will(will));
 }
 
-/// MET-3: a client may send a limited number of packets before CONNACK. Above the limit, it is
-/// rejected, and all its packets count as `Quota exceeded`.
+/// MET-3: a client may send a limited number of packets before CONNACK. A client that sends more is
+/// rejected, and all these packets count as dropped with the reason `Quota exceeded`.
 #[test]
 fn the_number_of_packets_before_connack_is_limited() {
     let broker = Start::new().env("MQTT_PRE_CONNECT_QUEUE_MAX_SIZE", 3).start();

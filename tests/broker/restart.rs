@@ -81,7 +81,8 @@ fn a_panic_of_the_dispatcher_stops_the_node() {
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     publisher.publish("t", "acknowledged", 1);
 
-    // An empty file would abort the process, so the file must appear with its content.
+    // The fail point panics if the trigger file contains `panic`, but aborts the process if the
+    // file is empty. So the file is written under another name first.
     let prepared = folder.path().join("prepared");
     std::fs::write(&prepared, "panic").unwrap();
     std::fs::rename(&prepared, &trigger).unwrap();
@@ -159,8 +160,8 @@ fn subscriber_acknowledgements_are_stored_promptly() {
     }
 }
 
-/// INV-2, DEV-5: a crash puts acknowledged messages back into the queue. They do not push out new
-/// ones, although both together exceed the limit.
+/// INV-2, DEV-5: a crash can put messages that the subscriber has acknowledged back into its queue.
+/// They do not evict new messages, even if old and new messages together exceed the queue limit.
 #[test]
 fn repeated_kills_do_not_fill_the_queue_of_a_client_that_acknowledges() {
     const PER_ROUND: usize = 60;
@@ -247,8 +248,8 @@ fn a_replay_delivers_no_message_older_than_the_subscription() {
     }
 }
 
-/// SES-5, MQTT-4.1.0-2: the expiry time of a session starts when its client disconnects, and
-/// continues while the broker is stopped.
+/// SES-5, MQTT-4.1.0-2: the expiry interval of a session starts when its client disconnects, and
+/// keeps running while the broker is stopped.
 fn check_session_expiry(stop: fn(&mut Broker), start: fn(&mut Broker)) {
     let mut broker = Broker::start();
     for (id, expiry) in [("short", 1), ("resumed", 6), ("not resumed", 6)] {
@@ -267,10 +268,10 @@ fn check_session_expiry(stop: fn(&mut Broker), start: fn(&mut Broker)) {
         let client = Client::connect(&broker, &Connect::v5(id).resume());
         client.session_present
     };
-    assert!(!present("short"), "it expired while the broker was stopped");
+    assert!(!present("short"), "the session must expire while the broker is stopped");
     // On a slow machine, the session may already have expired.
     let in_time = disconnected_at.elapsed() < 5 * SECOND;
-    assert!(present("resumed") || !in_time, "it expired too early");
+    assert!(present("resumed") || !in_time, "the session expired too early");
     sleep((disconnected_at + 7 * SECOND).saturating_duration_since(Instant::now()));
     assert!(!present("not resumed"), "the restart prolonged the session");
     broker.await_metric("subscriptions", 0.0);
@@ -320,7 +321,7 @@ fn wills_are_published_and_sessions_expire_after_a_kill() {
     topics.sort_unstable();
     assert_eq!(topics, ["w/lost", "w/plain"]);
     let waited = restarted.elapsed();
-    assert!(waited < 9 * SECOND, "the delay of 10 s began again: {waited:?}");
+    assert!(waited < 9 * SECOND, "the second crash restarted the grace period: {waited:?}");
     broker.await_metric("sessionsExpired_total", 1.0);
     watcher.expect_silence(2 * SECOND);
 }

@@ -307,8 +307,8 @@ fn a_wildcard_returns_every_retained_message() {
     assert_eq!(broker.dropped("Queue limit exceeded"), 0);
 }
 
-/// RET-11, DEV-6: the time to live of a queue counts from the SUBSCRIBE, however old the retained
-/// message is.
+/// RET-11, DEV-6: the time to live of a retained message in a session's queue starts at the
+/// SUBSCRIBE, however old the message is.
 #[test]
 fn an_old_retained_message_reaches_a_persistent_session() {
     let broker =
@@ -429,8 +429,8 @@ fn pending_retained_lookups_are_limited() {
     broker.eventually("the client can subscribe again", |_| client.subscribe("nothing/+", 0) == 0);
 }
 
-/// MQTT-3.8.4-4: a message that the client received live before its SUBSCRIBE is sent again, even
-/// while the replay for an earlier SUBSCRIBE is still waiting.
+/// MQTT-3.8.4-4: a SUBSCRIBE receives a retained message that the client has already received live,
+/// even if the retained messages for an earlier SUBSCRIBE are still waiting to be sent.
 #[test]
 fn an_earlier_replay_does_not_hide_a_retained_message() {
     let broker = Broker::start();
@@ -457,7 +457,7 @@ fn start_with_small_buffers() -> Broker {
         .start()
 }
 
-/// Retains messages of QoS 1 in `many/<group>/`.
+/// Publishes `each` retained QoS 1 messages under each of `groups` prefixes `many/<group>/`.
 fn retain_many(publisher: &mut Client, groups: usize, each: usize, payload: &str) {
     let numbers: Vec<usize> = (0..groups * each).collect();
     for some in numbers.chunks(500) {
@@ -469,7 +469,7 @@ fn retain_many(publisher: &mut Client, groups: usize, each: usize, payload: &str
     }
 }
 
-/// One SUBSCRIBE for each group.
+/// Encodes one SUBSCRIBE for each topic prefix of `retain_many`.
 fn many_subscribes(groups: u16, qos: u8) -> Vec<u8> {
     let one = |group: u16| {
         let filter = format!("many/{group}/#");
@@ -552,6 +552,7 @@ fn retained_lookup_matches_like_live_routing() {
     }
 }
 
+/// The topic of the marker message, which is published last.
 const END: &str = "z/the/last/of/all";
 
 /// Collects topics until the `END` marker has arrived `ends` times. If `ends` is 0, collects only

@@ -64,7 +64,7 @@ fn mqtt_3_1_1_responses_are_well_formed() {
 
 #[test]
 fn the_strict_parser_rejects_malformed_packets() {
-    let v4 = [
+    let v311 = [
         "21020000",
         "20020200",
         "20020006",
@@ -92,7 +92,7 @@ fn the_strict_parser_rejects_malformed_packets() {
         "30ffffffff01",
         "b0 82 00 0001",
     ];
-    for bytes in v4 {
+    for bytes in v311 {
         let result = parse(Level::V311, &hex(bytes));
         assert!(result.is_err(), "{bytes}: {result:?}");
     }
@@ -122,9 +122,9 @@ fn the_strict_parser_rejects_malformed_packets() {
 
 #[test]
 fn the_strict_parser_accepts_valid_packets() {
-    let v4 =
+    let v311 =
         ["20020100", "20020005", "9006000a00010280", "b002000a", "d000", "62020001", "300300016 1"];
-    for bytes in v4 {
+    for bytes in v311 {
         let result = parse(Level::V311, &hex(bytes));
         assert!(matches!(result, Ok(Some(_))), "{bytes}: {result:?}");
     }

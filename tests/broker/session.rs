@@ -168,8 +168,8 @@ fn a_resumed_session_receives_missed_messages() {
     }
 }
 
-/// SES-7, MQTT-3.2.2-2, -3 (v5), MQTT-3.2.2-1, -2 (3.1.1): Session Present is 1 only if a session
-/// is resumed, even one without subscriptions.
+/// SES-7, MQTT-3.2.2-2, -3 (v5), MQTT-3.2.2-1, -2 (3.1.1): Session Present is 1 if a session is
+/// resumed, even one without subscriptions, and 0 otherwise.
 #[test]
 fn session_present_is_correct() {
     let broker = Broker::start();

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use crate::support::{Broker, Client, Connect, Level, Packet, Start, wire};
 
-/// The numeric settings in `config/sluice.yml`: environment variable and last part of the key.
+/// Returns the environment variable and the last part of the YAML key for each numeric setting in
+/// `config/sluice.yml`.
 fn numeric_settings() -> Vec<(String, String)> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/config/sluice.yml");
     let file = std::fs::read_to_string(path).unwrap();

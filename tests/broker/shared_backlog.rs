@@ -80,7 +80,7 @@ impl Received {
         self.collect_until(members, total, |got| got.all.len());
     }
 
-    /// Receives until `total` copies have arrived.
+    /// Receives until `total` messages have arrived, including duplicates.
     #[allow(dead_code, reason = "only the cluster tests use it")]
     pub(crate) fn collect_copies(&mut self, members: &mut [Client], total: usize) {
         self.collect_until(members, total, |got| got.all.values().sum());
@@ -192,7 +192,7 @@ fn qos_0_members_get_no_duplicates_and_resumed_members_get_messages() {
     let mut members = vec![Client::connect(&broker, &member("a"))];
     got.collect(&mut members, 10);
     let mut first = members.remove(0);
-    // Earlier messages are acknowledged. Later ones are sent at QoS 0.
+    // The member changes to QoS 0. It still acknowledges the messages that were sent at QoS 1.
     assert_eq!(first.subscribe("$share/g/t", 0), 0);
     while let Some(one) = first.take_within(QUIET) {
         got.record(0, &one);
@@ -379,7 +379,8 @@ fn a_started_qos_2_exchange_stays_with_its_member() {
     b.expect_silence(QUIET);
 }
 
-/// SHR-5: a member that has unsubscribed returns the messages of the group when it disconnects.
+/// SHR-5: when a member unsubscribes and then disconnects, its unacknowledged and unsent messages
+/// return to the group. Messages for its plain subscriptions stay in its queue.
 #[test]
 fn an_unsubscribed_member_returns_its_messages_on_disconnect() {
     let broker = Broker::start();

@@ -145,7 +145,7 @@ fn unacknowledged_messages_of_a_non_persistent_member_go_to_the_others() {
 }
 
 /// SHR-18, SHR-20, MQTT-4.8.2-5: QoS 2 messages that were sent to a member without a persistent
-/// session are dropped when it disconnects. Others go to the remaining members.
+/// session are dropped when it disconnects. Unsent messages go to the remaining members.
 #[test]
 fn qos_2_messages_sent_to_a_non_persistent_member_end_with_its_session() {
     let broker = Broker::start();
@@ -221,7 +221,7 @@ fn a_session_that_ends_with_an_empty_queue_loses_nothing() {
             wire::publish(Level::V5, 2, "t", id, &[], number.to_string())
         };
         publisher.send(&ids.clone().zip(round * PER_ROUND..).flat_map(message).collect::<Vec<_>>());
-        // The critical moment depends on the speed of the disk.
+        // Vary the delay, because the time that messages spend in the log depends on the disk.
         std::thread::sleep(Duration::from_micros(50 * round as u64));
         if round % 2 == 0 {
             Client::connect(&broker, &Connect::v5(&client_id));

@@ -121,8 +121,8 @@ fn shared_subscription_entities_can_be_managed() {
     operator.get(&one).refused(404);
 }
 
-/// SHR-4: as in TBMQ, a setting refuses shared subscriptions of APPLICATION clients without an
-/// entity. Other clients need none. An entity in use cannot be deleted.
+/// SHR-4: as in TBMQ, a setting can require an entity for each shared subscription of a persistent
+/// APPLICATION client. Other clients need none. An entity in use cannot be deleted.
 #[test]
 fn application_clients_can_be_required_to_have_an_entity() {
     let setting = "MQTT_SHARED_SUBSCRIPTIONS_APP_WITHOUT_ENTITY";
@@ -251,7 +251,7 @@ fn the_least_loaded_member_gets_the_next_message() {
             idle.expect_publish();
             continue;
         }
-        // `busy` has no unacknowledged message, `idle` has one.
+        // `idle` never acknowledges its message, so `busy` always has fewer in flight.
         assert_eq!(busy.take().payload(), number.to_string());
         busy.ping();
     }
@@ -359,9 +359,9 @@ fn entities_do_not_affect_plain_subscriptions() {
     }
 }
 
-/// SHR-4, APP-3, SHR-15: the backlog of an APPLICATION group is limited by
-/// retention, not by the limit of DEVICE queues. It survives a crash, and the first member receives
-/// it in order, before live messages.
+/// SHR-4, APP-3, SHR-15: the backlog of an APPLICATION group is limited by size and age
+/// (retention), not by the limit of DEVICE queues. The backlog survives a crash, and the first
+/// member that connects receives it in order, before live messages.
 #[test]
 fn the_backlog_of_an_application_group_is_limited_only_by_retention() {
     const BACKLOG: usize = 300;

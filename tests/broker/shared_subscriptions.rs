@@ -279,8 +279,9 @@ fn random_shared_subscriptions_match_the_model() {
     }
 }
 
-/// SHR-13, MQTT-3.3.4-3: a message for a shared subscription has its Subscription Identifier, not
-/// that of a plain subscription: live, queued, and after a restart.
+/// SHR-13, MQTT-3.3.4-3: a message for a shared subscription carries only that subscription's
+/// identifier, even if a plain subscription also matches. This holds for live and queued messages,
+/// and after a restart.
 #[test]
 fn shared_messages_carry_the_subscription_identifier() {
     let mut broker = Broker::start();

@@ -36,7 +36,7 @@ const GAUGES: [&str; 10] = [
 struct Round<'a> {
     broker: &'a Broker,
     seed: u64,
-    /// Waits until all clients that count messages are subscribed.
+    /// Makes the publishers wait until the `TRANSIENT` and `PERSISTENT` clients have subscribed.
     ready: Barrier,
     /// Tells the publishers to stop.
     stop_publishing: AtomicBool,
@@ -76,7 +76,7 @@ impl Round<'_> {
         client.disconnect();
     }
 
-    /// Publishes at QoS 0 without subscribers, and returns the number of messages.
+    /// Publishes at QoS 0 to a topic without subscribers, and returns the number of messages.
     fn flood(&self) -> usize {
         let mut random = self.random(100);
         let mut client = Client::connect(self.broker, &Connect::v5("flood"));
@@ -256,7 +256,7 @@ fn round(broker: &Broker, seed: u64, time: Duration, losses: &mut Losses) -> usi
     })
 }
 
-/// The total count from the list of dropped messages.
+/// The number of dropped messages that the REST API reports for this query.
 fn dropped_messages(broker: &Broker, query: &str) -> usize {
     let path = format!("/api/dropped-messages?pageSize=1&{query}");
     let response: Value = Operator::login(broker).get(&path).ok();
@@ -265,7 +265,7 @@ fn dropped_messages(broker: &Broker, query: &str) -> usize {
 
 /// Memory is checked only in runs of at least this many seconds.
 const LONG_RUN_SECONDS: u64 = 900;
-/// Rounds until all caches and buffers are filled.
+/// The memory check ignores this many initial rounds, during which caches and buffers fill.
 const WARM_UP: usize = 10;
 /// Memory differs by up to a tenth between rounds, so the test compares medians over this many
 /// rounds.
@@ -288,10 +288,10 @@ fn memory_at_rest(broker: &Broker, long: bool) -> u64 {
 }
 
 /// OUT-2, OUT-3, OUT-4, DEV-1 to DEV-3, RM-2, MET-1, MET-2, INV-2, INV-4, INV-7: persistent
-/// sessions receive every message once and in order. Messages that other clients missed are in the
-/// list of dropped messages, whose total equals `droppedMsgs_total`. All gauges return to 0. The
-/// test runs for `SLUICE_TESTS_SOAK_SECONDS` (default 4). In runs of 900 s or more, memory must not
-/// grow by more than 10 %.
+/// sessions receive every message in order, and any repeated message has DUP. The REST API lists
+/// the messages that other clients missed as dropped, and its total equals `droppedMsgs_total`. All
+/// gauges return to 0. The test runs for `SLUICE_TESTS_SOAK_SECONDS` (default 4). In runs of 900 s
+/// or more, memory must not grow by more than 10 %.
 #[test]
 fn misbehaving_clients_lose_only_counted_messages_and_leave_no_state() {
     let seconds = std::env::var("SLUICE_TESTS_SOAK_SECONDS").ok().and_then(|s| s.parse().ok());

@@ -135,7 +135,7 @@ fn queued_messages_keep_every_field_after_a_kill() {
 
 /// STO-3, MQTT-4.3.2-4, MQTT-4.5.0-1: a publisher pipelines messages for an offline client, and
 /// repeats the unacknowledged ones after a crash. All arrive, at QoS 2 without duplicates.
-/// (`tests/crash` also loses unsynced data.)
+/// (The tests in `tests/crash` also simulate the loss of unsynced data.)
 #[test]
 fn acknowledged_messages_survive_kills_while_publishing() {
     const MESSAGES: u16 = 400;

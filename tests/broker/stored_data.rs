@@ -40,7 +40,8 @@ fn fixture_clock() -> WallClock {
     clock
 }
 
-/// Also disables the expiry that settings control, as it was when the fixtures were written.
+/// The options for writing and reading the fixtures. They raise the configurable expiry times of
+/// MQTT 5 sessions and queued messages so that these never expire.
 fn settings(clock: &WallClock) -> Start {
     clock
         .add_to(operator::start_basic())

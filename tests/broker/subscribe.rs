@@ -243,8 +243,8 @@ fn random_subscriptions_match_the_model() {
     }
 }
 
-/// SUB-9, MQTT-3.10.4-2, -3: messages for a removed subscription can still be delivered, but do
-/// not block others.
+/// SUB-9, MQTT-3.10.4-2, -3: queued messages for a removed subscription can still be delivered,
+/// but do not block the messages for other subscriptions.
 #[test]
 fn an_unsubscribed_filter_does_not_block_the_queue() {
     let broker = Broker::start();
@@ -293,8 +293,8 @@ fn packet_identifier_0_is_malformed() {
     }
 }
 
-/// SUB-11, MQTT-3.8.1-1, MQTT-3.8.3-2, -5, MQTT-3.10.1-1, MQTT-3.10.3-2: reserved header flags and
-/// options, and missing filters, end the connection.
+/// SUB-11, MQTT-3.8.1-1, MQTT-3.8.3-2, -5, MQTT-3.10.1-1, MQTT-3.10.3-2: a packet with invalid
+/// header flags, invalid subscription options or no filter ends the connection.
 #[test]
 fn malformed_subscribe_packets_end_the_connection() {
     let broker = Broker::start();

@@ -14,7 +14,7 @@ fn start() -> Broker {
     Start::new().env("MQTT_SYS_TOPICS_INTERVAL_SECONDS", "1").start()
 }
 
-/// Receives messages until a topic ends with `last`. Returns their payloads by topic.
+/// Receives messages until one has a topic that ends with `last`. Returns the payloads by topic.
 fn state_until(client: &mut Client, last: &str) -> BTreeMap<String, String> {
     let mut state = BTreeMap::new();
     loop {
@@ -44,14 +44,14 @@ fn subscribers_receive_the_state_of_the_broker() {
         let first = client.take();
         assert_eq!(first.topic(), "$SYS/broker/version");
         assert_eq!(first.payload(), format!("sluice version {}", env!("CARGO_PKG_VERSION")));
-        assert!(first.retain, "it is sent because of the new subscription");
+        assert!(first.retain, "the initial state must have RETAIN set");
         let mut state = BTreeMap::new();
         broker.eventually("the state is current", |_| {
             state = state_until(&mut client, "/load/bytes/sent/15min");
             state["$SYS/broker/clients/connected"] == "2"
                 && state["$SYS/broker/subscriptions/count"] == "4"
         });
-        assert!(!client.take().retain, "it is an update");
+        assert!(!client.take().retain, "updates must not have RETAIN set");
         let value = |topic: &str| -> f64 {
             let text = &state[&format!("$SYS/broker/{topic}")];
             text.parse().unwrap_or_else(|_| panic!("{topic} is {text}"))

@@ -108,7 +108,7 @@ fn disconnect_is_processed_before_an_immediate_reconnect() {
             let mut client = Client::connect(&broker, &connect);
             let message = wire::publish(level, 0, "w/alive", 0, &[], round.to_string());
             client.send(&wire::concat(&[&message, &wire::DISCONNECT]));
-            // Some clients wait for the broker to close.
+            // Every second client keeps its socket open until the broker closes the connection.
             open.extend((round % 2 == 0).then_some(client));
         }
         for round in 0..ROUNDS {
@@ -355,7 +355,7 @@ fn many_clients_with_the_same_id_do_not_affect_others() {
                     client.try_send(&wire::DISCONNECT);
                     client.expect_close();
                 }
-                // Other connections with this client ID are still waiting.
+                // Earlier connections with this client ID are still waiting for the session.
                 Packet::Connack { code: 0x88, .. } => return false,
                 other => panic!("CONNECT was answered with {other:?}"),
             }
@@ -367,7 +367,8 @@ fn many_clients_with_the_same_id_do_not_affect_others() {
     assert!(broker.is_running());
 }
 
-/// A short connection with a shared client ID, which can end at any point.
+/// Connects with one of five client IDs, subscribes and unsubscribes at random, and then closes or
+/// resets the connection.
 fn connect_and_subscribe_randomly(broker: &Broker, random: &mut Random) {
     let id = format!("x{}", random.below(5) + 1);
     let level = *random.pick(&Level::ALL);
@@ -394,8 +395,8 @@ fn connect_and_subscribe_randomly(broker: &Broker, random: &mut Random) {
     }
 }
 
-/// TKO-8: two clients keep taking over each other's session. Each is told why, other clients are
-/// not affected, the client ID stays usable, and no new metric series appear.
+/// TKO-8: two clients keep taking over each other's session. Each receives DISCONNECT 0x8E, other
+/// clients are not affected, the client ID stays usable, and no new metric series appear.
 #[test]
 fn two_clients_competing_for_an_id_do_not_affect_others() {
     let broker = Broker::start();

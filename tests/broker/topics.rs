@@ -49,8 +49,8 @@ fn assert_matrix(filters: &[&str], topics: &[&str]) {
     }
 }
 
-/// TOP-1, MQTT-4.7.2-1: filters that begin with a wildcard do not match topics that begin with
-/// `$`: live, retained or shared.
+/// TOP-1, MQTT-4.7.2-1: filters that begin with a wildcard do not match topics that begin with `$`.
+/// This applies to live messages, retained messages and shared subscriptions.
 #[test]
 fn leading_wildcards_do_not_match_dollar_topics() {
     let broker = Broker::start();
@@ -70,7 +70,7 @@ fn leading_wildcards_do_not_match_dollar_topics() {
         assert_eq!(
             named.take().topic(),
             "$foo/x",
-            "an accepted message reaches the filters that name it"
+            "an accepted message matches the filters that begin with `$foo`"
         );
     }
     publisher.publish("plain", "plain", 1);

@@ -19,8 +19,8 @@ fn field<'a>(line: &'a str, name: &str) -> &'a str {
     rest.split(' ').next().unwrap()
 }
 
-/// The index of the first line at or after `from` that logs this step and contains all of these
-/// strings.
+/// The index of the first line at or after `from` that logs this step and contains all strings in
+/// `with`.
 #[track_caller]
 fn next(log: &[(u32, &str)], from: usize, step: u32, with: &[&str]) -> usize {
     let fits = |line: &(u32, &str)| line.0 == step && with.iter().all(|text| line.1.contains(text));

@@ -34,7 +34,7 @@ fn request(path: &str, lines: &[&str]) -> String {
     format!("GET {path} HTTP/1.1\r\n{fixed_headers}\r\n{}\r\n\r\n", lines.join("\r\n"))
 }
 
-/// The header of an HTTP response, without reading further.
+/// Reads the status line and the headers of an HTTP response, and no bytes beyond them.
 fn head(stream: &mut TcpStream) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -54,7 +54,7 @@ fn upgraded(port: u16) -> TcpStream {
     stream
 }
 
-/// A client's frame. Its mask is 0.
+/// Builds a client frame with a masking key of 0. `first` is its first byte (FIN, RSV and opcode).
 fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     let mut bytes = vec![first];
     match payload.len() {
@@ -186,7 +186,7 @@ fn packets_can_span_and_share_websocket_frames() {
             got.drain(..length);
         }
     }
-    // The message passes through the log, so PINGRESP can arrive first.
+    // The message passes through the publish log, so PINGRESP can arrive first.
     kinds.sort_unstable();
     assert_eq!(kinds, [2, 3, 9, 13], "CONNACK, PUBLISH, SUBACK, PINGRESP");
 }

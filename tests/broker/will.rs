@@ -314,8 +314,8 @@ fn the_will_of_a_half_open_connection_is_published_at_the_takeover() {
     }
 }
 
-/// WIL-14, MQTT-4.13.1-1: a Will Delay ends with the session. Invalid Will properties are refused,
-/// and leak no memory.
+/// WIL-14, MQTT-4.13.1-1: a delayed Will is published when the session ends, at the latest. Invalid
+/// Will properties are refused, and leak no memory.
 #[test]
 fn will_delays_end_with_the_session_and_invalid_properties_are_refused() {
     let mut broker = Broker::start();

@@ -12,7 +12,7 @@ use crate::support::{Broker, Client, Connect, Level, Packet, Will};
 
 const ADMIN: [(&str, &str); 1] = [("SECURITY_ADMIN_PASSWORD", PASSWORD)];
 
-/// All sessions as a node reports them, without the fields that only the session's own node knows.
+/// All sessions as a node reports them, without the fields that can differ between nodes.
 fn sessions(operator: &Operator) -> BTreeMap<String, Value> {
     let page = operator.get("/api/client-session?pageSize=1000").ok();
     assert_eq!(page["totalElements"], page["data"].as_array().unwrap().len());
@@ -96,7 +96,7 @@ fn any_node_can_end_a_session() {
     assert_eq!(operators[0].delete(&path_for("disconnect")).status, 200);
     client.expect_disconnect(&[0x98]);
     assert_eq!(payloads(&mut watcher, 1), ["cut"]);
-    assert_eq!(operators[0].delete(&path_for("disconnect")).status, 404, "it has no connection");
+    assert_eq!(operators[0].delete(&path_for("disconnect")).status, 404, "already disconnected");
     let mut client = Client::connect(&nodes[1], &connect);
     assert!(client.session_present);
     assert_eq!(operators[0].delete(&path_for("remove")).status, 200);
@@ -122,7 +122,8 @@ fn any_node_can_end_a_session() {
     assert_eq!(lookup_status("orphan"), 404);
 }
 
-/// SEC-10: no node gives a session to another user, until an administrator has removed it.
+/// SEC-10: every node refuses another user with the same client ID, until an administrator has
+/// removed the session.
 #[test]
 fn a_session_belongs_to_its_user_on_every_node() {
     let env = [ADMIN[0], ("SECURITY_MQTT_BASIC_ENABLED", "true")];
@@ -153,8 +154,8 @@ fn a_session_belongs_to_its_user_on_every_node() {
     refused(&nodes[1], &connect("owner"));
 }
 
-/// SHR-4: any node can create, change and delete a shared subscription entity, and shows all
-/// members of its group.
+/// SHR-4: any node can create, change and delete a shared subscription entity (a stored definition
+/// of a shared group), and shows all members of the group.
 #[test]
 fn shared_subscription_entities_are_the_same_on_every_node() {
     let all = "MQTT_SHARED_SUBSCRIPTIONS_APP_WITHOUT_ENTITY";
@@ -213,7 +214,8 @@ fn a_block_disconnects_clients_of_every_node() {
     clients.iter_mut().for_each(|client| client.expect_disconnect(&[0x98]));
 }
 
-/// ADM-12: every node knows the messages that wait for a client of another node.
+/// ADM-12: every node reports how many messages wait for a client, even if the client is connected
+/// to another node.
 #[test]
 fn every_node_knows_the_waiting_messages_of_a_client() {
     let Some(nodes) = nodes_with(2, &ADMIN, &[]) else { return };

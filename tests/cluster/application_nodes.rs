@@ -135,7 +135,8 @@ fn a_backlog_survives_the_node_that_appended_it() {
 /// then receive the group's backlog, even if its previous node coordinates the group.
 #[test]
 fn a_member_that_moves_with_a_long_queue_receives_the_group_backlog() {
-    // A member receives messages of the backlog while it has less than half as many in its queue.
+    // A member receives messages from the backlog only while its own queue holds fewer messages
+    // than half of this limit.
     let limit = ("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "10");
     let Some(nodes) = nodes_with("al.", &[limit]) else { return };
     let mut publisher = Client::connect(&nodes[0], &Connect::v5("p").user("dev"));
@@ -176,7 +177,7 @@ pub(crate) fn application_topics(servers: &str, prefix: &str) -> Vec<String> {
     names.filter(|name| name.starts_with(&start)).collect()
 }
 
-/// The offset that the consumer group has committed, or `None` if the request fails. This happens
+/// The offset that the consumer group has committed, or `None` if the request fails. Requests fail
 /// until Kafka has chosen a coordinator for the group.
 pub(crate) fn committed_offset(servers: &str, prefix: &str, topic: &str) -> Option<Offset> {
     let mut list = TopicPartitionList::new();

@@ -65,7 +65,8 @@ fn the_tables_of_a_cluster_can_be_restored() {
     Operator::login(&old).credential("pump", &json!({ "userName": "pump", "password": "p" }));
     let pump = Connect::v5("pump").user("pump").password("p");
     // Reconnect many times, so that the retained message has a higher connection epoch than the
-    // first connections to the new cluster will have. Those must still be able to replace it.
+    // first connections to the new cluster will have. These connections must still be able to
+    // replace the message.
     for number in 0..20 {
         let mut client = Client::connect(&old, &pump);
         client.retain("retained", number.to_string());
@@ -220,7 +221,8 @@ fn stalled_integration(node: &Broker) -> TcpListener {
     target
 }
 
-/// Waits until Kafka would keep the backlog of the cluster's only integration for over a year.
+/// Waits until the topic of the cluster's only integration has a retention of at least a year. A
+/// restore sets a long retention, so that Kafka deletes no messages before a node starts.
 fn wait_for_long_retention(cluster: &Cluster) {
     const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
     let (_, prefix) = cluster.0.iter().rfind(|(name, _)| name == "TB_KAFKA_PREFIX").unwrap();
@@ -273,7 +275,8 @@ fn a_restored_cluster_delivers_all_queued_messages() {
     let target = stalled_integration(&a);
     publish(&mut sender, "out", 0..100);
     publish(&mut sender, "t", 0..backlog_len - 100);
-    // The last messages are acknowledged, but no node queues them before the backup begins.
+    // The last messages are acknowledged, but no node queues them before the backup begins, because
+    // the node of their sessions is down.
     b.kill();
     publish(&mut sender, "t", backlog_len - 100..backlog_len);
     let (started, memory_before) = (Instant::now(), a.rss_kib());
@@ -376,8 +379,8 @@ fn messages_that_move_during_a_backup_are_restored() {
     check(&back_up(&node, Path::new("-")), false, "messages of a queue are missing");
 }
 
-/// STO-13: the backup must fail, because it cannot tell a queue that Redis has lost from an empty
-/// one.
+/// STO-13: a backup must fail if Redis restarts, because it cannot tell a queue that Redis has lost
+/// from an empty one.
 #[test]
 fn a_backup_fails_if_redis_restarts() {
     let Some(cluster) = Cluster::new() else { return };

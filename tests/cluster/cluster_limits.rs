@@ -45,8 +45,8 @@ fn a_congested_session_recovers_on_another_node() {
         }
         match round {
             0 => old_node.await_metric("nonWritableClients", 1.0),
-            // The connection may also be writable again, but paused until the client has
-            // acknowledged everything.
+            // `nonWritableClients` is unreliable in this round: the outbox may be writable again,
+            // while delivery stays paused until the client has acknowledged everything.
             _ => old_node.eventually("messages are in flight", |node| {
                 node.metric("flowControl_inflightCount") > Some(0.0)
             }),
@@ -100,8 +100,9 @@ fn receive_maximum_is_reset_on_another_node() {
     assert_eq!(payloads(&mut client, 5), ["5", "6", "7", "8", "9"]);
 }
 
-/// DEV-7, INV-2: all nodes use one token bucket. A rejected copy is counted on the session's node,
-/// and does not arrive after the session has moved.
+/// DEV-7, INV-2: all nodes share the token bucket that limits the copies of messages into DEVICE
+/// queues. A rejected copy is counted on the session's node, and does not arrive after the session
+/// has moved.
 #[test]
 fn nodes_share_the_rate_limit_for_queued_copies() {
     const TOKENS: usize = 5;
@@ -135,8 +136,8 @@ fn nodes_share_the_rate_limit_for_queued_copies() {
     assert_eq!((got, dropped()), (TOKENS, 20 - TOKENS), "each copy takes one token");
 }
 
-/// DEV-7, MET-2: a session moves before the log records that one of its copies was rejected. The
-/// copy is delivered, and not counted as dropped.
+/// DEV-7, MET-2: a session moves before the publish log records that the rate limit has rejected
+/// the copy of a message for its queue. The copy is delivered, and not counted as dropped.
 #[test]
 fn a_copy_is_delivered_if_its_session_moves_before_the_rejection_is_stored() {
     let folder = tempfile::tempdir().unwrap();
@@ -167,8 +168,8 @@ fn a_copy_is_delivered_if_its_session_moves_before_the_rejection_is_stored() {
     nodes[0].resume();
     assert!(client.session_present);
     assert_eq!(payloads(&mut client, 2), ["0", "1"]);
-    // When the first of these messages arrives, the rejection is in the log. When the second
-    // arrives, the node has processed it.
+    // When the first of these messages arrives, the rejection is in the publish log. When the
+    // second arrives, the node has processed it.
     for text in ["stored", "passed"] {
         publisher.publish("end", text, 1);
         assert_eq!(watcher.take().payload(), text);
@@ -196,23 +197,23 @@ fn every_node_lists_the_dropped_messages_of_all_nodes() {
         Operator::login(node).get(&format!("/api/dropped-messages?{query}")).ok()
     };
     for node in &nodes {
-        node.eventually("all rows", |node| list(node, "")["totalCount"] == 12);
+        node.eventually("all drops are listed", |node| list(node, "")["totalCount"] == 12);
         let of_a = list(node, "clientId=a&pageSize=1");
         assert_eq!((&of_a["totalElements"], &of_a["data"][0]["count"]), (&1.into(), &8.into()));
     }
     assert_eq!(Operator::login(&nodes[0]).delete("/api/dropped-messages").status, 200);
     for node in &nodes {
-        node.eventually("no row", |node| list(node, "")["totalElements"] == 0);
+        node.eventually("the list is empty", |node| list(node, "")["totalElements"] == 0);
     }
     assert_eq!(counters(), 12.0, "the counters are not reset");
     publish_undelivered(&nodes[1], "again", 1);
     nodes[0].eventually("a new row", |node| list(node, "")["totalCount"] == 1);
 }
 
-/// QUO-1, QUO-10: the publishers of three nodes exceed the quota by a factor of two, while one node
-/// is killed and restarted. The nodes admit no more than the quota, plus the initial bucket and one
-/// lease per process. The test runs for `SLUICE_TESTS_QUOTA_SECONDS` (default 3). In runs of 30
-/// seconds or more, the nodes must also admit at least 95 % of the quota.
+/// QUO-1, QUO-10: the publishers of three nodes together send at twice the rate of the quota, while
+/// one node is killed and restarted. The nodes admit no more than the quota, plus the initial
+/// bucket and one lease per process. The test runs for `SLUICE_TESTS_QUOTA_SECONDS` (default 3). In
+/// runs of 30 seconds or more, the nodes must also admit at least 95 % of the quota.
 #[test]
 fn nodes_share_the_throughput_quota() {
     const RATE: u64 = 200;
@@ -255,8 +256,8 @@ fn nodes_share_the_throughput_quota() {
     }
 }
 
-/// Publishes at two thirds of the rate: three publishers exceed it by a factor of two. Returns how
-/// many messages were admitted and rejected.
+/// Publishes at two thirds of `rate`, so that three publishers together reach twice that rate.
+/// Returns how many messages were admitted and rejected.
 fn overload(node: &Broker, rate: u64, end: Instant) -> (u64, u64) {
     const BATCH_SIZE: u16 = 8;
     let mut client = Client::connect(node, &Connect::v5(""));

@@ -118,8 +118,9 @@ impl Factory for KafkaAndRedis {
 
 suite!(KafkaAndRedis);
 
-/// INT-2: a rewind uses the time at which a message was received, not when it was appended. So it
-/// never begins at the duplicates that a failover leaves in the log.
+/// INT-2: a rewind, which makes an integration resend its messages from a given time, uses the time
+/// at which a message was received, not when it was appended. So it never begins at the duplicates
+/// that a failover leaves in the application log.
 #[tokio::test]
 async fn a_rewind_finds_messages_by_receive_time() {
     if !KafkaAndRedis.is_ready() {
@@ -152,8 +153,9 @@ async fn a_rewind_finds_messages_by_receive_time() {
     }
 }
 
-/// SHR-5: after a removal has returned, the dispatcher can commit the move that caused it. A
-/// restarted node then does not repeat the removal.
+/// SHR-5: the dispatcher moves a message to another queue, and removes it from the old one. Once
+/// `remove_entries` has returned, the dispatcher may commit, and a restarted node does not repeat
+/// the removal. So the removal must be durable by then.
 #[tokio::test]
 async fn a_removal_from_an_application_log_returns_only_after_it_is_saved() {
     let Some(services) = services() else { return };
@@ -187,8 +189,9 @@ async fn a_removal_from_an_application_log_returns_only_after_it_is_saved() {
     assert_eq!(texts(&*queues, &queue).await, ["0", "2"]);
 }
 
-/// APP-2: a connection that uses the packet IDs of its predecessor saves nothing when it sends
-/// messages. If its node crashes, they must still be resent with DUP.
+/// APP-2: a connection that uses packet IDs reserved by the previous connection saves nothing when
+/// it sends messages. If its node crashes, these messages must still be resent with DUP, so the
+/// send position that the previous connection saved must no longer apply.
 #[tokio::test]
 async fn the_final_send_position_of_an_application_log_is_used_only_once() {
     if !KafkaAndRedis.is_ready() {
@@ -214,8 +217,9 @@ async fn the_final_send_position_of_an_application_log_is_used_only_once() {
     assert_eq!(state.sent_below, 11, "all messages may have been sent");
 }
 
-/// APP-2: every node removes moved entries from a log, but only the node that reads the log knows
-/// the client's position. The client resumes at the committed offset if Redis loses its state.
+/// APP-2: any node can remove entries from an application log, but only the node that reads the log
+/// knows the client's position. No other node may commit an offset to Kafka, because the client
+/// resumes at that offset if Redis loses its data.
 #[tokio::test]
 async fn a_node_that_does_not_own_an_application_log_commits_no_position() {
     let Some(services) = services() else { return };

@@ -11,7 +11,8 @@ use crate::support::{Broker, Level, Random};
 
 const SUBSCRIBERS: [(Level, u8); 3] = [(Level::V311, 1), (Level::V5, 2), (Level::V5, 1)];
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// The fail points, and how many times a node passes them before it crashes.
+/// The fail points (see `sluice_telemetry::fail_point`), and how many times a node must reach each
+/// one before it can crash there.
 const FAIL_POINTS: [(&str, u32); 7] = [
     ("claim.stored", 4),
     ("publish.stored", 60),
@@ -28,7 +29,8 @@ fn settings(point: (&str, u32), trigger: &std::path::Path) -> Vec<(String, Strin
     vec![("SLUICE_FAIL_POINT".to_owned(), text)]
 }
 
-/// Each node crashes at its own fail point. When all have crashed once, the clients are checked.
+/// Each node crashes at its own fail point. When all have crashed once, checks that the subscribers
+/// have received every acknowledged message.
 fn crash_at(points: &[(&str, u32)]) {
     let folder = tempfile::tempdir().unwrap();
     let triggers: Vec<PathBuf> = points.iter().map(|(name, _)| folder.path().join(name)).collect();

@@ -37,9 +37,9 @@ enum Fault {
     KillNode,
     /// SIGKILL of two nodes at the same time.
     KillTwoNodes,
-    /// SIGSTOP until the other nodes declare it failed, SIGCONT, and a restart.
+    /// SIGSTOP until the other nodes declare the node failed, SIGCONT, and a restart.
     SuspendNode,
-    /// SIGSTOP for a shorter time, which must have no effect.
+    /// SIGSTOP for half a second, which is too short to count as a failure.
     PauseNode,
     /// A clean shutdown, and a restart.
     RestartNode,
@@ -275,7 +275,7 @@ impl Run {
             node["draining"] == true && node["connections"] == 0
         });
         request("resume");
-        node.eventually("it has clients again", |node| {
+        node.eventually("the node has clients again", |node| {
             node.metric("connectedSessions") > Some(0.0)
         });
     }
@@ -351,7 +351,8 @@ fn acknowledged_messages_survive_draining_a_node() {
 }
 
 /// No acknowledged message is lost when Kafka brokers and Redis masters fail, too (STO-1, STO-3,
-/// docs/decisions/013). Two of three brokers must store a message.
+/// docs/decisions/013). A message is acknowledged once two of the three Kafka brokers have stored
+/// it.
 #[test]
 fn acknowledged_messages_survive_kafka_and_redis_failures() {
     if services().is_none() {

@@ -56,8 +56,8 @@ fn answer(mut stream: BufReader<TcpStream>, received: &Received) -> Option<()> {
 }
 
 /// INT-1, CLU-1: the node that runs an integration is killed while messages are sent. All of them
-/// arrive, and the other node shows the state of the integration. After a rewind, it resends the
-/// messages received since the given time.
+/// arrive, and the other node shows the state of the integration. After a rewind, the integration
+/// resends the messages received since the given time.
 #[test]
 fn an_integration_survives_the_failure_of_its_node() {
     let settings = [("SECURITY_ADMIN_PASSWORD", PASSWORD)];
@@ -104,10 +104,12 @@ fn an_integration_survives_the_failure_of_its_node() {
     publisher.publish("t", "new 2", 1);
     nodes[1].eventually("the new messages have arrived", |_| *received.lock() == new);
     operator.post(&format!("{path}/rewind"), &json!({ "since": since })).ok();
-    nodes[1].eventually("they have arrived again", |_| *received.lock() == [new, new].concat());
+    nodes[1].eventually("both messages are resent", |_| *received.lock() == [new, new].concat());
 }
 
-/// INT-6: the log would refuse this message each time that the other broker repeats it.
+/// INT-6: a bridge (an MQTT integration) drops an incoming message that is too large for the
+/// publish log. Otherwise, the remote broker would keep resending the message, and the log would
+/// refuse it every time.
 #[test]
 fn a_message_that_is_too_large_for_the_log_does_not_block_a_bridge() {
     let Some(other) = nodes_with(1, &[], &[]) else { return };

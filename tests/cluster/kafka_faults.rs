@@ -13,7 +13,8 @@ use crate::operator::{Operator, PASSWORD};
 use crate::services::{Services, services};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wire};
 
-/// Starts a broker on `services`. Other tests must not share them, because Kafka gets suspended.
+/// Starts a broker on `services`. Other tests must not share these services, because the caller
+/// suspends Kafka.
 fn start(services: &Services, append_timeout: Duration) -> Broker {
     options(services, append_timeout).start()
 }
@@ -72,14 +73,14 @@ fn no_message_is_acknowledged_while_kafka_hangs() {
     publish(&mut publisher, 100, "in doubt");
     publish(&mut waiting, 100, "in doubt");
     publish(&mut leaving, 100, "in doubt");
-    // The broker still sends packets to clients that wait for the log.
+    // The broker still sends packets to clients that wait for the publish log.
     waiting.ping();
     leaving.reset();
     expect_close_without_ack(&mut publisher);
     expect_close_without_ack(&mut waiting);
     broker.await_metric("connectedSessions", 1.0);
     services.control("cont", "kafka1");
-    // CONNECT needs the log, too, so it is rejected until Kafka responds.
+    // CONNECT also appends to the publish log, so it is rejected until Kafka responds.
     let mut publisher = loop {
         let mut client = Client::open(&broker, Level::V5);
         client.send(&Connect::v5("p").bytes());
@@ -147,7 +148,7 @@ fn a_shutdown_does_not_wait_for_kafka() {
     publisher.ping();
     broker.signal(Signal::TERM);
     expect_close_without_ack(&mut publisher);
-    // The exit status may report unwritten data.
+    // The exit status is not checked: it may be a failure, because data could not be written.
     broker.await_exit();
     services.control("cont", "kafka1");
 }
@@ -263,8 +264,8 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
     });
 }
 
-/// An operator deletes the topic of one APPLICATION client. librdkafka alone would keep trying to
-/// write to it for 30 seconds or more.
+/// An operator deletes the topic of one APPLICATION client. By default, librdkafka would keep
+/// trying to write to it for 30 seconds or more. Other clients must not wait that long.
 #[test]
 fn a_deleted_topic_does_not_stall_other_application_clients() {
     const PREFIX: &str = "deleted.";
@@ -343,7 +344,8 @@ fn a_new_topic_gets_all_replicas_while_a_kafka_broker_is_down() {
     let body = json!({ "name": "archive", "type": "HTTP", "configuration": configuration });
     let operator = Operator::login(&broker);
     broker.eventually("the integration is stored", |_| {
-        // After an attempt that was in doubt, the name may be taken.
+        // A failed attempt may still have stored the integration. The next attempt is then refused
+        // because the name is taken, which also counts as success.
         operator.post("/api/integration?check=false", &body).status < 500
     });
 

@@ -170,7 +170,7 @@ fn wills_are_published_when_clients_move() {
     assert_eq!(late.take().payload(), "online");
     let gone = Connect::v5("5").will(Will::new("last", "kept").retain());
     Client::connect(&nodes[1], &gone).reset();
-    nodes[0].eventually("its Will is retained", |node| {
+    nodes[0].eventually("the Will is retained", |node| {
         let mut later = client(node, "later");
         later.subscribe("last", 1);
         let kept = later.take_within(SECOND / 2);
@@ -233,7 +233,7 @@ fn retained_messages_are_the_same_on_every_node() {
     publisher.publish("t", "only live", 1);
     assert_eq!(fresh.take().payload(), "only live");
     publisher.publish_with("short", "soon gone", 1 << 1 | 1, &prop::u32(2, 1));
-    nodes[1].eventually("it expires on the other node", |node| {
+    nodes[1].eventually("the retained message expires on the other node", |node| {
         let mut new = client(node, "new");
         new.subscribe("short", 1);
         new.subscribe("end", 1);
@@ -254,8 +254,8 @@ fn qos2_exchanges_continue_on_another_node() {
     let mut publisher = Client::connect(&nodes[1], &sender);
     (0..6).for_each(|number| _ = publisher.publish("t", number.to_string(), 2));
     let first: Vec<_> = (0..6).map(|_| subscriber.expect_publish()).collect();
-    // The first exchange is complete, PUBREC was sent for the next two, and the others were only
-    // sent.
+    // The first exchange is complete, PUBREC was sent for the next two, and the last three have not
+    // been acknowledged.
     for publish in &first[..3] {
         subscriber.send(&wire::ack(5, publish.id));
         subscriber.acknowledged(AckKind::Pubrel, publish.id);
@@ -285,7 +285,7 @@ fn qos2_exchanges_continue_on_another_node() {
     publisher.send(&wire::ack(6, 50));
     assert_eq!(publisher.acknowledged(AckKind::Pubcomp, 50), 0);
     publisher.send(&wire::ack(6, 51));
-    assert_eq!(publisher.acknowledged(AckKind::Pubcomp, 51), 0x92, "never used");
+    assert_eq!(publisher.acknowledged(AckKind::Pubcomp, 51), 0x92, "an unused packet ID");
     publisher.send(&wire::publish(Level::V5, 4 | 8, "t", 52, &[], "its first copy was lost"));
     publisher.acknowledged(AckKind::Pubrec, 52);
     publisher.send(&wire::ack(6, 52));

@@ -34,7 +34,8 @@ pub(crate) fn nodes_with_own_settings(
     services()?;
     let prefix = format!("n{}.", CLUSTERS.fetch_add(1, Ordering::Relaxed));
     let start = |(node, own): (&str, &Vec<(String, String)>)| {
-        // The tests that allow all warnings are those that inject faults.
+        // Tests that allow all warnings inject faults, so they need the broker's default timeouts
+        // instead of the longer ones that other tests use.
         let start = match allowed.contains(&"WARN") {
             true => Start::new().default_timeouts(),
             false => Start::new(),
@@ -159,7 +160,7 @@ fn a_session_moves_with_its_client() {
     reconnected.unsubscribe(&[b"q"]);
     reconnected.disconnect();
     let clean = Client::connect(&nodes[0], &Connect::v5("mover"));
-    assert!(!clean.session_present, "a clean start ends it everywhere");
+    assert!(!clean.session_present, "a clean start ends the session on all nodes");
     clean.disconnect();
     assert!(!Client::connect(&nodes[1], &mover).session_present);
 }
@@ -272,8 +273,8 @@ fn no_message_is_lost_when_a_node_is_killed() {
     assert_eq!(again.take().payload(), "after");
 }
 
-/// TKO-6, WIL-11, CLU-7: other nodes take over the sessions of a suspended node. When it resumes,
-/// it logs the reason and stops.
+/// TKO-6, WIL-11, CLU-7: other nodes take over the sessions of a suspended node. When that node
+/// resumes, it logs the reason and stops.
 #[test]
 fn a_suspended_node_stops_when_it_was_declared_dead() {
     let allowed = ["missed its heartbeats", "excluded this node"];
@@ -286,7 +287,7 @@ fn a_suspended_node_stops_when_it_was_declared_dead() {
     old.subscribe("q", 1);
     old.ping();
     nodes[0].pause();
-    assert_eq!(watcher.take().payload(), "gone", "the other node declares it failed");
+    assert_eq!(watcher.take().payload(), "gone", "node b declares node a failed");
     let mut new = Client::connect(&nodes[1], &connect);
     assert!(new.session_present);
     nodes[0].resume();

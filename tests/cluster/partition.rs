@@ -85,7 +85,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     old.ping();
     block(&partition);
     publisher_b.send(&wire::publish(publisher_b.level, 2, "t", 7, &[], "2"));
-    partition.a.eventually("the other node declares it failed", |a| {
+    partition.a.eventually("node a declares node b failed", |a| {
         a.log().contains("missed its heartbeats")
     });
     let mut new = Client::connect(&partition.a, &mover);
@@ -124,7 +124,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     assert_eq!([&partition.a, &partition.b].map(|node| node_of(node, "mover")), ["b", "b"]);
 }
 
-/// CLU-1, TKO-6: the node is cut off from both services.
+/// CLU-1, TKO-6: the node is cut off from both Kafka and Redis.
 #[test]
 fn a_node_without_kafka_and_redis_loses_its_sessions() {
     let block = |partition: &Partition| {
@@ -147,8 +147,9 @@ fn a_node_without_kafka_loses_its_sessions() {
     );
 }
 
-/// STO-7: clients that need no queue are not affected. Others wait or are rejected. When Redis is
-/// reachable again, all messages are delivered once, without a restart.
+/// STO-7: while a node cannot reach Redis, clients without a persistent session are not affected.
+/// Messages for persistent sessions wait, and new connections with such sessions are refused. When
+/// Redis is reachable again, all messages are delivered once, without a restart.
 #[test]
 fn a_node_without_redis_keeps_its_sessions() {
     let Some(partition) = Partition::start() else { return };

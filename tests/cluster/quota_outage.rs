@@ -52,9 +52,10 @@ fn publish_until(what: &str, client: &mut Client, expected: bool) -> Instant {
     Instant::now()
 }
 
-/// QUO-8: messages are admitted and counted as degraded for 30 seconds, then rejected. These
-/// rejections must not be logged as an exceeded quota (QUO-9); such a warning would fail this test.
-/// When Redis is available again, the quota works without a restart.
+/// QUO-8: without Redis, messages cannot be checked against the quota, and are counted as degraded.
+/// They are admitted for 30 seconds, then rejected. These rejections must not be logged as an
+/// exceeded quota (QUO-9); such a warning would fail this test. When Redis is available again, the
+/// quota works without a restart.
 #[test]
 fn the_quota_admits_everything_for_30_seconds_without_redis() {
     if services().is_none() {
@@ -169,7 +170,7 @@ fn the_quota_survives_a_redis_failover() {
         std::thread::sleep(Duration::from_millis(20));
     }
     let uncharged = degraded_messages(&broker) as usize;
-    // The tokens of a request whose reply was lost are lost, too.
+    // If the failover loses a reply from Redis, the tokens that it granted are never used.
     let charged = admitted - uncharged.min(admitted);
     assert!(
         (BUDGET - 3..=BUDGET + 1).contains(&charged),

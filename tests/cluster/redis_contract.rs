@@ -1,5 +1,5 @@
-//! The contract tests of queues and the token bucket on a real Redis. The log is in memory. A crash
-//! kills Redis and drops the backend.
+//! The contract tests of queues and the token bucket on a real Redis. The publish log is in memory.
+//! A crash kills Redis and drops the backend.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ impl Backend for RedisBackend {
     fn restart(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let redis = self.redis.take().expect("the backend is open");
-            redis.stop(Duration::from_secs(15)).await.expect("executes the last calls");
+            redis.stop(Duration::from_secs(15)).await.expect("the pending calls complete");
             self.memory = self.memory.take().map(Memory::restart);
             self.reconnect().await;
         })

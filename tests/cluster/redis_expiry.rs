@@ -80,7 +80,7 @@ async fn a_message_from_a_node_with_a_fast_clock_does_not_empty_a_queue() {
     assert_eq!(seqs(&redis).await, [2, 3, 4, 5]);
 }
 
-/// Message 1 was sent, and 2 has a reserved packet ID.
+/// Message 1 was sent, and message 2 has a reserved packet ID, so it may have been sent, too.
 #[tokio::test]
 async fn expired_messages_that_may_have_been_sent_stay() {
     let server = RedisServer::start();
@@ -142,7 +142,8 @@ async fn late_acknowledgements_do_not_list_all_sent_messages() {
     assert_eq!(queues.open(&queue, 1).await.unwrap().id_ranges, [id_range(1, 1, 100)]);
 }
 
-/// Every script reads all ranges, and their count has only 16 bits.
+/// Ranges of reserved packet IDs must not accumulate: every Lua script reads all of them, and their
+/// number is stored in 16 bits.
 #[tokio::test]
 async fn an_unacknowledged_message_does_not_keep_later_id_ranges() {
     let server = RedisServer::start();

@@ -66,7 +66,8 @@ async fn sentinel_promotes_a_lagging_replica() {
 }
 
 /// After a manual failover, or one caused by a short stall, the old master keeps accepting writes
-/// until Sentinel turns it into a replica. That takes longer than a node keeps its recent writes.
+/// until Sentinel turns it into a replica. By then, a node has already discarded the recent writes
+/// that it keeps for replay on a new master.
 #[tokio::test]
 async fn no_message_is_lost_when_sentinel_replaces_a_running_master() {
     let master = RedisServer::start();
@@ -173,8 +174,8 @@ async fn a_shutdown_waits_for_calls_whose_slots_have_moved() {
     }
 }
 
-/// A master that has just lost its only replica must not confirm packet IDs on its own, because
-/// that replica may be the new master.
+/// A reservation of packet IDs is not durable if only a master that has just lost its only replica
+/// has stored it, because that replica may be the new master.
 #[tokio::test]
 async fn a_replaced_master_does_not_confirm_durable_writes() {
     let master = RedisServer::start();

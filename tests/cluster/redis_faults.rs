@@ -23,9 +23,9 @@ async fn fill(redis: &Redis, queue: &QueueKey, count: u64) {
     }
 }
 
-/// STO-7: reads, opens and appends fail within the timeout. Acknowledgements, PUBREC marks,
-/// reserved ids and removals are executed when Redis is available again. The health check reports
-/// the outage.
+/// STO-7: reads, opens and appends fail within the timeout. Calls that store acknowledgements,
+/// record PUBRECs, reserve packet IDs or remove a queue are executed when Redis is available again.
+/// The health check reports the outage.
 #[tokio::test]
 async fn calls_during_an_outage_are_executed_afterwards() {
     let mut server = RedisServer::start();
@@ -114,7 +114,7 @@ async fn refused_writes_are_not_lost() {
     }
 }
 
-/// STO-7: the user may call scripts, but not the commands in them.
+/// STO-7: the ACL allows the Redis user to call scripts, but denies a command in them.
 #[tokio::test]
 async fn writes_that_an_acl_denies_in_a_script_are_not_lost() {
     for denied in ["-get", "-rpush"] {
@@ -132,7 +132,7 @@ async fn writes_that_an_acl_denies_in_a_script_are_not_lost() {
     }
 }
 
-/// STO-7: the user may run the first write of a script, but not a later command. Needs Redis 7.
+/// STO-7: the ACL allows the first write of a script, but denies a later command. Needs Redis 7.
 #[tokio::test]
 async fn an_acl_that_denies_only_some_writes_damages_no_queue() {
     // With a limit of 2, the append also trims the queue.
@@ -153,7 +153,8 @@ async fn an_acl_that_denies_only_some_writes_damages_no_queue() {
     }
 }
 
-/// STO-7: the user may remove entries from the list, but not update the meta string. Needs Redis 7.
+/// STO-7: the ACL allows the script to remove entries from the queue's list, but not to update the
+/// string that holds the queue's state. Needs Redis 7.
 #[tokio::test]
 async fn an_acknowledgement_waits_until_the_acl_allows_all_its_writes() {
     let server = RedisServer::start();
@@ -184,7 +185,8 @@ async fn a_script_that_fails_after_a_write_is_not_repeated() {
     queues.ack(&queue, 1, &[1], 3);
     wait_until("the acknowledgement", async || texts(&*queues, &queue).await == ["1"]).await;
     queues.append(vec![copy(&queue, 2, "2")]).await.unwrap();
-    // The next append parks the entry that was sent, but finds a string instead of the hash.
+    // The next append moves the sent entry from the list to a hash (the key that ends in `p`). A
+    // string under that key makes the script fail.
     let damage = "return redis.call('SET', redis.call('KEYS', '*}l')[1]:sub(1, -2) .. 'p', '')";
     assert_eq!(server.command(&["EVAL", damage, "0"]), "OK");
     queues.append(vec![copy(&queue, 3, "3")]).await.unwrap();
@@ -192,8 +194,9 @@ async fn a_script_that_fails_after_a_write_is_not_repeated() {
     assert_eq!(server.command(&["EVAL", length, "0"]), "3");
 }
 
-/// Redis evicts the list of a full queue, but not its meta string. The queue must keep new
-/// messages. With a lower limit, the script must not search forever for entries to drop.
+/// Redis evicts the list of a full queue, but not the string that holds the queue's state. The
+/// queue must keep new messages. If the queue limit was lowered meanwhile, the script must not
+/// search forever for entries to drop.
 #[tokio::test]
 async fn a_full_queue_recovers_from_the_eviction_of_its_list() {
     for queue_limit in [3, 1] {
@@ -225,7 +228,7 @@ async fn missing_scripts_are_loaded_again() {
 }
 
 /// STO-7: Redis has lost its scripts, and refuses to load them. The node retries the
-/// acknowledgement until Redis accepts them.
+/// acknowledgement until Redis accepts the scripts.
 #[tokio::test]
 async fn an_acknowledgement_waits_until_the_scripts_can_be_loaded() {
     let server = RedisServer::start();
@@ -385,7 +388,7 @@ async fn tls_verifies_both_certificates() {
 }
 
 /// Reads a message of 2 MiB 100 times at once, and returns Redis's command statistics. Redis closes
-/// a connection whose replies exceed `buffer_limit`. This has the same effect as a timeout, but
+/// a connection whose replies exceed `buffer_limit`. To the node, this is like a timeout, but it
 /// does not depend on the speed of the machine.
 async fn read_large_pages(buffer_limit: &str) -> String {
     let server = RedisServer::start();

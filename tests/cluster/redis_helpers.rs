@@ -21,7 +21,7 @@ pub(crate) fn at(offset: u64) -> Position {
     Position { partition: 3, offset }
 }
 
-/// An append of one message, which comes from the record at `offset`.
+/// An append of one message, which comes from the record at `offset` in the publish log.
 pub(crate) fn copy(queue: &QueueKey, offset: u64, payload: &str) -> QueueAppend {
     let message = MessageRef::new(batch_of("publisher", &[payload], None), 0);
     let entry = QueueEntry {

@@ -64,8 +64,8 @@ async fn recent_writes_are_restored_after_redis_restarts_empty() {
     assert!(matches!(read, Err(StorageError::Fenced)), "{read:?}");
 }
 
-/// The first call after a restart replays the recent writes. Its caller may give up before that is
-/// done, as the throughput quota does after a second.
+/// The first call after a restart replays the recent writes. Its caller may cancel it before the
+/// replay is complete. For example, the throughput quota cancels its calls after a second.
 #[tokio::test]
 async fn recent_writes_are_restored_even_if_a_call_is_cancelled() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
@@ -114,9 +114,9 @@ async fn repeated_writes_restore_the_sequence_numbers() {
     assert_eq!(all(&*queues, &queue).await, before);
 }
 
-/// After a pause, a node repeats writes that its successor has made long ago. It cannot know their
-/// sequence numbers, so when it replays them, it appends them to the end of the queue. Here, Redis
-/// has kept exactly the entries before them, so they get their original numbers.
+/// A node resumes after a pause, and repeats writes that its successor made long ago. The node
+/// cannot know their sequence numbers, so a replay appends them to the end of the queue. In this
+/// test, Redis loses everything from those writes onwards, so they get their original numbers.
 #[tokio::test]
 async fn late_writes_keep_their_sequence_numbers() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
@@ -186,7 +186,8 @@ async fn packet_ids_of_an_earlier_connection_are_restored() {
     assert_eq!(state.id_ranges, [range]);
 }
 
-/// After Redis has lost a connection's epoch, it accepts a late reservation from an earlier one.
+/// If Redis has lost a connection's epoch, it cannot fence an earlier connection, and accepts a
+/// late reservation of packet IDs from it. The newer connection's reservation must take precedence.
 #[tokio::test]
 async fn a_late_reservation_does_not_change_the_packet_ids_of_a_newer_connection() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
@@ -207,7 +208,8 @@ async fn a_late_reservation_does_not_change_the_packet_ids_of_a_newer_connection
     outcomes.stored(1).await;
     newer.queues().reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 2);
     outcomes.stored(2).await;
-    // After its connection has ended, a reservation has no epoch, and cannot be fenced.
+    // An `ack` without sequence numbers ends the earlier connection. Its node then sends the
+    // reservation without an epoch, so Redis cannot fence it.
     earlier.queues().ack(&queue, 1, &[], 1);
     earlier.queues().reserve_ids(&queue, 1, late, Arc::clone(&outcomes) as _, 3);
     outcomes.stored(3).await;
@@ -232,8 +234,9 @@ async fn a_read_restores_the_epoch_that_redis_has_lost() {
     assert!(matches!(read, Err(StorageError::Fenced)), "{read:?}");
 }
 
-/// FLO-10: Redis forgets a connection that has sent messages. When its predecessor reports late that
-/// it has sent none of them, they must still be resent with DUP.
+/// FLO-10: a connection sends messages, and then Redis loses all record of it. An earlier
+/// connection reports afterwards that it has sent none of the messages. They must still be resent
+/// with DUP=1.
 #[tokio::test]
 async fn a_send_position_is_not_final_if_redis_may_have_lost_a_newer_connection() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
@@ -351,5 +354,5 @@ async fn a_pubrec_and_reserved_packet_ids_survive_a_failover() {
     assert_eq!(received, [false, true, false, false]);
     let state = queues.open(&queue, 1).await.unwrap();
     assert_eq!(state.id_ranges, [id_range(1, 40, 16)]);
-    assert!(state.sent_below >= 5, "they may have been sent");
+    assert!(state.sent_below >= 5, "all four messages must count as possibly sent");
 }

@@ -6,7 +6,8 @@ use sluice_storage_cluster::Redis;
 use crate::redis_helpers::{client, copy};
 use crate::redis_server::RedisServer;
 
-/// The memory of all keys. The server's `used_memory` also contains the buffers of connections.
+/// The memory of all keys. The server's `used_memory` is unsuitable, because it also includes the
+/// buffers of connections.
 fn used_bytes(server: &RedisServer) -> u64 {
     const SUM: &str = "local sum = 0
         for _, key in ipairs(redis.call('KEYS', '*')) do

@@ -73,7 +73,7 @@ impl RedisServer {
             done";
         let mut shell = Command::new("sh");
         shell.args(["-ec", script]).current_dir(&folder).stderr(Stdio::null());
-        assert!(shell.status().expect("a shell").success(), "openssl is installed");
+        assert!(shell.status().expect("a shell").success(), "openssl is missing or failed");
         let port = free_port();
         let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
         let (certificate, key) = (path("server.pem"), path("server.key"));
@@ -236,7 +236,7 @@ impl RedisCluster {
         let output =
             Command::new("redis-cli").args(&words).output().expect("redis-cli is installed");
         let text = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success(), "no cluster: {text}");
+        assert!(output.status.success(), "cannot create the Redis cluster: {text}");
         let cluster = Self { nodes };
         for node in &cluster.nodes {
             eventually("a complete cluster", || {
@@ -276,7 +276,7 @@ impl Drop for RedisServer {
     }
 }
 
-/// Sends a command without the client library, because the tests also cover the library.
+/// Sends a command without the client library, because that library is itself under test.
 pub(crate) fn send_command(port: u16, words: &[&str]) -> Option<String> {
     use std::io::{BufRead, BufReader, Read, Write};
     let stream = TcpStream::connect(("127.0.0.1", port)).ok()?;

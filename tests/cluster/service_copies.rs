@@ -10,14 +10,14 @@ use crate::support::{Broker, Client, Connect, Start};
 fn start_node(services: &Services) -> Broker {
     let settings = services.settings().into_iter();
     let start = settings.fold(Start::new(), |start, (name, value)| start.env(&name, value));
-    // By default, each test node has its own topics.
+    // By default, each test node has its own topics and keys. Here, all nodes need the same ones.
     let start = start.env("TB_KAFKA_PREFIX", "copies.").env("CACHE_PREFIX", "copies.");
     start.env("TB_SERVICE_ID", "a").allow_log("waiting for").start()
 }
 
 fn copy(from: &Path, to: &Path) {
     let status = Command::new("cp").arg("-a").arg(from).arg(to).status();
-    assert!(status.unwrap().success(), "{} is copied", from.display());
+    assert!(status.unwrap().success(), "cannot copy {}", from.display());
 }
 
 fn publish(node: &Broker, payloads: std::ops::Range<usize>) {

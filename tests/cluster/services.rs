@@ -14,7 +14,7 @@ use sluice_storage_cluster::{RedisAddress, RedisKind};
 pub(crate) struct Services {
     settings: BTreeMap<String, String>,
     prefixes: AtomicU32,
-    /// The services stop when this is closed.
+    /// The `tests/services` process. It stops the services when its standard input is closed.
     _process: (Child, ChildStdin),
 }
 

@@ -30,7 +30,8 @@ fn connect(nodes: &[Broker], name: &str, at: usize) -> Session {
     Session { name, is_persistent: kind == 1, node, client }
 }
 
-/// Returns the clients that were accepted. The others must have received the right reason code.
+/// Returns the clients that were accepted. The others must have received Quota exceeded (MQTT 5) or
+/// Server unavailable (MQTT 3.1.1).
 fn accepted(connecting: Vec<Session>) -> Vec<Session> {
     let mut sessions = Vec::new();
     for mut session in connecting {
@@ -136,5 +137,5 @@ fn the_application_client_limit_applies_to_the_whole_cluster() {
         assert!(Instant::now() < deadline, "the session was not removed");
         attempts += 1;
     }
-    assert!(accepted(vec![connect_app(50), connect_app(51)]).is_empty(), "one too many");
+    assert!(accepted(vec![connect_app(50), connect_app(51)]).is_empty(), "limit exceeded");
 }

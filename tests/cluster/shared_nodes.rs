@@ -55,7 +55,7 @@ fn a_backlog_is_distributed_to_members_on_every_node() {
 }
 
 /// SHR-19, SHR-20, SHR-5: when a member disconnects, its unsent messages go to a member on another
-/// node. When its session ends, so do its unacknowledged QoS 1 messages.
+/// node. When its session ends, its unacknowledged QoS 1 messages go to that member, too.
 #[test]
 fn unacknowledged_messages_go_to_members_on_other_nodes() {
     for clean_start in [false, true] {

@@ -3,7 +3,8 @@
 use crate::services::services;
 use crate::support::Start;
 
-/// The time allowed for connections to end does not limit the wait for pending writes.
+/// A node waits for its pending writes at shutdown, even if it gives its connections no time to
+/// end.
 #[test]
 fn a_node_that_does_not_wait_for_connections_stops_cleanly() {
     if services().is_none() {

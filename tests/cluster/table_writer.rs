@@ -75,11 +75,12 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     client.retain("k", "first");
     let topic = format!("{prefix}tbmq.msg.retained");
     wait_until("the first node writes rows", || is_last(&topic, "k", "first"));
-    // At the fail point, the first node now deletes the file and suspends itself.
+    // When the first node next reaches the fail point `rows.sent`, it deletes this file and
+    // suspends itself.
     std::fs::write(&trigger, "stop").unwrap();
     client.retain("k", "older");
-    wait_until("it is suspended", || !trigger.exists());
-    wait_until("it was declared failed", || nodes[1].log().contains("missed its heartbeats"));
+    wait_until("the first node is suspended", || !trigger.exists());
+    wait_until("the first node is fenced", || nodes[1].log().contains("missed its heartbeats"));
     client.retain("k", "newest");
     wait_until("the successor writes", || is_last(&topic, "k", "newest"));
     nodes[0].resume();
@@ -91,7 +92,8 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     wait_until("the successor continues", || is_last(&topic, "k", "next"));
 }
 
-/// CLU: the second process gets all sessions. The first one stops and logs the reason.
+/// CLU: if two processes use the same node name, the second one gets all sessions. The first one
+/// stops and logs the reason.
 #[test]
 fn a_second_process_with_the_same_node_name_replaces_the_first() {
     let Some(prefix) = services().map(|services| services.prefix()) else { return };

@@ -1,4 +1,5 @@
-//! What a rolling upgrade relies on. `tests/run upgrade` runs one with two real builds.
+//! Behaviour that a rolling upgrade relies on. `tests/run upgrade` tests a complete upgrade with
+//! two real builds.
 
 use std::time::{Duration, Instant};
 

@@ -12,12 +12,12 @@ use crate::kafka;
 use crate::load::Load;
 use crate::packets::Connect;
 
-/// Clients that are connected during all faults.
+/// The number of idle clients that are connected in addition to the publishers and subscribers.
 const IDLE_CLIENTS: usize = 5000;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// The longest allowed gap in deliveries, in seconds.
+/// The longest allowed gap in deliveries when a Kafka broker is killed, in seconds.
 const LONGEST_INTERRUPTION: f64 = 4.0;
-/// The longest time that a client may be without a connection, in seconds.
+/// The longest time that an idle client may be disconnected during a rolling restart, in seconds.
 const LONGEST_TIME_OFFLINE: f64 = 5.0;
 
 pub(crate) fn compose_file() {
@@ -50,7 +50,7 @@ pub(crate) fn faults_under_load() {
 
 /// How long delivery is interrupted depends on the roles of the killed Kafka broker. The gap is
 /// longest if the other brokers have to elect a controller, and the nodes then have to find the new
-/// leader of the log.
+/// leader of the publish log's partition.
 pub(crate) fn kafka_brokers_die() {
     run("docker compose up --build --detach --wait");
     let load = Load::start(balancer(), IDLE_CLIENTS);
@@ -64,7 +64,7 @@ pub(crate) fn kafka_brokers_die() {
         let controller = kafka::active_controller();
         let broker = if is_controller { controller } else { kafka::next_broker(controller) };
         kafka::move_log_to(if is_leader { broker } else { kafka::next_broker(broker) });
-        assert_eq!(kafka::active_controller(), controller, "Kafka has replaced a live controller");
+        assert_eq!(kafka::active_controller(), controller, "the controller changed unexpectedly");
         kill(&load, name, &format!("kafka-{broker}"))
     });
     assert!(interruptions.iter().all(|time| *time < LONGEST_INTERRUPTION), "{interruptions:?} s");
@@ -90,7 +90,7 @@ fn administrator_can_log_in() {
     each_node_can_be_reached(&token);
 }
 
-/// Returns a token. The balancer needs a moment to find new nodes.
+/// Returns a token. Retries, because the balancer needs a moment to find new nodes.
 fn log_in(password: &str) -> String {
     let request = format!(
         "curl --fail --silent --show-error localhost:8083/api/auth/login \
@@ -101,7 +101,7 @@ fn log_in(password: &str) -> String {
     response["token"].as_str().unwrap().to_owned()
 }
 
-/// The commands after `heading` in the guide, as a script.
+/// The commands after `heading` in docs/cluster.md, as a script.
 fn documented(heading: &str) -> String {
     documented_commands("docs/cluster.md", heading).join("\n")
 }

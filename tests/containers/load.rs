@@ -1,5 +1,5 @@
 //! Clients of the cluster: 50 publishers and 50 persistent subscribers with a steady load, and
-//! thousands of connected clients that only listen.
+//! thousands of idle clients that only stay connected.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl Load {
     }
 
     /// Runs `fault` under load, and checks that no acknowledged message is lost. Returns the
-    /// longest delivery gap and the longest time that a client was disconnected, in seconds.
+    /// longest delivery gap and the longest time that an idle client was disconnected, in seconds.
     pub(crate) fn during(&self, name: &str, fault: impl FnOnce()) -> (f64, f64) {
         self.shared.begin();
         self.shared.set_rate(RATE);

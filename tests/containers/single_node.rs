@@ -54,7 +54,7 @@ pub(crate) fn readme_commands() {
     run(REMOVE_NODE);
 }
 
-/// `start` is the command that has started the running node.
+/// `start` is the command with which the running node was started.
 fn a_backup_can_be_restored(start: &str) {
     run("mosquitto_pub -q 1 -r -t plant/state -m running");
     let password = run("docker logs $(docker ps -q) 2>&1 | grep '  password '");

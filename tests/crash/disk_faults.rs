@@ -26,7 +26,7 @@ fn start() -> Option<Broker> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PublishResult {
     Acknowledged,
-    /// An error code: the message is not stored.
+    /// The broker responded with an error code, so the message is not stored.
     Refused(u8),
     /// The connection was closed: it is unknown whether the message is stored.
     Closed,
@@ -179,7 +179,7 @@ fn a_full_disk_rejects_messages_and_recovers() {
         flood.try_send(&wire::publish(Level::V311, 0, "t", 0, &[], [0; 2000]));
     }
     let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 32 * 1024, "grown by {grown} KiB while the disk was full");
+    assert!(grown < 32 * 1024, "memory grew by {grown} KiB while the disk was full");
     assert!(broker.is_running());
 
     disk.fail_writes(0);
@@ -236,7 +236,7 @@ fn a_failed_sync_acknowledges_nothing() {
         let log_works = scope == Scope::State;
         let allowed = |result| (result == PublishResult::Acknowledged) == log_works;
         // For the first message, the outcome is unknown, so its connection is closed without a
-        // code. Later ones are certainly not stored.
+        // code. Later messages are certainly not stored.
         if !log_works {
             let first = publish_on(&mut steady, 1, "in doubt");
             // After a restart, the first write to fail may have been one of the broker's own table
@@ -301,7 +301,7 @@ fn qos_0_messages_of_a_failed_mixed_batch_are_counted() {
     let qos_0 = wire::publish(Level::V5, 0, "t", 0, &[], "m");
     let qos_1 = wire::publish(Level::V5, 2, "t", 9, &[], "m");
     publisher.send(&[qos_0.repeat(2), qos_1].concat());
-    broker.eventually("both are counted", |broker| broker.dropped("Internal error") == 2);
+    broker.eventually("two drops are counted", |broker| broker.dropped("Internal error") == 2);
     disk.fail_writes(0);
     await_recovery(&broker);
 }

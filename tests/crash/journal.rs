@@ -1,4 +1,5 @@
-//! Reads the journal written by the `lost_writes.c` shim.
+//! Reads the journal of file operations that the shim writes. The shim (`lost_writes.c`) is a
+//! library that is preloaded into the broker.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -72,8 +73,7 @@ impl Change {
 const HEADER_BYTES: usize = 64;
 const MAGIC: u32 = 0x4C57_5231;
 
-/// Reads all records. The last one may be incomplete after a kill; then its change was not made
-/// either.
+/// Reads all records. The last one may be incomplete after a kill, and is then ignored.
 pub(crate) fn read_journal(path: &Path) -> Vec<JournalEntry> {
     // There is no journal if the broker was killed before the shim was loaded.
     let bytes = if path.exists() { fs::read(path).unwrap() } else { Vec::new() };

@@ -42,7 +42,8 @@ fn seed() -> u64 {
 
 impl Run {
     /// Starts a broker, creates the subscribers' sessions and restarts it once: after a clean
-    /// shutdown, or after a kill that loses all unsynced data.
+    /// shutdown if `after_clean_stop` is set, and otherwise after a kill that loses all unsynced
+    /// data.
     fn start(start: Start, seed: u64, after_clean_stop: bool) -> Option<Run> {
         let start = start
             .env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", 65_535)
@@ -83,7 +84,7 @@ impl Run {
         let loss = loss.unwrap_or(random_loss);
         std::thread::sleep(Duration::from_millis(20 + self.random.below(400) as u64));
         self.kill(loss);
-        // Sometimes it is also killed while it starts.
+        // Sometimes the broker is also killed during startup.
         while self.random.below(5) == 0 {
             let delay = Duration::from_millis(self.random.below(150) as u64);
             self.broker.start_and_kill(delay);
@@ -168,7 +169,7 @@ fn count_lost_messages(sync: &str) -> Option<usize> {
     Some(100 - offline.drain(Duration::from_millis(300)).len())
 }
 
-/// INV-2: without syncs, the shim removes acknowledged messages, and with syncs it does not.
+/// INV-2: a simulated power failure loses acknowledged messages without syncs, but not with syncs.
 #[test]
 fn acknowledged_messages_survive_only_because_of_syncs() {
     let Some(lost) = count_lost_messages("never") else { return };

@@ -41,8 +41,8 @@ pub(crate) struct Disk {
     control: File,
 }
 
-/// The path of the built shim. Returns `None` if there is no C compiler, unless the tests require
-/// it.
+/// The path of the built shim. If there is no C compiler, returns `None`, or panics if
+/// `SLUICE_TESTS_REQUIRE_ALL` is 1.
 fn library() -> Option<&'static Path> {
     static LIBRARY: OnceLock<Option<PathBuf>> = OnceLock::new();
     let built = LIBRARY.get_or_init(|| {
@@ -211,7 +211,8 @@ impl Disk {
         };
         let saved = |sequence: u64| self.shim_folder().join(format!("saved.{sequence}"));
         for (sequence, change) in open[kept..].iter().rev() {
-            // This fails if a later change was synced. Then the entry stays as it is.
+            // Undoing a change can fail if a later change was synced. The directory entry then
+            // stays as it is.
             let _result = match change {
                 Change::Created { path, .. } => fs::remove_file(path),
                 Change::FolderCreated { path } => fs::remove_dir_all(path),
@@ -290,8 +291,8 @@ fn unsynced_writes(journal: &[JournalEntry]) -> HashMap<u64, Vec<(u64, &Written)
 }
 
 /// Removes the changes that a successful sync has made durable: all up to `through`, except those
-/// marked as part of a failed sync. A marked change is removed only if all its sectors were written
-/// again.
+/// that a failed sync has covered (the `bool` is set). Such a change is removed only if all its
+/// sectors were written again.
 fn sync(changes: &mut Vec<(u64, bool, &Written)>, through: u64) {
     let rewritten: Vec<(u64, u64, u64)> = changes
         .iter()

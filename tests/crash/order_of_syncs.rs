@@ -1,4 +1,5 @@
-//! INV-1: checks the order of the broker's file and socket operations.
+//! INV-1: checks the order of the broker's file and socket operations. They are recorded by the
+//! shim (`lost_writes.c`), a library that is preloaded into the broker.
 
 use std::path::Path;
 
@@ -67,7 +68,7 @@ fn the_log_is_synced_before_the_acknowledgement_is_sent() {
     let acknowledged = rest.iter().position(|entry| {
         matches!(&entry.change, Change::Sent { bytes, .. } if has_bytes(bytes, &[0x70, 2, 0x43, 0x44]))
     });
-    assert!(synced.is_some() && synced < acknowledged, "PUBCOMP before the release is durable");
+    assert!(synced.is_some() && synced < acknowledged, "PUBCOMP was sent before the sync");
 }
 
 /// IN-1: every message is written to the log before it is delivered, including QoS 0 messages and

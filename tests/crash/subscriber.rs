@@ -13,7 +13,7 @@ use crate::support::{AckKind, Connect, Level, Packet, Publish, Random, prop, wir
 /// The received messages of one series.
 #[derive(Default)]
 struct Received {
-    /// For each message number: all deliveries, and those with DUP=0.
+    /// For each message number: how often it was delivered in total, and how often with DUP=0.
     counts: Vec<(u32, u32)>,
 }
 
@@ -189,7 +189,7 @@ impl Subscriber {
         Ok(())
     }
 
-    /// The first message that was sent but not received.
+    /// Describes the first series of which some messages were sent but not received.
     fn missing(&self) -> Option<String> {
         self.state.all_sent().into_iter().find_map(|(series, sent)| {
             let received = self.received.get(&series).map_or(0, |received| received.counts.len());

@@ -1,4 +1,5 @@
-//! The load test cases. To add one, list its steps. The steady load runs throughout.
+//! The load test cases. To add one, list its steps. The publishers and subscribers of `clients.rs`
+//! produce a steady load during all steps.
 
 use Action::{Cont, Kill, Start, StartOther, Stop, Term};
 use Step::{
@@ -20,7 +21,8 @@ pub(crate) enum Step {
     EmptyRedis,
     /// Removes the last one to two seconds from the append-only file of a killed Redis.
     CutRedisJournal,
-    /// All publishers and subscribers reconnect once per second, each time to another node.
+    /// All publishers and subscribers reconnect this many times, once per second, and each time to
+    /// another node.
     ReconnectAll(usize),
     /// Additional load, and its duration in seconds.
     Load(AdditionalLoad, u64),
@@ -52,7 +54,8 @@ const fn short(name: &'static str, what: &'static str, steps: &'static [Step]) -
 /// The rolling upgrade. This case runs only if it is selected by name, because it needs another
 /// binary. After each replacement, all sessions move between the two releases.
 pub(crate) const UPGRADE: Case = Case {
-    // Some subscribers are offline for the whole minute, and would exceed the default limit.
+    // Some subscribers are offline for the whole upgrade, so their queues would exceed the default
+    // limit.
     settings: &[("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "1000000")],
     ..case(
         "upgrade",
@@ -86,8 +89,8 @@ pub(crate) const UPGRADE: Case = Case {
     )
 };
 
-/// Each subscriber is the only member of its own group, so every node picks members for some
-/// groups. The node stays down until the others have taken over its groups.
+/// Each subscriber is the only member of its own shared group. With that many groups, every node is
+/// the coordinator of some. The killed node stays down until the others have taken over its groups.
 ///
 /// This case runs on its own cluster, at a third of the rate, because each message passes through
 /// Kafka at least twice. Order is checked only before the fault: a take-over can change it

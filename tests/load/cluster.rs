@@ -28,13 +28,13 @@ pub(crate) enum Target {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// SIGKILL.
+    /// Sends SIGKILL, and waits until the process has ended.
     Kill,
     /// Sends SIGTERM, and waits until the process has ended.
     Term,
-    /// SIGSTOP.
+    /// Pauses the process with SIGSTOP.
     Stop,
-    /// SIGCONT.
+    /// Resumes the process with SIGCONT.
     Cont,
     Start,
     /// Starts a node with the binary of another release.
@@ -47,7 +47,7 @@ struct Node {
     http: u16,
     folder: PathBuf,
     child: Option<Child>,
-    /// Whether the test has stopped this node on purpose, and will restart it itself.
+    /// Whether the test has ended this node on purpose. `restart_exited_nodes` skips such a node.
     is_stopped: bool,
 }
 
@@ -112,7 +112,7 @@ impl Cluster {
 
     fn setting(&self, name: &str) -> &str {
         let setting = self.settings.iter().find(|(own, _)| own == name);
-        setting.map(|(_, value)| value.as_str()).expect("tests/services prints it")
+        setting.map(|(_, value)| value.as_str()).expect("a known setting")
     }
 
     pub(crate) fn addresses(&self) -> [SocketAddr; NODES] {
@@ -211,7 +211,7 @@ impl Cluster {
             let ended = node.child.as_mut().unwrap().try_wait().unwrap();
             let log = || fs::read_to_string(node.folder.join("log")).unwrap_or_default();
             assert!(ended.is_none(), "node {} ended with {ended:?}:\n{}", node.name, log());
-            assert!(Instant::now() < deadline, "node {} does not start:\n{}", node.name, log());
+            assert!(Instant::now() < deadline, "node {} did not start:\n{}", node.name, log());
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -249,7 +249,8 @@ impl Cluster {
             if output.status.success() {
                 return;
             }
-            // Redis was rewriting the journal, and had begun a new file after that time.
+            // Redis was rewriting the journal, and began a new file after the point of the cut.
+            // Only the last file can be truncated, so remove the newest one and try again.
             let report = String::from_utf8_lossy(&output.stdout);
             assert!(report.contains("it is not the last file"), "{report}");
             let files = fs::read_to_string(&manifest).unwrap();

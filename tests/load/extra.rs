@@ -195,7 +195,7 @@ pub(crate) struct WildcardSubscriber {
     offline: AtomicBool,
     /// For each publisher, the number of the next message.
     next: Mutex<Vec<Option<u32>>>,
-    /// Messages that were skipped: a later one of the same publisher arrived.
+    /// The number of messages that had not arrived when a later one from the same publisher did.
     pub(crate) missing: AtomicUsize,
     pub(crate) received: AtomicUsize,
 }
@@ -217,7 +217,7 @@ impl WildcardSubscriber {
         self.offline.store(offline, Ordering::Relaxed);
     }
 
-    /// The age of the oldest message that it has not received.
+    /// The age of the oldest message that this subscriber has not received.
     pub(crate) fn lag(&self) -> Ticks {
         let now = self.shared.now();
         let age = |(pair, next): (usize, &Option<u32>)| {

@@ -22,7 +22,7 @@ pub(crate) struct NodeHealth {
     down_since: Option<Ticks>,
     /// When the node began to accept resumed sessions.
     serving_since: Option<Ticks>,
-    /// When it began to refuse them.
+    /// When the node began to refuse resumed sessions.
     refusing_since: Option<Ticks>,
     lagging_since: Option<Ticks>,
     /// The longest period in which it reported UP while it refused clients or lagged.

@@ -12,7 +12,7 @@ const STEADY_WINDOWS: usize = 10;
 pub(crate) struct Latency {
     pub(crate) p50: Ticks,
     pub(crate) p99: Ticks,
-    /// The highest latency, or the age of a message that was not received yet.
+    /// The highest latency, or the highest age of a message not yet received, if that is greater.
     pub(crate) max: Ticks,
     /// Messages received per second.
     pub(crate) rate: u32,
@@ -68,7 +68,7 @@ pub(crate) fn seconds(ticks: Ticks) -> f64 {
 }
 
 /// The start of the first `STEADY_WINDOWS` consecutive windows in which all clients were connected
-/// and latency was within `limit`.
+/// and the lag and 99 % of the latencies were within `limit`.
 pub(crate) fn normal_since(windows: &[Window], from: Ticks, limit: Ticks) -> Option<Ticks> {
     let is_normal = |window: &Window| {
         let count = window.latencies.iter().map(Vec::len).sum::<usize>();

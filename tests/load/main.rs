@@ -1,8 +1,8 @@
 //! Load and fault tests of the cluster: three nodes of the release binary with their default
 //! settings, one Kafka and one Redis, while nodes, Kafka and Redis fail.
 //!
-//! `tests/run load` builds the release binary and runs the short suite, `tests/run load-faults`
-//! runs all cases of `cases.rs`. To run it directly, set these variables:
+//! `tests/run load` builds the release binary and runs the short suite. `tests/run load-faults`
+//! runs all cases of `cases.rs` except `upgrade`. To run this test directly, set these variables:
 //!
 //! * `SLUICE_LOAD`: `short`, `all`, or names of cases, separated by commas. Without it the test is
 //!   skipped, because `cargo test` only builds the debug binary, which is too slow.

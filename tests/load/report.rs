@@ -10,7 +10,7 @@ use crate::latency::{Latency, seconds};
 use crate::oracle::{Counts, TICKS_PER_SECOND, Ticks};
 use crate::shared::{NODES, Refusal};
 
-/// A node that reports UP for longer than this while it does not serve its clients is a failure.
+/// A case fails if a node reports UP for longer than this while it does not serve its clients.
 const MAX_FALSE_UP: Ticks = 15 * TICKS_PER_SECOND;
 /// The highest lag of shared subscriptions before the fault.
 const MAX_GROUP_LAG: Ticks = 2 * TICKS_PER_SECOND;
@@ -44,7 +44,8 @@ pub(crate) struct Report {
     /// Whether every node reports UP at the end.
     pub(crate) all_up: bool,
     pub(crate) nodes: [NodeHealth; NODES],
-    /// Idle clients or the wildcard subscriber are not served at the end.
+    /// Whether an idle client is still disconnected after the recovery, or the wildcard subscriber
+    /// still lags behind.
     pub(crate) extra_clients_waiting: bool,
     /// Messages that the wildcard subscriber did not receive.
     pub(crate) missing: usize,

@@ -18,7 +18,8 @@ pub(crate) const WINDOW: Ticks = TICKS_PER_SECOND / 10;
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     /// The latencies of the messages received in this window, from first send to first receipt.
-    /// They are grouped by the publisher's initial node. Its subscriber starts on the next node.
+    /// They are grouped by the publisher's initial node. A publisher's subscriber starts on the
+    /// next node.
     pub(crate) latencies: [Vec<Ticks>; NODES],
     /// The age of the oldest message that a subscriber has not received.
     pub(crate) lag: Ticks,
@@ -123,7 +124,7 @@ impl Shared {
         self.connections.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Takes this number of subscribers offline, and the others online.
+    /// Takes the first `count` subscribers offline, and brings the others online.
     pub(crate) fn set_offline(&self, count: usize) {
         self.offline.store(count, Ordering::Relaxed);
     }

@@ -83,7 +83,8 @@ impl TestBed {
         wait_until(RECOVERY_TIMEOUT, || self.shared.missing_connections() == 0)
     }
 
-    /// 70 % of the highest rate at which the latency does not rise.
+    /// Returns 70 % of the highest rate at which the latency does not rise, but at least
+    /// `MIN_RATE`.
     pub(crate) fn find_rate(&self) -> u32 {
         // Kafka's JVM needs a few seconds of load to warm up.
         self.shared.set_rate(MIN_RATE);
@@ -138,13 +139,14 @@ impl TestBed {
         self.shared.begin();
         self.health.begin();
         self.shared.set_rate(rate);
-        // A group that cannot keep up needs some time to fall clearly behind.
+        // A shared group that cannot keep up needs some time to fall clearly behind.
         let warm_up = if case.name == SHARED_GROUPS.name { 15 } else { 1 };
         std::thread::sleep(Duration::from_secs(warm_up));
         report.before = self.measure(STEADY_PERIOD);
         report.reordered_before = self.shared.counts().reordered;
-        // Subscribers must not go offline earlier: if Redis restarts empty, the nodes replay only
-        // the writes of the last `redis.replica-lag-ms`.
+        // Take the subscribers offline only just before the fault. If Redis restarts empty, the
+        // nodes replay only the writes of the last `redis.replica-lag-ms`, so older queued messages
+        // would be lost.
         self.shared.set_offline(OFFLINE_SUBSCRIBERS);
         std::thread::sleep(Duration::from_millis(500));
         let (fault, end) = self.run_steps(case, &mut report);

@@ -1,8 +1,9 @@
-//! Runs the nodes of a cluster, and injects faults: crashes, stalled connections, slow and
-//! failing storage, and queues that lose their newest writes.
+//! Runs the nodes of a cluster, and injects faults: crashes, stalled connections to storage, slow
+//! and failing storage, and queues that lose their newest writes.
 //!
-//! Independent faults would rarely coincide with the events that make them dangerous. So a client
-//! can make its node stall just before a request, and a crash can trigger further ones.
+//! Independent faults would rarely coincide with the events that make them dangerous. A client can
+//! therefore make its node stall just before a request, and a crash can trigger restarts of other
+//! nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use crate::run::{Phase, Simulation};
 
 /// Longer than the time after which the other nodes declare a silent node failed.
 const MAX_STALL_MS: u64 = 12_000;
-/// Shorter than that time.
+/// Too short for the other nodes to declare a silent node failed.
 const MAX_SHORT_STALL_MS: u64 = 3000;
 
 /// Runs a node until the end of the simulation.
@@ -108,7 +109,8 @@ async fn inject_fault(
     rng: &mut Rng,
 ) -> Running {
     let faults = sim.plan.faults;
-    // The rate of crashes is the same whatever the pause between faults.
+    // The probability grows with the pause between faults, so that all plans have about the same
+    // rate of crashes.
     if faults.crashes && rng.chance(sim.plan.max_fault_pause_ms / 20) {
         if rng.chance(400) {
             // A node that lags behind the log leaves more work to the others.
@@ -131,7 +133,7 @@ async fn inject_fault(
     running
 }
 
-/// Restarts some nodes just before they take over the work of one that has just crashed.
+/// Restarts some nodes just before they would take over the work of a crashed node.
 async fn restart_during_takeover(sim: Arc<Simulation>, mut rng: Rng) {
     sleep(rng.ms(3500, 5500)).await;
     for host in sim.hosts.iter().filter(|_| rng.chance(500)) {

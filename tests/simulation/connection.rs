@@ -11,7 +11,7 @@ use crate::rng::Rng;
 use crate::run::Simulation;
 use crate::wire::{Connect, Level, Packet, parse};
 
-/// If a response takes longer in simulated time, the node is stuck.
+/// A node that does not respond within this simulated time is considered stuck.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a connection has ended.
@@ -156,8 +156,8 @@ pub(crate) async fn try_open(
         }
         Ok(Ok(Packet::Connack { code, .. })) => {
             sim.trace.note(name, format_args!("rejected: {code:#x}"));
-            // 0x88 and 3: the outcome of the session's claim is unknown. 0x8B: the node is
-            // shutting down.
+            // 0x88 (3 in MQTT 3.1.1): the node does not know whether its claim on the session was
+            // stored. 0x8B: the node is shutting down.
             if !matches!(code, 0x88 | 3 | 0x8B) || !sim.may_fail() {
                 sim.trace
                     .report_violation(name, format_args!("CONNECT was rejected with {code:#x}"));

@@ -1,4 +1,5 @@
-//! A subscriber's view of its session: the pending exchanges, and the rules for each PUBLISH.
+//! A subscriber's view of its session: the unfinished QoS 1 and 2 exchanges, and the checks for
+//! each PUBLISH that it receives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +21,9 @@ pub(crate) struct Exchanges {
     open: BTreeMap<u16, Exchange>,
     /// The last QoS 1 message that was acknowledged with each packet ID.
     acknowledged: BTreeMap<u16, Exchange>,
-    /// Messages that were resent after their PUBACK. The first PUBACK may still take effect, so the
-    /// broker need not send them a third time.
+    /// Messages that the broker resent although the subscriber had sent PUBACK on an earlier
+    /// connection. That PUBACK may still take effect, so the broker need not send them a third
+    /// time.
     optional: BTreeMap<u16, Exchange>,
     /// QoS 2 packet IDs between PUBREC and PUBREL. They outlive the connection.
     unreleased: BTreeSet<u16>,
@@ -47,8 +49,8 @@ impl Exchanges {
         self.connections += 1;
     }
 
-    /// Forgets the group's unacknowledged QoS 1 messages. If the client has left the group, the
-    /// broker may have returned them instead of resending them.
+    /// Forgets the unacknowledged QoS 1 messages from the shared group. If the client has left the
+    /// group, the broker may have returned them to the group instead of resending them.
     pub(crate) fn forget_returnable(&mut self) {
         self.open.retain(|_, open| open.qos != 1 || !open.has_shared_topic);
         self.optional.retain(|_, open| !open.has_shared_topic);

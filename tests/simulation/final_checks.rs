@@ -43,7 +43,8 @@ async fn check_quiet(sim: &Simulation, cluster: &Cluster) {
     let before = cluster.records();
     sleep(Duration::from_secs(5)).await;
     let written = cluster.records() - before;
-    // If queues have lost an acknowledgement, the message stays until its client reconnects.
+    // A storage fault can lose an acknowledgement. The message then stays queued until its client
+    // reconnects.
     let backlogs = if sim.plan.faults.storage_errors { vec![] } else { cluster.backlogs() };
     let temporary = sim.temporary.lock();
     let left: Vec<String> =
@@ -57,8 +58,8 @@ async fn check_quiet(sim: &Simulation, cluster: &Cluster) {
     }
 }
 
-/// INV-2: every acknowledged message has reached every session that subscribes to it, and no
-/// session has received a rejected one.
+/// INV-2: every acknowledged message has reached every persistent session that subscribes to it
+/// with QoS 1 or 2, and no session has received a rejected message.
 fn check_received(sim: &Simulation) {
     let history = sim.history.lock();
     for session in &history.sessions {
@@ -90,9 +91,9 @@ fn expects(session: &Session, message: &Message) -> bool {
 }
 
 /// INV-2, SHR-2, SHR-5: each message of the shared subscription has reached a member, and a QoS 2
-/// message has reached only one. Messages sent with QoS 2 can be lost if the session of their
-/// member ends. Members without a persistent session can lose messages when their buffers are full,
-/// so the check is skipped if the run has any.
+/// message has reached only one if all members subscribe with QoS 2. Messages sent with QoS 2 can
+/// be lost if the session of their member ends. Members without a persistent session can lose
+/// messages when their buffers are full, so the check is skipped if the run has such members.
 fn check_shared(sim: &Simulation) {
     if sim.plan.temporary_members > 0 {
         return;
@@ -171,7 +172,8 @@ fn check_drop_counters(sim: &Simulation, dropped: u64) {
     }
 }
 
-/// The retained message of each topic is the last acknowledged one.
+/// Checks that each topic retains its last acknowledged message, or a later one whose outcome is
+/// unknown.
 async fn check_retained(sim: &Simulation, mut rng: Rng) {
     let connect = Connect::new(Level::V5, "auditor");
     let (mut connection, _, _) = open(sim, NAME, &connect, &mut rng).await;

@@ -1,12 +1,12 @@
 //! Records what clients have published and received, and checks it.
 //!
-//! Each event is checked immediately as far as possible. `final_checks` does the rest at the end.
+//! Most checks run as soon as an event is recorded. `final_checks` runs the others at the end.
 
 use std::collections::BTreeMap;
 
 use crate::plan::Plan;
 
-/// The publisher and the number of a message.
+/// Identifies a message: the number of its publisher, and its sequence number.
 pub(crate) type Key = (u32, u32);
 /// Publisher numbers from this one up belong to clients with a Will. Their only messages are their
 /// Wills.
@@ -23,7 +23,8 @@ pub(crate) enum Outcome {
     Acknowledged,
     /// The broker reported an error, and the message was sent only once.
     Refused,
-    /// The client has given up.
+    /// The message may have been stored: the publisher gave up, or only a retransmission was
+    /// rejected.
     Unknown,
 }
 
@@ -70,8 +71,9 @@ pub(crate) struct Session {
     pub(crate) ended: bool,
     /// How many times the client has unsubscribed from the shared subscription.
     pub(crate) group_exits: u32,
-    /// How many times the client has reconnected after it may have been offline and outside the
-    /// group. Only then may the broker return messages that it has already sent.
+    /// How many times the client has reconnected after a connection during which it may have been
+    /// outside the group. Only in that case may the broker return messages to the group that it has
+    /// already sent to this client.
     pub(crate) reconnects_after_exit: u32,
     pub(crate) subscriptions: Vec<Subscription>,
     pub(crate) counts: BTreeMap<Key, Count>,
@@ -242,8 +244,8 @@ impl History {
         count.without_dup += u32::from(!got.dup);
         let max_count = if message.qos == 1 { message.attempts.len() as u32 } else { 1 };
         let max_count = max_count + if is_shared { extra_returns } else { 0 };
-        // A member that leaves and disconnects returns its QoS 1 messages, and can get them again
-        // if it rejoins.
+        // If a member unsubscribes and disconnects, the broker returns its QoS 1 messages to the
+        // group. The member can get them again if it rejoins.
         let reconnects = session.reconnects_after_exit - count.earlier_reconnects;
         let may_return = is_shared && got.qos == 1;
         let returns = if may_return { reconnects.min(session.group_exits) } else { 0 };
@@ -252,9 +254,8 @@ impl History {
         if count.without_dup > max_count || at_most_once && count.all > 1 {
             return Err(format!("{:?} was received too often: {count:?}, {message:?}", got.key));
         }
-        // A paused node can store a message late, after its publisher has repeated it on another
-        // node. The late copy may be the only one that a subscriber gets, if it has subscribed in
-        // between.
+        // A stalled node can store a message late, after its publisher has repeated it on another
+        // node. A client that subscribes between the two copies gets only the late one.
         let may_be_late = self.has_several_nodes && message.attempts.len() > 1;
         // There is no order between Wills of different connections.
         if count.all > 1 || got.key.0 >= WILLS_FROM || is_shared || may_be_late {

@@ -56,7 +56,8 @@ pub(crate) struct Host {
     pub(crate) name: Arc<str>,
     endpoint: Mutex<Option<Endpoint>>,
     changed: Notify,
-    /// In a cluster, cuts the node off from storage now, unless it is busy with another fault.
+    /// In a cluster, a notification cuts the node off from storage, unless another fault is in
+    /// progress.
     pub(crate) stall_now: Notify,
     /// Like `stall_now`, but restarts the node.
     pub(crate) restart_now: Notify,

@@ -12,7 +12,7 @@
 //! The first letter of a client ID shows the client's role: `p` is a publisher, `k` a subscriber
 //! with a persistent session, and `q` a subscriber without one. `g` and `h` are members of the
 //! shared subscription with and without a persistent session. `m` has a Will, and `v` connects only
-//! once.
+//! once. The client `wills` receives all Wills.
 //!
 //! Threads, sockets, fjall, Kafka and Redis are not simulated. A map in memory replaces fjall, and
 //! `sluice_storage_testing::cluster` replaces Kafka and Redis.

@@ -1,5 +1,5 @@
 //! Clients that try to connect only once. If such an attempt leaks a session, no later CONNECT
-//! replaces it, so the final checks find it.
+//! replaces that session, so the final checks find the leak.
 
 use std::sync::Arc;
 

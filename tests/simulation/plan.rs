@@ -45,8 +45,8 @@ pub(crate) struct Plan {
     pub(crate) messages: u32,
     /// The longest pause of a subscriber between two actions, such as disconnecting.
     pub(crate) max_client_pause_ms: u64,
-    /// In a cluster, the longest pause between two faults of a node. Nodes commit only if they are
-    /// left alone for several seconds.
+    /// In a cluster, the longest pause between two faults of a node. A node's dispatcher commits
+    /// only after several seconds without a fault.
     pub(crate) max_fault_pause_ms: u64,
     pub(crate) has_redis_failovers: bool,
     /// The high-water mark of each connection's write buffer.
@@ -54,7 +54,7 @@ pub(crate) struct Plan {
     pub(crate) config: Config,
 }
 
-/// The largest packet of a client.
+/// The maximum size of a packet that a client may send.
 pub(crate) const MAX_PACKET_BYTES: usize = 8192;
 
 impl Plan {
@@ -68,7 +68,7 @@ impl Plan {
         }
         if plan.faults.storage_errors {
             plan.has_redis_failovers = rng.chance(650);
-            // With this short timeout, a paused node refuses a CONNECT long before it is declared
+            // With this short timeout, a stalled node refuses a CONNECT long before it is declared
             // failed.
             plan.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
         }
@@ -111,7 +111,7 @@ impl Plan {
     }
 }
 
-/// The limits are so low that a few clients reach all of them.
+/// Returns a configuration with limits so low that a few clients can reach them.
 fn settings(rng: &mut Rng, high_bytes: usize) -> Config {
     static DEFAULTS: LazyLock<Config> = LazyLock::new(|| {
         config::load(None, &config::Env::new()).expect("the built-in settings are valid").config

@@ -102,8 +102,8 @@ pub(crate) struct Image {
     pub(crate) database: MemoryDatabase,
 }
 
-/// The disk of the log. Power can fail before any change. Then the state of the log and of the
-/// database at that moment is saved.
+/// The disk that holds the log. Power can fail just before any operation that changes the disk. The
+/// state of the log and the database at that moment is then saved as an [`Image`].
 #[derive(Clone)]
 pub(crate) struct PowerDisk {
     inner: Arc<Inner>,

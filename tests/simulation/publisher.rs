@@ -45,7 +45,8 @@ pub(crate) struct Publisher {
 enum DisconnectMode {
     Done,
     Drop,
-    /// Leaves the connection open and unused for a while, so that the next one may take over.
+    /// Leaves the connection open and unused for a while, so that the next connection may take over
+    /// the session.
     KeepOpen,
     Disconnect,
     Lost(ConnectionEnd),
@@ -103,7 +104,7 @@ impl Publisher {
                 DisconnectMode::Lost(end) => {
                     if !sim.may_fail() {
                         self.report_violation(format_args!(
-                            "unexpected end {end:?}: {:?}",
+                            "the connection ended unexpectedly ({end:?}), DISCONNECT code {:?}",
                             connection.disconnect_code
                         ));
                     }
@@ -116,12 +117,13 @@ impl Publisher {
         }
     }
 
-    /// Sends the pending messages of earlier connections first.
+    /// Checks the Session Present flag, and resends the pending messages if the session was
+    /// resumed.
     fn begin(&mut self, connection: &mut Connection, present: bool) {
         if present != (self.had_session && self.persistent) {
             // An attempt to connect may have created the session although its CONNACK was lost.
             if !(present && self.persistent) {
-                self.report_violation(format_args!("session present {present}"));
+                self.report_violation(format_args!("wrong Session Present flag: {present}"));
             }
         }
         self.had_session = true;
@@ -232,7 +234,7 @@ impl Publisher {
         }
     }
 
-    /// Packet IDs are reused soon, to detect ids that are freed too early.
+    /// Packet IDs are reused soon, to detect IDs that are freed too early.
     fn fresh_id(&mut self) -> u16 {
         loop {
             self.next_id = self.next_id % 40 + 1;

@@ -80,8 +80,8 @@ fn run(scenario: impl Future<Output = ()>) {
     });
 }
 
-/// INV-2, TKO-4: the dispatcher drops a QoS 2 message that follows one from a newer connection, so
-/// the older connection must not get a PUBREC for it.
+/// INV-2, TKO-4: once a client's newer connection has stored a QoS 2 message, the dispatcher
+/// ignores those of its older connection. The older connection must not get a PUBREC for them.
 #[test]
 fn a_displaced_connection_gets_no_pubrec() {
     for resumes in [true, false] {
@@ -125,7 +125,7 @@ async fn publish_after_takeover(resumes: bool) {
     let packet = old.recv().await;
     assert!(matches!(packet, Packet::Disconnect { code: 0x8E, .. }), "{packet:?}");
 
-    // The device still has its message. When it sends it again, the message arrives once.
+    // The device got no PUBREC, so it resends the message. The subscriber receives it once.
     let mut old = Client::connect(&b, &persistent).await;
     old.publish(QOS_2 | DUP, 2, "old").await;
     old.expect_ack(AckKind::Pubrec).await;
@@ -134,8 +134,9 @@ async fn publish_after_takeover(resumes: bool) {
     subscriber.expect_message("last").await;
 }
 
-/// INV-2, TKO-4: the dispatcher also ignores the older connection's PUBREL. After a PUBCOMP, the
-/// client would reuse a packet ID that is still in use, and lose that message.
+/// INV-2, TKO-4: the dispatcher also ignores the older connection's PUBREL, so the packet ID stays
+/// in use. If the client got a PUBCOMP, it would reuse the ID, and its next message with that ID
+/// would be dropped as a duplicate.
 #[test]
 fn a_displaced_connection_gets_no_pubcomp() {
     run(release_after_takeover());
@@ -170,7 +171,8 @@ async fn release_after_takeover() {
 }
 
 /// IN-7, IN-8: the Kafka reader stops while routing is stalled. A publisher whose messages are
-/// stored stays connected meanwhile. It is still disconnected if the log does not confirm a write.
+/// stored stays connected meanwhile. However, it is disconnected if the log does not confirm a
+/// write.
 #[test]
 fn only_an_unconfirmed_append_times_out() {
     run(publish_while_the_reader_is_stopped());
@@ -181,7 +183,8 @@ async fn publish_while_the_reader_is_stopped() {
     let mut rng = Rng::new(1);
     let mut plan = Plan::cluster(&mut rng);
     plan.config.session.append_timeout = APPEND_TIMEOUT;
-    // Two messages pause reading from the socket, so that the session task checks the timeout too.
+    // With this limit, the session task stops reading from the socket after two messages. It then
+    // checks the append timeout too.
     plan.config.session.read_ahead_messages = 2;
     let host = Host::new(1);
     let running = host.start(&plan, StoppedStorage::Cluster(Cluster::new(1)), &mut rng).await;

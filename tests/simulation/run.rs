@@ -41,7 +41,7 @@ const RUN_MAX_MS: u64 = 40_000;
 /// The run ends after this long without activity. It must exceed the delay after which the Wills of
 /// a crashed node are published.
 const QUIET_MS: u64 = 15_000;
-/// If the run takes longer, something is stuck.
+/// A run that takes longer than this is considered stuck.
 const END_MAX_MS: u64 = 600_000;
 
 /// The shared state of a run.
@@ -58,7 +58,7 @@ pub(crate) struct Simulation {
     pub(crate) cluster: OnceLock<Cluster>,
     /// Each Will, what must happen to it, and when it became due or was cancelled, in milliseconds.
     pub(crate) wills: Mutex<Vec<(Key, ExpectedWill, u64)>>,
-    /// The times at which a node stopped, restarted or was paused, in milliseconds.
+    /// The times at which a node stopped, restarted or was stalled, in milliseconds.
     pub(crate) outages: Mutex<Vec<u64>>,
     /// Requests a crash soon. A client signals it after an action that a crash could partly undo.
     pub(crate) crash_soon: Notify,
@@ -117,14 +117,16 @@ impl Simulation {
         }
     }
 
-    /// Makes a node of a cluster stall, if the plan allows storage errors. Returns whether it does.
+    /// Makes a node of a cluster stall, if the plan allows storage errors. Returns whether the
+    /// stall was requested.
     pub(crate) fn stall(&self, node: &str) -> bool {
         let is_allowed = self.plan.nodes > 1 && self.plan.faults.storage_errors;
         let host = self.hosts.iter().find(|host| is_allowed && &*host.name == node);
         host.inspect(|host| host.stall_now.notify_waiters()).is_some()
     }
 
-    /// Whether the node may close a connection without a client error.
+    /// Whether the plan has faults that can make a node close the connection of a well-behaved
+    /// client.
     pub(crate) fn may_fail(&self) -> bool {
         self.plan.faults.crashes || self.plan.faults.storage_errors
     }

@@ -15,7 +15,8 @@ use crate::wire::{AckKind, Connect, Level, Packet, Publish, prop, wire};
 /// The filter that all members of the shared group subscribe to.
 pub(crate) const SHARED: &str = "$share/g/s/+";
 
-/// The client subscribes to this filter and unsubscribes again. No other filter matches its topics.
+/// The filter that clients repeatedly subscribe to and unsubscribe from. No other filter matches
+/// the same topics.
 const CHANGING: &str = "c/+";
 /// DISCONNECT with a Session Expiry Interval of 0.
 const DISCONNECT_AND_EXPIRE: [u8; 9] = [0xE0, 7, 0, 5, 0x11, 0, 0, 0, 0];
@@ -61,7 +62,8 @@ struct Request {
 /// How the client ends a connection.
 enum DisconnectMode {
     Drop,
-    /// Leaves the connection open and unused for a while, so that the next one may take over.
+    /// Leaves the connection open and unused for a while, so that the next connection may take over
+    /// the session.
     KeepOpen,
     /// Like `KeepOpen`, but the client reconnects at once.
     TakeOver,
@@ -179,14 +181,14 @@ impl Subscriber {
                 DisconnectMode::Lost(end) => {
                     if !sim.may_fail() {
                         self.report_violation(format_args!(
-                            "unexpected end {end:?}: {:?}",
+                            "the connection ended unexpectedly ({end:?}), DISCONNECT code {:?}",
                             connection.disconnect_code
                         ));
                     }
                 }
                 DisconnectMode::End => {
                     if self.persistent && !self.exchanges.is_idle() {
-                        self.report_violation(format_args!("never finished: {:?}", self.exchanges));
+                        self.report_violation(format_args!("open exchanges: {:?}", self.exchanges));
                     }
                     // Stay connected, or messages could still move to the other members.
                     return sim.keep_open(connection, Duration::from_secs(60));
@@ -206,10 +208,10 @@ impl Subscriber {
         let cleaned = std::mem::take(&mut self.clean_start);
         let expected = self.had_session && self.persistent && !cleaned;
         if cleaned && present {
-            self.report_violation("a session outlives a clean start");
+            self.report_violation("a session is present after a clean start");
         }
         if present != expected && !(present && self.persistent) {
-            self.report_violation(format_args!("session present {present}"));
+            self.report_violation(format_args!("wrong Session Present flag: {present}"));
         }
         if !present || !self.had_session {
             self.session = self.sim.history.lock().open_session(&self.name, self.persistent);
@@ -271,7 +273,7 @@ impl Subscriber {
         self.rng.ms(50, self.sim.plan.max_client_pause_ms)
     }
 
-    /// Sends the queued bytes, and handles what arrives in this time.
+    /// Sends the queued bytes, and handles incoming packets for the given time.
     async fn handle_packets_for(&mut self, connection: &mut Connection, time: Duration) {
         let (sim, until) = (Arc::clone(&self.sim), Instant::now() + time);
         while let Ok(Ok(packet)) = timeout_at(until, connection.recv(&sim, &self.name)).await {
@@ -291,7 +293,8 @@ impl Subscriber {
             5 | 6 if self.is_unreliable && self.request.is_none() && self.subscribed => {
                 let is_stalled = self.rng.chance(150) && self.sim.stall(&connection.node);
                 self.change_subscription(connection);
-                // The client gives up on its node, which stores the request late.
+                // The client reconnects without waiting for the stalled node, which may store the
+                // request late.
                 if is_stalled {
                     self.subscribes_next = true;
                     self.handle_packets_for(connection, Duration::from_millis(50)).await;
@@ -306,7 +309,8 @@ impl Subscriber {
                     connection.send(&DISCONNECT_AND_EXPIRE);
                     return Some(DisconnectMode::Disconnect);
                 }
-                // The session then ends while messages are still being assigned to it.
+                // With a take-over, the session ends while the group is still assigning messages to
+                // it.
                 if self.sim.plan.nodes == 1 && self.rng.chance(500) {
                     return Some(DisconnectMode::TakeOver);
                 }
@@ -335,7 +339,7 @@ impl Subscriber {
         self.request = Some(Request { id, filters, unsubscribes: false });
     }
 
-    /// Subscribes to the changing filter with another QoS, or unsubscribes.
+    /// Subscribes to [`CHANGING`] with a random QoS, or unsubscribes.
     fn change_subscription(&mut self, connection: &mut Connection) {
         self.sim.history.lock().end_subscription(self.session, CHANGING);
         if self.rng.chance(300) {
@@ -382,8 +386,7 @@ impl Subscriber {
             .take()
             .filter(|request| request.id == id && request.unsubscribes == unsubscribes);
         let Some(request) = request else {
-            return self
-                .report_violation(format_args!("an acknowledgement {id} without a request"));
+            return self.report_violation(format_args!("unexpected SUBACK or UNSUBACK, id {id}"));
         };
         self.sim.trace.note(&self.name, format_args!("acknowledged: {codes:02x?}"));
         if codes.iter().any(|code| *code >= 0x80) {
@@ -450,7 +453,7 @@ impl Subscriber {
     }
 }
 
-/// Reads the publisher and the number from a payload.
+/// Reads the publisher's number and the message's sequence number from a payload.
 pub(crate) fn key_of(payload: &[u8]) -> Option<Key> {
     let text = std::str::from_utf8(payload).ok()?;
     let mut parts = text.split('/');

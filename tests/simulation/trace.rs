@@ -55,7 +55,7 @@ impl Trace {
         inner.last.push_back(line);
     }
 
-    /// Reports a failed check. The first one ends the run.
+    /// Reports a failed check. The first failure ends the run.
     pub(crate) fn report_violation(&self, who: &str, what: impl Display) {
         let what = what.to_string();
         self.note(who, format_args!("VIOLATION: {what}"));

@@ -30,7 +30,7 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
     }
     let publisher = WILLS_FROM + number;
     let mut connection = 0;
-    // The connection that was left open, and the number of outages at that time.
+    // The number of the connection that was left open, and the count of outages at that time.
     let mut previous: Option<(u32, usize)> = None;
     sim.subscribed().await;
     while sim.phase() == Phase::Run {
@@ -51,8 +51,8 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
         };
         let Some((mut client, _, _)) = accepted else {
             // The node may have stored the claim on the session even though CONNECT failed. If
-            // another node takes over the session before that claim is undone, it publishes the
-            // Will.
+            // another node takes over the session before that claim is undone, that node publishes
+            // the Will.
             sim.expect_will(key, ExpectedWill::Either);
             sleep(rng.ms(1, 300)).await;
             continue;
@@ -91,7 +91,7 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
             }
             _ => {
                 sim.keep_open(client, rng.ms(3000, 5000));
-                sim.trace.note(&name, "is taken over");
+                sim.trace.note(&name, "leaves the connection open");
                 previous = Some((connection, sim.outages.lock().len()));
             }
         }

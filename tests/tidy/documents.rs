@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::source::{Source, words};
 
-/// Checks the table under the heading "All steps of a PUBLISH" (or CONNECT), which must have at least
-/// `minimum` steps. In each row, every `file.rs` (relative to the repository root or to
-/// `crates/server/src`) must exist, and contain the functions that follow it in the row.
+/// Checks the table under the heading "All steps of a PUBLISH" (or CONNECT), which must have at
+/// least `minimum` steps. In each row, every `file.rs` (relative to the repository root or to
+/// `crates/server/src`) must exist and contain the functions that follow it in the row.
 pub(crate) fn packet_steps(
     packet: &str,
     minimum: usize,
@@ -55,7 +55,7 @@ fn section<'a>(text: &'a str, heading: &str) -> Option<Vec<&'a str>> {
     Some(lines.take_while(|line| !line.starts_with('#') || line.starts_with("###")).collect())
 }
 
-/// A row of a table's body: it contains a number or an ID, and is not the line of dashes.
+/// Whether a line is a row of a table's body. A row without a digit is taken for the header.
 fn is_row(line: &str) -> bool {
     line.starts_with('|') && line.bytes().any(|b| b.is_ascii_digit()) && !line.starts_with("|--")
 }
@@ -72,9 +72,9 @@ fn has_function(file: &Source, name: &str) -> bool {
     })
 }
 
-/// Checks the table in `docs/requirements.md`: ids in the first column, and files with the names of
-/// their tests in the last one. Each row names at least one test, each test exists, and each
-/// required id has a row.
+/// Checks the table in `docs/requirements.md`: its first column holds IDs, and its last column
+/// holds files, each followed by test names. Each row must name at least one test, each test must
+/// exist, and each required ID must have a row.
 pub(crate) fn requirements(text: &str, files: &[Source]) -> Vec<String> {
     let mut errors = Vec::new();
     let mut seen = BTreeSet::new();
@@ -111,9 +111,10 @@ pub(crate) fn requirements(text: &str, files: &[Source]) -> Vec<String> {
     errors
 }
 
-/// Ids whose behaviour must be tested with embedded storage and with Kafka and Redis.
+/// Prefixes of the requirements that must be tested with embedded storage and with Kafka and Redis.
 const BOTH_ENGINES: [&str; 7] = ["IN-", "OUT-", "DEV-", "RM-", "MET-", "MEM-", "FLO-"];
-/// These do not depend on storage: a socket option, and the names of metrics.
+/// Exceptions to `BOTH_ENGINES`, which do not depend on storage: a socket option, and the names of
+/// metrics.
 const WITHOUT_STORAGE: [&str; 2] = ["IN-3", "MEM-5"];
 
 /// Checks that each row for an ID in `BOTH_ENGINES` names tests with both kinds of storage.
@@ -221,7 +222,8 @@ pub(crate) fn has_test(file: &Source, name: &str, files: &[Source]) -> bool {
     })
 }
 
-/// This file contains the name of each case twice: in `use` and in the suite.
+/// The file that defines the storage contract suite. It names each case twice: in a `use`
+/// declaration and in the suite.
 const CONTRACT: &str = "crates/storage-testing/src/contract/mod.rs";
 
 /// The IDs that must have a row: requirements that can be tested on one node, the test vectors of

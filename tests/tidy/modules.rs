@@ -106,11 +106,11 @@ pub(crate) fn import_cycles(files: &[Source], folder: &str) -> Vec<String> {
         }
     }
     let error =
-        |(module, names)| format!("{folder}: `{module}` is part of an import cycle: {names:?}");
+        |(module, names)| format!("{folder}: `{module}` is in or imports a cycle: {names:?}");
     imports.iter().map(error).collect()
 }
 
-/// The first module in a path, or in each path of a group.
+/// The first segment of an import path, or of each path in a group such as `{a, b::c}`.
 fn names(path: &str) -> Vec<&str> {
     let name = |path: &'_ str| path.find(|c| !is_name(c)).unwrap_or(path.len());
     let Some(group) = path.strip_prefix('{') else { return vec![&path[..name(path)]] };

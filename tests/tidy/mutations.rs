@@ -4,7 +4,8 @@ use crate::documents::{has_test, in_backticks};
 use crate::source::Source;
 
 /// Checks each patch, given as its name and text. The patched file must still contain the lines
-/// that the patch changes, the named test must exist, and docs/mutations.md must list the patch.
+/// that the patch changes, the named test must exist, and `list`, the text of docs/mutations.md,
+/// must have a row for the patch.
 pub(crate) fn check(list: &str, patches: &[(String, String)], files: &[Source]) -> Vec<String> {
     let mut errors = Vec::new();
     let rows = list.lines().filter(|line| line.starts_with("| `"));

@@ -23,7 +23,7 @@ pub(crate) fn forbidden(file: &Source) -> Vec<String> {
     errors
 }
 
-/// Comments that look like code. Prose ends without a semicolon or brace.
+/// Finds comments that look like code, such as statements that end with a semicolon.
 pub(crate) fn commented_out_code(file: &Source) -> Vec<String> {
     let mut errors = Vec::new();
     for (index, line) in file.text.lines().enumerate() {

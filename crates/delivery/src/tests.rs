@@ -328,7 +328,7 @@ async fn nothing_is_sent_after_the_outbox_is_closed() {
     assert!(rest.is_empty(), "{rest:02x?}");
 }
 
-/// INV-1, MQTT-4.3.3-8: PUBREL is sent only when its PUBREC is stored. Otherwise, the message could
+/// INV-1, MQTT-4.3.3-6: PUBREL is sent only when its PUBREC is stored. Otherwise, the message could
 /// be sent again after a crash, with a packet ID that the receiver has already freed.
 #[tokio::test(start_paused = true)]
 async fn pubrel_waits_until_its_pubrec_is_stored() {

@@ -1,8 +1,8 @@
 //! Writes the rows, messages and queues of an import. The broker is not running, so this module
 //! does the work of the dispatcher: it reads the log, and adds the messages to their queues.
 //!
-//! The restore of a cluster's backup also writes its rows here, but fills its queues with
-//! `restored_queues`.
+//! Restoring a cluster's backup also uses this module to write rows, but uses the module
+//! `restored_queues` to fill the queues.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,9 +112,9 @@ impl ImportWriter {
         self.position = position;
     }
 
-    /// Skips the messages that are still in the log of a cluster, and waits until no node would
-    /// read them again. Afterwards, all table rows in the log have been copied to their Kafka
-    /// topics.
+    /// Skips the messages that are still in the log of a cluster, and waits until the end of the
+    /// log is committed, so that no node reads them again. Afterwards, all table rows in the log
+    /// have been copied to their Kafka topics.
     pub(super) async fn discard_log(&mut self) -> Result<(), BoxError> {
         let Some(peers) = self.stores.peers.clone() else { return Ok(()) };
         // Wait until all stopped nodes are removed from the cluster. Otherwise, the next node to

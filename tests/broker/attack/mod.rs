@@ -1,7 +1,7 @@
 //! Attacks on all listeners at once, while a regular client sends messages to itself.
 //!
 //! No attack may gain access, cause a panic, leak memory or files, or disturb the regular client.
-//! The attackers know only the credential `guest`, which may use nothing but `guest/#`.
+//! The only MQTT credential that the attackers know is `guest`, which may use only `guest/#`.
 //!
 //! `SLUICE_ATTACK_SECONDS=3600 tests/run broker attack::` runs for an hour, with pauses in between,
 //! and prints the latency of the regular client with and without attacks, and the memory of the
@@ -163,8 +163,8 @@ fn simultaneous_attacks_gain_no_access() {
     eprintln!("memory in KiB, open files: {usage:?}");
     assert!(target.counts.iter().all(|count| count.load(Ordering::Relaxed) > 0), "{counts:?}");
     assert_eq!(broker.metric("taskPanics_total"), Some(0.0));
-    // Compare memory only over the second half: in a long run, the tables of rejected clients and
-    // logins grow during the first.
+    // Compare memory only over the second half of the run. During the first half of a long run, the
+    // broker's lists of rejected clients and failed logins are still growing.
     let (before, after) = (usage[(usage.len() - 1) / 2].0, usage[usage.len() - 1].0);
     let grown = after.saturating_sub(before);
     assert!(grown < before / 5 + 24 * 1024, "from {before} to {after} KiB");

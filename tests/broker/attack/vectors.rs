@@ -251,7 +251,8 @@ fn packets(target: &Target, random: &mut Random) -> Breach {
     is_leaked.then(|| "a guest received a message on a private topic".to_owned())
 }
 
-/// Names and regular expressions that would take a backtracking matcher forever.
+/// Sends user names that would stall a backtracking matcher for the regular expressions that block
+/// clients. Also saves expensive regular expressions in a credential, as the administrator.
 fn expressions(target: &Target, random: &mut Random) -> Breach {
     let name = random.pick(&["a", "x", "ab"]).repeat(1 + random.below(2000));
     let mut client = connection(target, random);

@@ -30,7 +30,7 @@ pub(crate) struct Client {
 /// The broker closed the connection.
 #[derive(Debug)]
 pub(crate) struct Closed {
-    /// The packets that arrived before the end.
+    /// The packets that arrived before the connection was closed.
     pub(crate) packets: Vec<Packet>,
 }
 
@@ -324,8 +324,8 @@ impl Client {
         publish
     }
 
-    /// Like `take`, but returns `None` after `time`. Answers a repeated PUBREL, whose PUBCOMP was
-    /// lost with the previous connection.
+    /// Like `take`, but returns `None` after `time`. Also answers any PUBREL that the broker
+    /// repeats because the PUBCOMP was lost with the previous connection.
     #[track_caller]
     pub(crate) fn take_within(&mut self, time: Duration) -> Option<Publish> {
         loop {
@@ -340,7 +340,7 @@ impl Client {
         }
     }
 
-    /// Takes messages until none arrives for `quiet`.
+    /// Receives and acknowledges messages until none arrives for `quiet`.
     #[track_caller]
     pub(crate) fn drain(&mut self, quiet: Duration) -> Vec<Publish> {
         std::iter::from_fn(|| self.take_within(quiet)).collect()

@@ -28,13 +28,15 @@ const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
     ("REDIS_CLIENT_READ_TIMEOUT", "25000"),
 ];
 
-/// Any test that fills queues in Redis can cause this warning, if the machine is fast enough.
+/// This warning is always allowed: on a fast machine, any test that fills queues in Redis can
+/// cause it.
 const HIGH_WRITE_RATE_WARNING: &str = "write rate is too high to replay all recent writes";
 
-/// Options of a broker process. It inherits only `PATH` from the environment.
+/// Options for starting a broker process. The process inherits only `PATH` from the environment.
 #[derive(Clone, Default)]
 pub(crate) struct Start {
     environment: Vec<(String, String)>,
+    /// The texts that were passed to `allow_log`.
     allowed: Vec<String>,
     /// Arguments of the shell's `ulimit`.
     ulimit: Option<&'static str>,

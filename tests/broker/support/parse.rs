@@ -135,7 +135,7 @@ fn connack(level: Level, body: &mut Reader<'_>) -> Result<Packet, String> {
     let allowed: &[u8] = if level.is_v5() { &CONNACK } else { &[0, 1, 2, 3, 4, 5] };
     let code = code(body.byte()?, allowed, "CONNACK")?;
     if code != 0 && flags != 0 {
-        return Err("an error with Session Present 1".to_owned());
+        return Err("CONNACK with an error code and Session Present 1".to_owned());
     }
     let properties = properties(level, body, 2)?;
     Ok(Packet::Connack { session_present: flags == 1, code, properties })
@@ -221,7 +221,7 @@ fn disconnect(body: &mut Reader<'_>) -> Result<Packet, String> {
     Ok(Packet::Disconnect { code: reason, properties })
 }
 
-/// Reason codes of section 2.4 that are not allowed in DISCONNECT.
+/// The error codes that section 3.14.2.1 does not list for DISCONNECT.
 const NOT_IN_DISCONNECT: [u8; 8] = [0x84, 0x85, 0x86, 0x88, 0x8A, 0x8C, 0x91, 0x92];
 
 fn auth(body: &mut Reader<'_>) -> Result<Packet, String> {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
-/// Returns a free port below the range for outgoing connections, so that no client takes it. A lock
+/// Returns a free port below the ephemeral range, so that no outgoing connection takes it. A lock
 /// file reserves the port until this test process ends, because a restarted broker uses its port
 /// again.
 pub(crate) fn free_port() -> u16 {
@@ -31,8 +31,8 @@ pub(crate) fn free_port() -> u16 {
     panic!("no free port");
 }
 
-/// Binds without listening: a child process of another test can inherit the socket for a moment,
-/// and connections to it must not look as if the broker was ready.
+/// Binds without listening. A child process of another test can inherit the socket for a moment. If
+/// the socket accepted connections, the harness would conclude that the broker is ready.
 fn can_bind(port: u16) -> bool {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     socket.set_reuse_address(true).expect("a socket option");

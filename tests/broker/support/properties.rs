@@ -65,7 +65,7 @@ impl Properties {
         let mut inner = Reader::new(reader.take(length)?);
         let mut found: Vec<Property> = Vec::new();
         while !inner.is_empty() {
-            let id = u8::try_from(inner.varint()?).map_err(|_| "property identifier".to_owned())?;
+            let id = u8::try_from(inner.varint()?).map_err(|_| "unknown property ID".to_owned())?;
             let Some((_, kind, packets)) = TABLE.iter().find(|(known, _, _)| *known == id) else {
                 return Err(format!("unknown property {id:#x}"));
             };

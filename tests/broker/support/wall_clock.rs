@@ -55,6 +55,7 @@ impl WallClock {
         std::fs::write(self.file("offset"), offset_s.to_string()).unwrap();
     }
 
+    /// Returns the default options for a broker that uses this clock.
     pub(crate) fn start(&self) -> Start {
         self.add_to(Start::new())
     }
