@@ -85,9 +85,9 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     old.ping();
     block(&partition);
     publisher_b.send(&wire::publish(publisher_b.level, 2, "t", 7, &[], "2"));
-    partition.a.eventually("node a declares node b failed", |a| {
-        a.log().contains("missed its heartbeats")
-    });
+    partition
+        .a
+        .eventually("node a declares node b failed", |a| a.log().contains("missed its heartbeats"));
     let mut new = Client::connect(&partition.a, &mover);
     assert!(new.session_present);
     publisher_a.publish("t", "3", 1);
