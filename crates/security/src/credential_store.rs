@@ -1,7 +1,7 @@
 //! Keeps the current credentials, and applies changes to connections that use them. Stays in sync
 //! with the credentials table.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::Hash;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -21,9 +21,8 @@ pub(super) struct CredentialStore {
     /// The grants (identity and permissions) of existing connections, by the ID of the credential
     /// with which they authenticated.
     grants: Mutex<HashMap<Arc<str>, Vec<Weak<Grant>>, ahash::RandomState>>,
-    /// The IDs of changed credentials whose connections have not been updated yet. The value is the
-    /// credential as it was before the first pending change, or `None` if it is new.
-    changed: Mutex<HashMap<Arc<str>, Option<Arc<Credential>>, ahash::RandomState>>,
+    /// The IDs of changed credentials whose connections have not been updated yet.
+    changed: Mutex<HashSet<Arc<str>, ahash::RandomState>>,
     /// Held while changes are applied, so that [`Self::apply_changes`] does not return while
     /// another thread is still applying a change.
     applying: Mutex<()>,
@@ -101,12 +100,12 @@ impl CredentialStore {
 
     fn set(&self, credential: Arc<Credential>) {
         let mut inner = self.inner.write();
-        let old = inner.remove(&credential.id);
+        inner.remove(&credential.id);
         let id = Arc::clone(&credential.id);
         inner.insert(credential);
         metrics::CREDENTIALS.set(inner.by_id.len() as i64);
         drop(inner);
-        self.add_change(id, old);
+        self.add_change(id);
     }
 
     fn remove(&self, id: &str) {
@@ -115,12 +114,12 @@ impl CredentialStore {
         metrics::CREDENTIALS.set(inner.by_id.len() as i64);
         drop(inner);
         if old.is_some() {
-            self.add_change(Arc::from(id), old);
+            self.add_change(Arc::from(id));
         }
     }
 
-    fn add_change(&self, id: Arc<str>, old: Option<Arc<Credential>>) {
-        self.changed.lock().entry(id).or_insert(old);
+    fn add_change(&self, id: Arc<str>) {
+        self.changed.lock().insert(id);
         self.changes_added.notify_one();
     }
 
@@ -158,19 +157,16 @@ impl CredentialStore {
     /// Registers the grant, so that future changes to its credential apply to it. Also applies any
     /// change since `made_from`, the version of the credential that the grant was created from.
     pub(super) fn watch(&self, grant: &Arc<Grant>, made_from: &Arc<Credential>) {
-        let Some(id) = grant.credential_id() else { return };
+        *grant.credential.lock() = Some(Arc::clone(made_from));
         let mut grants = self.grants.lock();
-        let watched = grants.entry(Arc::clone(id)).or_default();
+        let watched = grants.entry(Arc::clone(&made_from.id)).or_default();
         // Before the list grows, remove the grants of closed connections.
         if watched.len() == watched.capacity() {
             watched.retain(|weak| weak.strong_count() > 0);
         }
         watched.push(Arc::downgrade(grant));
         drop(grants);
-        match self.get(id) {
-            Some(current) if Arc::ptr_eq(&current, made_from) => {}
-            current => apply_change(grant, Some(made_from), current.as_deref()),
-        }
+        self.update(grant);
     }
 
     /// Applies changed credentials to existing connections. This compiles regular expressions, so
@@ -179,8 +175,7 @@ impl CredentialStore {
         let _guard = self.applying.lock();
         let changed = std::mem::take(&mut *self.changed.lock());
         let mut affects_connections = false;
-        for (id, old) in changed {
-            let current = self.get(&id);
+        for id in changed {
             let grants = {
                 let mut by_credential = self.grants.lock();
                 let Some(watched) = by_credential.get_mut(&id) else { continue };
@@ -193,29 +188,35 @@ impl CredentialStore {
             };
             affects_connections |= !grants.is_empty();
             for grant in grants {
-                apply_change(&grant, old.as_ref(), current.as_deref());
+                self.update(&grant);
             }
         }
         affects_connections
     }
-}
 
-/// Ends the connection if its credential was deleted or changed in anything but its name and rules.
-/// Otherwise, applies the current rules.
-fn apply_change(grant: &Grant, old: Option<&Arc<Credential>>, current: Option<&Credential>) {
-    let is_valid = match (old, current) {
-        (_, None) => false,
-        (None, Some(_)) => true,
-        (Some(old), Some(current)) => current.keeps_connections_of(old),
-    };
-    let Some(current) = current.filter(|_| is_valid) else { return grant.revoke() };
-    if let Err(error) = grant.set_rules(&current.rules(grant.cn())) {
-        tracing::info!(
-            credential = %current.id,
-            error,
-            "disconnecting client: its new rules cannot be applied"
-        );
-        grant.revoke();
+    /// Ends the connection if its credential was deleted, or differs from the grant's version in
+    /// anything but its name and rules. Otherwise, applies the current rules.
+    fn update(&self, grant: &Grant) {
+        // Hold the lock until the end, so that another thread cannot overwrite newer rules with
+        // older ones.
+        let mut version = grant.credential.lock();
+        let Some(applied) = version.as_mut() else { return };
+        let Some(current) = self.get(&applied.id) else { return grant.revoke() };
+        if Arc::ptr_eq(&current, applied) {
+            return;
+        }
+        if !current.keeps_connections_of(applied) {
+            return grant.revoke();
+        }
+        if let Err(error) = grant.set_rules(&current.rules(grant.cn())) {
+            tracing::info!(
+                credential = %current.id,
+                error,
+                "disconnecting client: its new rules cannot be applied"
+            );
+            grant.revoke();
+        }
+        *applied = current;
     }
 }
 
@@ -258,7 +259,6 @@ mod tests {
     fn grant(credential: &Credential) -> Arc<Grant> {
         let identity = Identity {
             client_type: ClientType::Device,
-            credential: Some(Arc::clone(&credential.id)),
             rules: credential.rules(None),
             username: Some("u".into()),
             cn: None,
@@ -287,5 +287,51 @@ mod tests {
         credentials.apply_changes();
         assert!(grants.iter().all(|grant| grant.may_publish("new") && !grant.may_publish("old")));
         assert!(first.join().expect("the thread does not panic"));
+    }
+
+    fn with_password(hash: &str) -> Arc<Credential> {
+        let mut basic = Basic::new(None, Some("u".into()), AuthRules::default());
+        basic.password = Some(hash.into());
+        let value = CredentialValue::Basic(basic);
+        Arc::new(Credential { value, ..Credential::clone(&credential("t")) })
+    }
+
+    /// Stores the credential, and connects a client with it before the change is applied.
+    fn set_and_connect(credentials: &CredentialStore, credential: &Arc<Credential>) -> Arc<Grant> {
+        credentials.set(Arc::clone(credential));
+        let grant = grant(credential);
+        credentials.watch(&grant, credential);
+        grant
+    }
+
+    #[test]
+    fn a_pending_password_change_spares_clients_with_the_new_password() {
+        let credentials = CredentialStore::default();
+        let with_old = set_and_connect(&credentials, &with_password("old"));
+        credentials.apply_changes();
+        let with_new = set_and_connect(&credentials, &with_password("new"));
+        credentials.apply_changes();
+        assert!(with_old.has_ended(0));
+        assert!(!with_new.has_ended(0));
+    }
+
+    #[test]
+    fn a_password_change_disconnects_clients_of_a_credential_whose_creation_is_pending() {
+        let credentials = CredentialStore::default();
+        let with_first = set_and_connect(&credentials, &with_password("first"));
+        credentials.set(with_password("second"));
+        credentials.apply_changes();
+        assert!(with_first.has_ended(0));
+    }
+
+    /// Otherwise, idle connections would use more memory after their rules have changed.
+    #[test]
+    fn a_connection_does_not_keep_an_old_version_of_its_credential() {
+        let (credentials, old) = (CredentialStore::default(), credential("old"));
+        let grant = set_and_connect(&credentials, &old);
+        credentials.set(credential("new"));
+        credentials.apply_changes();
+        assert!(!grant.has_ended(0) && grant.may_publish("new"));
+        assert_eq!(Arc::strong_count(&old), 1);
     }
 }

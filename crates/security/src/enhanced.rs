@@ -83,7 +83,6 @@ impl Security {
 fn identity(credential: &Credential, username: &str, attempt: &ConnectAttempt<'_>) -> Identity {
     Identity {
         client_type: credential.client_type,
-        credential: Some(Arc::clone(&credential.id)),
         rules: credential.rules(None),
         username: Some(username.to_owned()),
         owner: Some(owner_of_user(username)),

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use pkcs8::der::asn1::AnyRef;
 use pkcs8::der::{self, Reader, SliceReader, Tag, Tagged};
 use rustls::pki_types::CertificateDer;
@@ -13,7 +13,7 @@ use sluice_mqtt::{ReasonCode, is_client_event};
 use sluice_telemetry::ListenerKind;
 use webpki::EndEntityCert;
 
-use super::credential::ClientType;
+use super::credential::{ClientType, Credential};
 use super::rules::{AuthRules, Permissions, PlaceholderValues};
 
 /// The object identifier of the common name attribute (2.5.4.3), in DER.
@@ -135,8 +135,6 @@ impl AuthError {
 #[derive(Debug)]
 pub(super) struct Identity {
     pub(super) client_type: ClientType,
-    /// The ID of the credential that was used. Changes to it apply to the connection.
-    pub(super) credential: Option<Arc<str>>,
     pub(super) rules: AuthRules,
     pub(super) username: Option<String>,
     pub(super) cn: Option<String>,
@@ -154,7 +152,6 @@ impl Identity {
     pub(super) fn from_attempt(attempt: &ConnectAttempt<'_>) -> Self {
         Self {
             client_type: ClientType::Device,
-            credential: None,
             rules: AuthRules::default(),
             username: attempt.username.map(str::to_owned),
             cn: attempt.cn().map(str::to_owned),
@@ -171,7 +168,9 @@ impl Identity {
 pub struct Grant {
     provider: &'static str,
     client_type: ClientType,
-    credential: Option<Arc<str>>,
+    /// The version of the client's credential that the permissions come from. The credential store
+    /// sets and updates it. `None`: the client did not authenticate with a stored credential.
+    pub(super) credential: Mutex<Option<Arc<Credential>>>,
     client_id: Arc<str>,
     username: Option<Arc<str>>,
     cn: Option<Arc<str>>,
@@ -197,7 +196,7 @@ impl Grant {
         let grant = Self {
             provider,
             client_type: identity.client_type,
-            credential: identity.credential,
+            credential: Mutex::new(None),
             client_id: Arc::from(client_id),
             username: identity.username.map(Arc::from),
             cn: identity.cn.map(Arc::from),
@@ -282,10 +281,6 @@ impl Grant {
 
     pub(super) fn cn(&self) -> Option<&str> {
         self.cn.as_deref()
-    }
-
-    pub(super) fn credential_id(&self) -> Option<&Arc<str>> {
-        self.credential.as_ref()
     }
 }
 

@@ -57,7 +57,6 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
             let username = basic.username.as_ref();
             let identity = Identity {
                 client_type: credential.client_type,
-                credential: Some(Arc::clone(&credential.id)),
                 rules: basic.rules.clone(),
                 owner: Some(username.map_or(OWNER_CLIENT_ID.into(), |name| owner_of_user(name))),
                 ..Identity::from_attempt(attempt)

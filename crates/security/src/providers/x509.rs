@@ -46,7 +46,6 @@ fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> AuthOutcome {
         };
         let identity = Identity {
             client_type: credential.client_type,
-            credential: Some(Arc::clone(&credential.id)),
             // Use the client's own common name. `cn` can be the name of a CA, which all clients of
             // that CA share.
             rules: credential.rules(attempt.cn()),

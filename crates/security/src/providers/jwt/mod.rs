@@ -281,7 +281,6 @@ impl TokenVerifier {
             .or_else(|| is_client_id_verified.then(|| OWNER_CLIENT_ID.into()));
         Ok(Identity {
             client_type: self.client_type(&claims),
-            credential: None,
             rules,
             username: username.map(str::to_owned),
             cn: None,
