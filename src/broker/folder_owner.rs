@@ -1,14 +1,22 @@
 //! Lets root run `sluice import` and `sluice restore` for a broker that runs as another user.
 
+use std::ffi::{CStr, CString};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{MetadataExt, chown, lchown};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, chownat, open, openat};
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use sluice_storage_embedded::wal::FolderLock;
 
 use super::BoxError;
+
+/// Opens a folder for listing.
+const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+/// Opens a file of any type without reading it or following a symbolic link.
+const ENTRY: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// The user who runs the broker.
 #[derive(Clone, Copy)]
@@ -65,17 +73,31 @@ impl FolderOwner {
         Some(Self { user: id("SUDO_UID")?, group: id("SUDO_GID")? })
     }
 
+    /// The user can replace any file or folder with a link while this runs. So each one is opened
+    /// first, and then checked and changed through its file descriptor, never through its path.
     fn chown_folder(self, folder: &Path) -> io::Result<()> {
         // If the folder and `LOCK` both belong to root, `as_folder_owner` has just created them.
         if Self::of(folder).is_none() {
-            chown(folder, Some(self.user), Some(self.group))?;
+            self.chown_new_folder(folder)?;
         }
+        let folder = File::from(open(folder, FOLDER, Mode::empty())?);
         // If the folder belongs to root, it may contain other users' files, so leave its contents
         // alone.
-        if std::fs::metadata(folder)?.uid() == self.user {
-            self.chown_contents(folder)?;
+        if folder.metadata()?.uid() == self.user {
+            self.chown_contents(&folder)?;
         }
         Ok(())
+    }
+
+    /// Fails if the path now leads to an existing folder instead of the new one.
+    fn chown_new_folder(self, folder: &Path) -> io::Result<()> {
+        // Remove any trailing slash, because it would disable `NOFOLLOW`.
+        let path = folder.components().as_path();
+        let folder = File::from(open(path, FOLDER | OFlags::NOFOLLOW, Mode::empty())?);
+        if list(&folder)?.iter().any(|name| name.to_bytes() != b"LOCK") {
+            return Err(io::Error::other("another process has changed the folder"));
+        }
+        self.chown(&folder)
     }
 
     /// Whether this user may enter the folder and all its parents.
@@ -95,14 +117,108 @@ impl FolderOwner {
 
     /// Gives everything in `folder` to this user, because earlier commands may have left files that
     /// belong to root.
-    fn chown_contents(self, folder: &Path) -> io::Result<()> {
-        for entry in std::fs::read_dir(folder)? {
-            let entry = entry?;
-            if entry.file_type()?.is_dir() {
-                self.chown_contents(&entry.path())?;
-            }
-            lchown(entry.path(), Some(self.user), Some(self.group))?;
+    fn chown_contents(self, folder: &File) -> io::Result<()> {
+        list(folder)?.iter().try_for_each(|name| self.chown_entry(folder, name))
+    }
+
+    fn chown_entry(self, folder: &File, name: &CStr) -> io::Result<()> {
+        let entry = File::from(openat(folder, name, ENTRY, Mode::empty())?);
+        let metadata = entry.metadata()?;
+        if metadata.is_dir() {
+            self.chown_contents(&entry)?;
+        } else if metadata.nlink() > 1 {
+            // Sluice creates no hard links, so this may be a file from outside the folder.
+            return Ok(());
         }
-        Ok(())
+        self.chown(&entry)
+    }
+
+    fn chown(self, file: &File) -> io::Result<()> {
+        let (user, group) = (Uid::from_raw(self.user), Gid::from_raw(self.group));
+        // Unlike `fchown`, this accepts a file that was opened with `OFlags::PATH`.
+        Ok(chownat(file, c"", Some(user), Some(group), AtFlags::EMPTY_PATH)?)
+    }
+}
+
+/// Returns the names in a folder, without `.` and `..`.
+fn list(folder: &File) -> io::Result<Vec<CString>> {
+    let mut names = Vec::new();
+    for entry in Dir::new(openat(folder, c".", FOLDER, Mode::empty())?)? {
+        let name = entry?.file_name().to_owned();
+        if !matches!(name.to_bytes(), b"." | b"..") {
+            names.push(name);
+        }
+    }
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{chown, symlink};
+    use std::path::PathBuf;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    const OWNER: FolderOwner = FolderOwner { user: 65534, group: 65534 };
+
+    /// Creates a data folder that belongs to [`OWNER`], and a folder that belongs to root and
+    /// contains the file `secret`. Returns `None` unless the test runs as root.
+    fn folders() -> Option<(TempDir, PathBuf, PathBuf)> {
+        if !geteuid().is_root() {
+            return None;
+        }
+        let parent = TempDir::new().unwrap();
+        let (data, outside) = (parent.path().join("data"), parent.path().join("outside"));
+        fs::create_dir(&data).unwrap();
+        chown(&data, Some(OWNER.user), Some(OWNER.group)).unwrap();
+        fs::create_dir(&outside).unwrap();
+        fs::write(outside.join("secret"), "").unwrap();
+        Some((parent, data, outside))
+    }
+
+    fn user_of(path: &Path) -> u32 {
+        fs::symlink_metadata(path).unwrap().uid()
+    }
+
+    #[test]
+    fn a_subfolder_that_was_replaced_with_a_symbolic_link_is_not_entered() {
+        let Some((_parent, data, outside)) = folders() else { return };
+        symlink(&outside, data.join("log")).unwrap();
+        // Continue a walk that has listed `log` while it was still a folder.
+        OWNER.chown_entry(&File::open(&data).unwrap(), c"log").unwrap();
+        assert_eq!([user_of(&outside), user_of(&outside.join("secret"))], [0, 0]);
+    }
+
+    #[test]
+    fn a_data_folder_that_was_replaced_with_a_symbolic_link_is_refused() {
+        let Some((_parent, data, outside)) = folders() else { return };
+        fs::remove_dir(&data).unwrap();
+        symlink(&outside, &data).unwrap();
+        assert!(OWNER.chown_folder(&data).is_err());
+        // The user may also have replaced a parent, so that the path ends in a real folder.
+        assert!(OWNER.chown_folder(&outside).is_err());
+        assert_eq!([user_of(&outside), user_of(&outside.join("secret"))], [0, 0]);
+    }
+
+    #[test]
+    fn a_file_with_another_hard_link_keeps_its_owner() {
+        let Some((_parent, data, outside)) = folders() else { return };
+        fs::create_dir(data.join("log")).unwrap();
+        fs::write(data.join("log/own"), "").unwrap();
+        fs::hard_link(outside.join("secret"), data.join("log/link")).unwrap();
+        OWNER.chown_folder(&data).unwrap();
+        let users = ["log", "log/own", "log/link"].map(|name| user_of(&data.join(name)));
+        assert_eq!(users, [OWNER.user, OWNER.user, 0]);
+    }
+
+    #[test]
+    fn a_lock_file_that_is_a_symbolic_link_is_refused() {
+        let Some((_parent, data, outside)) = folders() else { return };
+        symlink(outside.join("new"), data.join("LOCK")).unwrap();
+        assert!(FolderLock::take(&data).is_err());
+        assert!(!outside.join("new").exists());
     }
 }

@@ -2,11 +2,11 @@
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, OFlags, flock};
 use sluice_storage::StorageError;
 
 /// While the folder is in use, `LOCK` contains this text, followed by the file's creation time.
@@ -34,6 +34,8 @@ impl FolderLock {
         create(folder, FOLDER_MODE).map_err(|error| unavailable("cannot create folder", error))?;
         let mut options = File::options();
         options.create(true).truncate(false).read(true).write(true);
+        // Root also takes this lock, in a folder where the broker's user can create symbolic links.
+        options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
         let file = options
             .open(folder.join("LOCK"))
             .map_err(|error| unavailable("cannot write to folder", error))?;
