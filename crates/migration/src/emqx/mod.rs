@@ -51,7 +51,7 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
         ));
     }
     // EMQX lets everybody connect until an authenticator is enabled. Sluice has no topic rules for
-    // anonymous clients, so it must refuse them if a translated topic rule or a listener setting
+    // anonymous clients, so it must refuse them if a topic rule or a listener setting may have
     // restricted them in EMQX.
     let allows_anonymous = users::allows_anonymous(&archive)
         && !rules.restricts_anonymous_clients()

@@ -34,6 +34,8 @@ pub(super) struct Rules {
     rules: BTreeMap<Principal, Vec<(usize, Rule)>>,
     /// Whether access is allowed if no rule matches.
     default_allow: bool,
+    /// Whether a rule that is not imported may have denied access to anonymous clients.
+    has_skipped_restriction: bool,
 }
 
 impl Rules {
@@ -103,7 +105,11 @@ impl Rules {
         for (position, (who, rule)) in translation.rules.into_iter().enumerate() {
             rules.entry(who).or_default().push((position, rule));
         }
-        Ok(Self { rules, default_allow })
+        Ok(Self {
+            rules,
+            default_allow,
+            has_skipped_restriction: translation.has_skipped_restriction,
+        })
     }
 
     /// The rules of one client, in the order in which they are checked. `None`: it may use all
@@ -130,6 +136,9 @@ impl Rules {
     /// Whether clients without a credential may use only some topics. `$SYS` does not count,
     /// because EMQX denies it by default.
     pub(super) fn restricts_anonymous_clients(&self) -> bool {
+        if self.has_skipped_restriction {
+            return true;
+        }
         let Some(rules) = self.for_client(None, None) else { return false };
         // They are unrestricted if a rule allows everything before any rule denies something.
         !rules
@@ -164,6 +173,8 @@ struct Translation {
     rules: Vec<(Principal, Rule)>,
     /// Rules that Sluice does not support, in `acl.conf` syntax.
     unsupported: Vec<String>,
+    /// See [`Rules::has_skipped_restriction`].
+    has_skipped_restriction: bool,
 }
 
 impl Translation {
@@ -175,6 +186,10 @@ impl Translation {
             Principal::Username(_) => 1,
             Principal::Everybody => 2,
         };
+        for row in rows.iter().filter(|row| table_row(row).is_none()) {
+            self.unsupported.push(row.to_string());
+            self.has_skipped_restriction = true;
+        }
         let mut rows: Vec<(Principal, &[Term])> = rows.iter().filter_map(table_row).collect();
         rows.sort_by_key(|(who, _)| rank(who));
         for (who, rules) in rows {
@@ -186,12 +201,33 @@ impl Translation {
         for rule in split_by_topic(rule) {
             match (translate(who, &rule), who) {
                 (Some(translated), _) => self.rules.push(translated),
-                (None, Principal::Everybody) => self.unsupported.push(rule.to_string()),
+                (None, Principal::Everybody) => {
+                    self.unsupported.push(rule.to_string());
+                    self.has_skipped_restriction |= may_restrict(&rule);
+                }
                 (None, Principal::Username(name) | Principal::ClientId(name)) => {
                     self.unsupported.push(format!("{rule} for {name}"));
                 }
             }
         }
+    }
+}
+
+/// Whether a rule with a single topic may deny access. EMQX's default rule against subscriptions to
+/// exactly `#` and `+/#` does not count, because other filters match the same topics.
+fn may_restrict(rule: &Term) -> bool {
+    let is_default_topic = |topic: &Term| match topic.as_tuple() {
+        [eq, filter] => {
+            eq.is_atom("eq") && matches!(filter.as_text().as_deref(), Some("#" | "+/#"))
+        }
+        _ => false,
+    };
+    match rule.as_tuple() {
+        [permission, ..] if permission.is_atom("allow") => false,
+        [_, who, action, topic] if who.is_atom("all") && action.is_atom("subscribe") => {
+            !is_default_topic(topic)
+        }
+        _ => true,
     }
 }
 
@@ -366,5 +402,43 @@ mod tests {
         assert!(read("", "deny").0.restricts_anonymous_clients());
         let open = read(r#"{deny, {user, "a"}, all, ["b"]}."#, "allow").0;
         assert!(!open.restricts_anonymous_clients() && open.for_client(Some("a"), None).is_some());
+    }
+
+    #[test]
+    fn a_skipped_deny_rule_restricts_anonymous_clients() {
+        for rule in [
+            r#"{deny, {ipaddr, "10.0.0.0/8"}, all, all}."#,
+            r#"{deny, {ipaddr, "10.0.0.0/8"}}."#,
+            r#"{deny, {clientid, {re, "^guest"}}, publish, ["a"]}."#,
+            r#"{deny, all, {publish, [{retain, true}]}, ["a"]}."#,
+            r##"{deny, all, subscribe, [{eq, "a/#"}]}."##,
+            r##"{deny, all, all, ["${client_attrs.group}/#"]}."##,
+        ] {
+            assert!(read(rule, "allow").0.restricts_anonymous_clients(), "{rule}");
+            let rules = format!("{rule} {{allow, all}}.");
+            assert!(read(&rules, "deny").0.restricts_anonymous_clients(), "{rules}");
+        }
+    }
+
+    #[test]
+    fn a_row_in_an_unknown_format_restricts_anonymous_clients() {
+        let rows = term::parse("{emqx_acl, 0, [{deny, all, all}], extra}.").expect("valid terms");
+        let sources = json!([{ "type": "built_in_database" }]);
+        let config = json!({ "authorization": { "no_match": "allow", "sources": sources } });
+        let tables = BTreeMap::from([("emqx_acl".to_owned(), rows)]);
+        let archive = Archive { config, tables, ..Archive::default() };
+        let mut notes = Vec::new();
+        let rules = Rules::read(&archive, &mut notes).expect("the rules are valid");
+        assert!(rules.restricts_anonymous_clients());
+        assert_eq!(notes.len(), 1, "{notes:?}");
+    }
+
+    #[test]
+    fn the_default_rules_of_emqx_do_not_restrict_anonymous_clients() {
+        let rules = r##"{allow, {username, {re, "^dashboard$"}}, subscribe, ["$SYS/#"]}.
+            {allow, {ipaddr, "127.0.0.1"}, all, ["$SYS/#", "#"]}.
+            {deny, all, subscribe, ["$SYS/#", {eq, "#"}, {eq, "+/#"}]}.
+            {allow, all}."##;
+        assert!(!read(rules, "deny").0.restricts_anonymous_clients());
     }
 }
