@@ -49,10 +49,10 @@ impl<'a> HoconParser<'a> {
         is_next
     }
 
+    /// The error does not quote the text, because the file contains passwords.
     fn expected(&self, what: &str) -> String {
         let line = self.text[..self.at].matches('\n').count() + 1;
-        let found: String = self.rest().chars().take(20).collect();
-        format!("line {line}: expected {what}, but found {found:?}")
+        format!("line {line}: expected {what}")
     }
 
     /// Parses fields up to a closing brace or the end.
@@ -195,5 +195,11 @@ authorization {
         }
         let error = parse(&"a = {".repeat(1000)).expect_err("the text is invalid");
         assert!(error.contains("too deeply"), "{error}");
+    }
+
+    #[test]
+    fn an_error_does_not_quote_a_password() {
+        let error = parse(r#"password = "secret\q""#).expect_err("the escape is invalid");
+        assert!(error.contains("line 1") && !error.contains("secret"), "{error}");
     }
 }

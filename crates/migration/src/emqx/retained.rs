@@ -22,8 +22,11 @@ pub(super) fn read(archive: &Archive, now_s: u64, import: &mut Import) -> Result
         );
     }
     for row in archive.rows(TABLE) {
-        let message =
-            message(row).ok_or_else(|| format!("cannot decode a retained message: {row}"))?;
+        let message = message(row).ok_or_else(|| {
+            // Show only the topic, because the payload may be confidential.
+            let levels = row.as_tuple().get(1).map(Term::to_string).unwrap_or_default();
+            format!("cannot decode the retained message of the topic {levels}")
+        })?;
         let has_expired = message.expires_at_s.is_some_and(|expires_at_s| expires_at_s <= now_s);
         // Skip `$SYS` topics, which hold EMQX's own status.
         if !has_expired && !message.topic.starts_with("$SYS/") {
@@ -92,5 +95,14 @@ mod tests {
         archive.tables.insert(TABLE.into(), Vec::new());
         read(&archive, 0, &mut import).expect("the archive is valid");
         assert_eq!(import.notes.len(), 1);
+    }
+
+    #[test]
+    fn an_error_names_the_topic_but_not_the_payload() {
+        let row = r#"{emqx_retainer_message, ["plant"], {message, "secret"}, 0}."#;
+        let rows = super::super::term::parse(row).expect("the term is valid");
+        let archive = Archive { tables: [(TABLE.to_owned(), rows)].into(), ..Archive::default() };
+        let error = read(&archive, 0, &mut Import::default()).expect_err("the row is invalid");
+        assert!(error.contains("plant") && !error.contains("secret"), "{error}");
     }
 }

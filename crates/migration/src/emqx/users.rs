@@ -70,11 +70,20 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
         users_are_client_ids: authenticator["user_id_type"] == "clientid",
     };
     let mut skipped = Vec::new();
+    let mut unknown_rows = 0;
     for row in rows {
-        match passwords.credential(row, rules) {
+        // Only count such a row, because any of its fields may be the password.
+        let Some([group, name]) = row.as_tuple().get(1).map(Term::as_tuple) else {
+            unknown_rows += 1;
+            continue;
+        };
+        match passwords.credential(row, group, name, rules) {
             Ok(credential) => add_if_valid(credential, import),
             Err(name) => skipped.push(name),
         }
+    }
+    if unknown_rows > 0 {
+        import.notes.push(format!("users in an unknown format: {unknown_rows} not imported"));
     }
     if !skipped.is_empty() {
         import.notes.push(format!(
@@ -99,10 +108,14 @@ fn add_if_valid(credential: ImportedCredential, import: &mut Import) {
 impl PasswordSettings<'_> {
     /// Translates `{emqx_authn_mnesia, {Group, Name}, Hash, Salt, IsSuperuser}`. Fails with the
     /// user's name if Sluice does not support the hash, or if the group is not [`GLOBAL_GROUP`].
-    fn credential(&self, row: &Term, rules: &Rules) -> Result<ImportedCredential, String> {
+    fn credential(
+        &self,
+        row: &Term,
+        group: &Term,
+        name: &Term,
+        rules: &Rules,
+    ) -> Result<ImportedCredential, String> {
         let text = |at: usize| row.as_tuple().get(at).and_then(Term::as_text).unwrap_or_default();
-        let user = row.as_tuple().get(1).map(Term::as_tuple).unwrap_or_default();
-        let [group, name] = user else { return Err(row.to_string()) };
         let name = name.as_text().unwrap_or_default();
         let is_global =
             group.is_atom(GLOBAL_GROUP) || group.as_text().as_deref() == Some(GLOBAL_GROUP);
@@ -227,5 +240,23 @@ mod tests {
             assert!(block.is_match(client_id), "{client_id:?}");
         }
         assert!(!block.is_match("good"));
+    }
+
+    #[test]
+    fn a_row_in_an_unknown_format_is_reported_without_its_password() {
+        let row = r#"{emqx_authn_mnesia, "pump", "secret-hash", "secret-salt", false}."#;
+        let rows = super::super::term::parse(row).expect("the term is valid");
+        let authenticator =
+            serde_json::json!({ "backend": "built_in_database", "mechanism": "password_based" });
+        let archive = Archive {
+            config: serde_json::json!({ "authentication": [authenticator] }),
+            tables: [(USERS_TABLE.to_owned(), rows)].into(),
+            ..Archive::default()
+        };
+        let rules = Rules::read(&archive, &mut Vec::new()).expect("there are no rules");
+        let mut import = Import::default();
+        read(&archive, &rules, &mut import);
+        let notes = import.notes;
+        assert!(notes.len() == 1 && !notes[0].contains("secret"), "{notes:?}");
     }
 }

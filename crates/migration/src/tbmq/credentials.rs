@@ -12,7 +12,7 @@ use sluice_security::{
     ImportedPassword, Scram, ScramHash, as_filter,
 };
 
-use super::{RestApi, pages};
+use super::{RestApi, json_problem, pages};
 use crate::{Import, ImportError, read_text};
 
 const CREDENTIALS: &str = "/api/mqtt/client/credentials";
@@ -76,8 +76,8 @@ pub(super) fn read(api: &mut dyn RestApi, import: &mut Import) -> Result<(), Str
     for ListEntry { id } in pages(api, CREDENTIALS)? {
         // An administrator may have deleted it since the list was read.
         let Some(body) = api.get(&format!("{CREDENTIALS}/{id}"))? else { continue };
-        let credential =
-            serde_json::from_value(body).map_err(|error| format!("{CREDENTIALS}/{id}: {error}"))?;
+        let credential = serde_json::from_value(body)
+            .map_err(|error| format!("{CREDENTIALS}/{id}: {}", json_problem(&error)))?;
         add(credential, import, &mut skipped);
     }
     skipped.add_notes(import);
@@ -91,7 +91,7 @@ pub(super) fn read_file(path: &Path, import: &mut Import) -> Result<(), ImportEr
         let credential = serde_json::from_str(line).map_err(|error| ImportError::Line {
             path: path.into(),
             line: index + 1,
-            problem: error.to_string(),
+            problem: json_problem(&error),
         })?;
         add(credential, import, &mut skipped);
     }
@@ -145,7 +145,7 @@ fn add(credential: TbmqCredential, import: &mut Import, skipped: &mut Skipped) {
 
 impl TbmqCredential {
     fn value<'a, T: Deserialize<'a>>(&'a self) -> Result<T, String> {
-        serde_json::from_str(&self.credentials_value).map_err(|error| error.to_string())
+        serde_json::from_str(&self.credentials_value).map_err(|error| json_problem(&error))
     }
 
     /// Returns `None` if the credential has a password, but TBMQ did not return its hash.
@@ -311,5 +311,35 @@ pub(super) fn note_wildcard_rules(import: &mut Import) {
              that match the topics (docs/migration.md)",
             affected.join(", ")
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn invalid_json_is_reported_without_its_password() {
+        // The value is encoded as JSON once too often, and then the whole row is.
+        let value = json!({ "userName": "pump", "password": "secret" }).to_string();
+        let row = json!({
+            "name": "pump",
+            "client_type": "DEVICE",
+            "credentials_type": "MQTT_BASIC",
+            "credentials_value": Value::String(value).to_string(),
+        });
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let mut import = Import::default();
+
+        std::fs::write(file.path(), row.to_string()).expect("writes");
+        read_file(file.path(), &mut import).expect("the row is valid");
+        let notes = &import.notes;
+        assert!(notes.len() == 1 && !notes[0].contains("secret"), "{notes:?}");
+
+        std::fs::write(file.path(), Value::String(row.to_string()).to_string()).expect("writes");
+        let error = read_file(file.path(), &mut import).expect_err("the row is a string");
+        assert!(!error.to_string().contains("secret"), "{error}");
     }
 }

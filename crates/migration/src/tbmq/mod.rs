@@ -118,14 +118,25 @@ fn pages<T: DeserializeOwned>(api: &mut dyn RestApi, path: &str) -> Result<Vec<T
         let Some(body) = api.get(&format!("{path}?pageSize={PAGE_SIZE}&page={page}"))? else {
             break;
         };
-        let page: TbmqPage<T> =
-            serde_json::from_value(body).map_err(|error| format!("{path}: {error}"))?;
+        let page: TbmqPage<T> = serde_json::from_value(body)
+            .map_err(|error| format!("{path}: {}", json_problem(&error)))?;
         elements.extend(page.data);
         if !page.has_next {
             break;
         }
     }
     Ok(elements)
+}
+
+/// Describes the error without the unexpected value that serde quotes, because that value may
+/// contain a password.
+fn json_problem(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let quotes_value = text.starts_with("invalid type") || text.starts_with("invalid value");
+    match text.rsplit_once(", expected ") {
+        Some((_, expected)) if quotes_value => format!("expected {expected}"),
+        _ => text,
+    }
 }
 
 #[derive(Deserialize)]
