@@ -121,7 +121,7 @@ enum LagSource {
     Queue,
 }
 
-/// An integration that runs on this node.
+/// An integration that runs on this node, or is stopping.
 struct Running {
     /// The revision of the settings that it was started with.
     revision: Position,
@@ -154,6 +154,17 @@ impl Running {
             }
         });
         Self { revision, stop, task }
+    }
+
+    /// Tells the integration to stop, without waiting. The result ends when the integration has
+    /// stopped and `cleanup` has finished or exceeded [`STOP_TIMEOUT`].
+    fn begin_stop(self, cleanup: impl Future<Output = ()> + Send + 'static) -> Self {
+        self.stop.cancel();
+        Self::start(self.revision, self.stop.clone(), Some(self), cleanup)
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.stop.is_cancelled()
     }
 
     /// Stops the integration. Requests in progress get [`STOP_TIMEOUT`] to finish.
@@ -229,22 +240,27 @@ impl Integrations {
     }
 
     /// Starts, restarts and stops integrations, so that `running` matches the stored integrations
-    /// that this node owns.
+    /// that this node owns. A stopping integration stays in `running` until it has ended, so that
+    /// its next worker and a shutdown can wait for it.
     fn start_and_stop(self: &Arc<Self>, running: &mut HashMap<String, Running>) {
         let mut wanted = self.store.all();
         wanted.retain(|stored| self.sessions.runs_integration(&stored.integration.id));
         let is_wanted = |id: &str| wanted.iter().any(|stored| stored.integration.id == id);
-        for (id, unwanted) in running.extract_if(|id, _| !is_wanted(id)) {
+        running.retain(|_, current| !(current.is_stopping() && current.task.is_finished()));
+        let to_stop: Vec<_> =
+            running.extract_if(|id, current| !is_wanted(id) && !current.is_stopping()).collect();
+        for (id, unwanted) in to_stop {
             self.statuses.lock().remove(&id);
             let this = Arc::clone(self);
-            task::spawn("integration", async move {
-                unwanted.stop().await;
-                this.delete_orphaned_dead_letters().await;
-            });
+            let cleanup = async move { this.delete_orphaned_dead_letters().await };
+            running.insert(id, unwanted.begin_stop(cleanup));
         }
         for stored in wanted {
             let id = stored.integration.id.clone();
-            if running.get(&id).is_some_and(|current| current.revision == stored.revision) {
+            if let Some(current) = running.get(&id)
+                && current.revision == stored.revision
+                && !current.is_stopping()
+            {
                 continue;
             }
             let previous = running.remove(&id);
@@ -780,6 +796,7 @@ mod tests {
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
+    use crate::session::tests::Node;
 
     /// INT-2: the first worker hangs in a request while the integration is changed twice.
     #[tokio::test(start_paused = true)]
@@ -795,6 +812,65 @@ mod tests {
             assert_eq!(first_worker.try_recv(), Err(TryRecvError::Closed));
         });
         third.task.await.expect("the first worker had ended");
+    }
+
+    /// Saves a paused integration, and returns it.
+    async fn paused_integration(node: &Node) -> (Arc<Integrations>, Arc<StoredIntegration>) {
+        let tables = node.memory.stores().tables;
+        let integrations = Integrations::load(node.sessions.clone(), Default::default(), tables);
+        let integrations = integrations.expect("the table is empty");
+        let target = json!({ "restEndpointUrl": "http://127.0.0.1:1/" });
+        let draft = Draft {
+            id: None,
+            name: "warehouse".into(),
+            r#type: "HTTP".into(),
+            enabled: false,
+            configuration: json!({ "topicFilters": ["t"], "clientConfiguration": target }),
+            additional_info: Value::Null,
+        };
+        let id = integrations.save(draft, false).await.expect("it is stored").id;
+        let stored = integrations.store.get(&id).expect("it exists");
+        (integrations, stored)
+    }
+
+    /// INT-2: a worker hangs in a request while its node loses and regains the integration. A
+    /// single node owns every integration, so the test removes and restores the row instead.
+    #[tokio::test(start_paused = true)]
+    async fn an_integration_that_returns_waits_for_its_previous_worker() {
+        let node = Node::new(1 << 20);
+        let (integrations, stored) = paused_integration(&node).await;
+        let id = &stored.integration.id;
+        let (alive, mut old_worker) = oneshot::channel::<()>();
+        let old = Running::start(stored.revision, CancellationToken::new(), None, async move {
+            std::future::pending::<()>().await;
+            drop(alive);
+        });
+        let mut running = HashMap::from([(id.clone(), old)]);
+        integrations.store.delete(id).await.expect("it is deleted");
+        integrations.start_and_stop(&mut running);
+        integrations.store.save(&stored.integration).await.expect("it is stored");
+        integrations.start_and_stop(&mut running);
+        while integrations.status(id).is_none() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!(old_worker.try_recv(), Err(TryRecvError::Closed));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shutdown_waits_for_an_integration_that_is_already_stopping() {
+        let node = Node::new(1 << 20);
+        let (integrations, stored) = paused_integration(&node).await;
+        // The integration hangs while it waits for this lock.
+        let _guard = integrations.change_lock.lock().await;
+        let stop = CancellationToken::new();
+        let delete_and_stop = async {
+            tokio::time::sleep(OWNERSHIP_INTERVAL).await;
+            integrations.store.delete(&stored.integration.id).await.expect("it is deleted");
+            tokio::time::sleep(OWNERSHIP_INTERVAL).await;
+            stop.cancel();
+        };
+        tokio::join!(Arc::clone(&integrations).run(stop.clone()), delete_and_stop);
+        assert_eq!(Arc::strong_count(&stored), 1, "no task runs the integration any more");
     }
 
     #[tokio::test(start_paused = true)]

@@ -102,6 +102,6 @@ mod claim_tests;
 #[cfg(test)]
 mod group_tests;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 #[cfg(test)]
 mod will_tests;

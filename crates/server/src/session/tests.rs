@@ -93,14 +93,14 @@ fn delivery() -> delivery::DeliveryConfig {
 }
 
 /// A node with in-memory storage.
-pub(super) struct Node {
-    pub(super) memory: Memory,
-    pub(super) sessions: Sessions,
+pub(crate) struct Node {
+    pub(crate) memory: Memory,
+    pub(crate) sessions: Sessions,
     pub(super) dispatcher: JoinHandle<()>,
 }
 
 impl Node {
-    pub(super) fn new(inbound_budget_bytes: usize) -> Self {
+    pub(crate) fn new(inbound_budget_bytes: usize) -> Self {
         Self::with(config(inbound_budget_bytes))
     }
 
