@@ -463,22 +463,26 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Returns an error if Redis has lost the backlog of a group, so that the append is retried,
-    /// which recreates the backlog.
+    /// Returns an error if Redis has lost the backlog of a group, so that the append is retried.
+    /// Marks all lost backlogs as closed, so that a single retry recreates them.
     fn check_backlogs(
         &self,
         writes: &[QueueWrite],
         results: &[Appended],
     ) -> Result<(), StorageError> {
+        let mut any_lost = false;
         for (QueueWrite { append, .. }, result) in writes.iter().zip(results) {
             if let Some(filter) = append.queue.group_filter()
                 && *result == Appended::NoQueue
                 && self.group_state.backlogs.is_open(filter, append.incarnation)
             {
                 self.group_state.backlogs.set_open(filter, append.incarnation, false);
-                let reason = "the backlog of a shared group does not exist";
-                return Err(StorageError::Unavailable(reason.into()));
+                any_lost = true;
             }
+        }
+        if any_lost {
+            let reason = "the backlog of a shared group does not exist";
+            return Err(StorageError::Unavailable(reason.into()));
         }
         Ok(())
     }

@@ -361,3 +361,29 @@ async fn a_storage_error_in_one_backlog_does_not_end_the_pass() {
         "the second backlog was read, and found to be empty"
     );
 }
+
+/// The whole shard waits while a request is retried, so one retry must recreate all lost backlogs.
+#[tokio::test(start_paused = true)]
+async fn one_retry_recreates_all_lost_backlogs() {
+    let memory = Memory::new(MemoryConfig::default());
+    let (writer, dispatcher, slow) = writer(&memory).await;
+    let backlogs = &dispatcher.group_state.backlogs;
+    let mut queues = Vec::new();
+    let mut writes = Vec::new();
+    for filter in ["$share/g/t", "$share/h/t", "$share/i/t"] {
+        let filter: Arc<str> = Arc::from(filter);
+        let to = QueueKey::DeviceGroup(Arc::clone(&filter));
+        let (queue, incarnation) = backlogs.add_record(&filter, &to, Position::default());
+        // The node considers the backlog open, but the store does not have it.
+        backlogs.set_open(&filter, incarnation, true);
+        writes.push(copy_for(queue.clone(), 1, incarnation));
+        queues.push(queue);
+    }
+    slow.permits[1].add_permits(99);
+    writer.push(&dispatcher, writes).await;
+    for queue in &queues {
+        writer.wait_stored(queue).await;
+        assert_eq!(slow.depth(queue), 1);
+    }
+    assert_eq!(*slow.writes.lock(), [3, 3]);
+}
