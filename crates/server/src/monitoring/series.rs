@@ -112,6 +112,12 @@ struct Step {
 impl Recorder {
     pub(super) fn add(&mut self, now_ms: u64, load: &Load) {
         let values = values(load);
+        // Samples are slightly more than one step apart, so they sometimes skip a step. The rates
+        // in a sample are averages since the previous one, so they also cover the skipped step.
+        // Longer gaps remain, because they mean that the node has stalled.
+        if self.fine.0.back().is_some_and(|last| last.index + 2 == now_ms / FINE.step_ms) {
+            self.fine.add(now_ms - FINE.step_ms, FINE, values);
+        }
         self.fine.add(now_ms, FINE, values);
         self.coarse.add(now_ms, COARSE, values);
     }
@@ -198,5 +204,33 @@ mod tests {
         assert!(connections(&week).len() <= MAX_VALUES as usize + 1);
         assert_eq!(connections(&week)[0], None, "the broker was not running");
         assert!(recorder.fine.0.len() <= FINE.steps_kept);
+    }
+
+    /// A monitoring cycle takes five seconds plus the time for its work.
+    #[test]
+    fn late_samples_leave_no_gaps() {
+        let start_ms = 1_700_000_000_000;
+        // The second pair of intervals makes the samples jitter around a step boundary.
+        for intervals_ms in [[5_400, 5_400], [4_999, 5_001], [9_000, 9_900]] {
+            let mut recorder = Recorder::default();
+            let mut now_ms = start_ms;
+            for interval_ms in intervals_ms.into_iter().cycle().take(200) {
+                now_ms += interval_ms;
+                recorder.add(now_ms, &Load { connections: 7, ..Load::default() });
+            }
+            let series = recorder.series(Duration::from_secs(15 * 60), now_ms);
+            assert_eq!(connections(&series), [Some(7.0); 180], "{intervals_ms:?}");
+        }
+    }
+
+    #[test]
+    fn a_stalled_node_leaves_a_gap() {
+        let start_ms = 1_700_000_000_000;
+        let mut recorder = Recorder::default();
+        for second in [0, 15] {
+            recorder.add(start_ms + second * 1000, &Load::default());
+        }
+        let series = recorder.series(Duration::from_secs(20), start_ms + 20_000);
+        assert_eq!(connections(&series), [Some(0.0), None, None, Some(0.0)]);
     }
 }
