@@ -11,7 +11,7 @@ use sluice_storage_cluster::{ApplicationLogs, Kafka, KafkaSettings, Redis};
 
 use super::startup::WaitingFor;
 use super::storage::{HealthCheck, blocking};
-use super::{BoxError, Node, limits};
+use super::{BoxError, Node, fenced_error, limits};
 use crate::cluster_backup::ClusterBackups;
 use crate::config::Config;
 
@@ -116,6 +116,7 @@ impl ClusterStorage {
 
     /// Stops the Redis backend before the Kafka backend, so that the final commit of the log covers
     /// only messages that Redis has stored. Raises `timeout` to at least [`MIN_STOP_TIMEOUT`].
+    /// Fails if this node is fenced, because it then cannot write that commit.
     pub(super) async fn stop(
         self,
         timeout: Duration,
@@ -128,8 +129,13 @@ impl ClusterStorage {
         on_step("writing to Redis");
         redis.stop(timeout).await?;
         on_step("writing to Kafka and leaving the cluster");
-        tokio::task::spawn_blocking(move || kafka.stop()).await??;
-        Ok(())
+        let peers = kafka.peers();
+        let stopped = tokio::task::spawn_blocking(move || kafka.stop()).await?;
+        // Leaving does not fence this node, because it has stopped reading the log by then.
+        if peers.is_fenced() {
+            return Err(fenced_error(&peers.fenced().await));
+        }
+        Ok(stopped?)
     }
 }
 

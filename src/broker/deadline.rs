@@ -24,7 +24,8 @@ impl ShutdownDeadline {
         Self { timeout: connections_timeout + OTHER_STEPS, step }
     }
 
-    /// Starts the countdown. It cannot be cancelled, because the process is about to exit.
+    /// Starts the countdown. It cannot be cancelled, because the process is about to exit. A second
+    /// call does not extend it.
     ///
     /// A Tokio timeout would not work here: cancelling a step drops the storage engine, which
     /// blocks until its threads have ended, and those may be waiting for Kafka or the disk.

@@ -101,6 +101,10 @@ fn log_startup(config: &Config) {
     );
 }
 
+fn fenced_error(reason: &str) -> BoxError {
+    BoxError::from(format!("the cluster has excluded this node: {reason}"))
+}
+
 /// A running broker.
 struct Broker {
     node: Node,
@@ -274,36 +278,42 @@ impl Broker {
         self.integrations.abort();
         self.history.abort();
         self.admin.abort();
-        BoxError::from(format!("the cluster has excluded this node: {reason}"))
+        fenced_error(reason)
     }
 
     /// Runs until `shutdown` resolves. Then stops the listeners, the integrations, the connections,
     /// the dispatcher, the storage engine and the admin server, in this order. A cluster node
     /// gradually disconnects its clients before it stops the integrations.
     async fn run_until(
-        self,
+        mut self,
         shutdown: impl Future<Output = ()>,
         deadline: &ShutdownDeadline,
     ) -> Result<(), BoxError> {
-        tokio::select! {
+        // The node still serves clients during these steps, so it must stop at once if it is
+        // fenced. If that happens later, stopping the storage engine returns the error.
+        let serve = async {
+            shutdown.await;
+            systemd::notify(systemd::STOPPING);
+            self.health.set_listening(false);
+            self.listeners.iter().for_each(JoinHandle::abort);
+            deadline.set_step("disconnecting clients gradually");
+            self.node.move_clients(self.disconnects_per_second).await;
+            deadline.set_step("stopping integrations");
+            self.stop_integrations.cancel();
+            // The error only says that the task has panicked, which was logged.
+            drop((&mut self.integrations).await);
+        };
+        let fenced = tokio::select! {
             biased;
-            () = shutdown => {}
-            reason = self.engine.fenced() => {
-                // Dropping the storage engine can block on Kafka, so this needs a deadline too.
-                deadline.set_step("stopping after the cluster has excluded this node");
-                deadline.start();
-                return Err(self.abort(&reason));
-            }
+            reason = self.engine.fenced() => Some(reason),
+            () = serve => None,
+        };
+        if let Some(reason) = fenced {
+            // Dropping the storage engine can block on Kafka, so this needs a deadline too.
+            deadline.set_step("stopping after the cluster has excluded this node");
+            deadline.start();
+            return Err(self.abort(&reason));
         }
-        systemd::notify(systemd::STOPPING);
-        self.health.set_listening(false);
-        self.listeners.iter().for_each(JoinHandle::abort);
-        deadline.set_step("disconnecting clients gradually");
-        self.node.move_clients(self.disconnects_per_second).await;
-        deadline.set_step("stopping integrations");
-        self.stop_integrations.cancel();
-        // The error only says that the task has panicked, which was logged.
-        drop(self.integrations.await);
         self.background.iter().for_each(JoinHandle::abort);
         // Aborting the history task would lose the events that it is storing.
         self.stop_history.cancel();
