@@ -235,7 +235,8 @@ fn agent(ca: Option<&Path>) -> Result<Agent, CtlError> {
 
 /// Parses the response body as JSON. Returns null if the body is empty.
 fn read_json(mut response: Response<Body>) -> Result<Value, CtlError> {
-    let text = response.body_mut().read_to_string();
+    // `with_config` removes ureq's limit of 10 MiB, which a single retained message can exceed.
+    let text = response.body_mut().with_config().lossy_utf8(true).read_to_string();
     let text = text.map_err(|error| CtlError::Other(format!("incomplete response: {error}")))?;
     if text.is_empty() {
         return Ok(Value::Null);
@@ -268,6 +269,15 @@ pub(crate) fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// By default, ureq reads at most 10 MiB.
+    #[test]
+    fn a_large_response_is_read() {
+        let bytes = 11 << 20;
+        let body = Body::builder().data(format!("\"{}\"", "x".repeat(bytes)));
+        let value = read_json(Response::new(body)).unwrap();
+        assert_eq!(value.as_str().map(str::len), Some(bytes));
+    }
 
     #[test]
     fn values_in_queries_are_escaped() {
