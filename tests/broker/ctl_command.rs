@@ -305,6 +305,31 @@ fn ctl_reports_errors_with_exit_codes() {
     ctl.fails(&["status", "--url", url], 4, "not logged in");
 }
 
+/// The file contains tokens, so it must not end up in whichever folder the user is in. `logout`
+/// writes the file as `login` does, but needs no broker.
+#[test]
+fn logins_are_never_stored_in_the_working_directory() {
+    let ctl = Ctl { folder: TempDir::new().unwrap(), url: String::new() };
+    let log_out = |variables: &[(&str, &str)]| {
+        let mut command = ctl.command(&["logout"]);
+        command.env_clear().envs(variables.iter().copied()).current_dir(ctl.folder.path());
+        let output = command.output().unwrap();
+        assert_eq!(std::fs::read_dir(ctl.folder.path()).unwrap().count(), 0, "{variables:?}");
+        output
+    };
+    let home = TempDir::new().unwrap();
+    for invalid in ["", "relative"] {
+        let output =
+            log_out(&[("XDG_CONFIG_HOME", invalid), ("HOME", home.path().to_str().unwrap())]);
+        assert!(output.status.success(), "{}", text(&output));
+        assert!(home.path().join(".config/sluice/ctl.json").exists());
+    }
+    for output in [log_out(&[]), log_out(&[("HOME", "")])] {
+        assert_eq!(output.status.code(), Some(1), "{}", text(&output));
+        assert!(text(&output).contains("set HOME or XDG_CONFIG_HOME"), "{}", text(&output));
+    }
+}
+
 /// Runs `sluice ctl login` in a terminal, and types `input` when it asks for the password. Returns
 /// the result, and what the terminal has shown.
 fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {

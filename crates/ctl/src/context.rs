@@ -17,8 +17,9 @@ pub(crate) const DEFAULT_CONTEXT: &str = "default";
 pub(crate) struct Contexts {
     #[serde(default)]
     contexts: BTreeMap<String, LoginContext>,
+    /// `None` if the user has no configuration folder. Logins cannot be stored then.
     #[serde(skip)]
-    path: PathBuf,
+    path: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -33,16 +34,16 @@ pub(crate) struct LoginContext {
 
 impl Contexts {
     pub(crate) fn load() -> Result<Self, CtlError> {
-        let default = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".config"));
-        let folder = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).or_else(default);
-        let path = folder.unwrap_or_default().join("sluice/ctl.json");
+        // Commands with `--token` need no stored login, so a missing folder is not an error yet.
+        let Some(folder) = config_folder() else { return Ok(Self::default()) };
+        let path = folder.join("sluice/ctl.json");
         let contexts = match fs::read_to_string(&path) {
             Ok(text) => serde_json::from_str(&text).map_err(io::Error::from),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(error),
         };
         let contexts = contexts.map_err(|error| file_error(&path, &error))?;
-        Ok(Self { path, ..contexts })
+        Ok(Self { path: Some(path), ..contexts })
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&LoginContext> {
@@ -59,18 +60,31 @@ impl Contexts {
             Some(context) => self.contexts.insert(name.to_owned(), context),
             None => self.contexts.remove(name),
         };
-        self.save().map_err(|error| file_error(&self.path, &error))
+        let Some(path) = &self.path else {
+            let text = "there is no folder for stored logins: set HOME or XDG_CONFIG_HOME to an \
+                        absolute path";
+            return Err(CtlError::Other(text.into()));
+        };
+        self.save(path).map_err(|error| file_error(path, &error))
     }
 
     /// Only the user may read the file, because it contains tokens.
-    fn save(&self) -> io::Result<()> {
+    fn save(&self, path: &Path) -> io::Result<()> {
         let text = serde_json::to_string_pretty(self)?;
-        fs::create_dir_all(self.path.parent().unwrap_or(Path::new(".")))?;
-        let new_path = self.path.with_extension("new");
+        fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))?;
+        let new_path = path.with_extension("new");
         let mut file = private_file::create(&new_path)?;
         file.write_all(text.as_bytes())?;
-        private_file::rename(&file, &new_path, &self.path)
+        private_file::rename(&file, &new_path, path)
     }
+}
+
+/// Ignores empty and relative paths, as the XDG specification requires. They would put the tokens
+/// into the working directory.
+fn config_folder() -> Option<PathBuf> {
+    let folder =
+        |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    folder("XDG_CONFIG_HOME").or_else(|| folder("HOME").map(|home| home.join(".config")))
 }
 
 fn file_error(path: &Path, error: &io::Error) -> CtlError {
