@@ -151,9 +151,11 @@ fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<Mosquitt
         listeners.iter_mut().for_each(|listener| listener.access = shared.clone());
     }
     if is_local_only && listeners[0].has_settings() {
-        let note = "there is no `listener`, so Sluice listens only on 127.0.0.1; for remote \
-                    clients, change listener.tcp.bind_address";
-        import.notes.push(note.into());
+        import.notes.push(format!(
+            "there is no `listener`, so Sluice listens only on 127.0.0.1; for remote clients, \
+             change listener.{}.bind_address",
+            listeners[0].section()
+        ));
     } else if !is_local_only && !configures_default_listener {
         let default_listener = listeners.remove(0);
         if default_listener.has_settings() {
@@ -304,6 +306,21 @@ mod tests {
         assert!(settings.contains(&"listener.tcp.bind_address=127.0.0.1".to_owned()));
         assert!(settings.contains(&"listener.ws.enabled=false".to_owned()));
         assert!(access.allows_anonymous && notes.is_empty());
+    }
+
+    #[test]
+    fn the_note_about_remote_clients_names_the_imported_listener() {
+        for (lines, section) in [
+            ("max_connections 5", "tcp"),
+            ("certfile /c", "ssl"),
+            ("protocol websockets", "ws"),
+            ("protocol websockets\ncertfile /c", "wss"),
+        ] {
+            let (settings, notes, _) = translated(lines);
+            let key = format!("listener.{section}.bind_address");
+            assert!(settings.contains(&format!("{key}=127.0.0.1")), "{settings:?}");
+            assert!(notes.len() == 1 && notes[0].ends_with(&key), "{notes:?}");
+        }
     }
 
     #[test]
