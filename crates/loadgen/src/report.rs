@@ -251,7 +251,7 @@ impl fmt::Display for LoadReport {
             self.subscribers,
             self.qos,
             self.payload_bytes,
-            self.mqtt,
+            if self.mqtt == 4 { "3.1.1" } else { "5" },
             if self.persistent { ", persistent" } else { "" },
             self.seconds,
         )?;
