@@ -188,7 +188,8 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse
     // The client must offer an MQTT subprotocol (MQTT-6.0.0-3, MQTT-6.0.0-4).
     let is_offered =
         |protocol: &&String| items("Sec-WebSocket-Protocol").any(|offered| offered == *protocol);
-    let protocol = config.sub_protocols.iter().find(is_offered).ok_or(NO_SUBPROTOCOL)?.clone();
+    let protocol = config.sub_protocols.iter().find(is_offered);
+    let protocol = protocol.ok_or_else(|| no_subprotocol(&config.sub_protocols))?.clone();
     // Browsers always send this header, and web pages cannot change it.
     let origin = values("Origin").next();
     let is_allowed = |origin: &str| {
@@ -210,6 +211,16 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse
         forwarded_for,
         is_from_remote_page: !origin.is_none_or(is_local),
     })
+}
+
+/// The response to a client that offers none of the `enabled` subprotocols.
+fn no_subprotocol(enabled: &[String]) -> ErrorResponse {
+    let text = match enabled {
+        [only] if only == "mqtt" => "Sec-WebSocket-Protocol must contain mqtt.\n",
+        [only] if only == "mqttv3.1" => "Sec-WebSocket-Protocol must contain mqttv3.1.\n",
+        _ => return NO_SUBPROTOCOL,
+    };
+    ErrorResponse("400 Bad Request", "", text)
 }
 
 /// Whether pages with this origin come from the browser's own machine. `null` does not count as
@@ -285,6 +296,20 @@ mod tests {
             assert_eq!(select(list), Err(NO_SUBPROTOCOL), "{list}");
         }
         assert_eq!(select_protocol(&[]), Err(NO_SUBPROTOCOL));
+    }
+
+    #[test]
+    fn a_refusal_names_only_enabled_subprotocols() {
+        let lines = ["GET /mqtt HTTP/1.1", UPGRADE, KEY, VERSION];
+        let head = format!("{}\r\n\r\n", lines.join("\r\n"));
+        for enabled in [vec!["mqtt"], vec!["mqttv3.1"], vec!["mqtt", "mqttv3.1"]] {
+            let sub_protocols = enabled.iter().map(|name| (*name).to_owned()).collect();
+            let config = WsConfig { sub_protocols, ..config() };
+            let ErrorResponse(status, _, text) = parse(head.as_bytes(), &config).unwrap_err();
+            assert_eq!(status, "400 Bad Request");
+            let names = enabled.join(" or ");
+            assert_eq!(text, format!("Sec-WebSocket-Protocol must contain {names}.\n"));
+        }
     }
 
     /// WSS-2.
