@@ -29,6 +29,7 @@ const FIXED_SETTINGS: &[&str] = &[
     "auto.commit.enable",
     "auto.offset.reset",
     "bootstrap.servers",
+    "check.crcs",
     "delivery.timeout.ms",
     "enable.auto.commit",
     "enable.auto.offset.store",
@@ -36,6 +37,7 @@ const FIXED_SETTINGS: &[&str] = &[
     "enable.idempotence",
     "enable.partition.eof",
     "group.id",
+    "isolation.level",
     "max.in.flight",
     "max.in.flight.requests.per.connection",
     "message.max.bytes",
@@ -44,8 +46,14 @@ const FIXED_SETTINGS: &[&str] = &[
     "metadata.broker.list",
     "request.required.acks",
     "retries",
+    "transaction.timeout.ms",
     "transactional.id",
 ];
+
+/// Settings that operators can change for all consumers except those of application logs. These
+/// fetch only a little ahead, because each client's log has a buffer of this size.
+const FIXED_APPLICATION_CONSUMER_SETTINGS: [(&str, &str); 2] =
+    [("queued.max.messages.kbytes", "256"), ("queued.min.messages", "1000")];
 
 /// Settings of the Java client that librdkafka does not have, or that take other values there. They
 /// are ignored.
@@ -246,11 +254,18 @@ impl KafkaSettings {
     pub(super) fn application_consumer(&self, topic: &TopicConfig) -> ClientConfig {
         let mut consumer = self.consumer(topic);
         let group = format!("{}application-persisted-msg-consumer-group", self.config.prefix);
-        consumer
-            .set("group.id", group)
-            // Fetch only a little ahead, because each client's log has a buffer of this size.
-            .set("queued.max.messages.kbytes", "256")
-            .set("queued.min.messages", "1000");
+        consumer.set("group.id", group);
+        for (setting, value) in FIXED_APPLICATION_CONSUMER_SETTINGS {
+            let mut given =
+                self.config.common.iter().chain(&self.config.consumer).chain(&topic.consumer);
+            if given.any(|(name, _)| name == setting) {
+                tracing::info!(
+                    setting,
+                    "ignoring a Kafka setting that cannot be changed for APPLICATION queues"
+                );
+            }
+            consumer.set(setting, value);
+        }
         consumer
     }
 
@@ -370,6 +385,17 @@ mod tests {
             "topic.request.required.acks",
         ] {
             assert_eq!(settings(&[(name, "1")]).log_producer().get(name), None, "{name}");
+        }
+    }
+
+    /// `apply` logs the settings that it skips. If Sluice overwrites a setting later, the operator
+    /// is not told.
+    #[test]
+    fn settings_that_sluice_overwrites_are_skipped() {
+        for name in ["check.crcs", "isolation.level", "transaction.timeout.ms"] {
+            let mut config = ClientConfig::new();
+            apply(&mut config, &[(name.to_owned(), "1".to_owned())]);
+            assert_eq!(config.get(name), None, "{name}");
         }
     }
 
