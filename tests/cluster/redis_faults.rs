@@ -213,6 +213,31 @@ async fn a_full_queue_recovers_from_the_eviction_of_its_list() {
     }
 }
 
+/// Redis evicts the list of a queue (key suffix `l`) or its parked entries (`p`), but not its meta
+/// string.
+#[tokio::test]
+async fn a_summary_omits_evicted_entries() {
+    for (has_parked, suffix, left) in [(false, "l", 0), (true, "l", 1), (true, "p", 2)] {
+        let server = RedisServer::start();
+        let settings = RedisSettings { queue_limit: 2, ..server.settings() };
+        let redis = Redis::connect(settings).await.unwrap();
+        let (queue, queues) = (client("c"), redis.queues());
+        fill(&redis, &queue, 2).await;
+        if has_parked {
+            queues.ack(&queue, 1, &[1], 3);
+            wait_until("the acknowledgement", async || texts(&*queues, &queue).await == ["1"])
+                .await;
+            queues.append(vec![copy(&queue, 2, "2")]).await.unwrap();
+            // This append parks the entry that was sent.
+            queues.append(vec![copy(&queue, 3, "3")]).await.unwrap();
+        }
+        let evict = "return redis.call('DEL', redis.call('KEYS', '*}' .. ARGV[1])[1])";
+        assert_eq!(server.command(&["EVAL", evict, "0", suffix]), "1");
+        let summary = queues.summary(&queue, 1).await.unwrap();
+        assert_eq!((summary.messages, summary.oldest_ms.is_some()), (left, left > 0), "{suffix}");
+    }
+}
+
 #[tokio::test]
 async fn missing_scripts_are_loaded_again() {
     let server = RedisServer::start();

@@ -4,12 +4,16 @@
 -- `entry.rs` describes the format of entries.
 local m = load(false)
 if not m then return 0 end
-if m.depth == 0 then return { 0, 0 } end
-local oldest
-if m.parked > 0 then
-  oldest = call('HGET', KEYS[3], lowest_unacked(m))
-else
+-- Redis may have evicted the list or the hash. Do not count the entries of a missing key.
+local depth, oldest = 0, nil
+if m.depth > m.parked then
   oldest = call('LINDEX', KEYS[2], 0)
+  if oldest then depth = m.depth - m.parked end
 end
+if m.parked > 0 then
+  local entry = call('HGET', KEYS[3], lowest_unacked(m))
+  if entry then depth, oldest = depth + m.parked, entry end
+end
+if not oldest then return { 0, 0 } end
 local received = unpack_at('<I6', oldest, 8)
-return { m.depth, received }
+return { depth, received }
