@@ -124,8 +124,24 @@ impl Segments {
     /// still finds its first segment.
     pub(super) fn remove_before(&self, offset: u64) -> Result<(), StorageError> {
         let _removing = self.removing.lock();
-        let mut removed = 0;
         let mut spares = Vec::new();
+        if let Err(error) = self.retire_before(offset, &mut spares) {
+            // Files may be reused only after the folder is synced. Otherwise, a crash could restore
+            // their old names.
+            for spare in spares {
+                // If this fails too, recovery removes the file.
+                drop(self.disk.remove(&spare));
+            }
+            return Err(error);
+        }
+        self.spares.lock().extend(spares);
+        Ok(())
+    }
+
+    /// Retires the segments for [`Self::remove_before`], and syncs the folder. Adds the names of
+    /// the kept files to `spares`, even if it fails later.
+    fn retire_before(&self, offset: u64, spares: &mut Vec<String>) -> Result<(), StorageError> {
+        let mut removed = 0;
         loop {
             let base = match self.list.lock().segments.make_contiguous() {
                 [oldest, next, ..] if next.base <= offset => oldest.base,
@@ -145,9 +161,6 @@ impl Segments {
                 StorageError::Unavailable(format!("cannot sync folder {location}: {error}"))
             })?;
         }
-        // Files may be reused only after the folder is synced. Otherwise, a crash could restore
-        // their old names.
-        self.spares.lock().extend(spares);
         Ok(())
     }
 

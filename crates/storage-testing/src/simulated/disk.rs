@@ -62,6 +62,8 @@ struct DiskFaults {
     /// This many bytes can be written before one write fails.
     write_bytes_left: Option<u64>,
     syncs_to_fail: u64,
+    folder_syncs_to_fail: u64,
+    removals_to_fail: u64,
     /// The limit on the total size of all files.
     bytes_max: Option<u64>,
     /// The power fails after this many more modifying operations, including syncs.
@@ -297,6 +299,16 @@ impl SimDisk {
         self.state.lock().faults.syncs_to_fail = count;
     }
 
+    /// The next `count` calls of [`Disk::sync_dir`] fail and change nothing.
+    pub fn fail_folder_syncs(&self, count: u64) {
+        self.state.lock().faults.folder_syncs_to_fail = count;
+    }
+
+    /// The next `count` calls of [`Disk::remove`] fail and change nothing.
+    pub fn fail_removals(&self, count: u64) {
+        self.state.lock().faults.removals_to_fail = count;
+    }
+
     /// Limits the total size of all files. Only `create` and `grow` check the limit.
     pub fn limit(&self, bytes_max: Option<u64>) {
         self.state.lock().faults.bytes_max = bytes_max;
@@ -370,6 +382,10 @@ impl Disk for SimDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state.lock();
         state.tick();
+        if state.faults.removals_to_fail > 0 {
+            state.faults.removals_to_fail -= 1;
+            return Err(io::Error::other("simulated removal error"));
+        }
         state.find(name)?;
         state.change_names(NameOp::Removed(name.into()));
         state.record(SimOp::Remove(name.into()));
@@ -379,6 +395,10 @@ impl Disk for SimDisk {
     fn sync_dir(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         state.tick();
+        if state.faults.folder_syncs_to_fail > 0 {
+            state.faults.folder_syncs_to_fail -= 1;
+            return Err(io::Error::other("simulated sync error"));
+        }
         state.durable_names = state.names.clone();
         state.name_ops.clear();
         state.record(SimOp::SyncDir);

@@ -34,6 +34,28 @@ async fn the_log_recovers_from_a_failed_write() {
     }
 }
 
+/// The first few segments are renamed for reuse. Then the deletion of the next one fails, or the
+/// sync of the folder.
+#[tokio::test(start_paused = true)]
+async fn a_failed_removal_of_segments_leaves_no_unused_files() {
+    let faults: [fn(&SimDisk, u64); 2] = [SimDisk::fail_removals, SimDisk::fail_folder_syncs];
+    for fail in faults {
+        let disk = SimDisk::new(1);
+        let (wal, callback) = started(&disk).await;
+        store(&wal, &callback, 0..100, 400).await;
+        fail(&disk, 1);
+        assert!(wal.remove_before(u64::MAX).is_err());
+        wal.remove_before(u64::MAX).expect("removes");
+        // These frames need more new segments than there are spare files.
+        store(&wal, &callback, 100..200, 400).await;
+        let names = disk.disk().list().expect("lists");
+        assert!(!names.iter().any(|name| name.ends_with(format::TEMPORARY_SUFFIX)), "{names:?}");
+        let (_again, replayed) =
+            open_at(&disk.crash().disk(), small_segments(), callback.offset(100)).expect("opens");
+        assert_eq!(replayed.len(), 100);
+    }
+}
+
 /// After a partial write, a restart may or may not find the data (docs/decisions/021).
 #[tokio::test(start_paused = true)]
 async fn a_partial_write_is_in_doubt_and_then_removed() {
