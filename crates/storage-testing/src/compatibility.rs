@@ -1,7 +1,7 @@
 //! Checks compatibility with the records of earlier releases, which are kept as files in the
 //! repository. The current code must read them in the same way as its own records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
@@ -19,7 +19,8 @@ const WRITE_VARIABLE: &str = "SLUICE_TESTS_WRITE_DATA";
 ///
 /// # Panics
 ///
-/// Panics if a record cannot be read, or if its meaning has changed.
+/// Panics if a record cannot be read, if its meaning has changed, or if no file has a record for
+/// one of the samples.
 pub fn check(folder: &Path, samples: &[(&str, Vec<u8>)], read: impl Fn(&str, &[u8]) -> String) {
     if std::env::var_os(WRITE_VARIABLE).is_some() {
         let line = |(name, bytes): &(&str, Vec<u8>)| format!("{name} {}\n", to_hex(bytes));
@@ -30,7 +31,7 @@ pub fn check(folder: &Path, samples: &[(&str, Vec<u8>)], read: impl Fn(&str, &[u
     }
     let samples: BTreeMap<&str, &[u8]> =
         samples.iter().map(|(name, bytes)| (*name, bytes.as_slice())).collect();
-    let mut checked = 0;
+    let mut unchecked: BTreeSet<&str> = samples.keys().copied().collect();
     for entry in fs::read_dir(folder).expect("the folder exists") {
         let path = entry.expect("the folder can be listed").path();
         for line in fs::read_to_string(&path).expect("the file can be read").lines() {
@@ -38,10 +39,13 @@ pub fn check(folder: &Path, samples: &[(&str, Vec<u8>)], read: impl Fn(&str, &[u
             let sample = samples.get(name).expect("the current code has a sample with this name");
             let location = format!("{name} in {}", path.display());
             assert_eq!(read(name, &from_hex(digits)), read(name, sample), "{location}");
-            checked += 1;
+            unchecked.remove(name);
         }
     }
-    assert!(checked >= samples.len(), "set {WRITE_VARIABLE}=1 to write a file for this release");
+    assert!(
+        unchecked.is_empty(),
+        "no file contains {unchecked:?}: set {WRITE_VARIABLE}=1 to write a file for this release"
+    );
 }
 
 fn to_hex(bytes: &[u8]) -> String {
@@ -51,4 +55,19 @@ fn to_hex(bytes: &[u8]) -> String {
 fn from_hex(digits: &str) -> Vec<u8> {
     let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("two hexadecimal digits");
     (0..digits.len()).step_by(2).map(byte).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "to write a file for this release")]
+    fn a_sample_that_is_in_no_file_is_reported() {
+        let folder = tempfile::tempdir().unwrap();
+        for file in ["0.0.1.txt", "0.0.2.txt"] {
+            fs::write(folder.path().join(file), "old 01\n").unwrap();
+        }
+        check(folder.path(), &[("old", vec![1]), ("new", vec![2])], |_, bytes| to_hex(bytes));
+    }
 }
