@@ -124,9 +124,9 @@ fn application_clients_receive_all_missed_messages() {
     broker.await_metric("activeAppProcessors", 0.0);
 }
 
-/// APP-2: after a reconnect or a restart, unacknowledged messages are sent again with DUP and the
-/// same packet ID. After a crash, acknowledged ones may be repeated, too. Later messages follow
-/// without a gap.
+/// APP-2: after a reconnect, a restart or a crash, unacknowledged messages are sent again with DUP
+/// and the same packet ID. After a crash, acknowledged ones may be repeated, too. Later messages
+/// follow without a gap.
 #[test]
 fn only_unacknowledged_messages_are_sent_again() {
     let (mut broker, _) = start_broker(operator::start_basic());
@@ -136,6 +136,7 @@ fn only_unacknowledged_messages_are_sent_again() {
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher").user("dev"));
     publish_numbers(&mut publisher, "t", 0..100, 1);
     let mut next = 0;
+    let mut unacknowledged_at_crash: Vec<Publish> = Vec::new();
     for round in 0..3 {
         let sent: Vec<Publish> = (0..20).map(|_| client.expect_publish()).collect();
         let numbers = sent.iter().map(Publish::payload);
@@ -165,6 +166,7 @@ fn only_unacknowledged_messages_are_sent_again() {
         let unacknowledged = [&sent[7..8], &sent[10..], &more].concat();
         if round == 2 {
             // After a crash, acknowledged messages may be sent again, too.
+            unacknowledged_at_crash = unacknowledged;
             break;
         }
         for earlier in &unacknowledged[..20] {
@@ -175,16 +177,22 @@ fn only_unacknowledged_messages_are_sent_again() {
         }
         next += 29;
     }
-    let mut rest: Vec<usize> = Vec::new();
-    while rest.last() != Some(&99) {
-        rest.push(client.take().payload().parse().unwrap());
+    let mut rest: Vec<Publish> = Vec::new();
+    while rest.last().is_none_or(|last| last.payload() != "99") {
+        rest.push(client.take());
     }
-    assert!(rest.is_sorted_by(|a, b| a < b), "{rest:?}");
-    assert!(rest.ends_with(&(next + 29..100).collect::<Vec<_>>()));
-    let acknowledged = [next..next + 7, next + 8..next + 10].into_iter().flatten();
-    let mut unacknowledged =
-        (next..next + 29).filter(|number| !acknowledged.clone().any(|other| other == *number));
-    assert!(unacknowledged.all(|number| rest.contains(&number)), "{rest:?}");
+    let numbers: Vec<usize> = rest.iter().map(|one| one.payload().parse().unwrap()).collect();
+    assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+    assert!(numbers.ends_with(&(next + 29..100).collect::<Vec<_>>()), "{numbers:?}");
+    for earlier in &unacknowledged_at_crash {
+        let resent = rest.iter().find(|one| one.payload == earlier.payload);
+        assert_eq!(
+            resent.map(|one| (one.id, one.dup)),
+            Some((earlier.id, true)),
+            "packet ID and DUP of message {} in {numbers:?}",
+            earlier.payload()
+        );
+    }
 }
 
 /// APP-2, MQTT-4.3.3: after a crash, the broker resumes each QoS 2 exchange where it left off.

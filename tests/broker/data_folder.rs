@@ -102,7 +102,7 @@ fn expect_position(log: &str, path: &Path, expected: RangeInclusive<usize>) {
 
 /// An incomplete record at the end of the log is normal after a crash. Skipping a damaged record in
 /// the middle, however, could lose acknowledged messages. So startup fails with an error that names
-/// the file and the position, and leaves all files unchanged.
+/// the file and the position, and leaves the segments of the log unchanged.
 #[test]
 fn damage_in_the_middle_of_the_log_aborts_startup() {
     let late_checkpoint = Start::new().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
@@ -122,11 +122,17 @@ fn damage_in_the_middle_of_the_log_aborts_startup() {
     let payload = bytes.windows(5).position(|window| window == b"50 xx").expect("message 50");
     bytes[payload + 10..payload + 20].iter_mut().for_each(|byte| *byte ^= 0xFF);
     fs::write(&path, &bytes).unwrap();
+    let paths = segments(&broker);
+    let contents: Vec<Vec<u8>> = paths.iter().map(|path| fs::read(path).unwrap()).collect();
     let Err((status, log)) = broker.try_start_again() else { panic!("the broker started") };
     assert_eq!(status.code(), Some(1), "{log}");
     // The position is the start of the damaged record.
     expect_position(&log, &path, payload - 1000..=payload);
     assert!(!log.contains("panicked"), "{log}");
+    assert_eq!(segments(&broker), paths);
+    for (path, before) in paths.iter().zip(contents) {
+        assert!(fs::read(path).unwrap() == before, "the failed start changed {}", path.display());
+    }
     // With the original file, the broker starts and delivers every message.
     fs::write(&path, original).unwrap();
     broker.start_again();

@@ -1,8 +1,8 @@
 //! Malformed packets (PAR) end their connection, and affect nothing else.
 
-use std::time::Duration;
-
-use crate::support::{Broker, Client, Connect, Level, Packet, Start, Will, hex, prop, wire};
+use crate::support::{
+    Broker, Client, Connect, Level, Packet, Start, TIMEOUT, Will, hex, prop, wire,
+};
 
 const MALFORMED: [u8; 2] = [0x81, 0x82];
 
@@ -160,8 +160,7 @@ fn publishing_to_reserved_topics_does_no_harm() {
                 let mut client = Client::connect(&broker, &Connect::new(level, "reserved"));
                 client.try_send(&wire::publish(level, flags, topic, 7, &[], "reserved"));
                 client.try_send(&wire::PINGREQ);
-                let first_packet = client.recv_within(Duration::from_secs(5));
-                assert_valid_response(first_packet.as_ref(), topic);
+                assert_answered_or_closed(&mut client, topic);
             }
         }
     }
@@ -169,13 +168,13 @@ fn publishing_to_reserved_topics_does_no_harm() {
     assert_eq!(everything.take().payload(), "plain");
 }
 
-/// `first_packet` is the first packet after PUBLISH and PINGREQ, or `None` if the connection was
-/// closed.
-fn assert_valid_response(first_packet: Option<&Packet>, topic: &str) {
-    let code = match first_packet {
-        None | Some(Packet::Pingresp) => return,
-        Some(Packet::Ack { code, .. } | Packet::Disconnect { code, .. }) => *code,
-        Some(other) => panic!("{topic}: {other:?}"),
+/// After a PUBLISH and a PINGREQ, the broker must send a valid response or close the connection.
+fn assert_answered_or_closed(client: &mut Client, topic: &str) {
+    let code = match client.recv_or_end(TIMEOUT) {
+        Err(_) | Ok(Some(Packet::Pingresp)) => return,
+        Ok(Some(Packet::Ack { code, .. } | Packet::Disconnect { code, .. })) => code,
+        Ok(Some(other)) => panic!("{topic}: {other:?}"),
+        Ok(None) => panic!("{topic}: the broker neither responded nor closed the connection"),
     };
     assert!([0, 0x10, 0x81, 0x82, 0x87, 0x90].contains(&code), "{topic}: {code:#x}");
 }

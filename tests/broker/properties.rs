@@ -112,21 +112,14 @@ fn a_topic_alias_does_not_make_a_message_too_large() {
 fn responses_respect_the_clients_packet_size() {
     let broker = Start::new().env("MQTT_SUBSCRIPTION_MAX_PER_CLIENT", 5).start();
     let small = |id: &str, limit| Connect::v5(id).with(prop::u32(0x27, limit));
-    let mut client = Client::open(&broker, Level::V5);
-    client.send(&small("s", 20).bytes());
-    match client.recv_within(Duration::from_secs(5)) {
-        Some(Packet::Connack { code: 0, .. }) => {
-            // CONNACK fits, and so do the shortened responses. SUBACK cannot be shortened.
-            client.publish("$x", "m", 1);
-            client.subscribe("a/#/b", 0);
-            client.send(&wire::subscribe(Level::V5, 9, &[], &[(b"t".as_slice(), 0); 40]));
-            let closed = client.expect_close();
-            let suback = |packet: &Packet| matches!(packet, Packet::Suback { .. });
-            assert!(!closed.packets.iter().any(suback), "{closed:?}");
-        }
-        Some(other) => panic!("unexpected {other:?}"),
-        None => {}
-    }
+    // CONNACK fits, and so do the shortened responses. SUBACK cannot be shortened.
+    let mut client = Client::connect(&broker, &small("s", 20));
+    client.publish("$x", "m", 1);
+    client.subscribe("a/#/b", 0);
+    client.send(&wire::subscribe(Level::V5, 9, &[], &[(b"t".as_slice(), 0); 40]));
+    let closed = client.expect_close();
+    let suback = |packet: &Packet| matches!(packet, Packet::Suback { .. });
+    assert!(!closed.packets.iter().any(suback), "{closed:?}");
     let mut client = Client::connect(&broker, &small("t", 100));
     client.send(&wire::publish(Level::V5, 6, "t", 1, &[], "QoS 3"));
     let closed = client.expect_close();

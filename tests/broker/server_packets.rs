@@ -109,14 +109,13 @@ fn the_strict_parser_rejects_malformed_packets() {
         "6203 0001 80",
         "90 04 0001 00 11",
         "e001 04",
-        "e001 00 00 00 ff",
+        "e003 00 00 ff",
         "b0 04 0001 00 01",
         "3004 0000 00 6d",
     ];
     for bytes in v5 {
         let result = parse(Level::V5, &hex(bytes));
-        let whole = matches!(result, Ok(Some((_, length))) if length == hex(bytes).len());
-        assert!(!whole, "{bytes}: {result:?}");
+        assert!(result.is_err(), "{bytes}: {result:?}");
     }
 }
 

@@ -171,7 +171,8 @@ fn qos_2_messages_sent_to_a_non_persistent_member_end_with_its_session() {
 fn messages_that_a_member_does_not_read_are_delivered_later() {
     const MESSAGES: usize = 500;
     for persistent in [false, true] {
-        let broker = Start::new().env("NETTY_SO_SEND_BUFFER", 65_536).start();
+        // The socket holds only some of the messages (64 KB), so the rest waits in the outbox.
+        let broker = Start::new().env("NETTY_SO_SEND_BUFFER", 64).start();
         let connect = match persistent {
             true => Connect::v5("not reading").persistent(),
             false => Connect::v5("not reading"),

@@ -2,10 +2,10 @@
 //! members (SHR-1 … SHR-3).
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::shared_backlog::publish;
-use crate::support::{Broker, Client, Connect, Level, Random, Start, matches, prop, wire};
+use crate::support::{Broker, Client, Connect, Level, Random, Start, TIMEOUT, matches, prop, wire};
 
 const QUIET: Duration = Duration::from_millis(150);
 
@@ -267,7 +267,8 @@ fn random_shared_subscriptions_match_the_model() {
             .filter(|filter| model.get(**filter).is_some_and(|members| !members.is_empty()))
             .count();
         let mut got = 0;
-        while got < plain + groups {
+        let deadline = Instant::now() + TIMEOUT;
+        while got < plain + groups && Instant::now() < deadline {
             for client in &mut clients {
                 while let Some(one) = client.take_within(Duration::from_millis(2)) {
                     assert_eq!(one.payload(), round.to_string());

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::operator::{self, Operator};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Random, prop, wire};
+use crate::support::{
+    AckKind, Broker, Client, Connect, Level, Publish, Random, TIMEOUT, prop, wire,
+};
 
 /// Clients without a queue that stay connected for a whole round: every message that they do not
 /// receive was dropped.
@@ -143,7 +145,10 @@ impl Round<'_> {
         client.subscribe("s/#", 1);
         let mut seen = Seen::default();
         self.ready.wait();
-        while !self.is_all_routed() || seen.count() < self.published.load(Ordering::Acquire) {
+        let published = || self.published.load(Ordering::Acquire);
+        let mut last_progress = Instant::now();
+        while !self.is_all_routed() || seen.count() < published() {
+            let before = seen.count();
             let takes = random.below(150);
             for _ in 0..takes {
                 let Some(one) = client.take_within(Duration::from_millis(20)) else { break };
@@ -152,6 +157,16 @@ impl Round<'_> {
                     std::thread::sleep(Duration::from_millis(random.below(10) as u64));
                 }
             }
+            if seen.count() > before || !self.is_all_routed() {
+                last_progress = Instant::now();
+            }
+            assert!(
+                last_progress.elapsed() < TIMEOUT,
+                "{id} received only {} of {} messages, seed {}",
+                seen.count(),
+                published(),
+                self.seed
+            );
             if id != "slow" && !self.is_all_routed() {
                 match random.below(3) {
                     0 => client.reset(),
@@ -219,6 +234,15 @@ impl Seen {
 /// The number of dropped messages of each client.
 type Losses = BTreeMap<&'static str, usize>;
 
+/// Sets a flag when it is dropped, even during a panic.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Release);
+    }
+}
+
 /// Runs one round, adds to `losses`, and returns the number of published QoS 1 messages.
 fn round(broker: &Broker, seed: u64, time: Duration, losses: &mut Losses) -> usize {
     let round = Round {
@@ -231,6 +255,8 @@ fn round(broker: &Broker, seed: u64, time: Duration, losses: &mut Losses) -> usi
     };
     let round = &round;
     std::thread::scope(|scope| {
+        // The scope waits for the subscribers even after a panic, and they wait for this flag.
+        let all_routed = SetOnDrop(&round.all_routed);
         let transient: Vec<_> =
             (0..TRANSIENT.len()).map(|which| scope.spawn(move || round.receive(which))).collect();
         let persistent: Vec<_> = (0..PERSISTENT.len())
@@ -245,7 +271,7 @@ fn round(broker: &Broker, seed: u64, time: Duration, losses: &mut Losses) -> usi
         publishers.into_iter().for_each(|one| one.join().unwrap());
         *losses.entry("flood").or_default() += flood.join().unwrap();
         broker.await_metric("publishLogLagBytes", 0.0);
-        round.all_routed.store(true, Ordering::Release);
+        drop(all_routed);
         let published = round.published.load(Ordering::Acquire);
         for (id, one) in TRANSIENT.into_iter().zip(transient) {
             *losses.entry(id).or_default() += published - one.join().unwrap();

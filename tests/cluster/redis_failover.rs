@@ -9,7 +9,8 @@ use sluice_storage_cluster::{Redis, RedisSettings};
 use sluice_storage_testing::contract::AppendOutcomes;
 
 use crate::redis_helpers::{
-    TIMEOUT, all, append, client, copy, expected, id_range, records, retry, texts, wait_until,
+    TIMEOUT, append, client, copy, expected, id_range, records, retry, texts, try_all, try_texts,
+    wait_until,
 };
 use crate::redis_server::{RedisCluster, RedisServer, Sentinel, send_command};
 
@@ -58,7 +59,7 @@ async fn sentinel_promotes_a_lagging_replica() {
     master.kill();
     replica.signal("CONT");
     append(&*queues, &records(std::slice::from_ref(&queue), 420, 440)).await;
-    let found = retry("the queue", async || Ok(all(&*queues, &queue).await)).await;
+    let found = retry("the queue", async || try_all(&*queues, &queue).await).await;
     let numbers: Vec<u64> =
         found.iter().map(|(_, text, _)| text.split(' ').next().unwrap().parse().unwrap()).collect();
     assert_eq!(numbers, (0..440).collect::<Vec<u64>>());
@@ -118,7 +119,10 @@ async fn no_message_is_lost_when_a_cluster_master_fails() {
     for (number, queue) in (0_u64..).zip(&keys) {
         let expected = expected(number, 30, 600)[1..].to_vec();
         let what = format!("queue {number}");
-        wait_until(&what, async || texts(&*queues, queue).await == expected).await;
+        wait_until(&what, async || {
+            try_texts(&*queues, queue).await.is_ok_and(|found| found == expected)
+        })
+        .await;
     }
     wait_until("a passing health check", async || redis.problem().is_none()).await;
 }
@@ -141,7 +145,7 @@ async fn queues_move_with_their_slots() {
     let _cluster = moved.await.unwrap();
     append(&*queues, &records(&keys, 450, 600)).await;
     for (number, queue) in (0_u64..).zip(&keys) {
-        let found = retry("a queue", async || Ok(texts(&*queues, queue).await)).await;
+        let found = retry("a queue", async || try_texts(&*queues, queue).await).await;
         assert_eq!(found, expected(number, 30, 600), "queue {number}");
     }
 }

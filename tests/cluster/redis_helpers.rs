@@ -41,17 +41,33 @@ pub(crate) fn id_range(first_seq: u64, first_id: u16, count: u16) -> PacketIdRan
 
 /// All messages of a queue: sequence number, payload, and whether PUBREC has arrived.
 pub(crate) async fn all(queues: &dyn DurableQueues, queue: &QueueKey) -> Vec<(u64, String, bool)> {
+    try_all(queues, queue).await.unwrap()
+}
+
+/// Like [`all`], but returns the error if a read fails.
+pub(crate) async fn try_all(
+    queues: &dyn DurableQueues,
+    queue: &QueueKey,
+) -> Result<Vec<(u64, String, bool)>, StorageError> {
     let (mut after, mut found) = (0, Vec::new());
     loop {
-        let page = queues.read(queue, 1, after, 50, 1 << 20).await.unwrap();
-        let Some(last) = page.messages.last() else { return found };
+        let page = queues.read(queue, 1, after, 50, 1 << 20).await?;
+        let Some(last) = page.messages.last() else { return Ok(found) };
         after = last.seq;
         found.extend(page.messages.iter().map(|one| (one.seq, text(&one.message), one.received)));
     }
 }
 
 pub(crate) async fn texts(queues: &dyn DurableQueues, queue: &QueueKey) -> Vec<String> {
-    all(queues, queue).await.into_iter().map(|one| one.1).collect()
+    try_texts(queues, queue).await.unwrap()
+}
+
+/// Like [`texts`], but returns the error if a read fails.
+pub(crate) async fn try_texts(
+    queues: &dyn DurableQueues,
+    queue: &QueueKey,
+) -> Result<Vec<String>, StorageError> {
+    Ok(try_all(queues, queue).await?.into_iter().map(|one| one.1).collect())
 }
 
 /// Repeats a call while Redis is unavailable.

@@ -14,7 +14,8 @@ use super::forged;
 use super::{PRIVATE_TOPIC, Target};
 use crate::listeners::TRANSPORTS;
 use crate::support::{
-    ClientStream, Connect, Level, Random, Transport, prop, server_certificate, tls_config, wire,
+    ClientStream, Connect, Level, Packet, Random, Transport, parse, prop, server_certificate,
+    tls_config, wire,
 };
 
 /// The access that an attack gained.
@@ -217,9 +218,11 @@ fn auth(target: &Target, random: &mut Random) -> Breach {
     let challenge_len = connection.read(&mut challenge).unwrap_or(0);
     let _result = connection.write_all(&last);
     let response = [&challenge[..challenge_len], &read_response(connection)].concat();
-    let connack = response.iter().position(|byte| *byte == 0x20).unwrap_or(response.len());
-    check_rejected(&response, "SCRAM without a password")
-        .or_else(|| check_rejected(&response[connack..], "SCRAM without a password"))
+    let mut rest = response.as_slice();
+    while let Ok(Some((Packet::Auth { .. }, length))) = parse(Level::V5, rest) {
+        rest = &rest[length..];
+    }
+    check_rejected(rest, "SCRAM without a password")
 }
 
 fn tokens(target: &Target, random: &mut Random) -> Breach {
