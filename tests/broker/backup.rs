@@ -251,7 +251,7 @@ fn damage_payload(broker: &Broker, payload: &str) {
 /// STO-13: a damaged log makes a backup fail only if the damage would keep the restored broker from
 /// starting.
 #[test]
-fn a_backup_that_could_not_be_restored_fails() {
+fn a_backup_fails_if_it_would_not_be_restorable() {
     let start = operator::start()
         .env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20)
         .allow_log("backup failed")

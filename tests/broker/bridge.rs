@@ -232,7 +232,7 @@ fn a_denied_message_is_rejected_when_others_are_accepted() {
     local.publish("denied", "1", 1);
     broker.eventually("the message is retried", |_| status("state") == "RETRYING");
     local.publish("ok/1", "2", 1);
-    broker.eventually("it is rejected", |_| status("rejected") == 1);
+    broker.eventually("the denied message counts as rejected", |_| status("rejected") == 1);
     assert_eq!(status("sent"), 1);
 }
 

@@ -90,7 +90,7 @@ fn ctl_shows_and_controls_a_broker() {
     let mut client = Client::connect(&broker, &Connect::v5("sensor-17").persistent());
     client.subscribe("plant/+/command", 1);
     client.retain("plant/17/state", "running");
-    broker.eventually("the load is known", |_| {
+    broker.eventually("the status shows one client and one session", |_| {
         ctl.run(&["status"]).contains("1 clients, 1 sessions")
     });
     assert_eq!(ctl.json(&["status"])["status"], "UP");
@@ -411,7 +411,7 @@ fn integrations_are_managed_on_the_command_line() {
     assert_eq!(count("\"0-0-0\""), 1);
 
     run(&["pause", "shop"]);
-    broker.eventually("it is paused", |_| show()["status"]["state"] == "PAUSED");
+    broker.eventually("the integration is paused", |_| show()["status"]["state"] == "PAUSED");
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     publisher.publish("t", "apple", 1);
     publisher.publish("t", "invalid", 1);

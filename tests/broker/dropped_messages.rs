@@ -84,7 +84,7 @@ fn the_list_of_dropped_messages_matches_the_counter() {
     assert_eq!(dropped_messages(&broker, "")["totalElements"], 0);
     assert_eq!(broker.metric("droppedMsgs_total"), Some(12.0));
     Client::connect(&broker, &Connect::v5("another")).publish("unused/3", "m", 1);
-    broker.eventually("a new row", |broker| {
+    broker.eventually("the next dropped message is listed", |broker| {
         rows(&dropped_messages(broker, "")) == [row("another", "unused/3", 1)]
     });
 }

@@ -500,5 +500,7 @@ fn messages_that_cannot_return_to_their_group_are_counted() {
     (0..3).for_each(|_| _ = a.expect_publish());
     a.unsubscribe(&[b"$share/g/t"]);
     a.reset();
-    broker.eventually("they are counted", |broker| broker.dropped("Session ended") == 3);
+    broker.eventually("the three unacknowledged messages count as dropped", |broker| {
+        broker.dropped("Session ended") == 3
+    });
 }

@@ -269,7 +269,9 @@ fn the_history_and_the_overview_are_the_same_on_every_node() {
             let found = events(operator);
             found.as_array().unwrap().len() == 5 && found == events(&operators[0])
         });
-        node.eventually("the load is known", |_| overview(operator) == expected("UP", 3));
+        node.eventually("the overview shows three running nodes and three connections", |_| {
+            overview(operator) == expected("UP", 3)
+        });
     }
     let before = events(&operators[0]);
     nodes[2].kill();

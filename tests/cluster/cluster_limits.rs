@@ -207,7 +207,8 @@ fn every_node_lists_the_dropped_messages_of_all_nodes() {
     }
     assert_eq!(counters(), 12.0, "the counters are not reset");
     publish_undelivered(&nodes[1], "again", 1);
-    nodes[0].eventually("a new row", |node| list(node, "")["totalCount"] == 1);
+    nodes[0]
+        .eventually("the next dropped message is listed", |node| list(node, "")["totalCount"] == 1);
 }
 
 /// QUO-1, QUO-10: the publishers of three nodes together send at twice the rate of the quota, while

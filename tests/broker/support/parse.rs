@@ -301,7 +301,8 @@ impl<'a> Reader<'a> {
         let bytes = self.binary()?;
         match std::str::from_utf8(&bytes) {
             Ok(text) if !text.contains('\0') => Ok(bytes),
-            Ok(_) | Err(_) => Err("invalid UTF-8".to_owned()),
+            Ok(_) => Err("U+0000 in a string".to_owned()),
+            Err(_) => Err("invalid UTF-8".to_owned()),
         }
     }
 }
