@@ -1,6 +1,7 @@
 //! Encodes and decodes the state that the dispatcher stores with each commit: the state of the
-//! deduplicator, recent routing decisions (such as which member of a group got a message), and the
-//! parts of [`GroupState`] that must survive a restart.
+//! deduplicator (which detects duplicate QoS 2 messages and Wills), recent routing decisions (such
+//! as which member of a group got a message), and the parts of [`GroupState`] that must survive a
+//! restart.
 
 use serde::{Deserialize, Serialize};
 use sluice_storage::{Committed, GroupDecision, Position, QueueKey, StorageError};

@@ -43,7 +43,7 @@ enum PassResult {
     /// Messages are waiting, but no connected member can take them now, or an offline member could
     /// not return them.
     MembersBusy,
-    /// No messages are waiting that a connected member could take.
+    /// No messages are waiting for a connected member.
     NothingWaiting,
 }
 
@@ -295,8 +295,9 @@ pub(super) async fn return_messages(
         return_all(context, member).await;
     } else {
         // Messages are moved by appending records to the log. These appends cannot be cancelled,
-        // and only a cluster can invalidate them (with a fence record). So a separate task returns
-        // the messages, and waits for its appends even if this future is dropped.
+        // and only a cluster can invalidate them (see "Fences" in docs/decisions/010). So a
+        // separate task returns the messages, and waits for its appends even if this future is
+        // dropped.
         finish_return(session).await;
         let context = Arc::clone(context);
         let returned = async move { return_all(&context, member).await };

@@ -120,7 +120,8 @@ impl RedisQueues {
             let replicated = timeout(self.shards.settings.read_timeout, receive(replicated)).await;
             if let Err(error) = replicated.map_err(no_replica).flatten() {
                 // Nothing was sent, so the final send position of the previous connection is still
-                // valid. Store it again, because opening the queue has marked it as provisional.
+                // valid (see `SendPositionKind`). Store it again, because opening the queue has
+                // marked it as provisional.
                 if has_final_position {
                     let sent_below = state.sent_below;
                     let kind = SendPositionKind::Final;
@@ -253,8 +254,8 @@ impl DurableQueues for RedisQueues {
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let keys = self.keys(queue);
         // If the queue is not open here, another node may have it open. In that case, use the
-        // time in milliseconds: it exceeds all earlier sequence numbers, so it is safe for every
-        // node.
+        // Unix time in milliseconds. Sequence numbers start at 1, so this time is far above them
+        // and is safe for every node.
         let next_seq = self.shards.open_queues.next_seq(keys.tag).unwrap_or_else(wall_ms);
         let restored = self.call(keys, incarnation, 0, QueueOperation::Restore { next_seq });
         Box::pin(async move { receive(restored).await.map(|_| ()) })

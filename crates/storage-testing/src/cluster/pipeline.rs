@@ -17,7 +17,8 @@ use super::Traffic;
 use super::queue_server::{QueueRead, ServerReply, ServerWrite};
 use super::queues::NodeQueues;
 
-/// The time until a call reaches its deadline, and the time limit for each transfer over the link.
+/// The time until a call reaches its deadline, and the time limit for each transfer over the node's
+/// simulated network link.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) enum ServerRequest {

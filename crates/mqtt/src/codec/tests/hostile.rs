@@ -340,7 +340,7 @@ fn the_same_rules_apply_to_all_strings() {
     }
 }
 
-/// Errors that the test vectors do not contain.
+/// Errors that the test vectors in `vectors.csv` do not cover.
 #[test]
 fn invalid_v5_packets_are_rejected_with_the_expected_reason() {
     use DecodeErrorKind::{Malformed, ProtocolError};

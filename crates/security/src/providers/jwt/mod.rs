@@ -273,8 +273,8 @@ impl TokenVerifier {
         };
         let verified_username = username.filter(|_| self.config.username_claim.is_some());
         let is_client_id_verified = self.config.client_id_claim.is_some();
-        // Only a client with the same owner may take over the session, so the owner must be an
-        // identity that the token proves.
+        // Only a client that authenticates as the session's owner may take the session over, so the
+        // owner must be an identity that the token proves.
         let owner = subject
             .map(|name| format!("sub:{name}"))
             .or_else(|| verified_username.map(owner_of_user))
