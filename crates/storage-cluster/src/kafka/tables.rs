@@ -123,7 +123,8 @@ impl Observers {
     }
 }
 
-/// Rows that are in the log but not in their table topics, in order of their positions.
+/// Rows that are in the log but not in their table topics, in order of their positions. Their
+/// number has no limit (an exception to INV-5).
 #[derive(Default)]
 pub(super) struct UnwrittenRows {
     /// Rows that can be written without waiting for a commit.
