@@ -1,6 +1,7 @@
 //! Publishes messages to another MQTT broker, and receives messages from it.
 
 mod denials;
+mod malformed;
 mod receiver;
 mod session;
 
@@ -203,7 +204,9 @@ impl MqttTarget {
             match session.publish(messages, outcomes).await {
                 // The broker may have closed an unused connection. The messages are sent again on a
                 // new one.
-                Err(BridgeError::Io(_) | BridgeError::Closed(_)) => {}
+                Err(
+                    BridgeError::Io(_) | BridgeError::Closed(_) | BridgeError::ClosedAmbiguously(_),
+                ) => {}
                 result => {
                     *slot = Some(session).filter(|_| is_usable(&result));
                     return result;
@@ -214,6 +217,17 @@ impl MqttTarget {
         let result = session.publish(messages, outcomes).await;
         self.keep_alive_started.call_once(|| self.spawn_keep_alive(session.ping_interval));
         *slot = Some(session).filter(|_| is_usable(&result));
+        // A broker that closes the connection with unread data resets it, which is an I/O error.
+        if matches!(result, Err(BridgeError::Io(_) | BridgeError::ClosedAmbiguously(_))) {
+            let version = self.broker.connect.version;
+            for (message, outcome) in messages.iter().zip(outcomes) {
+                if outcome.is_none()
+                    && let Some(reason) = malformed::reason(message, version)
+                {
+                    return Err(BridgeError::ClosedByMessage(reason));
+                }
+            }
+        }
         result
     }
 

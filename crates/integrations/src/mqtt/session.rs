@@ -42,7 +42,10 @@ pub(super) enum BridgeError {
     Refused(String),
     #[error("the broker closed the connection: {0}")]
     Closed(String),
-    /// The broker's DISCONNECT says that a message was the cause, but not which one.
+    /// The broker gave no reason, or one that may or may not refer to a message.
+    #[error("the broker closed the connection: {0}")]
+    ClosedAmbiguously(&'static str),
+    /// A message was the likely cause, but the broker does not say which one.
     #[error("the broker closed the connection: {0}")]
     ClosedByMessage(&'static str),
     #[error("connection failed: {0}")]
@@ -299,6 +302,9 @@ impl BridgeSession {
             Packet::Disconnect(disconnect) if is_rejection(disconnect.reason) => {
                 Err(BridgeError::ClosedByMessage(disconnect.reason.text()))
             }
+            Packet::Disconnect(disconnect) if is_ambiguous(disconnect.reason) => {
+                Err(BridgeError::ClosedAmbiguously(disconnect.reason.text()))
+            }
             Packet::Disconnect(disconnect) => {
                 Err(BridgeError::Closed(disconnect.reason.text().into()))
             }
@@ -352,7 +358,7 @@ impl BridgeSession {
     async fn read_next(&mut self) -> Result<(), BridgeError> {
         self.read_buffer.reserve(READ_BYTES);
         match self.stream.read_buf(&mut self.read_buffer).await? {
-            0 => Err(BridgeError::Closed("no reason given".into())),
+            0 => Err(BridgeError::ClosedAmbiguously("no reason given")),
             _ => Ok(()),
         }
     }
@@ -394,6 +400,11 @@ fn is_rejection(reason: ReasonCode) -> bool {
             | ReasonCode::RetainNotSupported
             | ReasonCode::QoSNotSupported
     )
+}
+
+/// Whether the failure can be caused by one message, but also by a fault that affects all of them.
+fn is_ambiguous(reason: ReasonCode) -> bool {
+    matches!(reason, ReasonCode::MalformedPacket | ReasonCode::ProtocolError)
 }
 
 /// Describes a CONNACK return code of MQTT 3.1.1 (section 3.2.2.3).

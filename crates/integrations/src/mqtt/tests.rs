@@ -374,6 +374,52 @@ async fn a_message_that_causes_a_disconnect_is_rejected() {
     }
 }
 
+/// Depending on the message and the MQTT version, Mosquitto closes the connection with the reason
+/// 0x81, with 0x82, or without a reason.
+#[tokio::test]
+async fn a_message_that_the_broker_treats_as_malformed_is_rejected() {
+    if !is_installed("mosquitto") {
+        return;
+    }
+    let server = mosquitto("allow_anonymous true").await;
+    let user_properties = vec![("note".into(), "two\nlines".into())];
+    for (version, malformed) in [
+        (5, message("a\u{1}", b"", 1)),
+        (5, message("a\u{ffff}", b"", 0)),
+        (5, message(&"a/".repeat(201), b"", 1)),
+        (5, Message { user_properties, ..message("a", b"", 1) }),
+        (4, message("a\u{1}", b"", 1)),
+    ] {
+        let target = target(&server, json!({ "mqttVersion": version }));
+        let messages = [message("b", b"1", 1), malformed, message("b", b"2", 1)];
+        let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
+        assert!(
+            matches!(outcomes[..], [Outcome::Delivered, Outcome::Rejected(_), Outcome::Delivered]),
+            "{outcomes:?}"
+        );
+    }
+}
+
+/// These disconnects can have causes that affect every message, so they must not discard a backlog.
+#[tokio::test]
+async fn an_ambiguous_disconnect_does_not_reject_an_ordinary_message() {
+    const MALFORMED_PACKET: &[u8] = &[0xe0, 1, 0x81];
+    const PROTOCOL_ERROR: &[u8] = &[0xe0, 1, 0x82];
+    const NOTHING: &[u8] = &[];
+    for (version, last_packet) in [(5, MALFORMED_PACKET), (5, PROTOCOL_ERROR), (4, NOTHING)] {
+        let target = bridge_to_disconnecting_broker("bridge", version, last_packet).await;
+        let messages = [message("\n", b"!", 1), message("\t", b"2", 1), message("c", b"!", 1)];
+        let error = target.deliver(&messages).await.expect_err("the broker disconnects");
+        assert!(
+            matches!(
+                error.outcomes[..],
+                [Some(Outcome::Rejected(_)), Some(Outcome::Delivered), None]
+            ),
+            "{error:?}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn other_disconnects_are_retried_and_the_error_names_the_topic() {
     const UNSPECIFIED_ERROR: &[u8] = &[0xe0, 1, 0x80];

@@ -1,0 +1,42 @@
+//! Recognizes valid messages that other brokers may treat as malformed.
+//!
+//! Such a broker closes the connection, often without a reason, just as it would in an outage. To
+//! keep an outage from discarding the backlog, the bridge blames only the messages described here.
+
+use sluice_mqtt::ProtocolVersion;
+use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties};
+
+use super::session::Publication;
+
+/// Mosquitto closes the connection if a topic has more levels.
+const MAX_TOPIC_LEVELS: usize = 201;
+
+/// Returns the reason why a broker may treat the message as malformed, if there is one.
+pub(super) fn reason(message: &Publication, version: ProtocolVersion) -> Option<&'static str> {
+    let is_disallowed_property = |property: ForwardedProperty<'_>| match property {
+        ForwardedProperty::ContentType(text) | ForwardedProperty::ResponseTopic(text) => {
+            is_disallowed(text)
+        }
+        ForwardedProperty::User(name, value) => is_disallowed(name) || is_disallowed(value),
+        ForwardedProperty::PayloadIsText(_) | ForwardedProperty::CorrelationData(_) => false,
+    };
+    if is_disallowed(&message.topic) {
+        Some("a topic contains a control character or a non-character")
+    } else if message.topic.split('/').count() > MAX_TOPIC_LEVELS {
+        Some("a topic has too many levels")
+    } else if version.is_v5()
+        && forwarded_properties(&message.properties).any(is_disallowed_property)
+    {
+        Some("a property contains a control character or a non-character")
+    } else {
+        None
+    }
+}
+
+/// Whether the text contains a Disallowed Unicode code point (MQTT 5 section 1.5.4).
+fn is_disallowed(text: &str) -> bool {
+    text.chars().any(|character| {
+        let code = u32::from(character);
+        character.is_control() || (0xfdd0..=0xfdef).contains(&code) || (code & 0xffff) >= 0xfffe
+    })
+}
