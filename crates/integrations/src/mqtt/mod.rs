@@ -5,6 +5,7 @@ mod malformed;
 mod receiver;
 mod session;
 
+use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 use std::slice;
 use std::sync::{Arc, Once};
@@ -173,6 +174,7 @@ impl MqttTarget {
         if !matches!(last_error, Some(BridgeError::ClosedByMessage(_))) {
             return (outcomes, last_error);
         }
+        unconfirm_later_messages(messages, &mut outcomes);
         // Send the unconfirmed messages one at a time, to find those that cause the DISCONNECT.
         for (message, outcome) in messages.iter().zip(&mut outcomes) {
             if outcome.is_some() || is_stopped() {
@@ -206,7 +208,7 @@ impl MqttTarget {
                 // new one.
                 Err(
                     BridgeError::Io(_) | BridgeError::Closed(_) | BridgeError::ClosedAmbiguously(_),
-                ) => {}
+                ) => unconfirm_later_messages(messages, outcomes),
                 result => {
                     *slot = Some(session).filter(|_| is_usable(&result));
                     return result;
@@ -247,6 +249,20 @@ impl MqttTarget {
                 }
             }
         });
+    }
+}
+
+/// Marks delivered messages to be sent again if they follow an unconfirmed message with the same
+/// topic. Otherwise, the other broker would receive the older message last.
+fn unconfirm_later_messages(messages: &[&Publication], outcomes: &mut [Option<Outcome>]) {
+    let mut unconfirmed_topics = HashSet::new();
+    for (message, outcome) in messages.iter().zip(outcomes) {
+        let topic = message.topic.as_str();
+        if outcome.is_none() {
+            unconfirmed_topics.insert(topic);
+        } else if *outcome == Some(Outcome::Delivered) && unconfirmed_topics.contains(topic) {
+            *outcome = None;
+        }
     }
 }
 

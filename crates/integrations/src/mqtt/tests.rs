@@ -325,6 +325,16 @@ async fn bridge_to_disconnecting_broker(
     version: u8,
     last_packet: &'static [u8],
 ) -> Arc<dyn Target> {
+    bridge_to_fake_broker(client_id, version, last_packet, |body| !body.ends_with(b"!")).await
+}
+
+/// Like [`bridge_to_disconnecting_broker`], but `accepts` decides for the body of each PUBLISH.
+async fn bridge_to_fake_broker(
+    client_id: &str,
+    version: u8,
+    last_packet: &'static [u8],
+    mut accepts: impl FnMut(&[u8]) -> bool + Send + 'static,
+) -> Arc<dyn Target> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let configuration = json!({ "clientConfiguration": {
         "host": "127.0.0.1",
@@ -345,8 +355,8 @@ async fn bridge_to_disconnecting_broker(
                     0x10 => vec![0x20, 2, 0, 0],
                     0xc0 => vec![0xd0, 0],
                     // PUBLISH at QoS 0 and 1.
-                    0x30 if !body.ends_with(b"!") => Vec::new(),
-                    0x32 if !body.ends_with(b"!") => vec![0x40, 2, body[3], body[4]],
+                    0x30 if accepts(&body) => Vec::new(),
+                    0x32 if accepts(&body) => vec![0x40, 2, body[3], body[4]],
                     _ => break,
                 };
                 stream.write_all(&response).await.ok();
@@ -430,6 +440,33 @@ async fn other_disconnects_are_retried_and_the_error_names_the_topic() {
         let error = target.deliver(&messages).await.expect_err("the broker disconnects");
         assert_eq!(error.outcomes, [Some(Outcome::Delivered), None, None]);
         assert!(error.message.contains(r#"topic "b""#), "{error:?}");
+    }
+}
+
+/// When the broker disconnects, it has confirmed messages 2 and 3, but not message 1, which has
+/// QoS 0. Message 2 has the same topic as message 1, and must stay last.
+#[tokio::test]
+async fn later_messages_of_a_topic_are_resent_after_a_reconnect() {
+    const PAYLOAD_FORMAT_INVALID: &[u8] = &[0xe0, 1, 0x99];
+    const NOTHING: &[u8] = &[];
+    for last_packet in [NOTHING, PAYLOAD_FORMAT_INVALID] {
+        let received = Arc::new(Mutex::new(Vec::<u8>::new()));
+        let recorder = Arc::clone(&received);
+        let accepts = move |body: &[u8]| {
+            let mut payloads = recorder.lock();
+            payloads.extend(body.last());
+            *payloads != b"01234"
+        };
+        let target = bridge_to_fake_broker("bridge", 5, last_packet, accepts).await;
+        target.deliver(&[message("a", b"0", 1)]).await.expect("the bridge connects");
+        let messages = [
+            message("a", b"1", 0),
+            message("a", b"2", 1),
+            message("b", b"3", 1),
+            message("c", b"4", 1),
+        ];
+        assert_eq!(target.deliver(&messages).await, Ok(vec![Outcome::Delivered; 4]));
+        assert_eq!(*received.lock(), b"01234124");
     }
 }
 
