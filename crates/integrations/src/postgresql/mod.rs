@@ -254,6 +254,9 @@ fn is_rejection(error: &tokio_postgres::Error) -> bool {
                 || error.routine().is_some_and(|routine| routine.starts_with("index_form_tuple"))
                 || error.routine() == Some("RelationGetBufferForTuple")
         }
+        // The table has no partition for the row. If nobody has created the partition for the
+        // current period, this affects every row.
+        SqlState::CHECK_VIOLATION if error.routine() == Some("ExecFindPartition") => false,
         // JSON is nested too deeply, or a trigger refuses the row.
         SqlState::STATEMENT_TOO_COMPLEX | SqlState::RAISE_EXCEPTION => true,
         // Class 22 contains data exceptions, and class 23 constraint violations.

@@ -240,6 +240,23 @@ async fn messages_wait_while_the_server_refuses_all_writes() {
     assert_eq!(error.outcomes, [None]);
 }
 
+#[tokio::test]
+async fn messages_wait_for_a_missing_partition() {
+    let Some(server) = postgresql().await else { return };
+    let client = connect(&server).await;
+    let table = "CREATE TABLE t (a text CHECK (a <> 'bad')) PARTITION BY LIST (a)";
+    client.batch_execute(table).await.expect("the table is created");
+    let target = target(&server, "secret", "t", json!({"a": "payload"}));
+    let messages = [message(1, "good"), message(2, "bad")];
+    let error = target.deliver(&messages).await.expect_err("the messages wait");
+    assert_eq!(error.outcomes, [None, None]);
+
+    let partition = "CREATE TABLE rest PARTITION OF t DEFAULT";
+    client.batch_execute(partition).await.expect("the partition is created");
+    let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
+    assert!(matches!(outcomes[..], [Outcome::Delivered, Outcome::Rejected(_)]), "{outcomes:?}");
+}
+
 /// Waits until a query returns `true`.
 async fn eventually(client: &tokio_postgres::Client, query: &str) {
     while !client.query_one(query, &[]).await.expect("a valid query").get::<_, bool>(0) {
