@@ -116,10 +116,12 @@ pub trait Inbox: Send + Sync {
     /// Called when the other system has accepted the subscriptions.
     fn subscribed(&self);
 
-    /// Publishes the message at once. The returned future resolves when the message is stored, or
-    /// fails with the reason why it cannot be stored at the moment.
-    fn publish(&self, message: ReceivedMessage) -> BoxFuture<'static, Result<(), String>>;
+    /// Publishes the message at once, or returns the reason why it is refused at the moment.
+    fn publish(&self, message: ReceivedMessage) -> Result<Storing, String>;
 }
+
+/// Resolves when a received message is stored, or fails with the reason why storing it has failed.
+pub type Storing = BoxFuture<'static, Result<(), String>>;
 
 /// Restrictions from the broker's configuration. They apply to all integrations, no matter who
 /// creates the integration.

@@ -24,7 +24,7 @@ use super::session::{BridgeError, BridgeSession, MAX_PACKET_BYTES, is_error};
 use crate::config_reader::ConfigReader;
 use crate::expression::View;
 use crate::template::{Escape, Template};
-use crate::{BoxFuture, Inbox, Message, ReceivedMessage};
+use crate::{Inbox, Message, ReceivedMessage, Storing};
 
 pub(super) const FILTERS: &str = "clientConfiguration.receiveTopicFilters";
 const TOPIC: &str = "clientConfiguration.receiveTopicName";
@@ -58,7 +58,7 @@ pub(super) struct Receiver {
 /// The remaining work for a received packet: wait until its message is stored, and then send the
 /// acknowledgement.
 struct PendingAck {
-    storing: Option<BoxFuture<'static, Result<(), String>>>,
+    storing: Option<Storing>,
     ack: Option<(AckKind, PacketId)>,
 }
 
@@ -125,21 +125,21 @@ impl Receiver {
             // Wait for every message even after an error. The other broker sends them again on the
             // next connection, and those that were not stored must not count as duplicates then.
             let mut acks = Vec::new();
-            let mut has_refused = false;
+            let mut has_failed = false;
             for PendingAck { storing, ack } in pending {
                 if let Some(storing) = storing
                     && let Err(reason) = storing.await
                 {
                     result = result.and(Err(BridgeError::NotStored(reason)));
-                    has_refused = true;
+                    has_failed = true;
                     if let Some((AckKind::Pubrec, id)) = ack {
                         unreleased.remove(&id);
                     }
                     continue;
                 }
                 // Acknowledgements must be in the order of the messages (MQTT-4.6.0-2), so none may
-                // follow a message that the inbox has refused.
-                let Some((kind, id)) = ack.filter(|_| !has_refused) else { continue };
+                // follow a message that the inbox has failed to store.
+                let Some((kind, id)) = ack.filter(|_| !has_failed) else { continue };
                 acks.push(Packet::Ack(kind, Ack::new(id, ReasonCode::Success)));
             }
             *saved_ids = unreleased;
@@ -178,7 +178,8 @@ impl Receiver {
     }
 
     /// Handles one packet. A PUBLISH goes to the inbox at once, so that messages are stored in the
-    /// order in which they arrive.
+    /// order in which they arrive. A refusal is an error, so that no later message overtakes the
+    /// refused one.
     fn handle(
         &self,
         packet: &Packet<'_>,
@@ -195,7 +196,14 @@ impl Receiver {
                     QoS::ExactlyOnce => AckKind::Pubrec,
                     QoS::AtMostOnce | QoS::AtLeastOnce => AckKind::Puback,
                 };
-                let storing = message.map(|message| inbox.publish(message));
+                let storing = message.map(|message| inbox.publish(message)).transpose();
+                if storing.is_err()
+                    && publish.qos == QoS::ExactlyOnce
+                    && let Some(id) = publish.packet_id
+                {
+                    unreleased.remove(&id);
+                }
+                let storing = storing.map_err(BridgeError::NotStored)?;
                 (storing, publish.packet_id.map(|id| (kind, id)))
             }
             Packet::Ack(AckKind::Pubrel, ack) => {

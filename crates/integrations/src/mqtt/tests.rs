@@ -10,9 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use crate::test_process::{Server, free_port, is_installed};
-use crate::{
-    BoxFuture, Inbox, Message, Outcome, ReceivedMessage, Target, TargetRestrictions, open,
-};
+use crate::{Inbox, Message, Outcome, ReceivedMessage, Storing, Target, TargetRestrictions, open};
 
 async fn mosquitto(settings: &str) -> Server {
     mosquitto_on(free_port(), settings).await
@@ -208,21 +206,25 @@ struct TestInbox {
     /// The payloads of the stored messages, concatenated.
     stored: Mutex<Vec<u8>>,
     refuses_next: AtomicBool,
+    fails_to_store_next: AtomicBool,
     refused_payload: Option<u8>,
 }
 
 impl Inbox for TestInbox {
     fn subscribed(&self) {}
 
-    fn publish(&self, message: ReceivedMessage) -> BoxFuture<'static, Result<(), String>> {
+    fn publish(&self, message: ReceivedMessage) -> Result<Storing, String> {
         let is_refused = self.refused_payload.is_some_and(|byte| message.payload == [byte]);
-        let result = if is_refused || self.refuses_next.swap(false, Ordering::Relaxed) {
-            Err("the quota is reached".to_owned())
+        if is_refused || self.refuses_next.swap(false, Ordering::Relaxed) {
+            return Err("the quota is reached".to_owned());
+        }
+        let result = if self.fails_to_store_next.swap(false, Ordering::Relaxed) {
+            Err("storage has failed".to_owned())
         } else {
             self.stored.lock().extend(message.payload);
             Ok(())
         };
-        Box::pin(std::future::ready(result))
+        Ok(Box::pin(std::future::ready(result)))
     }
 }
 
@@ -281,10 +283,18 @@ async fn a_qos_2_message_before_a_disconnect_is_published_once() {
     assert_eq!(*inbox.stored.lock(), [1_u8, 2]);
 }
 
-/// The inbox refuses message 1 on the first connection, so it is stored after message 2.
+/// The inbox refuses message 1 on the first connection. Message 2 must not overtake it.
 #[tokio::test]
 async fn a_qos_2_message_after_a_refused_one_is_published_once() {
     let inbox = TestInbox { refuses_next: AtomicBool::new(true), ..TestInbox::default() };
+    send_two_messages_twice(&inbox, &[]).await;
+    assert_eq!(*inbox.stored.lock(), [1_u8, 2]);
+}
+
+/// Message 2 is already in the inbox when the failure to store message 1 becomes known.
+#[tokio::test]
+async fn a_qos_2_message_after_a_storage_failure_is_published_once() {
+    let inbox = TestInbox { fails_to_store_next: AtomicBool::new(true), ..TestInbox::default() };
     send_two_messages_twice(&inbox, &[]).await;
     assert_eq!(*inbox.stored.lock(), [2_u8, 1]);
 }

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use sluice_integrations::{BoxFuture, Inbox, ReceivedMessage, Target};
+use sluice_integrations::{Inbox, ReceivedMessage, Storing, Target};
 use sluice_storage::Publisher;
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 
@@ -46,14 +46,14 @@ impl Inbox for SessionInbox {
         self.status.clear_receive_failure();
     }
 
-    fn publish(&self, message: ReceivedMessage) -> BoxFuture<'static, Result<(), String>> {
+    fn publish(&self, message: ReceivedMessage) -> Result<Storing, String> {
         let ReceivedMessage { topic, payload, qos, retain, expiry_s, properties } = message;
         let mut message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
         let client_id = &self.publisher.client_id;
         if let Some(reason) = self.sessions.permanent_refusal(client_id, &message) {
             // Acknowledge the message, or the remote broker would repeat it forever.
             record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
-            return Box::pin(std::future::ready(Ok(())));
+            return Ok(Box::pin(std::future::ready(Ok(()))));
         }
         let mut appended = self.sessions.append(Arc::clone(&self.publisher), &message);
         if matches!(appended, Err(PublishError::RetainedLimit)) {
@@ -68,21 +68,22 @@ impl Inbox for SessionInbox {
                 record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
             }
         }
+        let stored = match appended {
+            Ok(stored) => Some(stored),
+            Err(PublishError::InvalidTopic) => {
+                let reason = DropReason::InvalidBridgeTopic;
+                record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
+                None
+            }
+            Err(error) => return Err(error.to_string()),
+        };
         let sessions = self.sessions.clone();
-        let publisher = Arc::clone(&self.publisher);
-        Box::pin(async move {
-            match appended {
-                Ok(stored) => stored.await.map_err(|error| error.to_string())?,
-                Err(PublishError::InvalidTopic) => {
-                    let reason = DropReason::InvalidBridgeTopic;
-                    let direction = Direction::Inbound;
-                    let client_id = publisher.client_id.as_str();
-                    record_dropped(reason, direction, client_id, &message.topic, 1);
-                }
-                Err(error) => return Err(error.to_string()),
+        Ok(Box::pin(async move {
+            if let Some(stored) = stored {
+                stored.await.map_err(|error| error.to_string())?;
             }
             sessions.routing_caught_up().await;
             Ok(())
-        })
+        }))
     }
 }
