@@ -170,12 +170,26 @@ impl Queue {
         }
     }
 
-    /// The number of entries above the limit, not counting those below [`Self::exempt_below`].
+    /// The number of entries above the limit, not counting those below [`Self::exempt_below`] and
+    /// those in [`Self::recovered_pubrecs`].
     fn excess(&self, limit: u64) -> u64 {
-        match self.depth().saturating_sub(limit) {
-            0 => 0,
-            excess => excess.saturating_sub(self.meta.unacked.count_below(self.exempt_below())),
+        let above_limit = self.depth().saturating_sub(limit);
+        if above_limit == 0 {
+            return 0;
         }
+        let excess = above_limit.saturating_sub(self.meta.unacked.count_below(self.exempt_below()));
+        excess - self.recovered_pubrecs().take(excess as usize).count() as u64
+    }
+
+    /// The entries from before the last restart that have a PUBREC, from [`Self::exempt_below`] on.
+    ///
+    /// A crash resets `sent_below` to the last checkpoint but keeps all later PUBRECs, so these
+    /// entries can fill the whole queue. The limit cannot remove them. If it counted them, it would
+    /// remove undelivered messages instead.
+    fn recovered_pubrecs(&self) -> impl Iterator<Item = u64> + '_ {
+        let end = self.first_seq_after_replay.unwrap_or(self.meta.next_seq);
+        let received = self.meta.received.range(self.exempt_below()..).copied();
+        received.take_while(move |seq| *seq < end).filter(|seq| self.meta.unacked.contains(*seq))
     }
 
     pub(super) fn stored_floor(&self) -> u64 {

@@ -393,6 +393,42 @@ async fn entries_that_were_sent_before_a_crash_do_not_count_towards_the_limit() 
     assert_eq!(engine.read().await, [numbers(1..4), numbers(5..8)].concat());
 }
 
+/// INV-2, DEV-5: a crash restores QoS 2 entries with their PUBREC, but with an old send position.
+/// The limit cannot remove these entries, so they must not push out the undelivered ones.
+#[tokio::test]
+async fn pubrecs_from_before_a_crash_do_not_count_towards_the_limit() {
+    let mut settings = settings();
+    settings.queue_limit = 3;
+    let mut engine = Harness::new(settings);
+    engine.open_queue().await;
+    engine.checkpoint();
+    for n in 1..=5_u64 {
+        engine.publish(&[&n.to_string()]).await;
+        engine.route().await;
+        // An `ack` would start an early checkpoint, which would save the send position.
+        engine.stores.queues.mark_sent(&engine.queue, 1, n + 1);
+        engine.last_append_id += 1;
+        let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
+        engine.stores.queues.mark_received(&engine.queue, 1, &[n], callback, engine.last_append_id);
+        engine.outcomes.stored(engine.last_append_id).await;
+    }
+    engine.publish(&["6", "7"]).await;
+    engine.route().await;
+    assert_eq!(engine.read().await, numbers(1..8), "before the crash");
+
+    let mut engine = engine.crash();
+    engine.route().await;
+    // The queue may exceed its limit until a checkpoint has searched it for expired entries.
+    engine.checkpoint();
+    assert_eq!(engine.read().await, numbers(1..8), "after the replay");
+
+    // The limit still applies to the other entries.
+    engine.publish(&["8", "9"]).await;
+    engine.route().await;
+    engine.checkpoint();
+    assert_eq!(engine.read().await, [numbers(1..6), numbers(7..10)].concat());
+}
+
 /// DEV-5: if the queue limit trims a message that is in flight, the message counts as dropped only
 /// when it can no longer be acknowledged.
 #[tokio::test]
