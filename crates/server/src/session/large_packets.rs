@@ -200,6 +200,23 @@ mod tests {
         slow.expect_end().await;
     }
 
+    /// IN-4: a pause in reading has no time limit, so a paused connection must not keep the memory
+    /// of a packet that it has appended to the log.
+    #[tokio::test(start_paused = true)]
+    async fn a_paused_connection_returns_the_memory_of_its_large_packet() {
+        let node = Node::new(1 << 20);
+        let (mut paused, mut next) = (node.connect(4, b'p').await, node.connect(4, b'n').await);
+        // Each client is paused after its first message.
+        node.sessions.context.set_lagging(true);
+        let packet = large_publish();
+        for client in [&mut paused, &mut next] {
+            let send = client.stream.write_all(&packet);
+            let sent = tokio::time::timeout(Duration::from_secs(60), send).await;
+            sent.expect("memory is available").expect("the connection is open");
+            assert_eq!(client.expect(PUBACK).await, [0, 7]);
+        }
+    }
+
     /// IN-4: memory is returned, and waiting readers are counted.
     #[tokio::test(start_paused = true)]
     async fn memory_for_large_packets_is_shared() {

@@ -286,6 +286,12 @@ impl SessionTask {
         }
         match stop {
             DecodeStop::ReadMore | DecodeStop::Flush if self.must_pause() => {
+                // A client that does not read can prolong the pause forever, so it must not keep
+                // memory that other clients wait for. A large packet fills its buffer exactly, so
+                // `shrink` has freed that buffer, unless the packet is still undecoded.
+                if !must_reserve_memory(self.packet_len, &self.buffer) {
+                    self.packet_memory = None;
+                }
                 self.pause_reading().await
             }
             DecodeStop::ReadMore | DecodeStop::Flush => Ok(()),
@@ -473,6 +479,9 @@ impl SessionTask {
         {
             log_too_large(&self.conn, self.buffer.unread(), self.max_packet_bytes);
         }
+        // The peer can delay the close, so release the unread input first.
+        self.buffer = ReadBuffer::default();
+        self.packet_memory = None;
         let last_packet = end.reason().filter(|_| self.conn.version.is_v5()).map(|reason| {
             let mut disconnect = Disconnect::new(reason);
             if let EndReason::ProtocolError(error) = end {
