@@ -57,8 +57,9 @@ impl Drop for WaitingReader<'_> {
     }
 }
 
-/// Whether memory must now be reserved for the current packet. The buffer starts to grow when the
-/// packet is larger than [`READ_CHUNK_BYTES`], and more than `READ_CHUNK_BYTES / 2` has arrived.
+/// Whether memory must now be reserved for the current packet. This is the case before the buffer
+/// grows: the packet is larger than [`READ_CHUNK_BYTES`], and more than `READ_CHUNK_BYTES / 2` has
+/// arrived.
 pub(super) fn must_reserve_memory(packet_len: usize, buffer: &ReadBuffer) -> bool {
     packet_len > READ_CHUNK_BYTES && buffer.unread().len() > READ_CHUNK_BYTES / 2
 }

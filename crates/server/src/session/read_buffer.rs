@@ -95,7 +95,10 @@ impl ReadBuffer {
         // just by announcing a length.
         let size = packet_len.min((unread_len * 2).max(READ_CHUNK_BYTES)).max(READ_CHUNK_BYTES);
         let is_oversized = self.bytes.len() > READ_CHUNK_BYTES && size == READ_CHUNK_BYTES;
-        if self.bytes.len() < size || is_oversized {
+        // Growing copies all unread bytes, so a large buffer grows only when it is full.
+        let must_grow = self.bytes.len() < READ_CHUNK_BYTES
+            || (unread_len == self.bytes.len() && unread_len < size);
+        if must_grow || is_oversized {
             let mut resized =
                 if size == READ_CHUNK_BYTES { take_from_pool() } else { vec![0; size] };
             resized[..unread_len].copy_from_slice(&self.bytes[self.start..self.end]);
@@ -130,6 +133,24 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     use super::*;
+
+    /// PAR-5: growing copies the whole buffer, so small reads must not make it grow each time.
+    #[tokio::test]
+    async fn the_buffer_grows_only_when_it_is_full() {
+        let packet: Vec<u8> = (0..5 * READ_CHUNK_BYTES).map(|n| (n % 251) as u8).collect();
+        let mut buffer = ReadBuffer::default();
+        let mut sizes = Vec::new();
+        for mut segment in packet.chunks(1000) {
+            while !segment.is_empty() {
+                let read = buffer.fill(&mut segment, packet.len()).await;
+                assert_ne!(read.expect("a slice is readable"), 0, "the buffer has space");
+                sizes.push(buffer.bytes.len());
+            }
+        }
+        sizes.dedup();
+        assert_eq!(sizes, [1, 2, 4, 5].map(|chunks| chunks * READ_CHUNK_BYTES));
+        assert_eq!(buffer.unread(), packet);
+    }
 
     /// PAR-5, PRP-4: no byte is lost or changed, and an idle buffer holds no memory.
     #[tokio::test]
