@@ -46,8 +46,8 @@ pub(crate) enum EndReason {
     KeepAlive,
     /// An administrator or this node ended the connection, with this reason code.
     Server(ReasonCode),
-    /// A message could not be stored, it is unknown whether it was stored, or the session's queue
-    /// could not be opened.
+    /// A message or an MQTT 3.x UNSUBSCRIBE could not be stored, it is unknown whether it was
+    /// stored, or the session's queue could not be opened.
     StorageFailed,
 }
 
@@ -87,7 +87,7 @@ impl fmt::Display for EndReason {
             EndReason::KeepAlive => f.write_str("keep alive expired"),
             EndReason::Server(reason) => f.write_str(reason.text()),
             EndReason::StorageFailed => {
-                f.write_str("message could not be stored, or queue could not be opened")
+                f.write_str("packet could not be stored, or queue could not be opened")
             }
         }
     }

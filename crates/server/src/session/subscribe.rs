@@ -316,6 +316,10 @@ impl SubscribeHandler<'_> {
             groups::track_former_member(self.context, self.client_id());
         }
         if !rows.is_empty() && !self.put(rows).await {
+            if !self.conn.version.is_v5() {
+                // An MQTT 3.x UNSUBACK has no reason codes, so it would report success.
+                return Err(EndReason::StorageFailed);
+            }
             for code in codes.iter_mut().filter(|code| **code == ReasonCode::Success) {
                 *code = ReasonCode::UnspecifiedError;
             }

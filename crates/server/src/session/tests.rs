@@ -635,6 +635,23 @@ async fn a_subscription_that_cannot_be_stored_is_rejected() {
     assert_eq!(client.receive().await, b'2', "the client is still subscribed");
 }
 
+/// An MQTT 3.x UNSUBACK cannot report an error, so the connection ends if an UNSUBSCRIBE cannot be
+/// stored. The client can repeat it after reconnecting.
+#[tokio::test(start_paused = true)]
+async fn an_unsubscribe_that_cannot_be_stored_disconnects_a_v3_client() {
+    let node = Node::new(1 << 20);
+    let mut client = node.connect(4, b's').await;
+    client.subscribe().await;
+    node.reject_appends();
+    client.send(UNSUBSCRIBE, &[0, 2, 0, 1, b't']).await;
+    let answer = tokio::time::timeout(Duration::from_secs(60), client.recv()).await;
+    assert_eq!(answer, Ok(None), "the connection ends without UNSUBACK");
+    node.clear_faults();
+    let mut client = node.connect(4, b's').await;
+    client.send(UNSUBSCRIBE, &[0, 2, 0, 1, b't']).await;
+    assert_eq!(client.expect(UNSUBACK).await, [0, 2]);
+}
+
 /// MEM-8: a client that has reached its per-client part of `mqtt.sessions-max-bytes` cannot add
 /// subscriptions, but other clients can.
 #[tokio::test(start_paused = true)]
