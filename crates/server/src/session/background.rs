@@ -155,19 +155,19 @@ async fn apply_permission_changes(context: Arc<Context>) {
     let mut changes = context.security.permission_changes();
     while changes.changed().await.is_ok() {
         let providers = context.security.enabled_providers();
-        context.registry.each_connection(|conn| {
-            let username = conn.grant.as_ref().and_then(|grant| grant.username());
-            if has_lost_permissions(conn, &providers, clock::wall_ms()) {
-                conn.end(EndReason::Server(ReasonCode::NotAuthorized));
-            } else if context.security.is_blocked(
-                conn.client_id.as_str(),
-                username,
-                conn.peer.address.map(|address| address.ip()),
-            ) {
-                // DISCONNECT has no reason code for a ban (MQTT 5 table 2-6).
-                conn.end(EndReason::Server(ReasonCode::AdministrativeAction));
-            }
-        });
+        context.registry.each_connection(|conn| end_if_not_permitted(&context, conn, &providers));
+    }
+}
+
+/// Ends the connection if it has lost its permissions, or if its client is blocked.
+pub(super) fn end_if_not_permitted(context: &Context, conn: &Conn, providers: &EnabledProviders) {
+    let username = conn.grant.as_ref().and_then(|grant| grant.username());
+    let address = conn.peer.address.map(|address| address.ip());
+    if has_lost_permissions(conn, providers, clock::wall_ms()) {
+        conn.end(EndReason::Server(ReasonCode::NotAuthorized));
+    } else if context.security.is_blocked(conn.client_id.as_str(), username, address) {
+        // DISCONNECT has no reason code for a ban (MQTT 5 table 2-6).
+        conn.end(EndReason::Server(ReasonCode::AdministrativeAction));
     }
 }
 

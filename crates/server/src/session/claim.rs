@@ -22,7 +22,7 @@ use super::registry::{Deadlines, Locked, Session, memory_of};
 use super::request::ConnectRequest;
 use super::session_counter::SessionPermit;
 use super::session_index::SessionLimit;
-use super::{groups, lifecycle, wills};
+use super::{background, groups, lifecycle, wills};
 
 // These throttle the log lines about rejected clients.
 static MEMORY_LOG: Throttle = Throttle::per_minute();
@@ -196,6 +196,9 @@ async fn start_delivery(
         // Another node has claimed the session before this connection was registered.
         conn.end(EndReason::TakenOver);
     }
+    // Permission changes are applied only to registered connections, so this one has missed any
+    // change during its handshake. This check must follow `add_connection`.
+    background::end_if_not_permitted(context, &conn, &context.security.enabled_providers());
     Ok(conn)
 }
 

@@ -1,19 +1,22 @@
-//! Tests of session claims that are unconfirmed but may still be stored, and of claims that panic.
+//! Tests of session claims that are slow, that are unconfirmed but may still be stored, or that
+//! panic.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use sluice_mqtt::ReasonCode;
+use sluice_mqtt::{ClientId, ReasonCode};
+use sluice_security::{Block, BlockType};
 use sluice_storage::{
     AddressedCopy, AppendCallback, Batch, Committed, Durability, LogConsumer, Position, PublishLog,
     QueueKey,
 };
+use sluice_storage_testing::contract::RecordedRows;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::{ListenerKind, task};
 use tokio::time::Instant;
 
-use super::tests::{Client, Node, config};
+use super::tests::{Client, DISCONNECT, Node, config};
 use super::{IncomingConnection, PeerInfo};
 
 /// Long enough for retries to finish, and for acknowledgements to be stored.
@@ -96,6 +99,34 @@ async fn a_subscription_that_follows_a_clean_start_is_kept() {
     let mut subscriber = node.connect_with(5, &body).await;
     subscriber.subscribe().await;
     expect_subscribed(node, subscriber).await;
+}
+
+/// A new block is applied to the registered connections, which do not include this one yet.
+#[tokio::test(start_paused = true)]
+async fn a_client_that_is_blocked_during_its_handshake_is_disconnected() {
+    let node = Node::new(1 << 20);
+    let context = &node.sessions.context;
+    context.security.load(Arc::new(RecordedRows::default())).expect("the tables load");
+    let tasks = node.sessions.start();
+    // The handshake waits for this lock after it has authenticated the client.
+    let locked = context.registry.lock(&ClientId::new("s")).await;
+    let block_and_unlock = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let block = Block {
+            kind: BlockType::ClientId,
+            value: "s".to_owned(),
+            target: None,
+            description: None,
+            expires_at_ms: None,
+            created_ms: 0,
+        };
+        context.security.block(block).await.expect("the block is stored");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        drop(locked);
+    };
+    let (mut client, ()) = tokio::join!(node.connect(5, b's'), block_and_unlock);
+    assert_eq!(client.expect(DISCONNECT).await[0], ReasonCode::AdministrativeAction as u8);
+    tasks.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 /// A log whose next append panics once `panics` is set.
