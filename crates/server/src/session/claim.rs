@@ -153,6 +153,7 @@ fn take_over(
         lifecycle::store(context, client_id, session);
     }
     lifecycle::displace(context, client_id, old, session_present);
+    wills::retry_now(context, session);
     lifecycle::publish_wills(context, client_id, session);
     let snapshot = SessionSnapshot { incarnation, persistent, application, outbox: Some(outbox) };
     NewOwner { conn, snapshot, session_present, end_on_panic }

@@ -140,11 +140,11 @@ pub(super) fn handle_offline_session(
 pub(super) fn publish_wills(context: &Arc<Context>, client_id: &ClientId, session: &mut Session) {
     for pending in &session.pending_wills {
         let epoch = pending.epoch;
-        if session.wills_in_progress.contains(&epoch) {
+        if session.is_publishing_will(epoch) {
             continue;
         }
-        session.wills_in_progress.push(epoch);
-        let stored = wills::publish(context, client_id, pending);
+        let (in_progress, stored) = wills::publish(context, client_id, pending);
+        session.wills_in_progress.push(in_progress);
         let context = Arc::clone(context);
         let client_id = client_id.clone();
         // A shutdown waits until this token is dropped.
@@ -163,7 +163,7 @@ pub(super) fn publish_wills(context: &Arc<Context>, client_id: &ClientId, sessio
 async fn will_stored(context: &Arc<Context>, client_id: &ClientId, epoch: u64) {
     let mut locked = context.registry.lock(client_id).await;
     let Some(session) = locked.session() else { return };
-    session.wills_in_progress.retain(|in_progress| *in_progress != epoch);
+    session.wills_in_progress.retain(|in_progress| in_progress.epoch != epoch);
     let count_before = session.pending_wills.len();
     session.pending_wills.retain(|pending| pending.epoch != epoch);
     if session.pending_wills.len() == count_before {

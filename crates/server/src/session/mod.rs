@@ -77,6 +77,7 @@ mod subscribe;
 mod table_observer;
 mod timers;
 mod unstored_sessions;
+mod will_in_progress;
 mod wills;
 
 pub use administration_publish::{PublishError, ServerMessage};

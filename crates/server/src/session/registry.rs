@@ -22,6 +22,7 @@ use super::conn::Conn;
 use super::inbound_state::InboundState;
 use super::rows::{NEVER, PendingWill, SessionRow, WillRow};
 use super::session_counter::{SessionPermit, session_bytes};
+use super::will_in_progress::WillInProgress;
 
 /// The registry is split into this many parts with separate locks, to reduce contention.
 const SHARDS: usize = 16;
@@ -92,8 +93,8 @@ pub(super) struct Session {
     /// Wills that are to be published, but are not stored in the log yet. The session does not end
     /// until they are stored.
     pub(super) pending_wills: Vec<PendingWill>,
-    /// Epochs of the pending Wills that a task of this node is publishing.
-    pub(super) wills_in_progress: Vec<u64>,
+    /// The pending Wills that a task of this node is publishing.
+    pub(super) wills_in_progress: Vec<Arc<WillInProgress>>,
     /// The permissions of the last connection. They also apply to the Will. `None` if the client is
     /// anonymous, or if the session was rebuilt from its row.
     pub(super) grant: Option<Arc<Grant>>,
@@ -212,9 +213,14 @@ impl Session {
         Some(self.expires_at_ms().map_or(due_ms, |end_ms| end_ms.min(due_ms)))
     }
 
+    /// Whether a task of this node is publishing the Will of the connection with this epoch.
+    pub(super) fn is_publishing_will(&self, epoch: u64) -> bool {
+        self.wills_in_progress.iter().any(|will| will.epoch == epoch)
+    }
+
     /// When the session's timer has to fire next.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        if self.pending_wills.iter().any(|will| !self.wills_in_progress.contains(&will.epoch)) {
+        if self.pending_wills.iter().any(|will| !self.is_publishing_will(will.epoch)) {
             // A pending Will is not being published yet, so the timer is due at once.
             return Some(0);
         }

@@ -171,6 +171,32 @@ async fn a_will_is_retried_until_it_is_stored() {
     }
 }
 
+/// WIL-1: storage recovers, and the client reconnects before its Will is retried. The Will must not
+/// follow the messages of the new connection, or replace its retained message.
+#[tokio::test(start_paused = true)]
+async fn a_will_that_awaits_a_retry_precedes_the_messages_of_the_next_connection() {
+    const PUBLISH_QOS1_RETAIN: u8 = 0x33;
+    let node = Node::new(1 << 20);
+    let mut subscriber = node.connect(5, b's').await;
+    subscriber.subscribe().await;
+    // An MQTT 5 CONNECT for the client `w`, with a retained Will for the topic `t`.
+    let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 5, 0x2C, 0, 0, 0];
+    body.extend([0, 1, b'w', 0, 0, 1, b't', 0, 1, b'1']);
+    let client = node.connect_with(5, &body).await;
+    node.reject_messages();
+    drop(client);
+    // Shorter than the pause before the Will is retried.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    node.clear_faults();
+    let mut client = node.connect(5, b'w').await;
+    client.send(PUBLISH_QOS1_RETAIN, &[0, 1, b't', 0, 1, 0, b'2']).await;
+    assert_eq!([subscriber.receive().await, subscriber.receive().await], *b"12");
+    tokio::time::sleep(QUIET_PERIOD).await;
+    subscriber.expect_silence().await;
+    let retained = node.sessions.context.retained.get("t").expect("a retained message");
+    assert_eq!(retained.view().payload, b"2");
+}
+
 /// MQTT-3.14.4-3: during a take-over, the older connection gets time to process the DISCONNECT that
 /// it has received, even if earlier packets have to wait for slow storage.
 #[tokio::test(start_paused = true)]

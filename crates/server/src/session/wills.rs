@@ -9,16 +9,20 @@ use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sluice_mqtt::ClientId;
 use sluice_storage::{
     AppendCallback, AppendOutcome, Batch, Durability, MessageRef, PendingAppend, Publisher,
     pending_append, retained_rows_for_put,
 };
 use sluice_telemetry::{Direction, DropReason, metrics};
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::context::Context;
 use super::registry::Session;
 use super::rows::{PendingWill, WillRow};
+use super::will_in_progress::{Retry, WillInProgress};
 
 /// Pause before a Will that could not be stored is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -79,6 +83,35 @@ pub(super) fn inherit(session: &mut Session, old: &Session) -> bool {
     is_removed
 }
 
+/// Retries the session's failed Wills at once, so that they precede the messages of a new
+/// connection (WIL-1).
+///
+/// This replaces the retry of the Will's task instead of adding a copy. The dispatcher would drop
+/// the later copy, but it could still replace a newer retained message, or undo its deletion.
+pub(super) fn retry_now(context: &Context, session: &Session) {
+    for will in &session.wills_in_progress {
+        let mut retry = will.retry.lock();
+        if matches!(*retry, Retry::Needed) {
+            *retry = Retry::Appended(append(context, &will.batch, will.is_retained, identity));
+            will.retried_early.notify_one();
+        }
+    }
+}
+
+/// Returns the appends of the next attempt, which is made after a pause, or by [`retry_now`].
+async fn next_attempt(context: &Context, will: &WillInProgress) -> Vec<PendingAppend> {
+    *will.retry.lock() = Retry::Needed;
+    drop(timeout(RETRY_DELAY, will.retried_early.notified()).await);
+    // Hold the lock during the append, so that a take-over cannot overtake it.
+    let mut retry = will.retry.lock();
+    match std::mem::replace(&mut *retry, Retry::NotNeeded) {
+        Retry::Appended(appends) => appends,
+        Retry::NotNeeded | Retry::Needed => {
+            append(context, &will.batch, will.is_retained, identity)
+        }
+    }
+}
+
 /// Publishes a Will through the log, like any message (IN-1). This function appends it at once, so
 /// that it precedes all messages of a newer connection.
 ///
@@ -89,7 +122,7 @@ pub(super) fn publish(
     context: &Arc<Context>,
     client_id: &ClientId,
     pending: &PendingWill,
-) -> impl Future<Output = bool> + Send + use<> {
+) -> (Arc<WillInProgress>, impl Future<Output = bool> + Send + use<>) {
     let PendingWill { incarnation, epoch, will } = pending;
     let incarnation = *incarnation;
     let epoch = *epoch;
@@ -102,18 +135,22 @@ pub(super) fn publish(
         metrics::WILLS_PUBLISHED.inc();
         appends = append(context, &batch, is_retained, identity);
     }
+    let retry = Mutex::new(Retry::NotNeeded);
+    let in_progress =
+        Arc::new(WillInProgress { epoch, batch, is_retained, retry, retried_early: Notify::new() });
+    let will = Arc::clone(&in_progress);
     let context = Arc::clone(context);
-    async move {
+    let stored = async move {
         while !all_stored(&mut appends).await {
             if context.is_stopping() {
                 return false;
             }
             tracing::warn!("cannot store a Will; will retry");
-            tokio::time::sleep(RETRY_DELAY).await;
-            appends = append(&context, &batch, is_retained, identity);
+            appends = next_attempt(&context, &will).await;
         }
         true
-    }
+    };
+    (in_progress, stored)
 }
 
 /// Charges a Will, or a message from an administrator or an integration, to the throughput quota,

@@ -1,0 +1,27 @@
+//! The state that the task of a Will shares with its session. `wills.rs` contains the logic.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sluice_storage::{Batch, PendingAppend};
+use tokio::sync::Notify;
+
+/// A pending Will that a task of this node is publishing.
+pub(super) struct WillInProgress {
+    /// The epoch of the Will's connection.
+    pub(super) epoch: u64,
+    pub(super) batch: Arc<Batch>,
+    pub(super) is_retained: bool,
+    pub(super) retry: Mutex<Retry>,
+    /// Ends the task's pause, so that it learns the outcome of an early retry.
+    pub(super) retried_early: Notify,
+}
+
+pub(super) enum Retry {
+    /// The last attempt is not known to have failed.
+    NotNeeded,
+    /// The last attempt has failed.
+    Needed,
+    /// A take-over has made the next attempt.
+    Appended(Vec<PendingAppend>),
+}
