@@ -1,6 +1,7 @@
 //! Keeps the current credentials, and applies changes to connections that use them. Stays in sync
 //! with the credentials table.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::Hash;
 use std::sync::{Arc, OnceLock, Weak};
@@ -35,12 +36,25 @@ struct Inner {
     by_id: BTreeMap<Arc<str>, Arc<Credential>>,
     by_key: Index<CredentialKey>,
     by_name: Index<String>,
+    /// Sorted by [`RegexCredential::rank`].
     expressions: Vec<Arc<RegexCredential>>,
 }
 
 /// Indexes credentials by a key that should be unique. Duplicates can still occur if different
-/// nodes create credentials concurrently.
+/// nodes create credentials concurrently. They are sorted by [`creation_order`].
 type Index<K> = HashMap<K, Vec<Arc<Credential>>, ahash::RandomState>;
+
+/// A sort key that is the same on all nodes, and that no edit or restart changes.
+fn creation_order(credential: &Credential) -> (u64, &str) {
+    (credential.created_ms, &*credential.id)
+}
+
+fn add_to<K: Eq + Hash>(index: &mut Index<K>, key: K, credential: &Arc<Credential>) {
+    let credentials = index.entry(key).or_default();
+    let position =
+        credentials.partition_point(|other| creation_order(other) < creation_order(credential));
+    credentials.insert(position, Arc::clone(credential));
+}
 
 fn remove_from<K: Eq + Hash>(index: &mut Index<K>, key: &K, id: &str) {
     if let Some(credentials) = index.get_mut(key) {
@@ -61,6 +75,12 @@ struct RegexCredential {
 }
 
 impl RegexCredential {
+    /// The order in which patterns are tried. Longer patterns come first, because they are usually
+    /// more specific.
+    fn rank(&self) -> (Reverse<usize>, (u64, &str)) {
+        (Reverse(self.pattern.chars().count()), creation_order(&self.credential))
+    }
+
     fn matches(&self, cn: &str) -> bool {
         let compile = || anchored_regex(&self.pattern).ok();
         self.compiled.get_or_init(compile).as_ref().is_some_and(|regex| regex.is_match(cn))
@@ -82,11 +102,12 @@ impl Inner {
             let credential = Arc::clone(&credential);
             let pattern = pattern.clone();
             let compiled = OnceLock::new();
-            self.expressions.push(Arc::new(RegexCredential { credential, pattern, compiled }));
+            let new = Arc::new(RegexCredential { credential, pattern, compiled });
+            let position = self.expressions.partition_point(|other| other.rank() < new.rank());
+            self.expressions.insert(position, new);
         }
-        self.by_key.entry(key).or_default().push(Arc::clone(&credential));
-        let name = credential.name.clone();
-        self.by_name.entry(name).or_default().push(Arc::clone(&credential));
+        add_to(&mut self.by_key, key, &credential);
+        add_to(&mut self.by_name, credential.name.clone(), &credential);
         self.by_id.insert(Arc::clone(&credential.id), credential);
     }
 }
@@ -127,8 +148,7 @@ impl CredentialStore {
         self.inner.read().by_id.get(id).cloned()
     }
 
-    /// Returns the credential with this key. If several have it, returns the one that this node
-    /// loaded or updated least recently.
+    /// Returns the credential with this key. If several have it, returns the oldest.
     pub(super) fn find(&self, key: &CredentialKey) -> Option<Arc<Credential>> {
         self.inner.read().by_key.get(key).and_then(|found| found.first()).cloned()
     }
@@ -137,7 +157,8 @@ impl CredentialStore {
         self.inner.read().by_name.get(name).and_then(|found| found.first()).cloned()
     }
 
-    /// Returns the first credential whose regular expression matches the common name.
+    /// Returns the credential whose regular expression matches the common name. If several match,
+    /// [`RegexCredential::rank`] decides.
     pub(super) fn find_by_cn_regex(&self, cn: &str) -> Option<Arc<Credential>> {
         // Clone the list, so that matching does not hold the lock.
         let expressions = self.inner.read().expressions.clone();
@@ -233,7 +254,7 @@ impl TableObserver for CredentialStore {
 
 #[cfg(test)]
 mod tests {
-    use super::super::credential::{Basic, ClientType, CredentialValue};
+    use super::super::credential::{Basic, Certificate, ClientType, CredentialValue};
     use super::super::identity::Identity;
     use super::super::rules::AuthRules;
     use super::*;
@@ -287,6 +308,39 @@ mod tests {
         credentials.apply_changes();
         assert!(grants.iter().all(|grant| grant.may_publish("new") && !grant.may_publish("old")));
         assert!(first.join().expect("the thread does not panic"));
+    }
+
+    /// Checks that the first of the `(ID, creation time, pattern)` entries is chosen for `guest-1`,
+    /// whichever entry was stored last.
+    fn assert_first_is_chosen(is_expression: bool, entries: [(&str, u64, &str); 2]) {
+        let credentials = CredentialStore::default();
+        let [first, second] = entries.map(|(id, created_ms, cn)| {
+            let certificate = Certificate { cn: cn.into(), is_expression, rules: vec![] };
+            let value = CredentialValue::Certificate(certificate);
+            let client_type = ClientType::Device;
+            Arc::new(Credential { id: id.into(), name: id.into(), created_ms, client_type, value })
+        });
+        credentials.set(Arc::clone(&first));
+        for edited in [&second, &first, &second] {
+            credentials.set(Arc::clone(edited));
+            let exact = credentials.find(&CredentialKey::Cn("guest-1".into()));
+            let found = exact.or_else(|| credentials.find_by_cn_regex("guest-1"));
+            assert_eq!(found.as_ref(), Some(&first));
+        }
+    }
+
+    #[test]
+    fn overlapping_patterns_are_ordered_by_length_then_age_then_id() {
+        assert_first_is_chosen(true, [("b", 2, "guest-.*"), ("a", 1, ".*")]);
+        assert_first_is_chosen(true, [("b", 1, "g.*"), ("a", 2, ".*1")]);
+        assert_first_is_chosen(true, [("a", 1, "g.*"), ("b", 1, ".*1")]);
+    }
+
+    /// Two nodes can create a credential for the same client concurrently.
+    #[test]
+    fn overlapping_keys_are_ordered_by_age_then_id() {
+        assert_first_is_chosen(false, [("b", 1, "guest-1"), ("a", 2, "guest-1")]);
+        assert_first_is_chosen(false, [("a", 1, "guest-1"), ("b", 1, "guest-1")]);
     }
 
     fn with_password(hash: &str) -> Arc<Credential> {
