@@ -298,6 +298,19 @@ fn rules_that_look_like_filters_allow_no_more_than_in_tbmq() {
 }
 
 #[test]
+fn a_filter_with_an_escaped_dot_needs_no_note_and_allows_no_publishing() {
+    let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
+    let rules = json!({ "pubAuthRulePatterns": [r"v1\.0/#"],
+        "subAuthRulePatterns": [r"v1\.0/#", r"a\.b/+/c"] });
+    let rows = [("pump", "MQTT_BASIC", json!({ "clientId": "p", "authRules": rules }))];
+    let shown = import_rows(&mut broker, &rows, json!({}));
+    assert!(!shown.contains("not its messages"), "{shown}");
+    let mut client = Client::connect(&broker, &Connect::v5("p"));
+    assert_eq!(client.publish("v1.0/a", "", 1), 0x87);
+    assert_eq!(["v1.0/#", "a.b/x/c"].map(|filter| client.subscribe(filter, 1)), [1, 0x87]);
+}
+
+#[test]
 fn integrations_and_administrators_are_listed() {
     let page = json!({ "data": [{ "name": "billing" }], "hasNext": false });
     let shown = import_rows(&mut Start::new().start(), &[], json!({ "/api/integrations": page }));

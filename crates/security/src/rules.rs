@@ -336,13 +336,15 @@ impl RuleList {
 }
 
 /// Returns the MQTT filter if a regular expression is written like one: `sensors/#`,
-/// `sensors/\+/temp`.
+/// `sensors/\+/temp`, `spBv1\.0/#`.
 pub fn as_filter(expression: &str) -> Option<String> {
-    let text = expression.replace("\\+", "+").replace("\\.", ".");
-    let plain = fill_with_dummy(&text).ok()?;
+    let text = expression.replace("\\+", "+");
+    // An escaped dot is plain text. An unescaped dot matches any character, so it is special.
+    let plain = fill_with_dummy(&text.replace("\\.", "x")).ok()?;
     let special = |c: char| "\\^$.|?*()[]{}".contains(c);
     let has_wildcard = plain.split('/').any(|level| level == "+" || level == "#");
-    (has_wildcard && !plain.contains(special) && TopicFilter::new(&plain).is_ok()).then_some(text)
+    (has_wildcard && !plain.contains(special) && TopicFilter::new(&plain).is_ok())
+        .then(|| text.replace("\\.", "."))
 }
 
 impl Levels {

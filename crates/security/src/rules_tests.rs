@@ -63,6 +63,23 @@ fn placeholder_values_are_plain_text() {
     assert!(permissions.may_publish("a.c/x") && !permissions.may_publish("abc/x"));
 }
 
+#[test]
+fn an_escaped_dot_is_plain_text_in_an_expression_that_looks_like_a_filter() {
+    let compile = |text: &str| {
+        let rules = AuthRules { subscribe: Some(vec![text.into()]), ..AuthRules::default() };
+        Permissions::compile(&rules, &CLIENT).expect("the rules are valid")
+    };
+    for text in [r"spBv1\.0/#", r"spBv1\.0/\+/${clientId}"] {
+        let permissions = compile(text);
+        assert!(permissions.may_subscribe("spBv1.0/+/c1"), "{text}");
+        assert!(permissions.may_receive("spBv1.0/a/c1"), "{text}");
+        assert!(!permissions.may_receive("spBv1x0/a/c1"), "{text}");
+    }
+    for text in ["a.b/#", r"a\.b/./#", r"a\\.b/#", r"a\.+/#", r"a\.*/#", r"a\.b"] {
+        assert_eq!(super::as_filter(text), None, "{text}");
+    }
+}
+
 /// Compiling regular expressions is slow, so it must not block a thread that serves clients.
 #[tokio::test]
 async fn regular_expressions_of_a_new_credential_are_compiled_on_another_thread() {
