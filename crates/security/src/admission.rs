@@ -13,7 +13,7 @@ use super::config::Anonymous;
 use super::credential::Credential;
 use super::hashing::Busy;
 use super::identity::{AuthError, ConnectAttempt, Grant, Identity, PeerIdentity};
-use super::providers::AuthOutcome;
+use super::providers::{AuthOutcome, BASIC};
 
 static REJECTION_LOG: Throttle = Throttle::per_minute();
 static REMOTE_CLIENT_LOG: Throttle = Throttle::per_minute();
@@ -67,6 +67,7 @@ impl Security {
         let mut details = Vec::new();
         let mut is_unavailable = false;
         let mut is_rejected = false;
+        let mut is_unknown_user = false;
         for provider in &providers.ordered {
             let name = provider.name;
             let outcome = provider.authenticate(attempt, self).await;
@@ -85,8 +86,20 @@ impl Security {
                     is_unavailable = true;
                     details.push(format!("{name}: {why}"));
                 }
-                AuthOutcome::Skipped(why) => details.push(format!("{name}: {why}")),
+                AuthOutcome::Skipped(why) => {
+                    is_unknown_user |= name == BASIC;
+                    details.push(format!("{name}: {why}"));
+                }
             }
+        }
+        // The response time must not show whether a user name exists. The hash comes last, so that
+        // clients that another provider accepts do not wait for it.
+        if is_unknown_user
+            && attempt.username.is_some()
+            && let Some(password) = attempt.password
+        {
+            let verified = self.pool.verify_unknown_user(attempt.peer.address, password).await;
+            verified.map_err(|Busy| AuthError::busy())?;
         }
         let has_username_or_password = attempt.username.is_some() || attempt.password.is_some();
         let has_no_credentials = !has_username_or_password && attempt.peer.certificate.is_none();

@@ -247,6 +247,11 @@ impl HashingPool {
         self.verify(source, &dummy_hash, password).await.map(drop)
     }
 
+    #[cfg(test)]
+    pub(super) fn has_verified_unknown_user(&self) -> bool {
+        self.dummy_hash.lock().is_some()
+    }
+
     fn cache_key(&self, hash: &str, password: &[u8]) -> [u8; 32] {
         let mac = Hmac::<Sha256>::new_from_slice(&self.pepper);
         let mut mac = mac.expect("HMAC takes keys of any length");

@@ -67,9 +67,6 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
     if has_credential {
         return Ok(AuthOutcome::Failure("wrong password".into()));
     }
-    // The response time must not show whether a user name exists.
-    if let Some(password) = attempt.password.filter(|_| attempt.username.is_some()) {
-        security.pool.verify_unknown_user(address, password).await?;
-    }
+    // If no other provider accepts the client, `admission.rs` spends the time of a password check.
     Ok(AuthOutcome::Skipped("no credential for this client ID or user name".into()))
 }

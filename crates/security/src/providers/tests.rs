@@ -55,6 +55,38 @@ async fn adding_a_provider_needs_only_a_new_module() {
     }
 }
 
+#[tokio::test]
+async fn an_unknown_user_costs_a_password_hash_only_if_it_is_refused() {
+    for (basic, token, password, is_admitted, is_hashed) in [
+        ("true", "true", "open sesame", true, false),
+        ("true", "true", "open barley", false, true),
+        ("true", "false", "open sesame", false, true),
+        ("false", "true", "open barley", false, false),
+    ] {
+        let (mut providers, ..) = providers_with(&[
+            ("SECURITY_MQTT_BASIC_ENABLED", basic),
+            ("SECURITY_MQTT_TOKEN_ENABLED", token),
+            ("SECURITY_MQTT_TOKEN_SECRET", "open sesame"),
+        ]);
+        // Another test checks the counters of these providers.
+        for provider in &mut providers {
+            provider.results = Authentications::of("UNCHECKED");
+        }
+        let config = Config { providers, ..Config::default() };
+        let security = Security::new(config, Memory::new(MemoryConfig::default()).stores().tables);
+        let peer = PeerIdentity::default();
+        let attempt = ConnectAttempt {
+            client_id: "c",
+            username: Some("unknown"),
+            password: Some(password.as_bytes()),
+            peer: &peer,
+        };
+        let case = format!("basic={basic} token={token} password={password}");
+        assert_eq!(security.admit(&attempt).await.is_ok(), is_admitted, "{case}");
+        assert_eq!(security.pool.has_verified_unknown_user(), is_hashed, "{case}");
+    }
+}
+
 #[test]
 fn a_new_provider_can_be_named_in_the_order() {
     let (providers, ..) = providers_with(&[
