@@ -57,13 +57,18 @@ impl Security {
         let count = entries.len();
         let mut unchanged = 0;
         for (index, entry) in entries.into_iter().enumerate() {
-            let draft = entry.draft();
+            let mut draft = entry.draft();
             let old = self.credentials.find(&draft.value.key());
             if let Some(old) = &old
-                && self.is_unchanged(&draft, old).await
+                && self.has_same_password(&draft, old).await
             {
-                unchanged += 1;
-                continue;
+                if has_same_settings(&draft, old) {
+                    unchanged += 1;
+                    continue;
+                }
+                // Keep the stored hash. A new one would have another salt, which counts as a
+                // password change and disconnects the credential's clients on all nodes.
+                draft.password = None;
             }
             let stored = self.put_draft(None, draft, old).await;
             stored.map_err(|error| file_error(format!("entry {}: {error}", index + 1)))?;
@@ -72,31 +77,33 @@ impl Security {
         Ok(())
     }
 
-    /// Whether the file's entry matches the stored credential. If so, the password is not rehashed,
-    /// and clients stay connected.
-    async fn is_unchanged(&self, draft: &CredentialDraft, old: &Credential) -> bool {
-        if old.client_type != draft.client_type || old.name != draft.name.trim() {
-            return false;
-        }
+    /// Whether the file's entry has the password of the stored credential.
+    async fn has_same_password(&self, draft: &CredentialDraft, old: &Credential) -> bool {
         let password = draft.password.as_deref().unwrap_or_default();
-        match (&draft.value, &old.value) {
-            (CredentialValue::Basic(new), CredentialValue::Basic(basic))
-                if new.rules == basic.rules =>
-            {
+        match &old.value {
+            CredentialValue::Basic(basic) => {
                 let Some(hash) = &basic.password else { return password.is_empty() };
                 self.pool.verify(None, hash, password.as_bytes()).await.unwrap_or(false)
             }
-            (CredentialValue::Scram(new), CredentialValue::Scram(scram))
-                if new.rules == scram.rules =>
-            {
+            CredentialValue::Scram(scram) => {
                 let scram = scram.clone();
                 let password = password.to_owned();
                 let check = move || scram.matches_password(&password);
                 self.pool.run(None, check).await.unwrap_or(false)
             }
-            _ => false,
+            CredentialValue::Certificate(_) => false,
         }
     }
+}
+
+/// Whether the file's entry has the name, client type and rules of the stored credential.
+fn has_same_settings(draft: &CredentialDraft, old: &Credential) -> bool {
+    let has_same_rules = match (&draft.value, &old.value) {
+        (CredentialValue::Basic(new), CredentialValue::Basic(basic)) => new.rules == basic.rules,
+        (CredentialValue::Scram(new), CredentialValue::Scram(scram)) => new.rules == scram.rules,
+        _ => false,
+    };
+    has_same_rules && old.client_type == draft.client_type && old.name == draft.name.trim()
 }
 
 fn read(path: &Path) -> Result<Vec<FileEntry>, String> {

@@ -66,6 +66,32 @@ async fn supplied_scram_keys_replace_the_stored_ones() {
     assert_eq!(kept.value, replaced.value);
 }
 
+#[tokio::test]
+async fn editing_the_credentials_file_disconnects_clients_only_if_the_password_changes() {
+    for kind in ["MQTT_BASIC", "SCRAM_SHA_256"] {
+        let folder = tempfile::TempDir::new().expect("a temporary folder");
+        let path = folder.path().join("credentials.yml");
+        let storage = Memory::new(MemoryConfig::default());
+        let config = Config { credentials_file: Some(path.clone()), ..Config::default() };
+        let security = Security::new(config, storage.stores().tables);
+        security.load(Arc::new(NoObserver)).expect("the tables are empty");
+        let load = async |name: &str, topic: &str, password: &str| {
+            let file = serde_json::json!({ "credentials": [{
+                "name": name, "credentialsType": kind, "userName": "u", "password": password,
+                "authRules": { "pubAuthRulePatterns": [topic] } }] });
+            std::fs::write(&path, file.to_string()).expect("the folder is writable");
+            security.load_credentials_file().await.expect("the file is valid");
+            let stored = security.credential_by_name(name).expect("the entry is stored");
+            assert_eq!(stored.rules(None).publish, Some(vec![topic.to_owned()]));
+            stored
+        };
+        let first = load("a", "t", "one").await;
+        assert!(load("a", "other", "one").await.keeps_connections_of(&first), "{kind}");
+        assert!(load("b", "other", "one").await.keeps_connections_of(&first), "{kind}");
+        assert!(!load("b", "other", "two").await.keeps_connections_of(&first), "{kind}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn expired_blocks_are_removed_while_others_are_added() {
     let storage = Memory::new(MemoryConfig::default());
