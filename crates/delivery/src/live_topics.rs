@@ -53,6 +53,8 @@ impl WriteState {
     }
 
     /// During a replay, remembers the topic of a live message that was published with RETAIN.
+    /// Do not call this for a copy that is dropped for lack of space or by a rate limit: the replay
+    /// would skip the topic, and the client would get no value for it.
     pub(super) fn remember_live_topic(&mut self, copy: &Outgoing<'_>) {
         let Some(live) = &mut self.live_topics else { return };
         let view = copy.batch.view(copy.index);

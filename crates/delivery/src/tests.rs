@@ -306,6 +306,36 @@ async fn two_replays_send_the_same_retained_message() {
     assert!(!fixture.outbox.begin_retained_replay().was_sent_live("t"));
 }
 
+/// OUT-2: a replay skips a topic only if the live message was sent or delayed. If it was dropped,
+/// the client would otherwise get no value at all.
+#[tokio::test(start_paused = true)]
+async fn a_replay_sends_a_topic_whose_live_message_was_dropped() {
+    let memory = Memory::new(MemoryConfig::default());
+    let outbox = Outbox::new(settings(10), config(), memory.stores().queues);
+    let replay = outbox.begin_retained_replay();
+    let offer = |qos, retain| {
+        let batch = batch(1, qos, retain);
+        let copy = Outgoing {
+            batch: &batch,
+            index: 0,
+            delivery: Delivery { qos, retain },
+            subscription_ids: &[],
+            charged: false,
+            group: None,
+        };
+        let mut tokens = TokenReservation::UNLIMITED;
+        outbox.offer([copy].into_iter(), &mut SendLimits { subscriber: None, tokens: &mut tokens });
+    };
+    while outbox.is_writable() {
+        offer(QoS::AtMostOnce, false);
+    }
+    offer(QoS::AtMostOnce, true);
+    assert!(!replay.was_sent_live("t"), "the live message was dropped");
+    offer(QoS::AtLeastOnce, true);
+    assert_eq!(outbox.status().delayed, 1);
+    assert!(replay.was_sent_live("t"), "a delayed message supersedes the stored one");
+}
+
 /// OUT-4: nothing is sent after the outbox is closed, not even a PUBREL whose PUBREC was still
 /// being stored.
 #[tokio::test(start_paused = true)]

@@ -257,7 +257,6 @@ impl WriteState {
         if is_full && group.is_some_and(|group| group.from_backlog) {
             return false;
         }
-        self.remember_live_topic(copy);
         if is_full && permit.is_none() {
             let reason = if writable {
                 metrics::FLOW_DROPS_OVERFLOW.inc();
@@ -269,8 +268,10 @@ impl WriteState {
         } else if !limits.allow(copy) {
             self.count_dropped(DropReason::RateLimits, copy);
         } else if let Some(permit) = permit {
+            self.remember_live_topic(copy);
             self.delay(copy, permit);
         } else {
+            self.remember_live_topic(copy);
             self.send_now(copy);
         }
         true
