@@ -1,5 +1,6 @@
 //! Delayed messages: QoS 1 and 2 messages of a session without a durable queue. They wait in memory
-//! while the client has no credit, or its connection is not writable.
+//! while the client has no credit, or its connection is not writable. Messages of shared groups
+//! also wait while the client has too many bytes of them to acknowledge.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -134,7 +135,8 @@ impl WriteState {
     }
 
     pub(super) fn can_send_delayed(&self) -> bool {
-        self.delayed_count() > 0
+        let next = self.delayed.as_ref().and_then(|delayed| delayed.messages.front());
+        next.is_some_and(|next| next.group.is_none() || !self.unacked_group_messages.is_full())
             && !self.closing
             && self.watermark.is_writable()
             && self.credit.left() > 0

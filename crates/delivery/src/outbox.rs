@@ -347,11 +347,13 @@ impl Outbox {
         !state.closing && state.watermark.is_writable()
     }
 
-    /// How many QoS 1 and 2 messages could be sent now.
+    /// How many QoS 1 and 2 messages of shared groups could be sent now.
     pub fn available_credit(&self) -> u16 {
         let state = self.state.lock();
-        let can_send =
-            !state.closing && state.watermark.is_writable() && state.delayed_count() == 0;
+        let can_send = !state.closing
+            && state.watermark.is_writable()
+            && state.delayed_count() == 0
+            && !state.unacked_group_messages.is_full();
         if can_send { state.credit.left() } else { 0 }
     }
 

@@ -7,8 +7,9 @@ use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::codec::{self, AckKind, Packet, Peer};
 use sluice_mqtt::{ClientId, Delivery, PacketId, ProtocolVersion, QoS, ReasonCode};
 use sluice_storage::{
-    Batch, BatchBuilder, DurableQueues, Kind, MessageRef, MessageView, PacketIdRange, Position,
-    Publisher, QueueAppend, QueueEntry, QueueKey, SourceId, pending_append,
+    Batch, BatchBuilder, DurableQueues, GroupDecision, Kind, MessageRef, MessageView,
+    PacketIdRange, Position, Publisher, QueueAppend, QueueEntry, QueueKey, SourceId,
+    pending_append,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::task;
@@ -16,7 +17,8 @@ use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::time::Instant;
 
 use super::{
-    ClientAck, DelayedMemory, DeliveryConfig, Outbox, OutboxSettings, Outgoing, Owner, SendLimits,
+    ClientAck, DelayedMemory, DeliveryConfig, GroupCopy, Outbox, OutboxSettings, Outgoing, Owner,
+    SendLimits,
 };
 
 const HIGH_WATER_MARK: usize = 8 * 1024;
@@ -53,10 +55,14 @@ pub(super) fn settings(receive_maximum: u16) -> OutboxSettings {
 
 /// Creates `count` messages. Each payload starts with the number of its message, counted from 0.
 pub(super) fn batch(count: usize, qos: QoS, retain: bool) -> Arc<Batch> {
+    batch_with_payload(count, qos, retain, PAYLOAD_BYTES)
+}
+
+fn batch_with_payload(count: usize, qos: QoS, retain: bool, payload_bytes: usize) -> Arc<Batch> {
     let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 1 };
     let mut builder = BatchBuilder::new(Arc::new(publisher), sluice_telemetry::clock::wall_ms());
     for number in 0..count {
-        let mut payload = vec![0; PAYLOAD_BYTES];
+        let mut payload = vec![0; payload_bytes];
         payload[..4].copy_from_slice(&(number as u32).to_be_bytes());
         builder.push(&MessageView {
             kind: Kind::Publish,
@@ -277,6 +283,65 @@ async fn delivery_continues_with_new_credit() {
     assert_eq!(numbers(&first), [0, 1]);
     fixture.acknowledge(&first[..1]);
     assert_eq!(numbers(&fixture.read().await), [2], "one message per credit");
+}
+
+/// SHR-5: a member without a queue that reads but does not acknowledge gets only 32 MiB of group
+/// messages, because they stay in memory. Acknowledgements let delivery continue.
+#[tokio::test(start_paused = true)]
+async fn unacknowledged_group_messages_have_a_byte_limit() {
+    let memory = Memory::new(MemoryConfig::default());
+    let outbox = Outbox::new(settings(1000), config(), memory.stores().queues);
+    let batch = batch_with_payload(1, QoS::AtLeastOnce, false, 1 << 20);
+    let source =
+        GroupDecision { position: Position { partition: 0, offset: 1 }, index: 0, group: 1 };
+    let live = Some(GroupCopy { source, from_backlog: false });
+    let from_backlog = Some(GroupCopy { source, from_backlog: true });
+    let read_all = || {
+        while let super::queue_delivery::Work::Write(mut buffer) = outbox.next_work() {
+            let written = buffer.len();
+            outbox.bytes_written(buffer.advance(written));
+        }
+    };
+    // Returns `false` if the copy goes back to its group.
+    let offer = |group| {
+        let copy = Outgoing {
+            batch: &batch,
+            index: 0,
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: &[],
+            charged: false,
+            group,
+        };
+        let mut tokens = TokenReservation::UNLIMITED;
+        let mut limits = SendLimits { subscriber: None, tokens: &mut tokens };
+        let returned = outbox.offer([copy].into_iter(), &mut limits);
+        read_all();
+        returned.is_empty()
+    };
+    let acknowledge = |id| {
+        let id = PacketId::new(id).expect("not 0");
+        let ack = ClientAck { kind: AckKind::Puback, id, reason: ReasonCode::Success };
+        outbox.acknowledge(&[ack]).expect("an expected acknowledgement");
+        read_all();
+    };
+    let in_flight_and_delayed = || (outbox.in_flight(), outbox.status().delayed);
+
+    for _ in 0..32 {
+        assert!(offer(live));
+    }
+    assert_eq!(in_flight_and_delayed(), (32, 0));
+    assert_eq!(outbox.available_credit(), 0, "the backlog must wait");
+    assert!(offer(None));
+    assert_eq!(in_flight_and_delayed(), (33, 0), "the limit applies only to group messages");
+    assert!(offer(live));
+    assert_eq!(in_flight_and_delayed(), (33, 1));
+    assert!(!offer(from_backlog), "no more messages can be delayed");
+
+    acknowledge(1);
+    assert_eq!(in_flight_and_delayed(), (33, 0), "the delayed message was sent");
+    assert_eq!(outbox.available_credit(), 0);
+    acknowledge(2);
+    assert!(outbox.available_credit() > 0, "the backlog can continue");
 }
 
 /// OUT-2: replays skip a topic once a newly published (live) retained message was sent on it. A

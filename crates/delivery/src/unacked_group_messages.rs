@@ -9,6 +9,11 @@ use sluice_storage::{Batch, GroupDecision, MessageRef};
 
 use super::Outgoing;
 
+/// Once a connection's unacknowledged messages have this size, further QoS 1 and 2 messages of
+/// shared groups wait as if the client had no credit. The last message may exceed the limit, so a
+/// message of any size can be sent.
+const MAX_BYTES: usize = 32 << 20;
+
 /// The shared group that a copy belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupCopy {
@@ -22,7 +27,7 @@ pub struct GroupCopy {
 /// A message that goes back to its shared group, and its [`GroupCopy::source`].
 pub type ReturnedMessage = (MessageRef, GroupDecision);
 
-/// Holds at most Receive Maximum messages, and allocates no memory while it is empty.
+/// Limited by Receive Maximum and [`MAX_BYTES`]. Allocates no memory while it is empty.
 #[derive(Debug, Default)]
 pub(super) struct UnackedGroupMessages(Option<Box<Unacked>>);
 
@@ -31,6 +36,8 @@ struct Unacked {
     /// Each message with its position in the send order: clients may acknowledge in any order.
     by_id: HashMap<PacketId, (u64, ReturnedMessage), ahash::RandomState>,
     next_position: u64,
+    /// The size of the messages' topics, properties and payloads.
+    bytes: usize,
 }
 
 impl UnackedGroupMessages {
@@ -44,11 +51,17 @@ impl UnackedGroupMessages {
         let unacked = self.0.get_or_insert_default();
         unacked.by_id.insert(id, (unacked.next_position, (message, group.source)));
         unacked.next_position += 1;
+        unacked.bytes += copy.batch.message_bytes(copy.index);
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.0.as_ref().is_some_and(|unacked| unacked.bytes >= MAX_BYTES)
     }
 
     pub(super) fn acknowledged(&mut self, id: PacketId) {
         let Some(unacked) = &mut self.0 else { return };
-        unacked.by_id.remove(&id);
+        let Some((_, (message, _))) = unacked.by_id.remove(&id) else { return };
+        unacked.bytes -= message.batch().message_bytes(message.index());
         if unacked.by_id.is_empty() {
             self.0 = None;
         }

@@ -249,7 +249,8 @@ impl WriteState {
         }
         // `has_capacity` is also false while messages are delayed, so this copy cannot overtake
         // them.
-        let must_wait = needs_ack && !self.has_capacity();
+        let must_wait = (needs_ack && !self.has_capacity())
+            || (group.is_some() && self.unacked_group_messages.is_full());
         // Permission to delay the copy in memory. `None` if a limit on delayed messages is reached.
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
         let writable = self.watermark.is_writable();
