@@ -11,7 +11,7 @@ use cel::{Context, Env, ExecutionError, IdedExpr, Program};
 use serde_json::{Map, Value};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use crate::{Message, time};
+use crate::{Message, json, time};
 
 const MAX_EXPRESSION_BYTES: usize = 1000;
 
@@ -89,7 +89,7 @@ impl<'a> View<'a> {
                 Ok(text) => text.into(),
                 Err(_) => STANDARD.encode(payload).into(),
             };
-            self.compute(|| serde_json::from_slice(payload).unwrap_or_else(|_| as_string()))
+            self.compute(|| json::parse(payload).unwrap_or_else(|_| as_string()))
         })
     }
 
@@ -401,6 +401,25 @@ mod tests {
         let sum = format!("1{}", "+1".repeat(MAX_DEPTH));
         let value = Expression::parse(&sum).expect("it is allowed").value(&View::new(&message));
         assert_eq!(value, Ok((MAX_DEPTH + 1).into()));
+    }
+
+    /// `serde_json` parses the string under this key with a new depth limit, so nested strings
+    /// could overflow the stack.
+    #[test]
+    fn no_key_of_a_payload_is_special() {
+        let parse = |text: String| {
+            let message = Message { payload: text.into(), ..Message::default() };
+            View::new(&message).payload().clone()
+        };
+        let object = serde_json::json!({ "$serde_json::private::RawValue": "[1]" });
+        let list = serde_json::json!([object, null, true, -1, u64::MAX, 1.5, "a\n", {}]);
+        for value in [object, list] {
+            assert_eq!(parse(value.to_string()), value);
+            assert_eq!(parse(value.to_string().replace('$', r"\u0024")), value);
+        }
+        for invalid in ["1 2".to_owned(), "[".repeat(200) + &"]".repeat(200)] {
+            assert_eq!(parse(invalid.clone()), Value::String(invalid));
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ mod expression;
 mod file;
 mod format;
 mod http;
+mod json;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod message;

@@ -16,6 +16,7 @@ use sluice_telemetry::{clock, metrics};
 
 use super::config::AccountsConfig;
 use super::credential::{decode, encode, random};
+use super::raw_value_key;
 
 const ACCOUNT_KEY_PREFIX: &str = "account/";
 /// The issuer of all tokens.
@@ -217,6 +218,9 @@ impl Accounts {
         token: &str,
         expected: TokenKind,
     ) -> Option<Arc<Account>> {
+        if raw_value_key::is_in_token(token) {
+            return None;
+        }
         let key = DecodingKey::from_secret(&self.token_key(config)?).ok()?;
         let mut validation = Validation::new(Algorithm::HS512);
         validation.leeway = 0;
@@ -293,6 +297,29 @@ mod tests {
             accounts.set(&row.key, row.value.as_deref()).expect("the row is valid");
         }
         accounts
+    }
+
+    /// Anyone can send a token, and its header is parsed before its signature is verified. Nested
+    /// strings under this key could overflow the stack.
+    #[test]
+    fn a_token_with_the_raw_value_key_is_rejected() {
+        let config = config();
+        let account = Account::new("a", "hash".into(), Role::Viewer, 1);
+        let accounts = accounts_with(&account);
+        let secret = accounts.token_key(&config).expect("there is a signing key");
+        let key = EncodingKey::from_secret(&secret).expect("the key is valid");
+        let claims = serde_json::json!({
+            "sub": "a", "iss": ISSUER, "iat": 0, "exp": u32::MAX,
+            "role": account.role, "revision": account.revision, "refresh": false,
+        });
+        let is_accepted = |name: &str| {
+            let mut header = Header::new(Algorithm::HS512);
+            header.extras.insert("x", BTreeMap::from([(name, "1")]));
+            let token = jsonwebtoken::encode(&header, &claims, &key).expect("it is signed");
+            accounts.verify_token(&config, &token, Access).is_some()
+        };
+        assert!(is_accepted("other"));
+        assert!(!is_accepted("$serde_json::private::RawValue"));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use hyper::Method;
 use hyper::body::Bytes;
 use hyper::header::HeaderMap;
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, JwkSet, PublicKeyUse};
-use jsonwebtoken::{Algorithm, DecodingKey, Header, decode_header};
+use jsonwebtoken::{Algorithm, DecodingKey, Header};
 use parking_lot::RwLock;
 use sluice_limits as limits;
 use sluice_outbound::{HttpClient, HttpClientConfig, split_url};
@@ -16,7 +16,8 @@ use sluice_telemetry::Throttle;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
-use super::{EDDSA, RSA};
+use super::{EDDSA, RSA, decode_header};
+use crate::raw_value_key;
 
 /// The minimum time between a load and a reload that a token triggers. A failed load is retried
 /// after the same pause, or after the refresh interval if that is shorter.
@@ -185,6 +186,9 @@ impl KeySet {
             .map_err(|error| error.to_string())?;
         if response.status != 200 {
             return Err(format!("the server responded with status {}", response.status));
+        }
+        if raw_value_key::is_in_json(&response.body) {
+            return Err("invalid key set: it contains a name that the JSON parser reserves".into());
         }
         let set: JwkSet = serde_json::from_slice(&response.body)
             .map_err(|error| format!("invalid key set: {error}"))?;

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jsonwebtoken::{Algorithm, DecodingKey, Header, Validation, decode, decode_header};
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::{Algorithm, DecodingKey, Header, Validation, decode};
 use key_set::{JwksKey, KeySet};
 use public_key::KeyWithAlgorithms;
 use serde_json::{Map, Value};
@@ -23,6 +24,7 @@ use crate::Security;
 use crate::credential::ClientType;
 use crate::hashing::Busy;
 use crate::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
+use crate::raw_value_key;
 use crate::rules::AuthRules;
 
 const ENABLED: &str = "security.mqtt.jwt.enabled";
@@ -191,6 +193,15 @@ impl JwtAuthenticator {
             Err(error) => AuthOutcome::Failure(error),
         })
     }
+}
+
+/// Like `jsonwebtoken::decode_header`, but first rejects a token whose header or claims are not
+/// safe to parse.
+fn decode_header(token: &str) -> jsonwebtoken::errors::Result<Header> {
+    if raw_value_key::is_in_token(token) {
+        return Err(ErrorKind::InvalidToken.into());
+    }
+    jsonwebtoken::decode_header(token)
 }
 
 /// Verifies tokens with the keys from the settings, or with those of a key set.
@@ -443,6 +454,24 @@ mod tests {
         for subject in [json!(true), json!(["a"]), json!({}), Value::Null] {
             assert!(verify(&subject).is_err(), "{subject}");
         }
+    }
+
+    /// `serde_json` parses the string under this key with a new depth limit, so nested strings
+    /// could overflow the stack. The header is parsed before the signature is verified.
+    #[test]
+    fn a_token_with_the_raw_value_key_is_rejected() {
+        let verifier = verifier(JwtConfig::default());
+        let key = EncodingKey::from_secret(SECRET.as_bytes()).expect("the key is valid");
+        let is_accepted = |in_header: &Value, in_claims: &Value| {
+            let mut header = Header::new(Algorithm::HS256);
+            header.extras.insert("x", in_header);
+            let token = encode(&header, &json!({ "x": in_claims }), &key).expect("it is signed");
+            verifier.verify(&[], &token, "c", None).is_ok()
+        };
+        let (plain, raw) = (json!({ "$a": "1" }), json!({ "$serde_json::private::RawValue": "1" }));
+        assert!(is_accepted(&plain, &plain));
+        assert!(!is_accepted(&raw, &plain));
+        assert!(!is_accepted(&plain, &raw));
     }
 
     #[test]
