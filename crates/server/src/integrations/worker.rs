@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sluice_integrations::{Message, MessageId, Outcome, Target, TemporaryError};
-use sluice_storage::{DurableQueues, MessageRef, Page, StorageError};
+use sluice_storage::{DurableQueues, MessageRef, Page, QueuedMessage, StorageError};
 use sluice_telemetry::clock;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
@@ -29,9 +29,12 @@ use crate::session::IntegrationQueue;
 /// Limits how far the worker reads ahead of the integration's position: this many full batches,
 /// multiplied by the number of send queues. A single send queue may use the whole limit.
 const BATCHES_PER_SEND_QUEUE: usize = 2;
-/// The byte limit for messages that were read but not yet completed, across all send queues. It can
+/// The byte limit for messages that were read ahead of the position, across all send queues. It can
 /// be exceeded by one *page*, which is the result of one read from the durable queue.
 const MAX_PENDING_BYTES: usize = 32 << 20;
+/// Messages are copied out of their publisher's batch if it is more than this many times larger
+/// than they are together. The batches in memory thus exceed the byte limit by at most this factor.
+const COPY_RATIO: usize = 4;
 const PAGE_MESSAGES: usize = 1000;
 const PAGE_BYTES: usize = 4 << 20;
 /// The pause before an empty queue is read again. It doubles up to the maximum.
@@ -92,8 +95,6 @@ struct WaitingMessage {
 struct SendResult {
     /// The sequence numbers of the completed messages.
     completed: Vec<u64>,
-    /// The size of the completed messages.
-    completed_bytes: usize,
     /// The messages to send again.
     unsent: Vec<WaitingMessage>,
     error: Option<TemporaryError>,
@@ -106,13 +107,15 @@ struct PendingMessages {
     /// The sequence number after the queue's newest message, as of the last read.
     next_seq: u64,
     messages: VecDeque<PendingMessage>,
-    /// The size of the messages that are not completed yet.
+    /// The size of `messages`. Completed messages still count, because an earlier message may keep
+    /// their publisher's batch in memory.
     bytes: usize,
 }
 
 struct PendingMessage {
     seq: u64,
     received_ms: u64,
+    bytes: usize,
     is_completed: bool,
 }
 
@@ -124,7 +127,9 @@ impl PendingMessages {
                 message.is_completed = true;
             }
         }
-        while self.messages.pop_front_if(|message| message.is_completed).is_some() {}
+        while let Some(message) = self.messages.pop_front_if(|message| message.is_completed) {
+            self.bytes -= message.bytes;
+        }
     }
 
     /// All messages below this sequence number are completed.
@@ -144,6 +149,24 @@ fn size(message: &Message) -> usize {
         + message.response_topic.as_ref().map_or(0, String::len)
         + message.correlation_data.as_ref().map_or(0, bytes::Bytes::len)
         + message.user_properties.iter().map(user_property).sum::<usize>()
+}
+
+/// Copies messages that are only a small part of their publisher's batch, as with a narrow topic
+/// filter. They would otherwise keep the whole batch in memory until the target accepts them.
+fn detach_from_large_batches(messages: &mut [QueuedMessage]) {
+    for run in messages.chunk_by_mut(|a, b| Arc::ptr_eq(a.message.batch(), b.message.batch())) {
+        let batch = run[0].message.batch();
+        if run.len() == batch.len() {
+            continue;
+        }
+        let used: usize =
+            run.iter().map(|queued| batch.message_bytes(queued.message.index())).sum();
+        if used * COPY_RATIO < batch.body().len() {
+            for queued in run {
+                queued.message = queued.message.detached();
+            }
+        }
+    }
 }
 
 impl Worker {
@@ -218,7 +241,8 @@ impl Worker {
         let IntegrationQueue { key, incarnation, .. } = &self.queue;
         let after = self.pending.last_read_seq;
         let page = self.queues.read(key, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
-        let Page { messages, next_seq } = page;
+        let Page { mut messages, next_seq } = page;
+        detach_from_large_batches(&mut messages);
         self.sender.status.set_next_seq(next_seq);
         self.pending.next_seq = next_seq;
         if messages.is_empty() {
@@ -232,12 +256,14 @@ impl Worker {
             let message = to_target_message(*incarnation, queued.seq, &queued.message);
             let seq = queued.seq;
             let received_ms = message.received_ms;
+            let bytes = size(&message);
             self.pending.messages.push_back(PendingMessage {
                 seq,
                 received_ms,
+                bytes,
                 is_completed: false,
             });
-            self.pending.bytes += size(&message);
+            self.pending.bytes += bytes;
             let hash = self.hasher.hash_one((&message.client_id, &message.topic));
             let index = (hash % self.send_queues.len() as u64) as usize;
             let send_queue = &mut self.send_queues[index];
@@ -288,7 +314,7 @@ impl Worker {
         &mut self,
         sent: Result<(usize, SendResult), JoinError>,
     ) -> Result<(), StorageError> {
-        let (index, SendResult { completed, completed_bytes, unsent, error }) =
+        let (index, SendResult { completed, unsent, error }) =
             sent.map_err(|error| match error.try_into_panic() {
                 // `restart_on_failure` reports the panic, and delays the restart.
                 Ok(payload) => std::panic::resume_unwind(payload),
@@ -305,7 +331,6 @@ impl Worker {
             send_queue.due = send_queue.retry_at;
         }
         unsent.into_iter().rev().for_each(|waiting| send_queue.waiting.push_front(waiting));
-        self.pending.bytes -= completed_bytes;
         let before = self.pending.position();
         self.pending.complete(&completed);
         let position = self.pending.position();
@@ -336,7 +361,6 @@ impl IntegrationSender {
         for (index, ((seq, stored), message)) in stored.into_iter().zip(messages).enumerate() {
             if outcomes.get(index).is_some_and(Option::is_some) {
                 sent.completed.push(seq);
-                sent.completed_bytes += size(&message);
             } else {
                 sent.unsent.push(WaitingMessage { seq, stored, message });
             }
@@ -436,6 +460,8 @@ pub(super) fn to_target_message(incarnation: u64, seq: u64, stored: &MessageRef)
 mod tests {
     use serde_json::json;
     use sluice_integrations::{TargetRestrictions, open};
+    use sluice_mqtt::{ClientId, Delivery, QoS};
+    use sluice_storage::{Batch, Position, QueueAppend, QueueEntry, QueueKey, SourceId};
     use sluice_storage_testing::contract::batch_of;
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
     use sluice_telemetry::task;
@@ -467,6 +493,61 @@ mod tests {
             status: Arc::default(),
             stop: CancellationToken::new(),
         }
+    }
+
+    /// A worker that has read the first `count` messages of `batch` from its queue.
+    async fn worker_after_read(storage: &Memory, batch: &Arc<Batch>, count: u32) -> Worker {
+        let queues = storage.stores().queues;
+        let key = QueueKey::Application(ClientId::new("id"));
+        let state = queues.open(&key, 1).await.expect("the queue opens");
+        let entry = |index: u32| QueueEntry {
+            source: SourceId { incarnation: 1, position: Position::default(), index },
+            message: MessageRef::new(Arc::clone(batch), index as usize),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([1_u32]),
+            expires_at_ms: None,
+            group: None,
+        };
+        let entries = (0..count).map(entry).collect();
+        let append = QueueAppend { queue: key.clone(), incarnation: 1, entries };
+        queues.append(vec![append]).await.expect("the messages are added");
+        let publisher = batch.publisher().as_ref().clone();
+        let queue = IntegrationQueue { key, incarnation: 1, state, publisher };
+        let settings = IntegrationSettings::read("HTTP", &json!({ "topicFilters": ["a/#"] }))
+            .expect("valid settings");
+        let mut worker = Worker::new(rejecting_sender(storage), settings, queues, queue, 1);
+        assert_eq!(worker.read().await.expect("the queue can be read"), count as usize);
+        worker
+    }
+
+    /// INV-5: the byte limit counts only the messages, so they must not keep much larger batches in
+    /// memory.
+    #[tokio::test]
+    async fn waiting_messages_share_their_batch_only_if_they_are_a_large_part_of_it() {
+        let payload = "x".repeat(100);
+        let batch = batch_of("publisher", &[payload.as_str(); 100], None);
+        for (count, is_shared) in [(1, false), (10, false), (50, true), (100, true)] {
+            let storage = Memory::new(MemoryConfig::default());
+            let worker = worker_after_read(&storage, &batch, count).await;
+            for waiting in worker.send_queues.iter().flat_map(|queue| &queue.waiting) {
+                assert_eq!(Arc::ptr_eq(waiting.stored.batch(), &batch), is_shared, "{count}");
+                let start = waiting.message.payload.as_ptr();
+                assert_eq!(batch.body().as_ptr_range().contains(&start), is_shared, "{count}");
+                assert_eq!(waiting.message.payload, payload);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn completed_messages_count_while_an_earlier_one_holds_their_batch() {
+        let storage = Memory::new(MemoryConfig::default());
+        let batch = batch_of("publisher", &["a", "b"], None);
+        let mut worker = worker_after_read(&storage, &batch, 2).await;
+        let bytes = worker.pending.bytes;
+        worker.pending.complete(&[2]);
+        assert_eq!(worker.pending.bytes, bytes);
+        worker.pending.complete(&[1]);
+        assert_eq!(worker.pending.bytes, 0);
     }
 
     /// INT-3: the 500 messages share one batch of more than 50 KB. If each dead letter had the size
