@@ -285,7 +285,8 @@ fn report_retained() {
     }
     println!("set again, with expiry                       {:>10.0} /s", rate(COUNT, start));
     let start = Instant::now();
-    let gone = store.expire(u64::MAX, usize::MAX, |_| false).len();
+    let expired = store.next_expired(u64::MAX, usize::MAX, |_| false);
+    let gone = expired.iter().filter_map(|topic| store.remove(topic)).count();
     println!(
         "expire                                       {:>10.0} /s ({gone} topics)",
         rate(gone, start)

@@ -420,9 +420,12 @@ impl Dispatcher {
 
     /// Whether `copy` is still the retained message of its topic. This ignores `received_at_ms`,
     /// which can be later for a copy than for its original.
+    ///
+    /// The result must not depend on the clock, because a replay has to give the queue the same
+    /// entries as the first run. An expired copy is dropped when it is read from the queue.
     fn is_newest_retained(&self, copy: &MessageRef) -> bool {
         let view = copy.view();
-        self.retained.get(view.topic).is_some_and(|newest| {
+        self.retained.get_including_expired(view.topic).is_some_and(|newest| {
             newest.batch().publisher() == copy.batch().publisher()
                 && newest.expires_at_ms() == copy.expires_at_ms()
                 && newest.view() == view

@@ -156,6 +156,39 @@ async fn retained_copies_and_messages_keep_the_order_of_the_log() {
     assert_eq!(found, payloads);
 }
 
+/// A replay must give a queue the same entries as the first run. Otherwise, later messages get the
+/// sequence numbers, and so the packet IDs and QoS 2 state, of other messages.
+#[tokio::test]
+async fn only_the_log_decides_whether_an_expired_retained_copy_is_queued() {
+    let original = batch("retained");
+    let mut builder = BatchBuilder::new(Arc::clone(original.publisher()), 1000);
+    builder.push(&MessageView { expiry_s: Some(1), ..original.view(0) });
+    let expired = builder.finish();
+    let stores = Memory::new(MemoryConfig::default()).stores();
+    let dispatcher = Dispatcher::for_test(&stores);
+    let row = retained_row(&MessageRef::new(Arc::clone(&expired), 0));
+    dispatcher.retained.apply(Position::default(), &row);
+    let copies = Arc::from([AddressedCopy {
+        delivery: Delivery { qos: QoS::AtLeastOnce, retain: true },
+        subscription_ids: Arc::from([]),
+        origin: CopyOrigin::Retained,
+    }]);
+    let to = QueueKey::Device(ClientId::new("c"));
+    let mut log = log_batch("replaced");
+    log.items[0].1 = LogItem::Addressed { to, incarnation: 1, batch: expired, copies };
+    let is_queued =
+        || !dispatcher.addressed_copies(&log, 0..1, &mut Decisions::default()).writes.is_empty();
+    assert!(is_queued(), "the message may have expired after the first run");
+
+    let deletions = dispatcher.retained.expire();
+    assert_eq!(deletions.len(), 1);
+    assert!(dispatcher.retained.expire().is_empty(), "the pass is complete");
+    assert!(is_queued(), "the dispatcher has not reached the deletion yet");
+    assert_eq!(dispatcher.retained.expire(), deletions, "the next pass repeats a lost deletion");
+    dispatcher.retained.apply(log.end, &deletions[0]);
+    assert!(!is_queued());
+}
+
 /// Under load, addressed copies alternate with new messages in the log. If the dispatcher appended
 /// its picks and waited for the log whenever the kind of record changes, it would fall further and
 /// further behind.

@@ -50,6 +50,8 @@ pub struct Retained<V> {
     by_key: BTreeMap<Arc<str>, Entry<V>>,
     /// Expiry and key of the values that expire, earliest first.
     expiries: BTreeSet<(u64, Arc<str>)>,
+    /// The element of `expiries` after which [`Self::next_expired`] continues.
+    last_expired: Option<(u64, Arc<str>)>,
     bytes: u64,
 }
 
@@ -70,7 +72,7 @@ fn topic_of(key: &str) -> String {
 
 impl<V> Retained<V> {
     pub fn new() -> Self {
-        Self { by_key: BTreeMap::new(), expiries: BTreeSet::new(), bytes: 0 }
+        Self { by_key: BTreeMap::new(), expiries: BTreeSet::new(), last_expired: None, bytes: 0 }
     }
 
     pub fn len(&self) -> usize {
@@ -130,19 +132,22 @@ impl<V> Retained<V> {
         self.by_key.get(key_of(topic).as_str()).map(|stored| stored.bytes)
     }
 
-    /// Removes and returns up to `max` expired values, earliest first. Skips the topics for which
-    /// `keep` returns `true`.
-    pub fn expire(
+    /// Returns the topics of up to `max` expired values, earliest first, without removing them.
+    /// Each call continues where the last one ended, and starts over after an empty result. Skips
+    /// the topics for which `keep` returns `true`.
+    pub fn next_expired(
         &mut self,
         now_ms: u64,
         max: usize,
         keep: impl Fn(&str) -> bool,
-    ) -> Vec<(String, V)> {
-        let expired = self.expiries.iter().take_while(|(expires_ms, _)| *expires_ms <= now_ms);
-        let topics = expired.map(|(_, key)| topic_of(key)).filter(|topic| !keep(topic));
-        let topics: Vec<String> = topics.take(max).collect();
-        let remove = |topic: String| self.remove(&topic).map(|value| (topic, value));
-        topics.into_iter().filter_map(remove).collect()
+    ) -> Vec<String> {
+        let start = self.last_expired.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let remaining = self.expiries.range((start, Bound::Unbounded));
+        let expired = remaining.take_while(|(expires_ms, _)| *expires_ms <= now_ms);
+        let page: Vec<&(u64, Arc<str>)> =
+            expired.filter(|(_, key)| !keep(&topic_of(key))).take(max).collect();
+        self.last_expired = page.last().copied().cloned();
+        page.into_iter().map(|(_, key)| topic_of(key)).collect()
     }
 
     /// Calls `visit` for up to `max` values that match a filter without `$share`, beginning at

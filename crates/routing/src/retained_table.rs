@@ -18,7 +18,7 @@ use super::retained::{Retained, RetainedCursor};
 /// How many messages are read per lock acquisition. Limited so that writers do not have to wait for
 /// long.
 pub(super) const PAGE: usize = 256;
-/// How many expired messages are removed per lock acquisition.
+/// How many expired messages are collected per lock acquisition.
 const EXPIRE_PAGE: usize = 1024;
 
 /// All retained messages. A message that would exceed the configured limits is refused with reason
@@ -261,6 +261,12 @@ impl RetainedTable {
         decode(&value).ok()
     }
 
+    /// Like [`Self::get`], but also returns an expired message until its deletion is applied.
+    pub(super) fn get_including_expired(&self, topic: &str) -> Option<MessageRef> {
+        let value = self.messages.read().get(topic, 0).cloned()?;
+        decode(&value).ok()
+    }
+
     /// Returns one page of the messages that match a non-shared filter, and where the next page
     /// begins. Without a filter, all messages match.
     pub fn page(
@@ -283,8 +289,9 @@ impl RetainedTable {
         (page, next)
     }
 
-    /// Removes up to `EXPIRE_PAGE` expired messages from memory, and returns the rows that delete
-    /// them from storage. Call this and append the rows within one call of
+    /// Returns the rows that delete the next `EXPIRE_PAGE` expired messages, or none at the end of
+    /// a pass. The messages stay in memory until the rows are applied, so that the dispatcher sees
+    /// the same table in a replay. Call this and append the rows within one call of
     /// [`Self::with_exclusive_order_lock`]. An expired message is kept while a new message for its
     /// topic is pending. Otherwise, the deletion would follow the new message in the log, and
     /// delete it as well.
@@ -292,14 +299,10 @@ impl RetainedTable {
         let mut messages = self.messages.write();
         let pending = self.pending.lock();
         let keep = |topic: &str| pending.topics.contains_key(topic);
-        let expired = messages.expire(clock::wall_ms(), EXPIRE_PAGE, keep);
+        let expired = messages.next_expired(clock::wall_ms(), EXPIRE_PAGE, keep);
         drop(pending);
-        let mut publishers = self.publishers.lock();
-        expired.iter().for_each(|(_, value)| publishers.remove(value));
-        drop(publishers);
-        update_metrics(&messages);
         drop(messages);
-        let row = |(topic, _): (String, EncodedMessage)| Row {
+        let row = |topic: String| Row {
             table: Table::Retained,
             key: Bytes::from(topic.into_bytes()),
             value: None,

@@ -71,21 +71,23 @@ proptest! {
         let mut model: BTreeMap<String, (u32, u64, Option<u64>)> = BTreeMap::new();
         for (round, (topic, kind, number)) in operations.into_iter().enumerate() {
             let round = round as u32;
-            // `number` is the current time for `expire`, and the size and expiry for `set`.
+            // `number` is the time for `next_expired`, and the size and expiry for `set`.
             match kind {
                 0 | 1 => {
                     let old = model.remove(&topic).map(|(value, _, _)| value);
                     prop_assert_eq!(store.remove(&topic), old);
                 }
                 2 => {
-                    let expired = store.expire(number, 3, |_| false);
-                    for (topic, _) in &expired {
+                    let page = || Some(store.next_expired(number, 3, |_| false));
+                    let pages = std::iter::from_fn(page).take_while(|page| !page.is_empty());
+                    let expired: Vec<String> = pages.flatten().collect();
+                    for topic in &expired {
                         let expiry = model.remove(topic).and_then(|(_, _, expiry)| expiry);
                         prop_assert!(expiry.is_some_and(|expiry| expiry <= number));
+                        prop_assert!(store.remove(topic).is_some());
                     }
                     let next_expiry = model.values().filter_map(|(_, _, expiry)| *expiry).min();
-                    let is_done = next_expiry.is_none_or(|next| next > number);
-                    prop_assert!(expired.len() == 3 || is_done);
+                    prop_assert!(next_expiry.is_none_or(|next| next > number));
                 }
                 _ => {
                     let expiry = (kind % 2 == 0).then_some(number);
@@ -124,7 +126,7 @@ fn an_expired_value_is_hidden_even_while_still_stored() {
     assert_eq!(read(&store, "a/2", 10, 1000).0, [""; 0]);
     // A new value without expiry.
     store.set("a/2", 1, 0, None);
-    assert!(store.expire(5000, 10, |_| false).is_empty());
+    assert!(store.next_expired(5000, 10, |_| false).is_empty());
     assert_eq!(store.get("a/2", 5000), Some(&1));
 }
 
