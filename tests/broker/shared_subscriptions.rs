@@ -196,6 +196,24 @@ fn wildcards_match_in_shared_subscriptions() {
     }
 }
 
+/// Stored messages name their group by the XXH3 hash of its filter, so a second group with the same
+/// hash would get the messages of the first.
+#[test]
+fn a_filter_with_the_hash_of_another_group_is_refused() {
+    let [first, colliding] = [('a', 'b'), ('b', 'a')].map(|(one, other)| {
+        let [start, middle, end] = [81, 59, 128].map(|length| "x".repeat(length));
+        format!("$share/{start}paaa{one}{middle}9BWR{other}{end}/t")
+    });
+    let hash = |filter: &str| xxhash_rust::xxh3::xxh3_64(filter.as_bytes());
+    assert_eq!(hash(&first), hash(&colliding));
+    let broker = Broker::start();
+    let mut member = client(&broker, "member");
+    assert_eq!(member.subscribe(&first, 1), 1);
+    let mut other = client(&broker, "other");
+    assert_eq!(other.subscribe(&colliding, 1), 0x8F);
+    assert_eq!(other.subscribe(&first, 1), 1);
+}
+
 #[test]
 fn no_local_on_a_shared_subscription_is_refused() {
     let broker = Broker::start();

@@ -19,6 +19,7 @@ use sluice_storage::{
     Position, ResolvedRow, Resolver, Row, StorageError, Table, TableObserver, is_integration,
 };
 use sluice_telemetry::metrics;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::rows::SubscriptionRow;
 use super::subscribers::Subscribers;
@@ -157,6 +158,15 @@ impl Subscriptions {
     /// Returns the session's subscription with exactly this filter.
     pub fn get(&self, handle: HandleId, filter: &TopicFilter) -> Option<SubscriptionEntry> {
         self.state.read().newest(handle, filter)
+    }
+
+    /// Whether this shared subscription would create a group with the hash of an existing one.
+    /// Stored messages name their group only by that hash, so the two groups would be confused.
+    pub fn collides_with_group(&self, filter: &TopicFilter) -> bool {
+        let hash = xxh3_64(filter.as_str().as_bytes());
+        let state = self.state.read();
+        let groups = state.index.groups();
+        groups.find(filter.as_str()).is_none() && groups.by_filter_hash(hash).is_some()
     }
 
     /// The number of the session's subscriptions.

@@ -182,6 +182,9 @@ impl SubscribeHandler<'_> {
         }
         if filter.is_shared() {
             self.check_share(filter)?;
+            if self.context.subscriptions.collides_with_group(filter) {
+                return Err(ReasonCode::TopicFilterInvalid);
+            }
         }
         if !allowance.may_replay && self.retained_filter(requested, filter, handle).is_some() {
             return Err(ReasonCode::QuotaExceeded);
