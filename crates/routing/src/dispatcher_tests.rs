@@ -180,11 +180,14 @@ async fn only_the_log_decides_whether_an_expired_retained_copy_is_queued() {
         || !dispatcher.addressed_copies(&log, 0..1, &mut Decisions::default()).writes.is_empty();
     assert!(is_queued(), "the message may have expired after the first run");
 
-    let deletions = dispatcher.retained.expire();
+    let deletions = dispatcher.retained.next_expiry_rows();
     assert_eq!(deletions.len(), 1);
-    assert!(dispatcher.retained.expire().is_empty(), "the pass is complete");
+    assert!(dispatcher.retained.next_expiry_rows().is_empty(), "the pass is complete");
     assert!(is_queued(), "the dispatcher has not reached the deletion yet");
-    assert_eq!(dispatcher.retained.expire(), deletions, "the next pass repeats a lost deletion");
+    assert!(
+        dispatcher.retained.next_expiry_rows().is_empty(),
+        "a later pass does not repeat the deletion"
+    );
     dispatcher.retained.apply(log.end, &deletions[0]);
     assert!(!is_queued());
 }

@@ -48,10 +48,9 @@ struct Entry<V> {
 #[derive(Debug)]
 pub struct Retained<V> {
     by_key: BTreeMap<Arc<str>, Entry<V>>,
-    /// Expiry and key of the values that expire, earliest first.
+    /// Expiry and key of the values that expire, earliest first, until [`Self::next_expired`] has
+    /// returned them.
     expiries: BTreeSet<(u64, Arc<str>)>,
-    /// The element of `expiries` after which [`Self::next_expired`] continues.
-    last_expired: Option<(u64, Arc<str>)>,
     bytes: u64,
 }
 
@@ -72,7 +71,7 @@ fn topic_of(key: &str) -> String {
 
 impl<V> Retained<V> {
     pub fn new() -> Self {
-        Self { by_key: BTreeMap::new(), expiries: BTreeSet::new(), last_expired: None, bytes: 0 }
+        Self { by_key: BTreeMap::new(), expiries: BTreeSet::new(), bytes: 0 }
     }
 
     pub fn len(&self) -> usize {
@@ -133,21 +132,20 @@ impl<V> Retained<V> {
     }
 
     /// Returns the topics of up to `max` expired values, earliest first, without removing them.
-    /// Each call continues where the last one ended, and starts over after an empty result. Skips
-    /// the topics for which `keep` returns `true`.
+    /// Each value is returned only once. Skips the topics for which `keep` returns `true`.
     pub fn next_expired(
         &mut self,
         now_ms: u64,
         max: usize,
         keep: impl Fn(&str) -> bool,
     ) -> Vec<String> {
-        let start = self.last_expired.take().map_or(Bound::Unbounded, Bound::Excluded);
-        let remaining = self.expiries.range((start, Bound::Unbounded));
-        let expired = remaining.take_while(|(expires_ms, _)| *expires_ms <= now_ms);
-        let page: Vec<&(u64, Arc<str>)> =
-            expired.filter(|(_, key)| !keep(&topic_of(key))).take(max).collect();
-        self.last_expired = page.last().copied().cloned();
-        page.into_iter().map(|(_, key)| topic_of(key)).collect()
+        let expired = self.expiries.iter().take_while(|(expires_ms, _)| *expires_ms <= now_ms);
+        let page: Vec<(u64, Arc<str>)> =
+            expired.filter(|(_, key)| !keep(&topic_of(key))).take(max).cloned().collect();
+        for expiry in &page {
+            self.expiries.remove(expiry);
+        }
+        page.iter().map(|(_, key)| topic_of(key)).collect()
     }
 
     /// Calls `visit` for up to `max` values that match a filter without `$share`, beginning at

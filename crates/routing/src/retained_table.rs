@@ -289,13 +289,16 @@ impl RetainedTable {
         (page, next)
     }
 
-    /// Returns the rows that delete the next `EXPIRE_PAGE` expired messages, or none at the end of
-    /// a pass. The messages stay in memory until the rows are applied, so that the dispatcher sees
-    /// the same table in a replay. Call this and append the rows within one call of
+    /// Returns the rows that delete the next `EXPIRE_PAGE` expired messages. The messages stay in
+    /// memory until the rows are applied, so that the dispatcher sees the same table in a replay.
+    /// Each row is returned only once, because a repeated one could delete a newer message that
+    /// another node has stored.
+    ///
+    /// Call this and append the rows within one call of
     /// [`Self::with_exclusive_order_lock`]. An expired message is kept while a new message for its
     /// topic is pending. Otherwise, the deletion would follow the new message in the log, and
     /// delete it as well.
-    pub fn expire(&self) -> Vec<Row> {
+    pub fn next_expiry_rows(&self) -> Vec<Row> {
         let mut messages = self.messages.write();
         let pending = self.pending.lock();
         let keep = |topic: &str| pending.topics.contains_key(topic);

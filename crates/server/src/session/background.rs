@@ -225,10 +225,10 @@ async fn expire_retained(context: Arc<Context>) {
     let period = context.retained_expiry_period;
     loop {
         tokio::time::sleep(period).await;
-        // Each call of `expire` removes only one page, so that it holds the locks briefly.
+        // Delete one page at a time, so that the locks are held only briefly.
         loop {
             let has_expired = context.retained.with_exclusive_order_lock(|| {
-                let rows = context.retained.expire();
+                let rows = context.retained.next_expiry_rows();
                 let has_expired = !rows.is_empty();
                 if has_expired {
                     context.put(rows, "the expiry of retained messages");
