@@ -1,6 +1,6 @@
 //! Delayed messages: QoS 1 and 2 messages of a session without a durable queue. They wait in memory
 //! while the client has no credit, or its connection is not writable. Messages of shared groups
-//! also wait while the client has too many bytes of them to acknowledge.
+//! also wait while the client's unacknowledged group messages have reached their size limit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -175,7 +175,9 @@ impl WriteState {
                 charged: true,
                 group: next.group,
             };
-            if next.delayed_at.elapsed() > config.delayed_ttl {
+            // A message from a group's backlog was stored durably, so it must not time out here.
+            let from_backlog = next.group.is_some_and(|group| group.from_backlog);
+            if !from_backlog && next.delayed_at.elapsed() > config.delayed_ttl {
                 metrics::FLOW_DROPS_TTL.inc();
                 self.count_dropped(DropReason::InflightWindowExceeded, &copy);
                 continue;
