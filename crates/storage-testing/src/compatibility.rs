@@ -62,12 +62,14 @@ mod tests {
     use super::*;
 
     #[test]
-    #[should_panic(expected = "to write a file for this release")]
     fn a_sample_that_is_in_no_file_is_reported() {
         let folder = tempfile::tempdir().unwrap();
         for file in ["0.0.1.txt", "0.0.2.txt"] {
             fs::write(folder.path().join(file), "old 01\n").unwrap();
         }
-        check(folder.path(), &[("old", vec![1]), ("new", vec![2])], |_, bytes| to_hex(bytes));
+        let (path, samples) = (folder.path(), [("old", vec![1]), ("new", vec![2])]);
+        let result = std::panic::catch_unwind(|| check(path, &samples, |_, bytes| to_hex(bytes)));
+        let message = result.unwrap_err().downcast::<String>().unwrap();
+        assert!(message.starts_with(r#"no file contains {"new"}"#), "{message}");
     }
 }

@@ -175,7 +175,7 @@ impl MqttTarget {
             return (outcomes, last_error);
         }
         unconfirm_later_messages(messages, &mut outcomes);
-        // Send the unconfirmed messages one at a time, to find those that cause the DISCONNECT.
+        // Send the unconfirmed messages one at a time, to find those that end the connection.
         for (message, outcome) in messages.iter().zip(&mut outcomes) {
             if outcome.is_some() || is_stopped() {
                 continue;
@@ -219,7 +219,8 @@ impl MqttTarget {
         let result = session.publish(messages, outcomes).await;
         self.keep_alive_started.call_once(|| self.spawn_keep_alive(session.ping_interval));
         *slot = Some(session).filter(|_| is_usable(&result));
-        // A broker that closes the connection with unread data resets it, which is an I/O error.
+        // Look for an unconfirmed message that the broker may treat as malformed. I/O errors count
+        // too, because a broker that closes the connection with unread data resets it.
         if matches!(result, Err(BridgeError::Io(_) | BridgeError::ClosedAmbiguously(_))) {
             let version = self.broker.connect.version;
             for (message, outcome) in messages.iter().zip(outcomes) {

@@ -46,8 +46,8 @@ pub(crate) enum EndReason {
     KeepAlive,
     /// An administrator or this node ended the connection, with this reason code.
     Server(ReasonCode),
-    /// A message or an MQTT 3.x UNSUBSCRIBE could not be stored, it is unknown whether it was
-    /// stored, or the session's queue could not be opened.
+    /// Storing a message or an MQTT 3.x UNSUBSCRIBE failed or is unconfirmed, or the session's
+    /// queue could not be opened.
     StorageFailed,
 }
 

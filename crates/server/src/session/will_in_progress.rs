@@ -22,6 +22,6 @@ pub(super) enum Retry {
     NotNeeded,
     /// The last attempt has failed.
     Needed,
-    /// A take-over has made the next attempt.
+    /// A take-over has already appended the Will again. The task waits for these appends.
     Appended(Vec<PendingAppend>),
 }

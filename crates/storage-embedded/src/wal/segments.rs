@@ -126,8 +126,8 @@ impl Segments {
         let _removing = self.removing.lock();
         let mut spares = Vec::new();
         if let Err(error) = self.retire_before(offset, &mut spares) {
-            // Files may be reused only after the folder is synced. Otherwise, a crash could restore
-            // their old names.
+            // The folder was not synced, so a crash could restore the old names of these files.
+            // Delete them instead of reusing them.
             for spare in spares {
                 // If this fails too, recovery removes the file.
                 drop(self.disk.remove(&spare));
