@@ -27,7 +27,7 @@ fn a_node_that_is_fenced_during_its_shutdown_exits_with_an_error() {
     let settings = [("ACTORS_SYSTEM_DISCONNECTS_PER_SECOND", "1")];
     let Some(mut nodes) = nodes_with(2, &settings, &["WARN", "excluded this node"]) else { return };
     // Disconnecting these clients takes ten seconds.
-    let connect = |number: usize| Client::connect(&nodes[0], &Connect::v5(&format!("c{number}")));
+    let connect = |number: usize| Client::connect(&nodes[0], &Connect::v5(format!("c{number}")));
     let _clients: Vec<Client> = (0..10).map(connect).collect();
     nodes[0].signal(Signal::TERM);
     nodes[0].eventually("the shutdown begins", |node| node.log().contains("received SIGTERM"));

@@ -294,10 +294,9 @@ impl RetainedTable {
     /// Each row is returned only once, because a repeated one could delete a newer message that
     /// another node has stored.
     ///
-    /// Call this and append the rows within one call of
-    /// [`Self::with_exclusive_order_lock`]. An expired message is kept while a new message for its
-    /// topic is pending. Otherwise, the deletion would follow the new message in the log, and
-    /// delete it as well.
+    /// Call this and append the rows within one call of [`Self::with_exclusive_order_lock`]. An
+    /// expired message is kept while a new message for its topic is pending. Otherwise, the
+    /// deletion would follow the new message in the log, and delete it as well.
     pub fn next_expiry_rows(&self) -> Vec<Row> {
         let mut messages = self.messages.write();
         let pending = self.pending.lock();
