@@ -661,7 +661,8 @@ mqtt:
     # [s, 1 to 4294967295, default 600] How long QoS 1 and 2 messages of a non-persistent session
     # wait in memory while its client does not read, or has too many unacknowledged messages. When
     # the client can receive again, messages that have waited longer are dropped and counted as
-    # `Inflight window exceeded`. Messages of persistent sessions wait in their queues instead.
+    # `Inflight window exceeded`. Messages from the backlog of a shared group are never dropped in
+    # this way, and messages of persistent sessions wait in their queues instead.
     ttl: "${MQTT_FLOW_CONTROL_TTL:600}"
     # [messages, 0 to 65535, default 10000] How many QoS 1 and 2 messages can wait in memory for one
     # non-persistent session. Further ones are dropped and counted as `Inflight window exceeded`, or

@@ -342,6 +342,13 @@ async fn unacknowledged_group_messages_have_a_byte_limit() {
     assert_eq!(outbox.available_credit(), 0);
     acknowledge(2);
     assert!(outbox.available_credit() > 0, "the backlog can continue");
+
+    assert!(offer(live));
+    assert!(offer(from_backlog));
+    assert_eq!(in_flight_and_delayed(), (33, 1));
+    tokio::time::sleep(config().delayed_ttl * 2).await;
+    acknowledge(3);
+    assert_eq!(in_flight_and_delayed(), (33, 0), "a message from the backlog does not time out");
 }
 
 /// OUT-2: replays skip a topic once a newly published (live) retained message was sent on it. A
