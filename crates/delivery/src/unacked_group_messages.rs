@@ -77,10 +77,8 @@ impl UnackedGroupMessages {
 }
 
 /// Returns a reference that can be held for a long time. A reference keeps its whole batch in
-/// memory, so a message that is less than a quarter of its batch is copied.
+/// memory, so a message that is only a small part of its batch is copied.
 pub(super) fn message_ref(batch: &Arc<Batch>, index: usize) -> MessageRef {
     let message = MessageRef::new(Arc::clone(batch), index);
-    let view = message.view();
-    let bytes = view.topic.len() + view.properties.len() + view.payload.len();
-    if bytes * 4 < batch.body().len() { message.detached() } else { message }
+    if batch.is_much_larger_than(batch.message_bytes(index)) { message.detached() } else { message }
 }

@@ -15,9 +15,6 @@ use super::records::{entry_key, entry_seq};
 use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};
 
-/// A message is copied if its batch is more than this many times larger, so that it does not keep
-/// the whole batch in memory.
-const COPY_RATIO: usize = 4;
 /// Messages up to this size are not copied if together they are a large part of their batch. An
 /// outbox copies such small payloads itself, so a slow client cannot keep the batch in memory.
 const MAX_SHARED_BYTES: usize = 1024;
@@ -231,19 +228,17 @@ fn size(message: &MessageRef) -> usize {
 }
 
 /// Copies messages out of their common batch if they are only a small part of it (see
-/// [`COPY_RATIO`] and [`MAX_SHARED_BYTES`]).
+/// [`Batch::is_much_larger_than`] and [`MAX_SHARED_BYTES`]).
 fn detach_if_small(messages: &mut [QueuedMessage]) {
     let Some(first) = messages.first() else { return };
-    let batch = first.message.batch();
-    if batch.len() == 1 {
+    if first.message.batch().len() == 1 {
         return;
     }
-    let batch_bytes = batch.body().len();
     let total_bytes: usize = messages.iter().map(|queued| size(&queued.message)).sum();
     for queued in messages {
         let own_bytes = size(&queued.message);
         let bytes = if own_bytes <= MAX_SHARED_BYTES { total_bytes } else { own_bytes };
-        if bytes * COPY_RATIO < batch_bytes {
+        if queued.message.batch().is_much_larger_than(bytes) {
             queued.message = queued.message.detached();
         }
     }

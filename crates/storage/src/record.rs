@@ -169,6 +169,13 @@ impl Batch {
         usize::from(entry.topic_len) + entry.properties_len as usize + entry.payload_len as usize
     }
 
+    /// Whether messages of this total size are less than a quarter of the batch. A reference to a
+    /// message keeps the whole batch in memory, so code that holds such messages for a long time
+    /// copies them with [`MessageRef::detached`].
+    pub fn is_much_larger_than(&self, message_bytes: usize) -> bool {
+        message_bytes * 4 < self.body.len()
+    }
+
     /// The payload as a slice of the batch, without a copy.
     pub fn payload(&self, index: usize) -> Bytes {
         let entry = &self.entries[index];

@@ -32,9 +32,6 @@ const BATCHES_PER_SEND_QUEUE: usize = 2;
 /// The byte limit for messages that were read ahead of the position, across all send queues. It can
 /// be exceeded by one *page*, which is the result of one read from the durable queue.
 const MAX_PENDING_BYTES: usize = 32 << 20;
-/// Messages are copied out of their publisher's batch if it is more than this many times larger
-/// than they are together. The batches in memory thus exceed the byte limit by at most this factor.
-const COPY_RATIO: usize = 4;
 const PAGE_MESSAGES: usize = 1000;
 const PAGE_BYTES: usize = 4 << 20;
 /// The pause before an empty queue is read again. It doubles up to the maximum.
@@ -161,7 +158,7 @@ fn detach_from_large_batches(messages: &mut [QueuedMessage]) {
         }
         let used: usize =
             run.iter().map(|queued| batch.message_bytes(queued.message.index())).sum();
-        if used * COPY_RATIO < batch.body().len() {
+        if batch.is_much_larger_than(used) {
             for queued in run {
                 queued.message = queued.message.detached();
             }
