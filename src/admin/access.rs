@@ -16,7 +16,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Json, RequestPartsExt};
 use serde::de::DeserializeOwned;
 use sluice_limits::ADMIN_CONNECTIONS;
-use sluice_security::{Account, Role};
+use sluice_security::{Account, Role, raw_value_key};
 use sluice_server::history::History;
 use sluice_telemetry::task;
 use tokio::sync::Semaphore;
@@ -176,6 +176,16 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        let headers = request.headers().clone();
+        let body = Bytes::from_request(request, state)
+            .await
+            .map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+        if raw_value_key::is_in_json(&body) {
+            let reason = format!("the body must not contain the text {}", raw_value_key::KEY);
+            return Err(ApiError::invalid(reason));
+        }
+        let mut request = Request::new(Body::from(body));
+        *request.headers_mut() = headers;
         match Json::<T>::from_request(request, state).await {
             Ok(Json(body)) => Ok(Self(body)),
             Err(error) => Err(ApiError::new(error.status(), error.body_text())),

@@ -359,6 +359,10 @@ fn invalid_requests_get_an_error_response() {
         let status = operator.request("POST", path, Some(body)).status;
         assert!([400, 415, 422].contains(&status), "{body}: {status}");
     }
+    // `serde_json` would parse the string under this key, and reset its depth limit to do so.
+    let raw_value = json!({ "$serde_json::private::RawValue": r#"{"clientId":"a"}"# });
+    let nested = json!({ "name": "x", "credentialsValue": raw_value });
+    operator.post(path, &nested).refused(400);
     let large = json!({ "name": "x".repeat(80_000), "credentialsValue": {} });
     assert_eq!(operator.post(path, &large).status, 413);
     operator.request("PUT", path, None).refused(405);

@@ -30,7 +30,7 @@ mod management_tests;
 mod other_hashes;
 mod provider_selection;
 mod providers;
-mod raw_value_key;
+pub mod raw_value_key;
 mod rules;
 #[cfg(test)]
 mod rules_tests;

@@ -1,14 +1,15 @@
-//! Keeps JSON that can overflow the stack away from `jsonwebtoken`.
+//! Detects JSON that can overflow the stack when it is parsed into a `serde_json::Value`.
 //!
-//! That crate parses unknown fields into `serde_json::Value`, those of a token's header even before
-//! it verifies the signature. With the `raw_value` feature, which axum enables, `Value` parses the
-//! string under [`KEY`] with a new parser. That resets the depth limit, so nested strings can
-//! overflow the stack.
+//! With the `raw_value` feature, which axum enables, `Value` parses the string under [`KEY`] with a
+//! new parser. That resets the depth limit, so nested strings can overflow the stack. Some fields
+//! of the REST API are parsed into `Value`. `jsonwebtoken` does the same with unknown fields, and
+//! for a token's header it does so before it verifies the signature.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-const KEY: &[u8] = b"$serde_json::private::RawValue";
+/// The object key that `serde_json` reserves for raw values.
+pub const KEY: &str = "$serde_json::private::RawValue";
 
 /// Whether the header or the claims of a JSON Web Token contain the key.
 pub(crate) fn is_in_token(token: &str) -> bool {
@@ -17,10 +18,8 @@ pub(crate) fn is_in_token(token: &str) -> bool {
 }
 
 /// Whether the text of the key occurs anywhere, with or without escapes.
-pub(crate) fn is_in_json(json: &[u8]) -> bool {
-    (0..json.len()).any(|start| {
-        KEY.iter().try_fold(&json[start..], |rest, byte| strip_character(rest, *byte)).is_some()
-    })
+pub fn is_in_json(json: &[u8]) -> bool {
+    (0..json.len()).any(|start| KEY.bytes().try_fold(&json[start..], strip_character).is_some())
 }
 
 /// Removes this ASCII character, or its Unicode escape, from the start of `json`.
