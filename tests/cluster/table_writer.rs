@@ -1,5 +1,6 @@
 //! The node that writes table rows to their topics, and what happens if it is suspended.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rdkafka::config::{ClientConfig, FromClientConfig};
@@ -14,16 +15,19 @@ use crate::support::{Client, Connect};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// All values of one key in a table's topic, as text and in order.
-fn stored_values(topic: &str, key: &str) -> Vec<String> {
-    let Some(services) = services() else { return Vec::new() };
+fn kafka_consumer() -> Option<BaseConsumer> {
     let consumer = BaseConsumer::from_config(
         ClientConfig::new()
-            .set("bootstrap.servers", services.kafka())
+            .set("bootstrap.servers", services()?.kafka())
             .set("group.id", "test")
             .set("enable.partition.eof", "true"),
     );
-    let consumer: BaseConsumer = consumer.unwrap();
+    Some(consumer.unwrap())
+}
+
+/// All values of one key in a table's topic, as text and in order.
+fn stored_values(topic: &str, key: &str) -> Vec<String> {
+    let Some(consumer) = kafka_consumer() else { return Vec::new() };
     let mut all = TopicPartitionList::new();
     all.add_partition_offset(topic, 0, Offset::Beginning).unwrap();
     consumer.assign(&all).unwrap();
@@ -90,6 +94,35 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     assert!(values.last().is_some_and(|value| value.contains("newest")), "{values:?}");
     client.retain("k", "next");
     wait_until("the successor continues", || is_last(&topic, "k", "next"));
+}
+
+/// CLU: every CONNECT writes a session row, so new rows may never stop arriving. The table writer
+/// must still write its own commits, or no node could delete log records or old rows.
+#[test]
+fn the_table_writer_commits_while_clients_keep_connecting() {
+    let Some(prefix) = services().map(|services| services.prefix()) else { return };
+    let settings = ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| (name.into(), prefix.clone()));
+    let Some(nodes) = nodes_with_own_settings(&[settings.to_vec()], &[]) else { return };
+    let Some(consumer) = kafka_consumer() else { return };
+    let topic = format!("{prefix}tbmq.sys.state");
+    let commits = || consumer.fetch_watermarks(&topic, 0, TIMEOUT).unwrap().1;
+    let (node, is_done) = (&nodes[0], &AtomicBool::new(false));
+    let (target, deadline) = (commits() + 20, Instant::now() + TIMEOUT);
+    let keep_waiting = || !is_done.load(Ordering::Relaxed) && Instant::now() < deadline;
+    std::thread::scope(|scope| {
+        for client_id in ["a", "b", "c", "d"] {
+            scope.spawn(move || {
+                while keep_waiting() {
+                    Client::connect(node, &Connect::v5(client_id).persistent()).disconnect();
+                }
+            });
+        }
+        while keep_waiting() {
+            is_done.store(commits() >= target, Ordering::Relaxed);
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    });
+    assert!(is_done.load(Ordering::Relaxed), "the node stopped committing");
 }
 
 /// CLU: if two processes use the same node name, the second one gets all sessions. The first one

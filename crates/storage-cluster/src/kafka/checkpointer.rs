@@ -277,10 +277,13 @@ impl KafkaCheckpointer {
         let members = self.peers.members();
         let oldest_other = members.min_commit_except(self.peers.node()).unwrap_or(u64::MAX);
         let oldest_commit = state.committed.position.min(oldest_other);
+        // Leave rows that arrive from now on to the next checkpoint. While clients keep connecting,
+        // this loop would otherwise never end, and this node would write no more commits.
+        let immediate_end = tables.unwritten.lock().immediate.back().map_or(0, |(at, _)| at + 1);
         loop {
             let _writing = tables.write_lock.lock();
             let unwritten = tables.unwritten.lock();
-            let immediate = next_rows(&unwritten.immediate, u64::MAX);
+            let immediate = next_rows(&unwritten.immediate, immediate_end);
             let after_commit = next_rows(&unwritten.after_commit, oldest_commit);
             drop(unwritten);
             if immediate.is_empty() && after_commit.is_empty() {
