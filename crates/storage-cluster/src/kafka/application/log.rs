@@ -412,7 +412,7 @@ impl ApplicationLog {
         // After a panic, `is_running` would stay set, so the state would never be saved again.
         let _essential = task::ExitOnPanic("application log");
         loop {
-            let (waiters, value) = {
+            let (waiters, value, acked_below, is_final) = {
                 let mut pending = self.pending_save.lock();
                 if !pending.is_changed {
                     pending.is_running = false;
@@ -421,7 +421,13 @@ impl ApplicationLog {
                     return;
                 }
                 pending.is_changed = false;
-                (std::mem::take(&mut pending.waiters), self.state.lock().encode())
+                let state = self.state.lock();
+                (
+                    std::mem::take(&mut pending.waiters),
+                    state.encode(),
+                    state.acked_below(),
+                    state.is_send_position_final(),
+                )
             };
             // Wait for a Redis replica only if a caller depends on this save.
             let durable = !waiters.is_empty();
@@ -446,7 +452,7 @@ impl ApplicationLog {
             }
             // If Redis has refused the state, this node's position may be far behind the client's.
             if matches!(outcome, AppendOutcome::Stored(_)) {
-                self.commit_to_consumer_group(&context);
+                self.commit_to_consumer_group(&context, acked_below, is_final);
             }
             self.save_done.notify_waiters();
             if self.pending_save.lock().waiters.is_empty() {
@@ -457,16 +463,15 @@ impl ApplicationLog {
 
     /// Commits the client's position to Kafka's consumer group. Lag monitoring tools can see it
     /// there, and the client resumes from it if Redis loses the delivery state.
-    fn commit_to_consumer_group(&self, context: &LogContext) {
-        let (acked_below, has_connection_ended) = {
-            let state = self.state.lock();
-            (state.acked_below(), state.is_send_position_final())
-        };
+    ///
+    /// `acked_below` must be the position that was saved in Redis, not a newer one. The next node
+    /// would skip the records in between unread, and could not recognize duplicates of them.
+    fn commit_to_consumer_group(&self, context: &LogContext, acked_below: u64, is_final: bool) {
         let mut pending = self.pending_save.lock();
         let is_recent =
             pending.last_group_commit.is_some_and(|at| at.elapsed() < GROUP_COMMIT_INTERVAL);
         // Always commit the final position of a connection.
-        if is_recent && !has_connection_ended {
+        if is_recent && !is_final {
             return;
         }
         pending.last_group_commit = Some(Instant::now());
