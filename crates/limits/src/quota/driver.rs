@@ -62,7 +62,8 @@ impl Quota {
 
     async fn draw(&self) {
         let wanted = std::mem::take(&mut self.state.lock().wanted_tokens);
-        let deficit = self.deficit.load(Ordering::Relaxed);
+        let max_deficit = self.settings.max_deficit;
+        let deficit = self.deficit.fetch_min(max_deficit, Ordering::Relaxed).min(max_deficit);
         // Fill the lease up to one block, or up to the number of tokens that tasks are waiting for
         // if that is more.
         let missing = wanted.max(self.settings.block).saturating_sub(self.lease.tokens());

@@ -70,6 +70,10 @@ pub struct QuotaSettings {
     pub pauses_while_scarce: bool,
     /// How often to return unused tokens to the bucket; `None`: never (QUO-7).
     pub lease_return: Option<Duration>,
+    /// The most tokens that a draw deducts for messages that were admitted without tokens: the
+    /// capacity of the smallest window. All other messages are refused until the deficit is
+    /// covered, so any excess is not charged.
+    pub max_deficit: u64,
 }
 
 impl QuotaSettings {
@@ -85,7 +89,10 @@ impl QuotaSettings {
         let block = block_size.unwrap_or((per_second / 10.0) as u64).clamp(1, u64::from(u32::MAX));
         let refill = Duration::try_from_secs_f64(block as f64 / per_second).unwrap_or(MAX_BACK_OFF);
         let back_off = refill.clamp(MIN_BACK_OFF, MAX_BACK_OFF);
-        Self { purpose, block, back_off, pauses_while_scarce: refill >= back_off, lease_return }
+        let pauses_while_scarce = refill >= back_off;
+        let max_deficit =
+            windows.windows().iter().map(|window| window.limit).min().unwrap_or(block);
+        Self { purpose, block, back_off, pauses_while_scarce, lease_return, max_deficit }
     }
 }
 

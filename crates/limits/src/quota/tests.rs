@@ -321,6 +321,19 @@ async fn messages_that_cannot_wait_are_charged_later() {
     assert!(node.quota.take_now(1).is_none(), "no tokens are left");
 }
 
+/// Messages that are admitted in any case must not block all other messages for a long time.
+#[tokio::test(start_paused = true)]
+async fn the_deficit_is_limited_to_one_window() {
+    let bucket = FaultyBucket::new(100, 1);
+    let node = Node::new(&bucket, 100, None);
+    let _charged_later = node.quota.charge(1_000_000);
+    for _ in 0..20 {
+        let _admitted = node.admits(1).await;
+        sleep(0.2).await;
+    }
+    assert!(node.admits(1).await);
+}
+
 /// QUO-1, QUO-2: a bucket in this process answers at once. It is never unavailable, even if the
 /// process was suspended, and messages that cannot wait are charged at once instead of at the next
 /// draw.
@@ -332,6 +345,7 @@ async fn a_local_bucket_is_never_unavailable() {
         block: 1,
         back_off: Duration::from_secs(1),
         pauses_while_scarce: false,
+        max_deficit: 3,
         lease_return: Some(Duration::from_secs(1)),
     };
     let quota = Quota::new(settings, Arc::new(LocalBucket::new(&[window])));

@@ -24,7 +24,9 @@ const MAX_MESSAGE_BYTES: usize = 2 * BATCH_BYTES;
 
 const PUBLISH_QOS0: u8 = 0x30;
 const PUBLISH_QOS1: u8 = 0x32;
+const PUBLISH_QOS2: u8 = 0x34;
 const PUBACK: u8 = 0x40;
+const PUBREC: u8 = 0x50;
 const SUBACK: u8 = 0x90;
 const RETAIN: u8 = 0x01;
 const PINGREQ: u8 = 0xc0;
@@ -135,6 +137,31 @@ async fn a_full_batch_is_appended() {
             assert!(*bytes < BATCH_BYTES + body.len() + 100, "{bytes} bytes");
         }
         assert!(before.elapsed() < MAX_DELAY, "{:?}", before.elapsed());
+    }
+}
+
+/// QOS-1: rate limits do not apply to a repeated QoS 2 message, so a client must not be able to
+/// fill the log with copies of one.
+#[tokio::test(start_paused = true)]
+async fn a_repeated_retained_message_is_stored_once_per_connection() {
+    let sizes = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&sizes);
+    let memory = Memory::new(MemoryConfig::default());
+    let node = Node::with_log(memory, config(1 << 20), Duration::ZERO, |log| {
+        Arc::new(RecordingLog { log, sizes: seen })
+    });
+    // The first connection also stores the original.
+    for expected in [2, 3] {
+        let mut client = node.connect(5, b'p').await;
+        for _ in 0..2 {
+            for _ in 0..5 {
+                client.send(PUBLISH_QOS2 | RETAIN, &[0, 1, b't', 0, 1, 0, b'm']).await;
+            }
+            for _ in 0..5 {
+                assert_eq!(client.expect(PUBREC).await, [0, 1]);
+            }
+        }
+        assert_eq!(sizes.lock().iter().map(|(messages, _)| messages).sum::<usize>(), expected);
     }
 }
 

@@ -10,8 +10,9 @@ use sluice_mqtt::PacketId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExchangeState {
     /// PUBLISH is in the log, or is being stored. A repeated PUBLISH gets PUBREC, and is stored
-    /// again only if it has the RETAIN flag. This restores the retained message, which the client
-    /// may have just replaced with an older value by resending an earlier QoS 1 message.
+    /// again only if it has the RETAIN flag, once per connection. This restores the retained
+    /// message, which the client may have just replaced with an older value by resending an earlier
+    /// QoS 1 message.
     Received,
     /// PUBREL is being stored. A repeated PUBREL gets its PUBCOMP once the first one is stored.
     Releasing,

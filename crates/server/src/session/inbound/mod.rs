@@ -8,6 +8,7 @@ mod ack_window;
 mod ownership_check;
 mod publish_limiter;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use sluice_delivery::OutgoingAck;
@@ -50,6 +51,8 @@ const RATE_LIMIT_V3: DecodeError =
     DecodeError::protocol("rate limit exceeded; MQTT 3.x has no reason code for this")
         .with_reason(ReasonCode::QuotaExceeded);
 
+type PacketIds = HashSet<PacketId, ahash::RandomState>;
+
 /// Receives the messages of one connection. Owned by its session task.
 pub(super) struct Inbound {
     context: Arc<Context>,
@@ -70,6 +73,9 @@ pub(super) struct Inbound {
     /// resumed sessions in a cluster, because another node may still store a PUBLISH with the same
     /// ID from an earlier connection.
     prepends_pubrel: bool,
+    /// The packet IDs whose QoS 2 message has been repeated on this connection, and was not skipped
+    /// as a duplicate. Allocated on first use.
+    repeated_ids: Option<Box<PacketIds>>,
 }
 
 /// The result of a PUBLISH.
@@ -142,6 +148,7 @@ impl Inbound {
             pending: window.pending(),
             window,
             has_published: false,
+            repeated_ids: None,
         }
     }
 
@@ -155,13 +162,7 @@ impl Inbound {
             Some(_) | None => None,
         };
         if let Some(id) = publish.packet_id {
-            let is_stored =
-                matches!(exchange, Some(ExchangeState::Received | ExchangeState::Releasing));
-            // If the first copy is in the log, a duplicate is stored only if it has the RETAIN
-            // flag. In that case, the client may have just resent an earlier QoS 1 message, which
-            // replaced the retained message with an older value. Storing the duplicate restores the
-            // newer value.
-            if is_stored && !publish.retain {
+            if exchange.is_some_and(|state| self.skips_duplicate(id, state, publish.retain)) {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
                 self.acknowledge_duplicate(id);
@@ -195,6 +196,20 @@ impl Inbound {
         self.current().charge = self.current().charge.and(charge);
         self.add_to_batch(topic, publish, exchange.is_some());
         Ok(PublishResult::Done)
+    }
+
+    /// Whether a repeated QoS 2 message is acknowledged without being stored again. Rate limits do
+    /// not apply to such a message, so a connection stores it only once, unless it is in doubt.
+    fn skips_duplicate(&mut self, id: PacketId, state: ExchangeState, retain: bool) -> bool {
+        // If the first copy is in the log, a duplicate is stored only if it has the RETAIN flag. In
+        // that case, the client may have just resent an earlier QoS 1 message, which replaced the
+        // retained message with an older value. Storing the duplicate restores the newer value.
+        let is_stored = matches!(state, ExchangeState::Received | ExchangeState::Releasing);
+        if is_stored && !retain {
+            return true;
+        }
+        let is_first_repeat = self.repeated_ids.get_or_insert_default().insert(id);
+        !is_first_repeat && state != ExchangeState::InDoubt
     }
 
     fn acknowledge_duplicate(&mut self, id: PacketId) {
@@ -385,6 +400,13 @@ impl Inbound {
         let kind = ack_of(publish.qos);
         let reason = ReasonCode::Success;
         current.acks.push(OutgoingAck { kind, id, reason });
+        if publish.qos == QoS::ExactlyOnce
+            && !repeated
+            && let Some(repeated_ids) = &mut self.repeated_ids
+        {
+            // The packet ID now belongs to a new message.
+            repeated_ids.remove(&id);
+        }
     }
 
     /// Handles PUBREL, which is stored in the log like the PUBLISH (docs/decisions/015).
