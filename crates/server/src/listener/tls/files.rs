@@ -15,6 +15,7 @@ use webpki::{BorrowedCertRevocationList, CertRevocationList};
 
 use super::super::{ClientAuth, TlsConfig, TlsVersion};
 use super::identity::{self, CertificateResolver};
+use super::ticket_keys::TicketKeys;
 use super::trust_anchors::TrustAnchors;
 
 /// Names of settings, relative to `listener.ssl.config`, `listener.wss.config` or `server.ssl`.
@@ -40,6 +41,7 @@ pub struct TlsConfigError {
 pub(in crate::listener) struct LoadedTls {
     pub(super) config: Arc<ServerConfig>,
     pub(super) anchors: TrustAnchors,
+    pub(super) ticket_keys: Arc<TicketKeys>,
     /// The certificates that `config` presents, in the order of [`TlsConfig::identities`].
     pub(super) resolver: Arc<CertificateResolver>,
 }
@@ -76,8 +78,10 @@ pub(in crate::listener) fn load(config: &TlsConfig) -> Result<LoadedTls, Vec<Tls
     // Sessions are resumed with tickets, which need no memory on the server. Each reload creates a
     // new ticket key, so a client cannot bypass a new revocation list by resuming a session.
     server.session_storage = Arc::new(NoServerSessionStorage {});
-    server.ticketer = ring::Ticketer::new().map_err(suites_error)?;
-    Ok(LoadedTls { config: Arc::new(server), anchors: anchors.unwrap_or_default(), resolver })
+    let ticket_keys = Arc::new(TicketKeys::new().map_err(suites_error)?);
+    server.ticketer = Arc::<TicketKeys>::clone(&ticket_keys);
+    let anchors = anchors.unwrap_or_default();
+    Ok(LoadedTls { config: Arc::new(server), anchors, ticket_keys, resolver })
 }
 
 /// The standard name, such as `TLS_AES_128_GCM_SHA256`, which the TBMQ broker also uses.

@@ -11,14 +11,16 @@ mod lazy_stream;
 mod local_client;
 mod pooled_reader;
 mod reload;
+mod ticket_keys;
 mod trust_anchors;
 
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use rustls::HandshakeKind;
+use rustls::{CertificateError, HandshakeKind, OtherError};
 use sluice_telemetry::RejectReason;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -69,10 +71,26 @@ pub(super) async fn accept(
     let accept = pin!(TlsAcceptor::from(tls.config).accept(PooledReader::new(stream)));
     let stream = poll_with_permit(accept, permits).await?;
     let session = stream.get_ref().1;
-    let chain = session.peer_certificates().unwrap_or_default();
-    let peer = TlsPeer { chain: tls.anchors.verified_chain(chain) };
+    let sent = session.peer_certificates().unwrap_or_default();
     let resumed = session.handshake_kind() == Some(HandshakeKind::Resumed);
-    Ok(CompletedHandshake { stream: Tls(stream), peer, resumed })
+    match tls.anchors.verified_chain(sent, resumed) {
+        Ok(chain) => {
+            Ok(CompletedHandshake { stream: Tls(stream), peer: TlsPeer { chain }, resumed })
+        }
+        Err(error) => {
+            if resumed {
+                // The handshake has given the client a new ticket for the same certificate. As long
+                // as that ticket is valid, the client is never asked for a renewed certificate.
+                // There is no way to invalidate a single ticket.
+                tls.ticket_keys.replace();
+            }
+            let error = CertificateError::Other(OtherError(Arc::new(error)));
+            Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                rustls::Error::InvalidCertificate(error),
+            ))
+        }
+    }
 }
 
 impl AsyncRead for Tls {

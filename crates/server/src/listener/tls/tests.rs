@@ -9,7 +9,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber,
 };
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::time_provider::TimeProvider;
 use rustls::{ClientConfig, HandshakeKind, RootCertStore, version};
 use sluice_telemetry::task;
 use tempfile::TempDir;
@@ -267,6 +268,46 @@ async fn sessions_resume_until_certificates_are_reloaded() {
         assert_eq!(kind().await.1, Some(HandshakeKind::Resumed));
         certificates(&tls).reload().unwrap();
         assert_eq!(kind().await.1, Some(HandshakeKind::Full));
+    }
+}
+
+/// A clock that stands still in September 2020.
+#[derive(Debug)]
+struct PastClock;
+
+impl TimeProvider for PastClock {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(Duration::from_secs(1_600_000_000)))
+    }
+}
+
+/// A session ticket does not extend the life of a client certificate. After the rejection, the
+/// client gets a full handshake, in which it can present a renewed certificate.
+#[tokio::test]
+async fn a_session_with_an_expired_certificate_is_not_resumed() {
+    let authority = TestAuthority::new();
+    let mut params = CertificateParams::new(vec!["expired".to_owned()]).unwrap();
+    params.not_after = rcgen::date_time_ymd(2021, 1, 1);
+    let key = KeyPair::generate().unwrap();
+    let cert = params.signed_by(&key, &authority.authority).unwrap().pem();
+    let expired = SignedCertificate { cert, key, serial: 7.into() };
+    let valid = authority.sign("valid", 8);
+    for versions in [[&version::TLS13], [&version::TLS12]] {
+        let server = load(&authority.verifying_config(ClientAuth::Required, &[])).unwrap();
+        let client = authority.client_with_versions(Some(&valid), &versions);
+        for expected in [HandshakeKind::Full, HandshakeKind::Resumed] {
+            assert_eq!(handshake(server.clone(), &client, "localhost").await.1, Some(expected));
+        }
+
+        let mut config = rustls::ServerConfig::clone(&server.config);
+        config.time_provider = Arc::new(PastClock);
+        let past = LoadedTls { config: Arc::new(config), ..server.clone() };
+        let client = authority.client_with_versions(Some(&expired), &versions);
+        let (_, kind) = handshake(past.clone(), &client, "localhost").await;
+        assert_eq!(kind, Some(HandshakeKind::Full));
+        let error = handshake(server, &client, "localhost").await.0.unwrap_err();
+        assert_eq!(reject_reason(&error), RejectReason::Certificate, "{error}");
+        assert_eq!(handshake(past, &client, "localhost").await.1, Some(HandshakeKind::Full));
     }
 }
 

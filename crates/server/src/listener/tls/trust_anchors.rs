@@ -38,17 +38,22 @@ impl TrustAnchors {
         })))
     }
 
-    /// Returns the client's certificate, which the handshake has verified, and the intermediate
-    /// certificates between it and a trusted authority, in DER format.
-    pub(super) fn verified_chain(&self, sent: &[CertificateDer<'_>]) -> Vec<Vec<u8>> {
+    /// Returns the client's certificate and the intermediate certificates between it and a trusted
+    /// authority, in DER format. A full handshake has verified the client's certificate. A resumed
+    /// one only restores the certificates from the ticket, so this fails if they have expired.
+    pub(super) fn verified_chain(
+        &self,
+        sent: &[CertificateDer<'_>],
+        resumed: bool,
+    ) -> Result<Vec<Vec<u8>>, webpki::Error> {
         let (Some(authorities), Some((client, others))) = (&self.0, sent.split_first()) else {
-            return Vec::new();
+            return Ok(Vec::new());
         };
         let mut chain = vec![client.to_vec()];
-        if others.is_empty() {
-            return chain;
+        if others.is_empty() && !resumed {
+            return Ok(chain);
         }
-        let Ok(client) = EndEntityCert::try_from(client) else { return chain };
+        let client = EndEntityCert::try_from(client)?;
         // The certificates can form several paths to an authority. Apply the same checks as the
         // handshake, so that a path through a revoked certificate is not chosen.
         let lists: Vec<_> = authorities.revocation_lists.iter().collect();
@@ -62,10 +67,8 @@ impl TrustAnchors {
             KeyUsage::client_auth(),
             revocation.ok(),
             None,
-        );
-        if let Ok(verified) = verified {
-            chain.extend(verified.intermediate_certificates().map(|cert| cert.der().to_vec()));
-        }
-        chain
+        )?;
+        chain.extend(verified.intermediate_certificates().map(|cert| cert.der().to_vec()));
+        Ok(chain)
     }
 }
