@@ -140,6 +140,41 @@ async fn a_full_batch_is_appended() {
     }
 }
 
+/// Refused messages fill no batch, and with a topic alias, one read can contain thousands of long
+/// topics. The session must let other tasks run while it checks them.
+#[tokio::test(start_paused = true)]
+async fn refused_messages_with_a_topic_alias_do_not_block_other_tasks() {
+    const TOPIC_BYTES: u16 = 60_000;
+    const REFUSED: usize = 1000;
+    /// Properties: the Topic Alias 1.
+    const ALIAS: [u8; 4] = [3, 0x23, 0, 1];
+    let mut config = config(1 << 20);
+    config.topic_alias_max = 1;
+    let node =
+        Node::with_log(Memory::new(MemoryConfig::default()), config, Duration::ZERO, |log| log);
+    let mut client = node.connect(5, b'p').await;
+    let reserved_topic = vec![b'$'; usize::from(TOPIC_BYTES)];
+    let body = [&TOPIC_BYTES.to_be_bytes()[..], &reserved_topic, &ALIAS].concat();
+    client.send(PUBLISH_QOS0, &body).await;
+    client.send(PINGREQ, &[]).await;
+    client.expect(PINGRESP).await;
+
+    let frame = [&[PUBLISH_QOS0, 6, 0, 0][..], &ALIAS].concat();
+    client.stream.write_all(&frame.repeat(REFUSED)).await.expect("write failed");
+    client.send(PINGREQ, &[]).await;
+    let mut answer = std::pin::pin!(client.expect(PINGRESP));
+    let mut turns = 0;
+    loop {
+        tokio::select! {
+            biased;
+            _ = &mut answer => break,
+            () = tokio::task::yield_now() => turns += 1,
+        }
+    }
+    let batches = REFUSED * usize::from(TOPIC_BYTES) / BATCH_BYTES;
+    assert!(turns >= batches / 4, "this task ran only {turns} times");
+}
+
 /// QOS-1: rate limits do not apply to a repeated QoS 2 message, so a client must not be able to
 /// fill the log with copies of one.
 #[tokio::test(start_paused = true)]

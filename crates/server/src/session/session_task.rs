@@ -148,6 +148,8 @@ enum DecodeStop {
     Flush,
     /// Wait until the throughput quota has tokens, then decode the same packet again.
     WaitForQuota,
+    /// Let other tasks run, then decode the same packet again.
+    Yield,
     Subscribe(Subscribe),
     Unsubscribe(Unsubscribe),
     Auth(Box<Auth>),
@@ -296,6 +298,10 @@ impl SessionTask {
             }
             DecodeStop::ReadMore | DecodeStop::Flush => Ok(()),
             DecodeStop::WaitForQuota => self.inbound().wait_for_quota().await,
+            DecodeStop::Yield => {
+                tokio::task::yield_now().await;
+                Ok(())
+            }
             DecodeStop::Subscribe(packet) => self.subscribe_handler().subscribe(packet).await,
             DecodeStop::Unsubscribe(packet) => self.subscribe_handler().unsubscribe(packet).await,
             DecodeStop::Auth(packet) => {
@@ -343,10 +349,9 @@ impl SessionTask {
                 &self.conn,
                 packet,
             )?;
-            if matches!(stop, Some(DecodeStop::WaitForQuota)) {
-                break DecodeStop::WaitForQuota;
+            if !matches!(stop, Some(DecodeStop::WaitForQuota | DecodeStop::Yield)) {
+                self.buffer.consume(self.packet_len);
             }
-            self.buffer.consume(self.packet_len);
             if let Some(stop) = stop {
                 break stop;
             }
@@ -369,10 +374,11 @@ impl SessionTask {
     ) -> Result<Option<DecodeStop>, DecodeError> {
         match packet {
             Packet::Publish(publish) => {
-                let result = inbound().publish(&publish)?;
-                return Ok(
-                    (result == PublishResult::WaitForQuota).then_some(DecodeStop::WaitForQuota)
-                );
+                return Ok(match inbound().publish(&publish)? {
+                    PublishResult::Done => None,
+                    PublishResult::WaitForQuota => Some(DecodeStop::WaitForQuota),
+                    PublishResult::Yield => Some(DecodeStop::Yield),
+                });
             }
             Packet::Ack(AckKind::Pubrel, ack) => inbound().release(ack.packet_id),
             Packet::Ack(kind, ack) => {

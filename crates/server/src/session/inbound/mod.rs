@@ -61,6 +61,8 @@ pub(super) struct Inbound {
     window: Arc<AckWindow>,
     /// Topic aliases that the client has defined on this connection (PRP-5).
     aliases: Vec<Option<Box<str>>>,
+    /// Bytes of the topics that aliases were resolved to since the last [`PublishResult::Yield`].
+    resolved_bytes: usize,
     /// `None` while there is nothing to append or acknowledge, to save memory.
     current: Option<Box<CurrentRead>>,
     /// Cached totals of the messages awaiting storage. They are an upper bound: some of these
@@ -85,6 +87,8 @@ pub(super) enum PublishResult {
     Done,
     /// Call [`Inbound::wait_for_quota`], then pass in the same packet again.
     WaitForQuota,
+    /// Let other tasks run, then pass in the same packet again.
+    Yield,
 }
 
 /// The messages from the current socket read and their acknowledgements, until the messages are
@@ -144,6 +148,7 @@ impl Inbound {
                 epoch,
             }),
             aliases: Vec::new(),
+            resolved_bytes: 0,
             current: None,
             pending: window.pending(),
             window,
@@ -156,6 +161,15 @@ impl Inbound {
     pub(super) fn publish(&mut self, publish: &Publish<'_>) -> Result<PublishResult, DecodeError> {
         self.has_published = true;
         let resolved = self.resolve_alias(publish)?;
+        if let Some(topic) = &resolved {
+            // The size of a read does not limit the work for these topics, and neither does the
+            // size of a batch if the messages are refused.
+            if self.resolved_bytes >= limits::BATCH_BYTES {
+                self.resolved_bytes = 0;
+                return Ok(PublishResult::Yield);
+            }
+            self.resolved_bytes += topic.len();
+        }
         let topic = resolved.as_deref().unwrap_or(publish.topic);
         let exchange = match publish.packet_id {
             Some(id) if publish.qos == QoS::ExactlyOnce => self.exchange_state(id),
