@@ -20,7 +20,7 @@ mod properties;
 mod reader;
 mod writer;
 
-pub use decode::decode;
+pub use decode::{MAX_FILTERS, decode};
 pub use encode::{EncodeLimits, PublishHeader, connack_v3_code, encode, encode_ack, encode_within};
 pub use error::{DecodeError, DecodeErrorKind, EncodeError};
 pub use forwarded::{ForwardedProperty, forwarded_properties, put_forwarded_property};

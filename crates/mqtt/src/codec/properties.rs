@@ -8,8 +8,13 @@ use std::ops::Range;
 
 use super::reader::PacketReader;
 use super::{DecodeError, UserProperty};
+use crate::ReasonCode;
 
 type Result<T> = std::result::Result<T, DecodeError>;
+
+/// User Properties in one packet (PAR-5). An empty one needs ten times its size in memory. This
+/// limit does not apply to a PUBLISH or a Will, whose properties stay encoded.
+const MAX_USER_PROPERTIES: usize = 1024;
 
 /// Property identifiers (section 2.2.2.2).
 pub(super) mod id {
@@ -144,8 +149,14 @@ impl<'a> PropertyReader<'a> {
         self.reader.binary().map(<[u8]>::to_vec)
     }
 
-    pub(super) fn user_property(&mut self) -> Result<UserProperty> {
-        Ok((self.text()?, self.text()?))
+    /// Reads a User Property, and adds it to `list`.
+    pub(super) fn user_property(&mut self, list: &mut Vec<UserProperty>) -> Result<()> {
+        if list.len() >= MAX_USER_PROPERTIES {
+            return Err(DecodeError::protocol("too many User Properties in one packet")
+                .with_reason(ReasonCode::QuotaExceeded));
+        }
+        list.push((self.text()?, self.text()?));
+        Ok(())
     }
 
     /// If property `id` is one that a server forwards, checks its value, adds it to `forwarded`,

@@ -23,8 +23,8 @@ use super::groups;
 use super::registry::Locked;
 use super::retained_replay::replay;
 
-const TOO_MANY_FILTERS: DecodeError = DecodeError::protocol("too many topic filters in one packet")
-    .with_reason(ReasonCode::QuotaExceeded);
+// The decoder enforces this limit, but cannot depend on the crate that defines it.
+const _: () = assert!(FILTERS_PER_PACKET == sluice_mqtt::codec::MAX_FILTERS);
 
 /// Ends the connection of a v5 client that uses shared subscriptions although CONNACK announced
 /// that they are not available (SHR-14).
@@ -85,9 +85,6 @@ impl SubscribeHandler<'_> {
     /// Stores the subscriptions, sends SUBACK, and starts to send retained messages.
     pub(super) async fn subscribe(&self, packet: Subscribe) -> Result<(), EndReason> {
         let _locked = self.lock().await?;
-        if packet.filters.len() > FILTERS_PER_PACKET {
-            return Err(EndReason::ProtocolError(TOO_MANY_FILTERS));
-        }
         let mut filters =
             packet.filters.iter().filter_map(|requested| requested.filter.as_ref().ok());
         let is_v5 = self.conn.version == ProtocolVersion::V5;
@@ -288,9 +285,6 @@ impl SubscribeHandler<'_> {
     /// Deletes the subscriptions, and sends UNSUBACK.
     pub(super) async fn unsubscribe(&self, packet: Unsubscribe) -> Result<(), EndReason> {
         let mut locked = self.lock().await?;
-        if packet.filters.len() > FILTERS_PER_PACKET {
-            return Err(EndReason::ProtocolError(TOO_MANY_FILTERS));
-        }
         let handle = self.context.session_handles.ensure(self.client_id());
         let mut rows = Vec::new();
         let mut deleted = HandledFilters::default();

@@ -56,7 +56,7 @@ pub(super) fn properties(reader: &mut PacketReader<'_>) -> Result<Option<Box<Ack
         let found = found.get_or_insert_default();
         match id {
             id::REASON_STRING => found.reason_string = Some(block.text()?),
-            id::USER_PROPERTY => found.user_properties.push(block.user_property()?),
+            id::USER_PROPERTY => block.user_property(&mut found.user_properties)?,
             _ => return Err(PropertyReader::misplaced()),
         }
     }

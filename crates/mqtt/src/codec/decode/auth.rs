@@ -34,7 +34,7 @@ pub(super) fn decode(reader: &mut PacketReader<'_>) -> Result<Auth> {
             id::AUTHENTICATION_METHOD => auth.authentication_method = Some(block.text()?),
             id::AUTHENTICATION_DATA => auth.authentication_data = Some(block.binary()?),
             id::REASON_STRING => auth.reason_string = Some(block.text()?),
-            id::USER_PROPERTY => auth.user_properties.push(block.user_property()?),
+            id::USER_PROPERTY => block.user_property(&mut auth.user_properties)?,
             _ => return Err(PropertyReader::misplaced()),
         }
     }

@@ -127,7 +127,7 @@ fn properties(reader: &mut PacketReader<'_>) -> Result<ConnectProperties> {
             id::REQUEST_PROBLEM_INFORMATION => {
                 found.request_problem_information = Some(block.flag()?);
             }
-            id::USER_PROPERTY => found.user_properties.push(block.user_property()?),
+            id::USER_PROPERTY => block.user_property(&mut found.user_properties)?,
             id::AUTHENTICATION_METHOD => found.authentication_method = Some(block.text()?),
             id::AUTHENTICATION_DATA => found.authentication_data = Some(block.binary()?),
             _ => return Err(PropertyReader::misplaced()),

@@ -102,7 +102,7 @@ fn properties(
             }
             (id::SERVER_REFERENCE, _) => disconnect.server_reference = Some(block.text()?),
             (id::REASON_STRING, _) => disconnect.reason_string = Some(block.text()?),
-            (id::USER_PROPERTY, _) => disconnect.user_properties.push(block.user_property()?),
+            (id::USER_PROPERTY, _) => block.user_property(&mut disconnect.user_properties)?,
             _ => return Err(PropertyReader::misplaced()),
         }
     }

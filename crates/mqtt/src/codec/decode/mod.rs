@@ -14,6 +14,8 @@ use super::reader::PacketReader;
 use super::{AckKind, DecodeError, Packet};
 use crate::ProtocolVersion;
 
+pub use subscribe::MAX_FILTERS;
+
 type Result<T> = std::result::Result<T, DecodeError>;
 
 /// Decodes one complete packet, whose length [`frame_length`] has returned.

@@ -96,7 +96,7 @@ fn connack_properties(reader: &mut PacketReader<'_>) -> Result<ConnackProperties
             id::ASSIGNED_CLIENT_ID => found.assigned_client_id = Some(block.text()?),
             id::TOPIC_ALIAS_MAXIMUM => found.topic_alias_maximum = Some(block.u16()?),
             id::REASON_STRING => found.reason_string = Some(block.text()?),
-            id::USER_PROPERTY => found.user_properties.push(block.user_property()?),
+            id::USER_PROPERTY => block.user_property(&mut found.user_properties)?,
             id::WILDCARD_SUBSCRIPTION_AVAILABLE => {
                 found.wildcard_subscription_available = Some(block.flag()?);
             }

@@ -4,7 +4,14 @@ use super::Result;
 use crate::codec::properties::{PropertyReader, duplicate, id};
 use crate::codec::reader::PacketReader;
 use crate::codec::{DecodeError, Subscribe, SubscribeFilter, Unsubscribe};
-use crate::{ProtocolVersion, QoS, SubscriptionOptions, TopicError, TopicFilter};
+use crate::{ProtocolVersion, QoS, ReasonCode, SubscriptionOptions, TopicError, TopicFilter};
+
+/// Filters in one SUBSCRIBE or UNSUBSCRIBE (PAR-5). The decoder enforces this limit, because a
+/// short filter needs many times its size in memory.
+pub const MAX_FILTERS: usize = 4096;
+
+const TOO_MANY_FILTERS: DecodeError = DecodeError::protocol("too many topic filters in one packet")
+    .with_reason(ReasonCode::QuotaExceeded);
 
 pub(super) fn subscribe(
     reader: &mut PacketReader<'_>,
@@ -19,7 +26,7 @@ pub(super) fn subscribe(
             match id {
                 id::SUBSCRIPTION_ID if subscription_id.is_some() => return Err(duplicate()),
                 id::SUBSCRIPTION_ID => subscription_id = Some(block.subscription_id()?),
-                id::USER_PROPERTY => user_properties.push(block.user_property()?),
+                id::USER_PROPERTY => block.user_property(&mut user_properties)?,
                 _ => return Err(PropertyReader::misplaced()),
             }
         }
@@ -29,6 +36,9 @@ pub(super) fn subscribe(
     }
     let mut filters = Vec::new();
     while !reader.is_empty() {
+        if filters.len() >= MAX_FILTERS {
+            return Err(TOO_MANY_FILTERS);
+        }
         let text = reader.text()?;
         let filter = topic_filter(text, version)?;
         let options = match version {
@@ -69,7 +79,7 @@ pub(super) fn unsubscribe(
         let mut block = PropertyReader::open(reader)?;
         while let Some(id) = block.next_id()? {
             match id {
-                id::USER_PROPERTY => user_properties.push(block.user_property()?),
+                id::USER_PROPERTY => block.user_property(&mut user_properties)?,
                 _ => return Err(PropertyReader::misplaced()),
             }
         }
@@ -79,6 +89,9 @@ pub(super) fn unsubscribe(
     }
     let mut filters = Vec::new();
     while !reader.is_empty() {
+        if filters.len() >= MAX_FILTERS {
+            return Err(TOO_MANY_FILTERS);
+        }
         filters.push(topic_filter(reader.text()?, version)?);
     }
     Ok(Unsubscribe { packet_id, user_properties, filters })

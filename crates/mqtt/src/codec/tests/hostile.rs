@@ -210,6 +210,50 @@ fn frame_error(
     }
 }
 
+/// Prepends the length of `bytes` as a Variable Byte Integer.
+fn with_length_prefix(bytes: &[u8]) -> Vec<u8> {
+    let (mut out, mut length) = (Vec::new(), bytes.len());
+    while length >= 128 {
+        out.push(u8::try_from(length % 128 + 128).unwrap());
+        length /= 128;
+    }
+    out.push(u8::try_from(length).unwrap());
+    out.extend_from_slice(bytes);
+    out
+}
+
+/// PAR-5: a short User Property or filter needs many times its size in memory, so the decoder
+/// limits their number.
+#[test]
+fn the_number_of_user_properties_and_filters_is_limited() {
+    let refusal = |first: u8, parts: &[&[u8]]| {
+        let frame = [vec![first], with_length_prefix(&parts.concat())].concat();
+        let version = if first == 0x10 { None } else { V5 };
+        decode(&frame, version, Peer::Client).err().map(|error| error.reason)
+    };
+    for (excess, expected) in [(0, None), (1, Some(ReasonCode::QuotaExceeded))] {
+        let list = [0x26_u8, 0, 0, 0, 0].repeat(1024 + excess);
+        let properties = with_length_prefix(&list);
+        let connect = [0, 4, b'M', b'Q', b'T', b'T', 5, 2, 0, 0];
+        assert_eq!(refusal(0x10, &[&connect, &properties, &[0, 1, b'c']]), expected);
+        for ack in [0x40, 0x50, 0x62, 0x70] {
+            assert_eq!(refusal(ack, &[&[0, 1, 0], &properties]), expected);
+        }
+        assert_eq!(refusal(0x82, &[&[0, 1], &properties, &[0, 1, b'f', 0]]), expected);
+        assert_eq!(refusal(0xa2, &[&[0, 1], &properties, &[0, 1, b'f']]), expected);
+        assert_eq!(refusal(0xe0, &[&[0], &properties]), expected);
+        let with_method = with_length_prefix(&[vec![0x15, 0, 1, b'm'], list].concat());
+        assert_eq!(refusal(0xf0, &[&[0x18], &with_method]), expected);
+        // A PUBLISH keeps its properties encoded, so it needs no limit.
+        assert_eq!(refusal(0x30, &[&[0, 1, b't'], &properties]), None);
+
+        let filters = [0, 1, b'f', 0].repeat(4096 + excess);
+        assert_eq!(refusal(0x82, &[&[0, 1, 0], &filters]), expected);
+        let filters = [0, 1, b'f'].repeat(4096 + excess);
+        assert_eq!(refusal(0xa2, &[&[0, 1, 0], &filters]), expected);
+    }
+}
+
 /// CON-7, CON-8, PAR-1, PAR-3, PRP-4.
 #[test]
 fn invalid_packets_are_rejected_before_their_body_arrives() {
@@ -416,7 +460,7 @@ fn large_packets_with_many_small_fields_need_limited_memory() {
     let packet = decode(&publish, V311, Peer::Client).unwrap();
     assert_eq!(heap_size(&packet), 0);
     // The large counts are one more than a power of two, so the `Vec` has just doubled.
-    for count in [1, 4_097, 16_385] {
+    for count in [1, 513, 2_049] {
         // SUBSCRIBE and UNSUBSCRIBE with one-byte filters, and SUBSCRIBE with invalid filters.
         check_frame(&frame(0x82, b"\0\x01", b"\0\x01a\0", count), V311, Peer::Client);
         check_frame(&frame(0xa2, b"\0\x01", b"\0\x01a", count), V311, Peer::Client);
