@@ -124,7 +124,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
     /// Sends control frames if the write half is idle. Otherwise, the write half sends them after
     /// its current data frame. Ignores socket errors, because the next write reports them.
     fn try_send_control(&mut self, cx: &mut Context<'_>) {
-        let is_writing = self.writer_waits || !self.frame.is_complete();
+        let is_writing = self.writer_waits || self.close_is_queued || !self.frame.is_complete();
         if !self.control.is_empty() && !is_writing && self.poll_send_control(cx).is_ready() {
             drop(Pin::new(&mut self.io).poll_flush(cx));
         }
@@ -178,8 +178,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             return;
         }
         self.close_is_queued = true;
-        let payload = match self.close_cause.take() {
-            Some(CloseCause::Closed(payload)) => payload,
+        // If the broker closes first, reads continue until the client's close frame. The session
+        // can then empty the socket, which would otherwise be reset when it is closed.
+        let payload = match &self.close_cause {
+            Some(CloseCause::Closed(payload)) => payload.clone(),
             Some(CloseCause::Error(code)) => code.to_be_bytes().to_vec(),
             None => code::NORMAL.to_be_bytes().to_vec(),
         };
@@ -188,8 +190,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             self.control.clear();
         }
         self.control.extend(frame::close(&payload));
-        // From now on, reads return EOF.
-        self.close_cause = Some(CloseCause::Closed(Vec::new()));
     }
 }
 

@@ -117,6 +117,24 @@ async fn the_connection_ends_with_a_close_frame() {
     assert_eq!(client.await.unwrap(), CloseCode::Unsupported);
 }
 
+/// Closing a socket with unread data resets the connection, and the client may lose the broker's
+/// last packet. The session must therefore be able to read after the broker's close frame.
+#[tokio::test]
+async fn data_can_be_read_until_the_client_answers_the_close_frame() {
+    let (mut ws, client) = pair(|mut client: Client| {
+        client.send(Message::binary(b"late".to_vec())).unwrap();
+        assert!(matches!(client.read().unwrap(), Message::Close(_)));
+        // This sends the answer, and may report that the connection is closed.
+        drop(client.flush());
+    })
+    .await;
+    ws.shutdown().await.unwrap();
+    let mut got = Vec::new();
+    ws.read_to_end(&mut got).await.unwrap();
+    assert_eq!(got, b"late");
+    client.await.unwrap();
+}
+
 /// The client sends a frame byte by byte, and then closes its side of the socket.
 #[tokio::test]
 async fn a_frame_may_arrive_byte_by_byte() {
