@@ -22,6 +22,12 @@ pub(super) async fn run(context: Arc<Context>) {
     let Some(directory) = &context.directory else { return };
     let mut member_updates = directory.peers.watch();
     let mut members = Arc::clone(&member_updates.borrow_and_update());
+    // Nodes may have joined, left or failed while this one was replaying the log.
+    if members.last_change() != directory.last_change_at_load {
+        for client_id in directory.clients() {
+            reconcile(&context, directory, &client_id).await;
+        }
+    }
     loop {
         tokio::select! {
             biased;

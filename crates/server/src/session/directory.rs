@@ -41,6 +41,8 @@ impl ClaimResult {
 #[derive(Debug)]
 pub(super) struct Directory {
     pub(super) peers: Arc<Peers>,
+    /// The position of the last membership change before this node loaded its sessions.
+    pub(super) last_change_at_load: u64,
     pub(super) index: Mutex<SessionIndex>,
     /// Results of this node's claims that their connections have not fetched yet: at most one for
     /// each client.
@@ -87,6 +89,7 @@ pub(super) struct PendingWork {
 impl Directory {
     pub(super) fn new(peers: Arc<Peers>, config: &Config) -> Self {
         Self {
+            last_change_at_load: peers.members().last_change(),
             peers,
             index: Mutex::new(SessionIndex::new(config)),
             claim_results: Mutex::default(),

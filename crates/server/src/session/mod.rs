@@ -101,6 +101,8 @@ mod batch_tests;
 #[cfg(test)]
 mod claim_tests;
 #[cfg(test)]
+mod cluster_tests;
+#[cfg(test)]
 mod group_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -7,9 +7,11 @@ use std::time::Duration;
 use sluice_delivery as delivery;
 use sluice_limits::DataLimit;
 use sluice_mqtt::{ClientId, Delivery, QoS};
-use sluice_routing::{Dispatcher, GroupRedelivery, RetainedTable};
+use sluice_routing::{ClusterRouting, Dispatcher, GroupRedelivery, RetainedTable};
 use sluice_security::{self as security, Security};
-use sluice_storage::{AddressedCopy, CopyOrigin, NodeId, PublishLog, QueueKey, pending_append};
+use sluice_storage::{
+    AddressedCopy, CopyOrigin, NodeId, PublishLog, QueueKey, Stores, pending_append,
+};
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::{ListenerKind, task};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -139,7 +141,19 @@ impl Node {
     ) -> Self {
         let mut stores = memory.stores();
         stores.log = wrap_log(stores.log);
-        let mut dispatcher = Dispatcher::for_test(&stores);
+        Self::with_stores(memory, &stores, config, will_grace)
+    }
+
+    /// A node of a cluster. Its field `memory` is not used.
+    pub(super) fn in_cluster(stores: &Stores) -> Self {
+        let memory = Memory::new(MemoryConfig::default());
+        Self::with_stores(memory, stores, config(1 << 20), Duration::ZERO)
+    }
+
+    fn with_stores(memory: Memory, stores: &Stores, config: Config, will_grace: Duration) -> Self {
+        let name = stores.peers.as_ref().map_or("n", |peers| &**peers.node());
+        let mut dispatcher = Dispatcher::for_test(stores);
+        dispatcher.cluster = stores.peers.clone().map(|peers| Arc::new(ClusterRouting::new(peers)));
         dispatcher.replay_end = stores.log.end(0).offset;
         let max_count = DataLimit { total: MAX_RETAINED, per_client: MAX_RETAINED };
         dispatcher.retained = Arc::new(RetainedTable::new(Some(max_count), None));
@@ -147,7 +161,7 @@ impl Node {
         let sessions = Sessions::new(Dependencies {
             config,
             delivery: Arc::new(delivery()),
-            node: NodeId(Arc::from("n")),
+            node: NodeId(Arc::from(name)),
             log: Arc::clone(&stores.log),
             tables: Arc::clone(&stores.tables),
             queues: Arc::clone(&stores.queues),
@@ -164,7 +178,7 @@ impl Node {
             limits: Arc::clone(&dispatcher.limits),
             retained_expiry_period: Duration::from_secs(60),
             max_message_ttl: Duration::from_secs(60),
-            peers: None,
+            peers: stores.peers.clone(),
             groups: GroupRedelivery::new(dispatcher.clone()),
             refill_limit: dispatcher.refill_limit,
         });
