@@ -3,7 +3,9 @@
 //! and finishes its own claims that were stored after their callers stopped waiting. It also
 //! executes commands from other nodes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sluice_limits::WILL_GRACE_MS;
 use sluice_mqtt::ClientId;
@@ -16,16 +18,19 @@ use super::rows::{SessionCommand, SessionRow};
 use super::{groups, lifecycle, ownership};
 
 const MAX_ROWS_PER_WRITE: usize = 1000;
+/// The pause before sessions that were locked are reconciled again.
+const LOCKED_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Applies session and membership changes until the task is aborted.
 pub(super) async fn run(context: Arc<Context>) {
     let Some(directory) = &context.directory else { return };
     let mut member_updates = directory.peers.watch();
     let mut members = Arc::clone(&member_updates.borrow_and_update());
+    let mut postponed = BTreeSet::new();
     // Nodes may have joined, left or failed while this one was replaying the log.
     if members.last_change() != directory.last_change_at_load {
         for client_id in directory.clients() {
-            reconcile(&context, directory, &client_id).await;
+            reconcile(&context, directory, &client_id, &mut postponed).await;
         }
     }
     loop {
@@ -33,13 +38,15 @@ pub(super) async fn run(context: Arc<Context>) {
             biased;
             () = directory.work_added.notified() => {}
             changed = member_updates.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(LOCKED_RETRY_PAUSE), if !postponed.is_empty() => {}
         }
-        let work = directory.take_work();
+        let mut work = directory.take_work();
+        work.clients.append(&mut postponed);
         for rows in work.subscription_deletions.chunks(MAX_ROWS_PER_WRITE) {
             context.put(rows.to_vec(), "subscriptions of a session that has ended");
         }
         for client_id in &work.clients {
-            reconcile(&context, directory, client_id).await;
+            reconcile(&context, directory, client_id, &mut postponed).await;
         }
         for client_id in &work.abandoned_claims {
             ownership::finish_abandoned(&context, directory, client_id).await;
@@ -61,15 +68,26 @@ pub(super) async fn run(context: Arc<Context>) {
         // A node has joined, left or failed, so any session may have a new owner.
         if previous.last_change() != members.last_change() {
             for client_id in directory.clients() {
-                reconcile(&context, directory, &client_id).await;
+                reconcile(&context, directory, &client_id, &mut postponed).await;
             }
         }
     }
 }
 
-/// Updates this node's state of a session to match the log.
-async fn reconcile(context: &Arc<Context>, directory: &Directory, client_id: &ClientId) {
-    let mut locked = context.registry.lock(client_id).await;
+/// Updates this node's state of a session to match the log. If the session is locked, adds it to
+/// `postponed` instead: the lock may be held until Redis recovers, and others must not wait for it.
+async fn reconcile(
+    context: &Arc<Context>,
+    directory: &Directory,
+    client_id: &ClientId,
+    postponed: &mut BTreeSet<ClientId>,
+) {
+    // Let other tasks run during a pass over all sessions.
+    tokio::task::coop::consume_budget().await;
+    let Some(mut locked) = context.registry.try_lock(client_id) else {
+        postponed.insert(client_id.clone());
+        return;
+    };
     let row = directory.get(client_id);
     let epoch = row.as_ref().map(|row| row.epoch);
     if locked.session().as_ref().is_some_and(|session| Some(session.epoch) != epoch) {
@@ -145,8 +163,6 @@ async fn execute_command(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use sluice_mqtt::ProtocolVersion;
     use sluice_storage::Peers;
     use sluice_storage::cluster::{Members, MembershipRecord};

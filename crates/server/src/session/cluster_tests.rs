@@ -6,6 +6,7 @@ use sluice_mqtt::ClientId;
 use sluice_storage_testing::cluster::{Cluster, ClusterNode};
 use tokio::time::sleep;
 
+use super::lifecycle;
 use super::tests::Node;
 
 /// Long enough for every node to read the log, and to act on it.
@@ -32,6 +33,43 @@ async fn a_node_takes_over_from_a_node_that_left_while_it_was_starting() {
     a_storage.stop().await;
     sleep(QUIET_PERIOD).await;
     let _tasks = b.sessions.start();
+    sleep(QUIET_PERIOD).await;
+    assert!(has_session(&b, "c").await);
+}
+
+/// WIL-2: the timer fires before the previous node has given up the session.
+#[tokio::test(start_paused = true)]
+async fn a_late_timer_does_not_publish_a_will_that_was_cancelled_on_another_node() {
+    let cluster = Cluster::new(1);
+    let (a, _a_storage) = load(&cluster, "a").await;
+    let (b, _b_storage) = load(&cluster, "b").await;
+    let mut subscriber = b.connect(5, b's').await;
+    subscriber.subscribe().await;
+    // A Session Expiry Interval of 256 seconds, and a Will with a delay of 20 seconds.
+    let mut body = vec![0, 4, b'M', b'Q', b'T', b'T', 5, 0x0C, 0, 0, 5, 0x11, 0, 0, 1, 0];
+    body.extend([0, 1, b'w', 5, 0x18, 0, 0, 0, 20, 0, 1, b't', 0, 1, b'1']);
+    drop(a.connect_with(5, &body).await);
+    sleep(QUIET_PERIOD).await;
+    let _resumed = b.connect(5, b'w').await;
+    sleep(Duration::from_secs(30)).await;
+    lifecycle::timer_due(&a.sessions.context, &ClientId::new("w")).await;
+    sleep(QUIET_PERIOD).await;
+    subscriber.expect_silence().await;
+}
+
+/// A session stays locked while it waits for Redis to return its messages to a shared group.
+#[tokio::test(start_paused = true)]
+async fn a_locked_session_does_not_delay_the_take_over_of_others() {
+    let cluster = Cluster::new(1);
+    let (a, a_storage) = load(&cluster, "a").await;
+    let _clients = [a.connect(5, b'c').await, a.connect(5, b'd').await];
+    let (b, _b_storage) = load(&cluster, "b").await;
+    let _tasks = b.sessions.start();
+    let locked = b.sessions.context.registry.lock(&ClientId::new("c")).await;
+    a_storage.stop().await;
+    sleep(QUIET_PERIOD).await;
+    assert!(has_session(&b, "d").await);
+    drop(locked);
     sleep(QUIET_PERIOD).await;
     assert!(has_session(&b, "c").await);
 }

@@ -83,6 +83,13 @@ async fn go_offline(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
 /// Called when a session's timer fires.
 pub(super) async fn timer_due(context: &Arc<Context>, client_id: &ClientId) {
     let mut locked = context.registry.lock(client_id).await;
+    if let (Some(directory), Some(session)) = (&context.directory, locked.session().as_ref())
+        && directory.epoch(client_id) != Some(session.epoch)
+    {
+        // A newer claim has cancelled the Will or made it pending, or the session has ended. The
+        // task in `cluster.rs` will remove or replace this node's copy of the session.
+        return;
+    }
     handle_offline_session(context, client_id, &mut locked, false);
 }
 

@@ -296,6 +296,12 @@ impl Registry {
         }
     }
 
+    /// Locks the client's session, unless that requires waiting.
+    pub(super) fn try_lock(&self, client_id: &ClientId) -> Option<Locked<'_>> {
+        let state = self.get_or_create(client_id).try_lock_owned().ok()?;
+        (!state.is_removed).then(|| Locked { registry: self, client_id: client_id.clone(), state })
+    }
+
     /// Locks the session for a CONNECT of `identity`. First waits until the session's connection
     /// has handled all received packets, or until the deadline. These packets may include a
     /// DISCONNECT, which determines what happens to the Will and the session (MQTT-3.14.4-3).
