@@ -1,5 +1,6 @@
 //! Tests changes of session ownership on the in-memory cluster engine.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_mqtt::ClientId;
@@ -72,4 +73,31 @@ async fn a_locked_session_does_not_delay_the_take_over_of_others() {
     drop(locked);
     sleep(QUIET_PERIOD).await;
     assert!(has_session(&b, "c").await);
+}
+
+/// A node that takes over a session copies its open exchanges from the dispatcher, which may not
+/// have reached the PUBLISH yet. If the PUBREL were not stored, the packet ID would stay in use.
+#[tokio::test(start_paused = true)]
+async fn a_resumed_session_knows_the_exchanges_that_its_take_over_missed() {
+    const PUBLISH_QOS2: u8 = 0x34;
+    const PUBREC: u8 = 0x50;
+    const PUBREL: u8 = 0x62;
+    const PUBCOMP: u8 = 0x70;
+    let cluster = Cluster::new(1);
+    let (node, _storage) = load(&cluster, "a").await;
+    let mut client = node.connect(5, b'p').await;
+    client.send(PUBLISH_QOS2, &[0, 1, b't', 0, 7, 0, b'm']).await;
+    client.expect(PUBREC).await;
+    drop(client);
+    sleep(QUIET_PERIOD).await;
+    let context = &node.sessions.context;
+    let mut locked = context.registry.lock(&ClientId::new("p")).await;
+    locked.session().as_mut().expect("the session is persistent").inbound_state = Arc::default();
+    drop(locked);
+
+    let mut client = node.connect(5, b'p').await;
+    client.send(PUBREL, &[0, 7]).await;
+    assert_eq!(client.expect(PUBCOMP).await, [0, 7]);
+    sleep(QUIET_PERIOD).await;
+    assert!(context.dedup.open_exchanges().is_empty());
 }

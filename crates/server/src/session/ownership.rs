@@ -74,6 +74,11 @@ pub(super) async fn claim_session(
             complete_offline(context, client_id, locked, result);
             return Err(ClaimError::Unavailable);
         }
+        // This node may have taken over the session before its dispatcher reached the client's last
+        // QoS 2 messages. By now, the dispatcher has read everything that precedes the claim.
+        if let Some(old) = locked.session().as_ref().filter(|_| context.is_cluster()) {
+            add_open_exchanges(context, client_id, old);
+        }
     }
 
     Ok(take_previous(context, client_id, locked, result))
@@ -221,15 +226,21 @@ pub(super) fn session_of_other_node(
         groups::track_former_member(context, client_id);
     }
     let session = context.existing_session(row);
+    add_open_exchanges(context, client_id, &session);
+    session
+}
+
+/// Adds the QoS 2 exchanges that are open in the dispatcher, but unknown to the session.
+fn add_open_exchanges(context: &Context, client_id: &ClientId, session: &Session) {
     let mut exchanges = session.inbound_state.exchanges();
     for id in context.dedup.open_exchanges_of(client_id, session.incarnation) {
         // The QoS 2 message is in the log. But if it has the RETAIN flag, the row for the retained
         // message may not have been stored. In the state `InDoubt`, a repeated PUBLISH is stored
         // again.
-        exchanges.set(id, ExchangeState::InDoubt);
+        if exchanges.get(id).is_none() {
+            exchanges.set(id, ExchangeState::InDoubt);
+        }
     }
-    drop(exchanges);
-    session
 }
 
 /// Completes a claim that has only moved the session to this node (see
