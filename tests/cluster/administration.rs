@@ -154,6 +154,30 @@ fn a_session_belongs_to_its_user_on_every_node() {
     refused(&nodes[1], &connect("owner"));
 }
 
+/// The rules apply to a Will that is published because its client connects to another node.
+#[test]
+fn rules_apply_to_the_will_of_a_client_that_changes_nodes() {
+    let env = [ADMIN[0], ("SECURITY_MQTT_BASIC_ENABLED", "true")];
+    let Some(nodes) = nodes_with(2, &env, &[]) else { return };
+    let operators = operators(&nodes);
+    operators[0].credential("all", &json!({ "userName": "all" }));
+    let id = operators[0].credential("u", &json!({ "userName": "u" }));
+    let connect = || Connect::v5("c").user("u").persistent();
+    let _old = Client::connect(&nodes[0], &connect().will(Will::new("w", "gone").qos(1)));
+    let rules = json!({ "rules": [{ "action": "allow", "filter": "elsewhere" }] });
+    operators[0].change_credential(&id, "u", &json!({ "userName": "u", "authRules": rules }));
+    let path = format!("/api/mqtt/client/credentials/{id}");
+    nodes[1].eventually("the new rules are known", |_| {
+        operators[1].get(&path).body.to_string().contains("elsewhere")
+    });
+    let mut subscriber = Client::connect(&nodes[1], &Connect::v5("s").user("all"));
+    subscriber.subscribe("w", 1);
+    let _new = Client::connect(&nodes[1], &connect());
+    let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("all"));
+    publisher.publish("w", "after", 1);
+    assert_eq!(payloads(&mut subscriber, 1), ["after"]);
+}
+
 /// SHR-4: any node can create, change and delete a shared subscription entity (a stored definition
 /// of a shared group), and shows all members of the group.
 #[test]

@@ -111,10 +111,20 @@ fn take_over(
     context: &Arc<Context>,
     locked: &mut Locked<'_>,
     request: &ConnectRequest,
-    StoredClaim { old, row, stored }: StoredClaim,
+    StoredClaim { mut old, row, stored }: StoredClaim,
     permits: Permits,
 ) -> NewOwner {
     let client_id = &request.client_id;
+    if let Some(old) = &mut old
+        && context.is_cluster()
+        && old.grant.is_none()
+        && old.owner.is_some()
+        && old.owner == row.owner
+    {
+        // A session from another node has no permissions. Check its Will against those of the new
+        // connection, which has the same identity.
+        old.grant.clone_from(&request.grant);
+    }
     let incarnation = row.incarnation;
     let resumed = old.as_ref().filter(|old| old.incarnation == incarnation);
     let session_present = resumed.is_some();
