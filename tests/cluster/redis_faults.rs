@@ -213,6 +213,28 @@ async fn a_full_queue_recovers_from_the_eviction_of_its_list() {
     }
 }
 
+/// INV-5: a node can crash after it has stored a PUBREC, but before it reports its send position.
+/// The entry must stay, but the places of the entries that are dropped after it must not.
+#[tokio::test]
+async fn a_pubrec_above_the_send_position_does_not_make_the_list_grow() {
+    let server = RedisServer::start();
+    let settings = RedisSettings { queue_limit: 3, ..server.settings() };
+    let redis = Redis::connect(settings).await.unwrap();
+    let (queue, queues) = (client("c"), redis.queues());
+    fill(&redis, &queue, 3).await;
+    let outcomes = Arc::new(AppendOutcomes::default());
+    queues.mark_received(&queue, 1, &[1], Arc::clone(&outcomes) as _, 1);
+    outcomes.stored(1).await;
+    for offset in 3..50 {
+        queues.append(vec![copy(&queue, offset, &offset.to_string())]).await.unwrap();
+    }
+    let length = "return redis.call('LLEN', redis.call('KEYS', '*}l')[1])";
+    assert_eq!(server.command(&["EVAL", length, "0"]), "3");
+    assert_eq!(texts(&*queues, &queue).await, ["0", "47", "48", "49"]);
+    assert!(all(&*queues, &queue).await[0].2, "the first entry keeps its PUBREC");
+    assert_eq!(queues.open(&queue, 1).await.unwrap().sent_below, 48, "the others are not resends");
+}
+
 /// Redis evicts the list of a queue (key suffix `l`) or its parked entries (`p`), but not its meta
 /// string.
 #[tokio::test]

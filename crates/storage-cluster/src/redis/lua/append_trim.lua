@@ -64,26 +64,25 @@ if m.depth > limit then
       end
     end
   end
-  -- Drop the oldest entries without a PUBREC. The first `gone` elements can be cut off the list.
-  -- Dropped entries that follow a kept entry are replaced by empty strings.
-  local at, length, kept, gone = 0, m.next - m.base, false, 0
+  -- Drop the oldest entries without a PUBREC. An entry with a PUBREC was sent, even if its node
+  -- crashed before it reported that. Park it, or the list could never be cut off behind it.
+  local at, length = 0, m.next - m.base
   while m.depth > limit and at < length do
     for _, entry in ipairs(call('LRANGE', KEYS[2], at, at + math.min(m.depth - limit, 1000) - 1)) do
       if entry ~= '' then
         if is_received(entry) then
-          kept = true
+          call('HSET', KEYS[3], m.base + at, entry)
+          m.parked = m.parked + 1
         else
-          if kept then call('LSET', KEYS[2], at, '') end
           trimmed(m.base + at)
         end
       end
       at = at + 1
-      if not kept then gone = at end
     end
   end
-  if gone > 0 then
-    call('LTRIM', KEYS[2], gone, -1)
-    m.base = m.base + gone
+  if at > 0 then
+    call('LTRIM', KEYS[2], at, -1)
+    m.base = m.base + at
     -- The parked entries stay. The next append need not check them again.
     m.sent_below = math.max(m.sent_below, m.base)
   end
