@@ -28,8 +28,9 @@ pub(super) struct RedisKeys {
     /// A byte for the kind of the queue, followed by the ID or its digest. Scripts compare this
     /// with the value stored in the queue.
     pub(super) identity: Vec<u8>,
-    /// The ID, if `identity` only contains its digest.
-    pub(super) long_id: Option<Vec<u8>>,
+    /// The queue, if `identity` only contains the digest of its ID. It shares the ID with the
+    /// caller, because every recent write keeps its keys, and an ID can have 64 KiB.
+    long_key: Option<QueueKey>,
 }
 
 /// One of the keys of a queue; `lua/core.lua` describes their values.
@@ -70,10 +71,10 @@ impl RedisKeys {
         hash.update([short_kind]);
         hash.update(id);
         let digest: [u8; 32] = hash.finalize().into();
-        let (identity, long_id) = if id.len() <= MAX_INLINE_ID_BYTES {
+        let (identity, long_key) = if id.len() <= MAX_INLINE_ID_BYTES {
             ([&[short_kind], id].concat(), None)
         } else {
-            ([&[long_kind], &digest[..]].concat(), Some(id.to_vec()))
+            ([&[long_kind], &digest[..]].concat(), Some(queue.clone()))
         };
         let mut first_half = [0; 16];
         first_half.copy_from_slice(&digest[..16]);
@@ -85,7 +86,12 @@ impl RedisKeys {
         stem.push(b'{');
         stem.extend_from_slice(&digits);
         stem.push(b'}');
-        Self { tag, slot, stem, identity, long_id }
+        Self { tag, slot, stem, identity, long_key }
+    }
+
+    /// The ID, if `identity` only contains its digest.
+    pub(super) fn long_id(&self) -> Option<&[u8]> {
+        self.long_key.as_ref().map(|queue| queue.name().as_bytes())
     }
 
     /// Whether the queue is the backlog of a shared group of DEVICE clients.
@@ -95,7 +101,7 @@ impl RedisKeys {
 
     /// Counts dropped messages of this queue.
     pub(super) fn count_dropped(&self, reason: DropReason, count: u64) {
-        let id = self.long_id.as_deref().unwrap_or(&self.identity[1..]);
+        let id = self.long_id().unwrap_or(&self.identity[1..]);
         record_dropped(reason, Direction::Outbound, &String::from_utf8_lossy(id), "", count);
     }
 

@@ -252,7 +252,7 @@ impl Call {
         let epoch = self.epoch.to_be_bytes();
         match &mut self.operation {
             QueueOperation::Open => {
-                cmd.arg(&epoch).arg(&term.0).arg(keys.long_id.as_deref().unwrap_or_default());
+                cmd.arg(&epoch).arg(&term.0).arg(keys.long_id().unwrap_or_default());
                 cmd.arg(u8::from(is_recovering));
             }
             QueueOperation::Read { after, max_messages, max_bytes } => {
@@ -284,7 +284,7 @@ impl Call {
                 cmd.arg(&epoch).arg(packed);
             }
             QueueOperation::Restore { next_seq } => {
-                cmd.arg(*next_seq).arg(keys.long_id.as_deref().unwrap_or_default());
+                cmd.arg(*next_seq).arg(keys.long_id().unwrap_or_default());
             }
             QueueOperation::Remove
             | QueueOperation::Summary
@@ -306,10 +306,10 @@ impl Call {
             QueueOperation::Ack { seqs, .. } | QueueOperation::Received { seqs } => {
                 SEQ_BYTES * seqs.len()
             }
-            QueueOperation::Open
-            | QueueOperation::Reserve { .. }
-            | QueueOperation::Remove
-            | QueueOperation::Restore { .. } => 0,
+            QueueOperation::Open | QueueOperation::Restore { .. } => {
+                self.keys.long_id().map_or(0, <[u8]>::len)
+            }
+            QueueOperation::Reserve { .. } | QueueOperation::Remove => 0,
         };
         let is_open = matches!(self.operation, QueueOperation::Open);
         Some(RecentWrite {
@@ -351,7 +351,7 @@ impl Call {
 /// Creates the command that calls a script for a queue. The script's arguments are not included.
 pub(super) fn script_call(script: Script, keys: &RedisKeys) -> Cmd {
     let kinds: &[KeyKind] = match script {
-        Script::Open | Script::Remove | Script::Restore if keys.long_id.is_some() => {
+        Script::Open | Script::Remove | Script::Restore if keys.long_id().is_some() => {
             &[KeyKind::Meta, KeyKind::List, KeyKind::Parked, KeyKind::Id]
         }
         Script::Bucket | Script::DeliveryState => &[],

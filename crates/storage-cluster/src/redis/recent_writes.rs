@@ -4,6 +4,7 @@
 //! replica lacks those that had not reached it. All writes to queues are idempotent. Before this
 //! node uses a new master, it replays its recent writes there, in order.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,6 +75,36 @@ impl Drop for TakenWrites<'_> {
 struct Inner {
     writes: VecDeque<(Instant, Arc<RecentWrite>)>,
     bytes: usize,
+    /// For the address of each long ID, the number of writes that share it. It counts only once.
+    long_ids: HashMap<usize, usize>,
+}
+
+impl Inner {
+    fn push(&mut self, at: Instant, write: Arc<RecentWrite>) {
+        self.bytes += write.bytes + COMMAND_OVERHEAD;
+        if let Some(id) = write.keys.long_id() {
+            let writes = self.long_ids.entry(id.as_ptr().addr()).or_default();
+            if *writes == 0 {
+                self.bytes += id.len();
+            }
+            *writes += 1;
+        }
+        self.writes.push_back((at, write));
+    }
+
+    /// Subtracts the size of a write that was removed from `writes`.
+    fn release(&mut self, write: &RecentWrite) {
+        self.bytes -= write.bytes + COMMAND_OVERHEAD;
+        if let Some(id) = write.keys.long_id()
+            && let Entry::Occupied(mut writes) = self.long_ids.entry(id.as_ptr().addr())
+        {
+            *writes.get_mut() -= 1;
+            if *writes.get() == 0 {
+                writes.remove();
+                self.bytes -= id.len();
+            }
+        }
+    }
 }
 
 impl RecentWrites {
@@ -88,18 +119,18 @@ impl RecentWrites {
         let now = Instant::now();
         let mut inner = self.inner.lock();
         for write in writes {
-            inner.bytes += write.bytes + COMMAND_OVERHEAD;
-            inner.writes.push_back((now, Arc::new(write)));
+            inner.push(now, Arc::new(write));
         }
         let mut over_limit = false;
-        while let Some((at, write)) = inner.writes.front() {
+        while let Some((at, _)) = inner.writes.front() {
             let is_expired = now.duration_since(*at) > self.window;
             if !is_expired && inner.bytes <= RECENT_WRITES_BYTES {
                 break;
             }
             over_limit |= !is_expired;
-            inner.bytes -= write.bytes + COMMAND_OVERHEAD;
-            inner.writes.pop_front();
+            if let Some((_, write)) = inner.writes.pop_front() {
+                inner.release(&write);
+            }
         }
         drop(inner);
         if over_limit && let Some(suppressed) = DISCARD_LOG_THROTTLE.ready() {
@@ -117,7 +148,9 @@ impl RecentWrites {
         let all = std::mem::take(&mut inner.writes);
         let (taken, kept): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|(_, write)| selects(write.keys.slot));
-        inner.bytes -= taken.iter().map(|(_, write)| write.bytes + COMMAND_OVERHEAD).sum::<usize>();
+        for (_, write) in &taken {
+            inner.release(write);
+        }
         inner.writes = kept.into();
         taken
     }
@@ -127,9 +160,9 @@ impl RecentWrites {
     fn put_back(&self, writes: Vec<(Instant, Arc<RecentWrite>)>) {
         let now = Instant::now();
         let mut inner = self.inner.lock();
-        inner.bytes +=
-            writes.iter().map(|(_, write)| write.bytes + COMMAND_OVERHEAD).sum::<usize>();
-        inner.writes.extend(writes.into_iter().map(|(_, write)| (now, write)));
+        for (_, write) in writes {
+            inner.push(now, write);
+        }
     }
 }
 
@@ -226,6 +259,27 @@ mod tests {
         let queue_before = Some(QueueBefore { incarnation: 1, next_seq: 4 });
         let open = RecentWrite { queue_before, opens_backlog: true, ..write(0) };
         assert!(first_seqs(&[(Instant::now(), Arc::new(open))]).is_empty());
+    }
+
+    /// INV-5: the writes keep their IDs in memory. One client with a long ID must not push out the
+    /// writes of the others, though.
+    #[tokio::test]
+    async fn each_copy_of_a_long_id_counts_once() {
+        let long_id = || QueueKey::Device(ClientId::new(&"x".repeat(65_535)));
+        let write_to = |queue: &QueueKey| RecentWrite {
+            keys: Arc::new(RedisKeys::new("", queue)),
+            ..write(0)
+        };
+        let recent = RecentWrites::new(Duration::from_secs(3600));
+        let shared = long_id();
+        recent.add([write(RECENT_WRITES_BYTES - (256 << 10))]);
+        recent.add((0..5).map(|_| write_to(&shared)));
+        let kept = recent.take(|_| true);
+        assert_eq!(kept.len(), 6);
+        recent.put_back(kept);
+        recent.add((0..5).map(|_| write_to(&long_id())));
+        assert_eq!(recent.take(|_| true).len(), 10, "the large write is discarded");
+        assert_eq!(recent.inner.lock().bytes, 0);
     }
 
     /// INV-5: every buffer has a limit.

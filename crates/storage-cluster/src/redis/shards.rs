@@ -502,7 +502,7 @@ async fn replay(
             {
                 let mut restore = script_call(Script::Restore, &write.keys);
                 restore.arg(&write.keys.identity).arg(&incarnation.to_le_bytes());
-                restore.arg(start.seq).arg(write.keys.long_id.as_deref().unwrap_or_default());
+                restore.arg(start.seq).arg(write.keys.long_id().unwrap_or_default());
                 restore.arg(u8::from(start.is_estimate));
                 pipeline.add_command(restore);
             }
