@@ -20,7 +20,7 @@ use crate::redis_settings::RedisKind;
 const APPENDS_PER_PIPELINE: usize = 512;
 /// A pipeline is full once its messages reach this size. The limit is needed because a pipeline
 /// contains a separate copy of a message for each queue, and must complete within one read timeout.
-const PIPELINE_BYTES: usize = 4 << 20;
+pub(super) const PIPELINE_BYTES: usize = 4 << 20;
 /// How many times an append is sent if the server lacks the script or redirects the call. With
 /// Redis Cluster, `max_redirects` sets the limit instead.
 const ATTEMPTS: usize = 5;

@@ -19,6 +19,7 @@ use sluice_telemetry::task;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::append::PIPELINE_BYTES;
 use super::connection::{MasterConnection, MasterTerm, connect, refused, unavailable};
 use super::health::RedisHealth;
 use super::keys::SLOTS;
@@ -37,7 +38,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHECKS_PER_REFRESH: u32 = 10;
 /// The maximum number of attempts to run a script: allows one retry each after MOVED and NOSCRIPT.
 const SCRIPT_ATTEMPTS: usize = 3;
-/// Writes per pipeline during a replay.
+/// The maximum number of writes per pipeline during a replay.
 const REPLAY_BATCH: usize = 256;
 
 /// What a connection is for. Each purpose has its own connection to every master, so that one kind
@@ -491,7 +492,7 @@ async fn replay(
     // them. So run the removals once more at the end.
     let removals = writes.iter().filter(|(_, write)| write.removes_entries);
     let writes: Vec<_> = writes.iter().chain(removals).collect();
-    for batch in writes.chunks(REPLAY_BATCH) {
+    for batch in replay_batches(&writes) {
         // Each write may need a `Restore` call before it.
         let mut pipeline = Pipeline::with_capacity(2 * batch.len());
         for (_, write) in batch {
@@ -524,6 +525,23 @@ async fn replay(
         }
     }
     Ok(())
+}
+
+/// Splits the writes of a replay into pipelines. Each must complete within one read timeout.
+fn replay_batches<'a, 'b>(
+    writes: &'a [&'b (Instant, Arc<RecentWrite>)],
+) -> impl Iterator<Item = &'a [&'b (Instant, Arc<RecentWrite>)]> {
+    let (mut bytes, mut count) = (0, 0);
+    writes.chunk_by(move |(_, write), _| {
+        // A `Restore` call before the write would contain the long ID.
+        bytes += write.bytes + write.keys.long_id().map_or(0, <[u8]>::len);
+        count += 1;
+        let has_room = bytes < PIPELINE_BYTES && count < REPLAY_BATCH;
+        if !has_room {
+            (bytes, count) = (0, 0);
+        }
+        has_room
+    })
 }
 
 /// Checks all masters regularly, until [`Shards::stop`] is called.
@@ -568,4 +586,37 @@ fn parse_slots(value: &Value, sender: &RedisAddress) -> Option<Vec<SlotRange>> {
         parsed.push((number(first)?, number(last)?, RedisAddress { host, port: number(port)? }));
     }
     Some(parsed)
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_mqtt::ClientId;
+    use sluice_storage::QueueKey;
+
+    use super::super::keys::RedisKeys;
+    use super::*;
+
+    /// The lengths of the pipelines that replay `count` writes of this size.
+    fn batch_lengths(count: usize, bytes: usize) -> Vec<usize> {
+        let write = RecentWrite {
+            keys: Arc::new(RedisKeys::new("", &QueueKey::Device(ClientId::new("c")))),
+            command: redis::Cmd::new(),
+            queue_before: None,
+            repeated: 0,
+            removes_entries: false,
+            opens_backlog: false,
+            bytes,
+        };
+        let write = (Instant::now(), Arc::new(write));
+        let writes = vec![&write; count];
+        replay_batches(&writes).map(<[_]>::len).collect()
+    }
+
+    /// A pipeline that cannot complete within the read timeout would fail in every attempt.
+    #[test]
+    fn large_writes_make_the_pipelines_of_a_replay_shorter() {
+        assert_eq!(batch_lengths(600, 100), [256, 256, 88]);
+        assert_eq!(batch_lengths(10, 1 << 20), [4, 4, 2]);
+        assert_eq!(batch_lengths(2, 10 << 20), [1, 1]);
+    }
 }
