@@ -150,6 +150,37 @@ async fn queues_move_with_their_slots() {
     }
 }
 
+/// STO-7: while a slot is migrating, its old master answers ASK but still owns the slot. If the
+/// migration stalls, calls for that slot must fail at their deadline, and others must succeed.
+#[tokio::test]
+async fn a_stalled_migration_fails_only_the_calls_for_its_slot() {
+    let cluster = RedisCluster::start();
+    let redis = Redis::connect(with_short_timeout(cluster.settings())).await.unwrap();
+    let (queue, queues) = (client("c"), redis.queues());
+    queues.open(&queue, 1).await.unwrap();
+    let masters = &cluster.nodes[..3];
+    let owner = masters.iter().position(|node| node.command(&["DBSIZE"]) == "1").unwrap();
+    let source = &masters[owner];
+    let target = masters[(owner + 1) % 3].command(&["CLUSTER", "MYID"]);
+    let key = source.command(&["RANDOMKEY"]);
+    let slot = source.command(&["CLUSTER", "KEYSLOT", &key]);
+    // To the old master, a key that is missing has already migrated.
+    assert_eq!(source.command(&["DEL", &key]), "1");
+    assert_eq!(source.command(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target]), "OK");
+
+    // These calls have no deadline, and fill more than one pipeline.
+    (0..300).for_each(|_| queues.remove(&queue, 1));
+    let mut others = (0..99).map(|n| client(&format!("c{n}")));
+    let other = others.find(|other| queues.shard(other) == queues.shard(&queue)).unwrap();
+    let both = async { tokio::join!(queues.open(&queue, 1), queues.open(&other, 1)) };
+    let (redirected, unrelated) = tokio::time::timeout(TIMEOUT, both).await.expect("calls end");
+    assert!(redirected.is_err());
+    unrelated.unwrap();
+
+    assert_eq!(source.command(&["CLUSTER", "SETSLOT", &slot, "STABLE"]), "OK");
+    retry("the queue", async || queues.open(&queue, 1).await).await;
+}
+
 /// A shutdown waits for the pending calls of one master after another. Resharding can redirect a
 /// call to a master that the shutdown has already waited for.
 #[tokio::test]

@@ -9,7 +9,7 @@
 //! outnumber its messages in flight, and every other call has a caller waiting for it, except for
 //! the removal of a queue.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -398,7 +398,7 @@ pub(super) enum Reply {
     Value(Value),
     /// The server does not have the script. Load all scripts, and try again.
     NoScript,
-    /// Another master owns the hash slot.
+    /// Another master owns the hash slot (MOVED), or the slot is migrating to one (ASK).
     Moved,
     /// The command may work later.
     TryAgain {
@@ -464,6 +464,28 @@ impl CallPipeline {
         drop(waiting);
         overdue.into_iter().for_each(|call| call.fail(error.clone()));
     }
+
+    /// Moves the calls for these slots behind all others, and fails those that are overdue. The
+    /// calls of each queue stay in order. Returns whether other calls are waiting.
+    fn postpone(&self, slots: &HashSet<u16>) -> bool {
+        let now = Instant::now();
+        let is_overdue = |call: &Call| call.deadline().is_some_and(|deadline| deadline <= now);
+        let must_wait = |call: &Call| {
+            slots.contains(&call.keys.slot) || matches!(call.operation, QueueOperation::BarrierAll)
+        };
+        let mut waiting = self.waiting.lock();
+        let (postponed, others): (Vec<Call>, Vec<Call>) =
+            waiting.take(usize::MAX).into_iter().partition(must_wait);
+        let (overdue, postponed): (Vec<Call>, Vec<Call>) =
+            postponed.into_iter().partition(is_overdue);
+        let has_others = !others.is_empty();
+        others.into_iter().chain(postponed).for_each(|call| waiting.push(call));
+        drop(waiting);
+        for call in overdue {
+            call.fail(unavailable("Redis Cluster is moving a slot"));
+        }
+        has_others
+    }
 }
 
 /// Sends the calls of a [`CallPipeline`], one Redis pipeline at a time, until the storage stops.
@@ -475,6 +497,8 @@ pub(super) async fn run_pipeline(
     let pipeline = shard.pipeline(purpose);
     let mut retry_delay = MIN_RETRY_DELAY;
     let mut max_reads = INITIAL_READS;
+    // The slots that were found to be migrating since the last pause.
+    let mut migrating = HashSet::new();
     loop {
         let calls = pipeline.waiting.lock().take_pipeline(max_reads);
         if calls.is_empty() {
@@ -483,7 +507,21 @@ pub(super) async fn run_pipeline(
             continue;
         }
         match send(&shards, &shard, pipeline, calls, &mut max_reads).await {
-            Ok(()) => retry_delay = MIN_RETRY_DELAY,
+            Ok(slots) if slots.is_empty() => {
+                retry_delay = MIN_RETRY_DELAY;
+                migrating.clear();
+            }
+            Ok(slots) => {
+                migrating.extend(slots);
+                if pipeline.postpone(&migrating) {
+                    continue;
+                }
+                migrating.clear();
+                // A new call ends the pause, because the master still serves its other slots.
+                if tokio::time::timeout(retry_delay, pipeline.has_calls.notified()).await.is_err() {
+                    retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
+                }
+            }
             Err(error) => {
                 tracing::debug!(%error, "cannot send calls to Redis, will retry");
                 tokio::time::sleep(retry_delay).await;
@@ -512,14 +550,15 @@ fn next_max_reads(calls: &[Call], replies: &[Value]) -> usize {
     fitting.clamp(1, INITIAL_READS.max(2 * reads))
 }
 
-/// Sends one pipeline, and sets `max_reads` for the next one.
+/// Sends one pipeline, and sets `max_reads` for the next one. Returns the slots that are migrating:
+/// the master has redirected their calls, but still owns them according to the map of hash slots.
 async fn send(
     shards: &Arc<Shards>,
     shard: &Arc<Shard>,
     pipeline: &CallPipeline,
     mut calls: Vec<Call>,
     max_reads: &mut usize,
-) -> Result<(), StorageError> {
+) -> Result<Vec<u16>, StorageError> {
     let purpose = pipeline.purpose;
     let connection = match shards.connection(shard, purpose).await {
         Ok(connection) => connection,
@@ -596,9 +635,9 @@ async fn handle_replies(
     pipeline: &CallPipeline,
     connection: &Arc<MasterConnection>,
     answered: impl Iterator<Item = (Call, Value)>,
-) -> Result<(), StorageError> {
+) -> Result<Vec<u16>, StorageError> {
     let mut to_retry = Vec::new();
-    let mut has_moved = false;
+    let mut redirected = Vec::new();
     let mut needs_scripts = false;
     let mut error = None;
     for (call, value) in answered {
@@ -611,7 +650,7 @@ async fn handle_replies(
                 to_retry.push(call);
             }
             Reply::Moved => {
-                has_moved = true;
+                redirected.push(call.keys.slot);
                 to_retry.push(call);
             }
             Reply::TryAgain { reason, must_reconnect } => {
@@ -631,12 +670,13 @@ async fn handle_replies(
     if needs_scripts && let Err(not_loaded) = connection.load_scripts().await {
         error = Some(not_loaded);
     }
-    if has_moved {
+    if !redirected.is_empty() {
         redistribute(shards, shard, pipeline, to_retry).await;
+        redirected.retain(|slot| Arc::ptr_eq(&shards.of_slot(*slot), shard));
     } else if !to_retry.is_empty() {
         pipeline.waiting.lock().put_back(to_retry);
     }
-    error.map_or(Ok(()), Err)
+    error.map_or(Ok(redirected), Err)
 }
 
 /// Refreshes the map of hash slots, and passes all waiting calls to the shards that now own their
