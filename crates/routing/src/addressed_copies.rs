@@ -395,19 +395,29 @@ impl Dispatcher {
         Ok(())
     }
 
+    /// Opens a backlog, unless it has been removed: opening would create its queue again, and
+    /// nothing would delete it. Writes that were still waiting then count as dropped.
     pub(super) async fn open_backlog(
         &self,
         queue: &QueueKey,
         incarnation: u64,
     ) -> Result<(), StorageError> {
         let Some(filter) = queue.group_filter() else { return Ok(()) };
-        if self.group_state.backlogs.is_open(filter, incarnation) {
+        let backlogs = &self.group_state.backlogs;
+        if backlogs.is_open(filter, incarnation) || !backlogs.exists(filter, incarnation) {
             return Ok(());
         }
         // The incarnation also serves as the epoch, so that a lagging node cannot open an earlier
         // incarnation.
-        match self.queues.open_with_epoch(queue, incarnation, incarnation).await {
-            Ok(_) => self.group_state.backlogs.set_open(filter, incarnation, true),
+        let opened = self.queues.open_with_epoch(queue, incarnation, incarnation).await;
+        if !backlogs.exists(filter, incarnation) {
+            // The removal may have overtaken the request, which can take effect even if it fails.
+            // Storage ignores this call if the queue has another incarnation.
+            self.queues.remove(queue, incarnation);
+            return Ok(());
+        }
+        match opened {
+            Ok(_) => backlogs.set_open(filter, incarnation, true),
             Err(StorageError::Fenced) => {}
             Err(error) => return Err(error),
         }

@@ -155,6 +155,11 @@ impl GroupBacklogs {
         Some(queue)
     }
 
+    /// Whether the group's backlog has this incarnation. Once removed, it never has it again.
+    pub(super) fn exists(&self, filter: &str, incarnation: u64) -> bool {
+        self.backlogs.lock().get(filter).is_some_and(|known| known.incarnation == Some(incarnation))
+    }
+
     pub(super) fn is_open(&self, filter: &str, incarnation: u64) -> bool {
         let backlogs = self.backlogs.lock();
         let backlog = backlogs.get(filter);

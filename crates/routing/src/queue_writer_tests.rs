@@ -11,7 +11,7 @@ use sluice_storage::{
     QueueAppend, QueueEntry, QueueKey, QueueState, QueueSummary, SourceId, SourceQueue,
     StorageError,
 };
-use sluice_storage_testing::{Memory, MemoryConfig};
+use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use tokio::sync::Semaphore;
 
 use super::addressed_copies::Removals;
@@ -335,6 +335,50 @@ async fn a_group_backlog_is_not_empty_before_its_messages_are_stored() {
     writer.wait_stored(&queue).await;
     let page = slow.read(&queue, incarnation, 0, 99, 1 << 20).await.unwrap();
     assert_eq!(page.messages.len(), 1);
+}
+
+/// SHR-3: a write can still be waiting when the dispatcher removes its backlog. If the write
+/// created the backlog again, nothing would ever remove it.
+#[tokio::test(start_paused = true)]
+async fn a_late_write_does_not_recreate_a_removed_backlog() {
+    let memory = Memory::new(MemoryConfig::default());
+    let (writer, dispatcher, slow) = writer(&memory).await;
+    slow.permits[1].add_permits(99);
+    let backlogs = &dispatcher.group_state.backlogs;
+    let filter: Arc<str> = Arc::from("$share/g/t");
+    let to = QueueKey::DeviceGroup(Arc::clone(&filter));
+    let (queue, old) = backlogs.add_record(&filter, &to, Position::default());
+    backlogs.remove(&filter, old).expect("the backlog exists");
+    writer.push(&dispatcher, vec![copy_for(queue.clone(), 0, old)]).await;
+    writer.wait_stored(&queue).await;
+    assert!(matches!(slow.summary(&queue, old).await, Err(StorageError::Fenced)));
+
+    // A late write does not affect the group's next backlog either.
+    let (_, new) = backlogs.add_record(&filter, &to, Position { partition: 0, offset: 5 });
+    let writes = vec![copy_for(queue.clone(), 5, new), copy_for(queue.clone(), 1, old)];
+    writer.push(&dispatcher, writes).await;
+    writer.wait_stored(&queue).await;
+    assert_eq!(slow.summary(&queue, new).await.unwrap().messages, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_that_is_removed_while_it_is_opened_does_not_remain() {
+    let memory = Memory::new(MemoryConfig::default());
+    let dispatcher = Dispatcher::for_test(&memory.stores());
+    memory.set_faults(Faults { delay: Duration::from_millis(10), ..Faults::default() });
+    let backlogs = &dispatcher.group_state.backlogs;
+    let filter: Arc<str> = Arc::from("$share/g/t");
+    let to = QueueKey::DeviceGroup(Arc::clone(&filter));
+    let (queue, incarnation) = backlogs.add_record(&filter, &to, Position::default());
+    // The dispatcher's request to delete the queue is left out: it arrives first, and has no
+    // effect.
+    let remove = async { backlogs.remove(&filter, incarnation) };
+    let open = dispatcher.open_backlog(&queue, incarnation);
+    let (opened, removed) = futures_util::future::join(open, remove).await;
+    assert!(opened.is_ok() && removed.is_some());
+    let_tasks_run().await;
+    let summary = dispatcher.queues.summary(&queue, incarnation).await;
+    assert!(matches!(summary, Err(StorageError::Fenced)));
 }
 
 /// A backlog that cannot be read does not stall the backlogs after it.
