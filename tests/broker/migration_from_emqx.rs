@@ -250,6 +250,19 @@ fn connect_pump(broker: &Broker) -> Client {
 }
 
 #[test]
+fn users_stay_isolated_if_their_names_replace_the_client_ids() {
+    let config = with_rules(r##"{allow,all,all,["own/${clientid}/#"]}."##)
+        .replace("session_expiry_interval = 1d", "use_username_as_clientid = true")
+        .replace("user_id_type = username", "user_id_type = clientid");
+    let bans = table([banned("root", atom("infinity"))]);
+    let (broker, _) = import(&config, &[("emqx_banned", bans.as_slice())]);
+    let mut pump = connect_pump(&broker);
+    assert_eq!(["own/pump/a", "own/p/a"].map(|topic| pump.subscribe(topic, 1)), [1, 0x87]);
+    // The ban applies to the user `root`, so other users can have this client ID.
+    Client::connect(&broker, &Connect::v5("root").user("pump").password("s3cret")).disconnect();
+}
+
+#[test]
 fn denied_topics_stay_denied() {
     let rules = r##"{deny,all,all,["secret/#",{eq,"#"},"eq exact","%u"]}. {allow,all}."##;
     let (broker, shown) = import(&with_rules(rules), &[]);

@@ -3,6 +3,7 @@
 
 mod archive;
 mod hocon;
+mod names;
 mod retained;
 mod rules;
 mod settings;
@@ -14,6 +15,7 @@ use std::path::Path;
 
 use super::{Import, ImportError};
 use archive::Archive;
+use names::NameSources;
 use rules::Rules;
 
 /// Tables that are not imported, each with a description.
@@ -41,7 +43,17 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     retained::read(&archive, now_s, &mut import).map_err(file_error)?;
     note_differences(&archive, &rules, &mut import);
 
-    let restrictions = settings::listener_restrictions(&archive.config);
+    let names = NameSources::read(&archive.config);
+    if names.client_id_is_username {
+        import.notes.push(
+            "mqtt.use_username_as_clientid: users, rules and bans for client IDs now apply to user \
+             names; Sluice does not replace client IDs, so each client must send a unique one"
+                .into(),
+        );
+    }
+    let mut restrictions = settings::listener_restrictions(&archive.config);
+    restrictions.extend(names.client_id_settings);
+    restrictions.extend(names.username_settings);
     if !restrictions.is_empty() {
         import.notes.push(format!(
             "listener restrictions, not translated: {}; the settings above refuse anonymous \

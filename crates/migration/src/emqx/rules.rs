@@ -6,14 +6,16 @@
 //! EMQX checks a list of *sources* in order: the built-in database, the file, or external systems
 //! such as MySQL. If no source has a matching rule, the setting `no_match` decides.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use sluice_mqtt::TopicFilter;
 use sluice_security::{Action, Operation, Rule};
 
 use super::archive::Archive;
+use super::names::NameSources;
 use super::term::{self, Term};
+use super::users;
 
 /// The first EMQX release that, by default, denies access if no rule matches.
 const DENIES_BY_DEFAULT_SINCE: (u32, u32) = (6, 0);
@@ -101,6 +103,7 @@ impl Rules {
                 translation.unsupported.join("; ")
             ));
         }
+        translation.adapt_to_name_sources(archive, notes);
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         for (position, (who, rule)) in translation.rules.into_iter().enumerate() {
             rules.entry(who).or_default().push((position, rule));
@@ -194,6 +197,37 @@ impl Translation {
         rows.sort_by_key(|(who, _)| rank(who));
         for (who, rules) in rows {
             rules.iter().for_each(|rule| self.add(&who, rule));
+        }
+    }
+
+    /// Keeps a client from gaining access by choosing a name that EMQX would have replaced.
+    fn adapt_to_name_sources(&mut self, archive: &Archive, notes: &mut Vec<String>) {
+        let names = NameSources::read(&archive.config);
+        if names.client_id_is_username {
+            for (who, rule) in &mut self.rules {
+                if let Principal::ClientId(id) = who {
+                    *who = Principal::Username(std::mem::take(id));
+                }
+                rule.filter = rule.filter.replace("${clientId}", "${username}");
+            }
+        }
+        let Some(placeholder) = names.forgeable_placeholder(users::are_client_ids(archive)) else {
+            return;
+        };
+        let mut skipped = BTreeSet::new();
+        self.rules.retain(|(_, rule)| {
+            let is_unsafe = rule.action == Action::Allow && rule.filter.contains(placeholder);
+            if is_unsafe {
+                skipped.insert(rule.filter.clone());
+            }
+            !is_unsafe
+        });
+        if !skipped.is_empty() {
+            notes.push(format!(
+                "allow rules with {placeholder}: {}; not imported, because clients can choose this \
+                 name in Sluice, but could not in EMQX (docs/migration.md)",
+                skipped.into_iter().collect::<Vec<_>>().join(", ")
+            ));
         }
     }
 
@@ -375,6 +409,49 @@ mod tests {
         assert!(notes[0].contains(unsupported), "{notes:?}");
         // The note lists four rules, separated by semicolons.
         assert_eq!(notes[0].matches("; ").count(), 3, "{notes:?}");
+    }
+
+    fn rules_of_pump(mut config: Value) -> (Vec<String>, Vec<String>) {
+        let rules = r#"{deny, {clientid, "pump"}, all, ["x"]}.
+            {allow, all, all, ["c/${clientid}", "u/${username}"]}."#;
+        let sources = json!([{ "type": "file", "rules": rules }]);
+        config["authorization"] = json!({ "no_match": "deny", "sources": sources });
+        let archive = Archive { config, ..Archive::default() };
+        let mut notes = Vec::new();
+        let rules = Rules::read(&archive, &mut notes).expect("the rules are valid");
+        (shown(rules.for_client(Some("pump"), None)), notes)
+    }
+
+    #[test]
+    fn rules_for_client_ids_use_the_user_name_if_it_replaces_the_client_id() {
+        let (rules, _) = rules_of_pump(json!({ "mqtt": { "use_username_as_clientid": "true" } }));
+        assert_eq!(rules, ["Deny All x", "Allow All c/${username}", "Allow All u/${username}"]);
+
+        let mqtt =
+            json!({ "use_username_as_clientid": "false", "peer_cert_as_clientid": "disabled" });
+        let (rules, _) = rules_of_pump(json!({ "mqtt": mqtt }));
+        assert_eq!(rules, ["Allow All c/${clientId}", "Allow All u/${username}"]);
+    }
+
+    #[test]
+    fn a_name_that_clients_could_not_choose_in_emqx_allows_no_topics() {
+        for config in [
+            json!({ "mqtt": { "peer_cert_as_clientid": "cn" } }),
+            json!({ "mqtt": { "clientid_override": "username" } }),
+            json!({ "zones": { "a": { "mqtt": { "use_username_as_clientid": "true" } } } }),
+        ] {
+            let (rules, notes) = rules_of_pump(config);
+            assert_eq!(rules, ["Allow All u/${username}"]);
+            assert!(notes.concat().contains("c/${clientId}"), "{notes:?}");
+        }
+        let authenticator = json!({
+            "backend": "built_in_database",
+            "mechanism": "password_based",
+            "user_id_type": "clientid"
+        });
+        let mqtt = json!({ "peer_cert_as_username": "cn" });
+        let (rules, _) = rules_of_pump(json!({ "mqtt": mqtt, "authentication": [authenticator] }));
+        assert_eq!(rules, ["Allow All c/${clientId}"]);
     }
 
     /// The external source may deny any topic before EMQX reaches later rules or `no_match`.

@@ -8,6 +8,7 @@ use sluice_security::{
 };
 
 use super::archive::Archive;
+use super::names::NameSources;
 use super::rules::{Rules, is_enabled};
 use super::term::Term;
 use crate::Import;
@@ -43,6 +44,13 @@ fn is_built_in(config: &Value) -> bool {
     config["backend"] == "built_in_database" && config["mechanism"] == "password_based"
 }
 
+/// Whether the users of the built-in database log in with the client ID in CONNECT.
+pub(super) fn are_client_ids(archive: &Archive) -> bool {
+    let authenticator = enabled_authenticators(archive).find(|config| is_built_in(config));
+    authenticator.is_some_and(|config| config["user_id_type"] == "clientid")
+        && !NameSources::read(&archive.config).client_id_is_username
+}
+
 /// Adds a credential for each user that Sluice can authenticate, and notes for the others.
 pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     for other in enabled_authenticators(archive).filter(|config| !is_built_in(config)) {
@@ -67,7 +75,7 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     };
     let passwords = PasswordSettings {
         algorithm: &authenticator["password_hash_algorithm"],
-        users_are_client_ids: authenticator["user_id_type"] == "clientid",
+        users_are_client_ids: are_client_ids(archive),
     };
     let mut skipped = Vec::new();
     let mut unknown_rows = 0;
@@ -161,13 +169,14 @@ impl PasswordSettings<'_> {
 /// Adds the banned clients, skipping bans that have expired by `now_s`.
 pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
     let rows = ["emqx_banned", "emqx_banned_rules"].into_iter().flat_map(|name| archive.rows(name));
+    let client_id_is_username = NameSources::read(&archive.config).client_id_is_username;
     for row in rows {
         // `Until` is the last field of the row; see `block`.
         let until = row.as_tuple().get(5).and_then(Term::as_integer);
         if until.is_some_and(|until_s| until_s <= now_s.into()) {
             continue;
         }
-        match block(row, until) {
+        match block(row, until, client_id_is_username) {
             Some(block) => import.blocks.push(block),
             None => {
                 let who = row.as_tuple().get(1).map(Term::to_string).unwrap_or_default();
@@ -181,11 +190,16 @@ pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
 
 /// Translates `{emqx_banned, Who, By, Reason, At, Until}`. `until_s` is `None` for a permanent ban.
 /// Returns `None` if Sluice does not support the ban.
-fn block(row: &Term, until_s: Option<i128>) -> Option<Block> {
+fn block(row: &Term, until_s: Option<i128>, client_id_is_username: bool) -> Option<Block> {
     let [_, who, _, reason, at, _] = row.as_tuple() else { return None };
     let [kind, value] = who.as_tuple() else { return None };
     let Term::Atom(kind) = kind else { return None };
-    let (kind, target, value) = match kind.as_str() {
+    let kind = match kind.as_str() {
+        "clientid" if client_id_is_username => "username",
+        "clientid_re" if client_id_is_username => "username_re",
+        kind => kind,
+    };
+    let (kind, target, value) = match kind {
         "clientid" => (BlockType::ClientId, None, value.as_text()?),
         "username" => (BlockType::Username, None, value.as_text()?),
         "peerhost" => (BlockType::IpAddress, None, address(value.as_tuple())?.to_string()),
