@@ -28,6 +28,9 @@ fn an_administrator_can_use_the_console() {
     machine.subscribe("plant/17/command", 1);
     let no_topics = json!({ "userName": "locked", "authRules": { "rules": [] } });
     Operator::login(&broker).credential("quarantine", &no_topics);
+    let patterns = json!({ "pubAuthRulePatterns": [".*"], "subAuthRulePatterns": ["news/.*"] });
+    let with_patterns = json!({ "userName": "legacy", "authRules": patterns });
+    Operator::login(&broker).credential("from TBMQ", &with_patterns);
     console.run(&broker, "tasks", CLIENT);
     client.expect_disconnect(&[0x98]);
     assert_eq!(machine.take().payload(), "<b>stop</b>");
@@ -36,6 +39,9 @@ fn an_administrator_can_use_the_console() {
     Client::connect(&broker, &Connect::v5("p").user("pump").password("s3cret")).disconnect();
     let mut locked = Client::connect(&broker, &Connect::v5("l").user("locked"));
     assert_eq!(locked.publish("t", "m", 1), 0x87, "renaming a credential keeps its rules");
+    let mut legacy = Client::connect(&broker, &Connect::v5("t").user("legacy"));
+    assert_eq!(legacy.publish("t", "m", 1), 0x87, "removing the last expression allows nothing");
+    assert_eq!(["news/a", "t"].map(|topic| legacy.subscribe(topic, 1)), [1, 0x87]);
 }
 
 /// ADM-7, ADM-10: every page works for an administrator in light mode, and for a viewer on a phone

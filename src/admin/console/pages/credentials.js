@@ -12,6 +12,7 @@ import { importCredentials } from './credential-import.js';
 const TYPES = { MQTT_BASIC: 'Password', SCRAM: 'SCRAM', X_509: 'Certificate' };
 const ACTIONS = { allow: 'Allow', deny: 'Deny' };
 const OPERATIONS = { all: 'publish and subscribe', publish: 'publish', subscribe: 'subscribe' };
+const PATTERN_LISTS = { pubAuthRulePatterns: 'publish', subAuthRulePatterns: 'subscribe' };
 
 export function credentials() {
   const list = table({
@@ -72,6 +73,14 @@ function topics(credential) {
 /** An empty list of rules allows nothing, and a missing one allows everything. */
 const hasEmptyRules = ({ authRules }) => authRules?.rules?.length === 0;
 
+/** Without rules, an operation is unrestricted unless it has a list of regular expressions, even an empty one. */
+function accessWithoutRules(value) {
+  const { pubAuthRulePatterns: publish, subAuthRulePatterns: subscribe } = value.authRules ?? {};
+  if (hasEmptyRules(value) || (publish && subscribe)) return null;
+  if (!publish && !subscribe) return 'Without rules, the client can use all topics. ';
+  return `Without rules, the client can ${publish ? 'subscribe' : 'publish'} to all topics. `;
+}
+
 function generatePassword() {
   const letters = 'abcdefghijkmnpqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789';
   const random = crypto.getRandomValues(new Uint32Array(20));
@@ -81,6 +90,8 @@ function generatePassword() {
 function edit(credential, onDone) {
   const value = credential ? valueOf(credential) : {};
   const rules = h('div.rules', value.authRules?.rules?.map(ruleRow));
+  const patterns = Object.keys(PATTERN_LISTS).flatMap((list) =>
+    (value.authRules?.[list] ?? []).map((pattern) => patternRow(list, pattern)));
   const type = credential?.credentialsType ?? 'MQTT_BASIC';
   ask({
     title: credential ? `Edit ${credential.name}` : 'New credential',
@@ -92,11 +103,14 @@ function edit(credential, onDone) {
       field('Password', input('password', { value: credential ? '' : generatePassword() }),
         credential ? 'Leave it empty to keep the current one.' : 'This password was randomly generated.'),
       h('fieldset', h('legend', 'Topics'),
-        h('p', !hasEmptyRules(value) && 'Without rules, the client can use all topics. ',
-          'The first matching rule wins.'),
-        h('p', prose('All other topics are denied. `${clientId}` and `${username}` stand for the client.')),
+        h('p', accessWithoutRules(value), 'The first matching rule wins.'),
         rules,
-        button('Add a rule', () => rules.append(ruleRow({})))),
+        button('Add a rule', () => rules.append(ruleRow({}))),
+        patterns.length > 0 && [
+          h('p', 'If no rule matches, these regular expressions apply:'),
+          h('div.rules', patterns),
+        ],
+        h('p', prose('All other topics are denied. `${clientId}` and `${username}` stand for the client.'))),
     ],
     submit: credential ? 'Save' : 'Create',
     async run(form) {
@@ -115,11 +129,19 @@ const ruleRow = ({ action: decision = 'allow', operation = 'all', filter = '' })
   input('filter', { value: filter, required: true, 'aria-label': 'Topic filter', placeholder: 'plant/${clientId}/#' }),
   button('Remove', ({ currentTarget }) => currentTarget.parentNode.remove()));
 
+const patternRow = (list, pattern) => h('div.rule.pattern',
+  h('span', `Allow ${PATTERN_LISTS[list]} `, h('span.id', pattern)),
+  input(list, { type: 'hidden', value: pattern }),
+  button('Remove', ({ currentTarget }) => currentTarget.parentNode.remove()));
+
 function draft(form, credentialsType, value, credential) {
   const [actions, operations, filters] = ['action', 'operation', 'filter'].map((name) => form.getAll(name));
   const rules = filters.map((filter, index) => ({ action: actions[index], operation: operations[index], filter }));
-  // Rules with regular expressions, which TBMQ also has, stay as they are.
-  const authRules = { ...value.authRules, rules: rules.length || hasEmptyRules(value) ? rules : undefined };
+  const authRules = { rules: rules.length || hasEmptyRules(value) ? rules : undefined };
+  // A list stays even if its last regular expression is removed, because a missing list can allow all topics.
+  for (const list of Object.keys(PATTERN_LISTS)) {
+    if (value.authRules?.[list]) authRules[list] = form.getAll(list);
+  }
   const text = (name) => form.get(name) || undefined;
   return {
     id: credential?.id,
