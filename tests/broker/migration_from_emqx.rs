@@ -273,6 +273,24 @@ fn denied_topics_stay_denied() {
 }
 
 #[test]
+fn overwriting_a_user_keeps_nothing_of_the_old_credential() {
+    let (mut broker, _) = import(CONFIG, &[]);
+    broker.stop();
+    // `pump` becomes a superuser, which has no rules, and logs in by client ID.
+    let config = CONFIG
+        .replace("name = sha256", "name = plain")
+        .replace("user_id_type = username", "user_id_type = clientid");
+    let users = table([user("pump", "new", "", "true")]);
+    let folder = TempDir::new().unwrap();
+    let files = [("../cluster.hocon", config.as_bytes()), ("emqx_authn_mnesia", users.as_slice())];
+    let output = run_import(&broker, "emqx", export(folder.path(), &files), &["--overwrite"]);
+    assert!(output.status.success(), "{}", text(&output));
+    broker.start_again();
+    let mut pump = Client::connect(&broker, &Connect::v5("pump").user("any").password("new"));
+    assert_eq!(pump.subscribe("other", 1), 1);
+}
+
+#[test]
 fn topics_that_an_external_source_may_deny_are_denied() {
     let config = with_rules("{allow,all}.")
         .replace("no_match = deny", "no_match = allow")

@@ -13,8 +13,9 @@ use super::hashing::hash_error;
 use super::management::{ManageError, check_password_length};
 use super::rules::{AuthRules, Rule};
 
-/// A credential with a client ID, a user name or both. An existing credential with the same name is
-/// updated; omitted fields keep their values.
+/// A credential with a client ID, a user name or both. If a credential with the same name exists,
+/// [`Security::import_credentials`] keeps the values of omitted fields, and
+/// [`Security::replace_credentials`] does not.
 #[derive(Default)]
 pub struct ImportedCredential {
     /// `None`: the name consists of the user name and the client ID.
@@ -33,8 +34,8 @@ pub struct ImportedCredential {
 }
 
 pub enum ImportedPassword {
-    /// An empty string keeps the password of an existing credential, and is an error for a new
-    /// credential.
+    /// An empty string keeps the password of an existing credential, and is an error for a new or
+    /// replaced credential.
     Plain(String),
     /// An Argon2 hash as a PHC string, or a hash from another broker (see `other_hashes`).
     Hash(String),
@@ -65,6 +66,13 @@ pub struct ImportReport {
     pub errors: Vec<(usize, String)>,
 }
 
+/// What an import does with an existing credential of the same name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Existing {
+    Merge,
+    Replace,
+}
+
 struct CredentialChange {
     old: Option<Arc<Credential>>,
     new: Credential,
@@ -86,13 +94,33 @@ impl Security {
         credentials: Vec<ImportedCredential>,
         check_only: bool,
     ) -> Result<ImportReport, ManageError> {
+        self.import_all(source, credentials, Existing::Merge, check_only).await
+    }
+
+    /// Like [`Self::import_credentials`], but an existing credential keeps only its ID and its
+    /// creation time.
+    pub async fn replace_credentials(
+        &self,
+        credentials: Vec<ImportedCredential>,
+    ) -> Result<ImportReport, ManageError> {
+        let check_only = false;
+        self.import_all(None, credentials, Existing::Replace, check_only).await
+    }
+
+    async fn import_all(
+        &self,
+        source: Option<IpAddr>,
+        credentials: Vec<ImportedCredential>,
+        existing: Existing,
+        check_only: bool,
+    ) -> Result<ImportReport, ManageError> {
         let _guard = self.writes.lock().await;
         let mut report = ImportReport::default();
         let mut changes: Vec<CredentialChange> = Vec::new();
         let mut position_by_name = HashMap::new();
         let mut keys = HashSet::new();
         for (index, imported) in credentials.into_iter().enumerate() {
-            match self.check_imported(imported).await {
+            match self.check_imported(imported, existing).await {
                 Ok(change) => {
                     let name = change.new.name.clone();
                     let position = *position_by_name.entry(name).or_insert(changes.len());
@@ -140,17 +168,19 @@ impl Security {
     async fn check_imported(
         &self,
         imported: ImportedCredential,
+        existing: Existing,
     ) -> Result<CredentialChange, ManageError> {
         let ImportedCredential { username, client_id, .. } = imported;
         let name = imported.name.unwrap_or_else(|| default_name(&username, &client_id));
         let old = self.credentials.find_by_name(name.trim());
+        let merges = existing == Existing::Merge && old.is_some();
         let mut basic = match old.as_deref().map(|old| &old.value) {
-            Some(CredentialValue::Basic(basic)) => basic.clone(),
+            Some(CredentialValue::Basic(basic)) if merges => basic.clone(),
             Some(CredentialValue::Scram(_) | CredentialValue::Certificate(_)) => {
                 let error = "a credential of another type has the same name";
                 return Err(ManageError::Conflict(error.into()));
             }
-            None => Basic::new(None, None, AuthRules::default()),
+            Some(CredentialValue::Basic(_)) | None => Basic::new(None, None, AuthRules::default()),
         };
         basic.username = username.or(basic.username);
         basic.client_id = client_id.or(basic.client_id);
@@ -172,13 +202,13 @@ impl Security {
                 }
                 basic.password = Some(hash);
             }
-            Some(ImportedPassword::Plain(plain)) if !plain.is_empty() || old.is_none() => {
+            Some(ImportedPassword::Plain(plain)) if !plain.is_empty() || !merges => {
                 check_password_length(&plain)?;
                 password = Some(plain);
             }
             Some(ImportedPassword::Plain(_)) | None => {}
         }
-        let old_type = old.as_ref().map(|old| old.client_type);
+        let old_type = old.as_ref().filter(|_| merges).map(|old| old.client_type);
         let client_type = imported.client_type.or(old_type).unwrap_or_default();
         let value = CredentialValue::Basic(basic);
         let new = self.checked_credential(old.as_deref(), &name, client_type, value).await?;

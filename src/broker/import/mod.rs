@@ -175,9 +175,7 @@ async fn store(
     writer.put(vec![IncompleteMarker::row(Incomplete::Import)]).await?;
     let names: Vec<String> =
         credentials.iter().map(|credential| name_of(credential).to_owned()).collect();
-    let check_only = false;
-    let report =
-        security.import_credentials(None, credentials, check_only).await.map_err(add_advice)?;
+    let report = security.replace_credentials(credentials).await.map_err(add_advice)?;
     if let Some((index, error)) = report.errors.first() {
         // This import has stored nothing, so delete the marker to let the broker start. Keep the
         // marker if an earlier import was interrupted.
