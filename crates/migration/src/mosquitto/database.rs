@@ -222,10 +222,9 @@ impl MosquittoDatabase {
         let expiry_s = fields.u32()?;
         let _last_packet_id = fields.u16()?;
         let client_id_len = fields.u16()?;
-        let mut port = 0;
         let mut username_len = 0;
         if version >= 6 {
-            port = fields.u16()?;
+            let _port = fields.u16()?;
             username_len = fields.u16()?;
             // Padding of the structure.
             fields.take(4)?;
@@ -244,7 +243,7 @@ impl MosquittoDatabase {
         self.session_by_client.insert(client_id.to_owned(), self.sessions.len());
         self.sessions.push(ImportedSession {
             client_id: ClientId::new(client_id),
-            owner: users.session_owner(username, port),
+            owner: users.session_owner(username),
             expiry_s: expires.then_some(expiry_s),
             offline_since_s: expires_at_s.map(|at_s| at_s.saturating_sub(u64::from(expiry_s))),
             subscriptions: Vec::new(),

@@ -17,8 +17,8 @@ use crate::{Import, ImportError};
 pub(super) struct Users {
     /// The imported users who log in with the user name in CONNECT, as opposed to a certificate.
     names: HashSet<String>,
-    /// How clients log in on each port of Mosquitto.
-    logins: Vec<(u16, Login)>,
+    /// How clients log in, if that is the same on all listeners of Mosquitto.
+    login: Option<Login>,
     /// Whether any listener of Mosquitto accepts anonymous clients.
     allows_anonymous: bool,
     /// Whether an imported rule contains the client ID placeholder.
@@ -31,23 +31,22 @@ impl Users {
         listeners: &[MosquittoListener],
         import: &mut Import,
     ) -> Result<Self, ImportError> {
-        let logins =
-            listeners.iter().filter_map(|listener| Some((listener.port()?, listener.login())));
+        let login = listeners.first().map(MosquittoListener::login);
+        let login = login.filter(|login| listeners.iter().all(|other| other.login() == *login));
         let allows_anonymous = listeners.iter().any(|listener| listener.access.allows_anonymous);
-        let mut users = Self { logins: logins.collect(), allows_anonymous, ..Self::default() };
+        let mut users = Self { login, allows_anonymous, ..Self::default() };
         users.add_certificate_users(listeners, import)?;
         users.add_password_users(listeners, import)?;
         set_anonymous_access(listeners, import)?;
         Ok(users)
     }
 
-    /// Returns the owner of a session whose client last connected to `port` as `username`. If it is
-    /// unclear how the client logs in, the session gets no owner, because a wrong one would lock
-    /// the client out. Mosquitto does not always store the port.
-    pub(super) fn session_owner(&self, username: &str, port: u16) -> Option<String> {
-        let only_passwords = self.logins.iter().all(|(_, login)| *login == Login::Password);
-        let login = self.logins.iter().find(|(known, _)| *known == port).map(|(_, login)| *login);
-        match login.or(only_passwords.then_some(Login::Password))? {
+    /// Returns the owner of a session whose client last connected as `username`. If it is unclear
+    /// how the client logs in, the session gets no owner, because a wrong one would lock the client
+    /// out. The port in the database does not identify the listener: Mosquitto up to 2.0.15 can
+    /// store a stale port for an offline session.
+    pub(super) fn session_owner(&self, username: &str) -> Option<String> {
+        match self.login? {
             // The session may be anonymous despite its user name: Mosquitto 2.0.11 stores an
             // anonymous session with the user name of an earlier session.
             Login::Password if self.allows_anonymous => None,
@@ -260,23 +259,19 @@ mod tests {
     #[test]
     fn a_session_has_an_owner_only_if_its_login_method_is_known() {
         let certificates = format!("listener 8883\n{TLS}\nuse_identity_as_username true");
-        let owners = |lines: &str| {
-            let users = Users { names: ["a".to_owned()].into(), ..read(lines).0 };
-            // 0 stands for a session whose port Mosquitto did not store.
-            [1883, 8883, 0].map(|port| users.session_owner("a", port).unwrap_or_default())
+        let owner = |lines: &str| {
+            Users { names: ["a".to_owned()].into(), ..read(lines).0 }.session_owner("a")
         };
-        assert_eq!(owners("listener 1883"), ["user:a"; 3]);
-        assert_eq!(owners(&format!("listener 1883\n{certificates}")), ["user:a", "cn:a", ""]);
+        assert_eq!(owner("listener 1883").as_deref(), Some("user:a"));
+        assert_eq!(owner(&certificates).as_deref(), Some("cn:a"));
+        assert_eq!(owner(&format!("listener 1883\n{certificates}")), None);
+        assert_eq!(owner(&format!("listener 0 /socket\n{certificates}")), None);
     }
 
     #[test]
     fn a_session_that_may_be_anonymous_has_no_owner() {
-        let lines = format!(
-            "allow_anonymous true\nlistener 1883\nlistener 8883\n{TLS}\n\
-             use_identity_as_username true"
-        );
-        let users = Users { names: ["a".to_owned()].into(), ..read(&lines).0 };
-        let owners = [1883, 8883].map(|port| users.session_owner("a", port).unwrap_or_default());
-        assert_eq!(owners, ["", "cn:a"]);
+        let lines = "allow_anonymous true\nlistener 1883";
+        let users = Users { names: ["a".to_owned()].into(), ..read(lines).0 };
+        assert_eq!(users.session_owner("a"), None);
     }
 }
