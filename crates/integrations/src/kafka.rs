@@ -231,18 +231,11 @@ impl KafkaTarget {
         // The default is short, because messages already arrive in batches, and lingering delays
         // the next batch.
         let linger_ms = settings.number("clientConfiguration.linger", 1, 0..=60_000);
-        let is_idempotent = configure_producer(settings, &mut config, linger_ms);
+        configure_producer(settings, &mut config, linger_ms);
         configure_security(settings, &mut config);
         let format = Format::read(settings);
-        for (name, value) in settings.pairs(OTHER_PROPERTIES) {
-            // A refused property must not reach `config`: merely validating it would load plugins.
-            if reads_files_or_runs_code(name) {
-                let reason = "properties that read files or run code are not allowed";
-                settings.error(&format!("{OTHER_PROPERTIES}.{name}"), reason);
-            } else {
-                config.set(name, value);
-            }
-        }
+        set_other_properties(settings, &mut config);
+        let is_idempotent = configure_idempotence(&mut config, linger_ms);
         match config.create_native_config() {
             _ if !cfg!(feature = "kafka-tls") && needs_openssl(&config) => settings.error(
                 "clientConfiguration",
@@ -467,12 +460,49 @@ fn reads_files_or_runs_code(name: &str) -> bool {
         || matches!(last_part, Some("file" | "location" | "path"))
 }
 
-/// Returns whether the producer is idempotent.
-fn configure_producer(
-    settings: &mut ConfigReader<'_>,
-    config: &mut ClientConfig,
-    linger_ms: u64,
-) -> bool {
+fn set_other_properties(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
+    for (name, value) in settings.pairs(OTHER_PROPERTIES) {
+        let field = format!("{OTHER_PROPERTIES}.{name}");
+        // A refused property must not reach `config`: merely validating it would load plugins.
+        if reads_files_or_runs_code(name) {
+            settings.error(&field, "properties that read files or run code are not allowed");
+        } else if name == "delivery.report.only.error" && is_true(value) {
+            settings.error(&field, "must be false, because Sluice waits for every delivery report");
+        } else {
+            // Use one name for each property, because `config` applies aliases in random order.
+            let name = match name.strip_prefix("topic.").unwrap_or(name) {
+                "acks" | "request.required.acks" => "acks",
+                _ if name == "queue.buffering.max.ms" => "linger.ms",
+                _ => name,
+            };
+            config.set(name, value);
+        }
+    }
+}
+
+/// Whether librdkafka reads this value as true.
+fn is_true(value: &str) -> bool {
+    matches!(value.to_ascii_lowercase().as_str(), "true" | "t" | "1")
+}
+
+/// Returns whether the producer is idempotent, and sets the properties that depend on this, unless
+/// `otherProperties` has set them.
+fn configure_idempotence(config: &mut ClientConfig, linger_ms: u64) -> bool {
+    if config.get("enable.idempotence").is_none() {
+        let acks = config.get("acks").unwrap_or_default();
+        let waits_for_all = acks == "-1" || acks.eq_ignore_ascii_case("all");
+        // Prevents duplicates and reordering when a request is retried.
+        config.set("enable.idempotence", waits_for_all.to_string());
+    }
+    let is_idempotent = config.get("enable.idempotence").is_some_and(is_true);
+    if config.get("linger.ms").is_none() {
+        let linger_ms = if is_idempotent { LINGER_UNTIL_FLUSH_MS as u64 } else { linger_ms };
+        config.set("linger.ms", linger_ms.to_string());
+    }
+    is_idempotent
+}
+
+fn configure_producer(settings: &mut ConfigReader<'_>, config: &mut ClientConfig, linger_ms: u64) {
     let client_id = settings.text("clientConfiguration.clientIdPrefix").unwrap_or("sluice");
     let compression = settings.choice(
         "clientConfiguration.compression",
@@ -494,22 +524,16 @@ fn configure_producer(
     ] {
         settings.value(ignored);
     }
-    let is_idempotent = acks == "all";
-    let producer_linger_ms = if is_idempotent { LINGER_UNTIL_FLUSH_MS as u64 } else { linger_ms };
     config
         .set("client.id", client_id)
-        .set("linger.ms", producer_linger_ms.to_string())
         // How long records without a key go to one partition. The default is twice `linger.ms`.
         .set("sticky.partitioning.linger.ms", (2 * linger_ms).to_string())
         .set("compression.type", compression)
-        .set("acks", acks)
-        // Prevents duplicates and reordering when a request is retried.
-        .set("enable.idempotence", is_idempotent.to_string());
+        .set("acks", acks);
     // 0 keeps the default of librdkafka.
     if batch_bytes > 0 {
         config.set("batch.size", batch_bytes.to_string());
     }
-    is_idempotent
 }
 
 fn needs_openssl(config: &ClientConfig) -> bool {
@@ -674,6 +698,42 @@ mod tests {
             let errors = errors.expect("the property is refused");
             assert_eq!(errors.len(), 1, "librdkafka must not get the property: {errors:?}");
             assert_eq!(errors[0].field, format!("{OTHER_PROPERTIES}.{name}"));
+        }
+    }
+
+    #[test]
+    fn other_properties_decide_whether_the_producer_is_idempotent() {
+        for (acks, properties, expected) in [
+            ("all", json!({}), true),
+            ("1", json!({ "acks": "all", "enable.idempotence": "TRUE" }), true),
+            ("1", json!({ "acks": "-1" }), true),
+            ("all", json!({ "enable.idempotence": "false" }), false),
+            ("all", json!({ "acks": "1" }), false),
+            ("all", json!({ "request.required.acks": "1" }), false),
+        ] {
+            let mut client = json!({"bootstrapServers": "k:9092", "topic": "t", "acks": acks});
+            client["otherProperties"] = properties;
+            let configuration = json!({ "clientConfiguration": client });
+            let mut settings = ConfigReader::new(&configuration, &[]);
+            let target = KafkaTarget::open(&mut settings, &TargetRestrictions::default());
+            let target = target.expect("valid settings");
+            assert_eq!(target.is_idempotent, expected, "{configuration}");
+            let native = target.config.create_native_config().expect("valid properties");
+            let idempotence = native.get("enable.idempotence").expect("a known property");
+            assert_eq!(idempotence, expected.to_string(), "{configuration}");
+            let linger = if expected { "100" } else { "1" };
+            assert_eq!(target.config.get("linger.ms"), Some(linger), "{configuration}");
+        }
+    }
+
+    #[test]
+    fn delivery_reports_cannot_be_turned_off() {
+        for (value, is_accepted) in [("true", false), ("T", false), ("1", false), ("false", true)] {
+            let mut client = json!({"bootstrapServers": "localhost:9092", "topic": "t"});
+            client["otherProperties"] = json!({ "delivery.report.only.error": value });
+            let configuration = json!({ "clientConfiguration": client });
+            let target = crate::open("KAFKA", &configuration, &TargetRestrictions::default());
+            assert_eq!(target.is_ok(), is_accepted, "{value}");
         }
     }
 
