@@ -95,8 +95,8 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     }
     if !skipped.is_empty() {
         import.notes.push(format!(
-            "users who have an unsupported password hash or belong to a single listener: {}; \
-             not imported",
+            "users who have an unsupported password hash, belong to a single listener, or have a \
+             name, password or salt that is not UTF-8: {}; not imported",
             skipped.join(", ")
         ));
     }
@@ -115,7 +115,8 @@ fn add_if_valid(credential: ImportedCredential, import: &mut Import) {
 
 impl PasswordSettings<'_> {
     /// Translates `{emqx_authn_mnesia, {Group, Name}, Hash, Salt, IsSuperuser}`. Fails with the
-    /// user's name if Sluice does not support the hash, or if the group is not [`GLOBAL_GROUP`].
+    /// user's name if Sluice does not support the hash, if a field is not UTF-8, or if the group is
+    /// not [`GLOBAL_GROUP`].
     fn credential(
         &self,
         row: &Term,
@@ -123,11 +124,12 @@ impl PasswordSettings<'_> {
         name: &Term,
         rules: &Rules,
     ) -> Result<ImportedCredential, String> {
-        let text = |at: usize| row.as_tuple().get(at).and_then(Term::as_text).unwrap_or_default();
-        let name = name.as_text().unwrap_or_default();
+        let text = |at: usize| row.as_tuple().get(at).and_then(Term::as_text);
+        let name = name.as_text().ok_or_else(|| name.to_string())?;
         let is_global =
             group.is_atom(GLOBAL_GROUP) || group.as_text().as_deref() == Some(GLOBAL_GROUP);
-        let password = self.password(text(2), &text(3)).filter(|_| is_global);
+        let hash = text(2).filter(|_| is_global);
+        let password = hash.and_then(|hash| self.password(hash, text(3).as_deref()));
         let password = password.ok_or_else(|| name.clone())?;
         let (username, client_id) =
             if self.users_are_client_ids { (None, Some(name)) } else { (Some(name), None) };
@@ -143,16 +145,18 @@ impl PasswordSettings<'_> {
     }
 
     /// Converts a hash to the format that Sluice stores. Returns `None` if Sluice does not support
-    /// the algorithm.
-    fn password(&self, hash: String, salt: &str) -> Option<ImportedPassword> {
+    /// the algorithm, or if the algorithm needs the salt and it is missing.
+    fn password(&self, hash: String, salt: Option<&str>) -> Option<ImportedPassword> {
         let option = |key: &str, default| self.algorithm[key].as_str().unwrap_or(default);
         let text = match option("name", "sha256") {
             "plain" => return Some(ImportedPassword::Plain(hash)),
             "bcrypt" => hash,
             name @ ("sha256" | "sha512") => {
+                let salt = salt?;
                 format!("$emqx-{name}${}${salt}${hash}", option("salt_position", "prefix"))
             }
             "pbkdf2" if ["sha256", "sha512"].contains(&option("mac_fun", "")) => {
+                let salt = salt?;
                 let function = option("mac_fun", "");
                 let iterations = option("iterations", "");
                 // Sluice computes one block of PBKDF2. A longer hash begins with this block.
@@ -254,6 +258,38 @@ mod tests {
             assert!(block.is_match(client_id), "{client_id:?}");
         }
         assert!(!block.is_match("good"));
+    }
+
+    #[test]
+    fn a_user_with_a_field_that_is_not_utf8_is_listed_and_not_imported() {
+        let (valid, invalid) = (&b"pump"[..], &b"\xff"[..]);
+        for (algorithm, fields) in [
+            ("plain", [valid, invalid, valid]),
+            ("sha256", [valid, invalid, valid]),
+            ("sha256", [valid, valid, invalid]),
+            ("plain", [invalid, valid, valid]),
+        ] {
+            let [name, hash, salt] = fields.map(|bytes| Term::Binary(bytes.to_vec()));
+            let key = Term::Tuple(vec![Term::Atom(GLOBAL_GROUP.into()), name]);
+            let row = Term::Tuple(vec![Term::Atom(USERS_TABLE.into()), key, hash, salt]);
+            let authenticator = serde_json::json!({
+                "backend": "built_in_database",
+                "mechanism": "password_based",
+                "password_hash_algorithm": { "name": algorithm }
+            });
+            let archive = Archive {
+                config: serde_json::json!({ "authentication": [authenticator] }),
+                tables: [(USERS_TABLE.to_owned(), vec![row])].into(),
+                ..Archive::default()
+            };
+            let rules = Rules::read(&archive, &mut Vec::new()).expect("there are no rules");
+            let mut import = Import::default();
+            read(&archive, &rules, &mut import);
+            assert!(import.credentials.is_empty(), "{algorithm} {fields:?}");
+            let notes = import.notes.concat();
+            assert!(notes.ends_with("not imported"), "{notes}");
+            assert_eq!(notes.contains("pump"), fields[0] == valid, "{notes}");
+        }
     }
 
     #[test]
