@@ -8,6 +8,10 @@ use time::{OffsetDateTime, UtcOffset};
 
 use super::client::CtlError;
 
+/// Cells are padded to at most this width, so that one long topic does not widen every row. Longer
+/// values are still printed in full. `format!` panics if a width exceeds 65,535.
+const MAX_COLUMN_WIDTH: usize = 256;
+
 pub(crate) struct Output {
     json: bool,
     /// Times are shown in the time zone of the user.
@@ -86,7 +90,8 @@ impl Output {
             .map(|entry| columns.iter().map(|(_, text)| printable(&text(entry))).collect());
         let rows: Vec<Vec<String>> = std::iter::once(titles).chain(rows).collect();
         let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-        let widths: Vec<usize> = (0..columns.len()).filter_map(width).collect();
+        let widths: Vec<usize> =
+            (0..columns.len()).filter_map(width).map(|width| width.min(MAX_COLUMN_WIDTH)).collect();
         let mut out = io::stdout().lock();
         let skip_titles = !with_titles || entries.is_empty();
         for row in rows.iter().skip(usize::from(skip_titles)) {
@@ -141,6 +146,16 @@ mod tests {
         assert_eq!(output.time(&1_797_744_444_576_u64.into()), "2026-12-20 05:27:24");
         assert_eq!(output.time(&Value::Null), "");
         assert_eq!(printable("a\u{1b}[2Kb"), "a\\u{1b}[2Kb");
+    }
+
+    /// `format!` panics if a width exceeds 65,535.
+    #[test]
+    fn a_table_can_contain_a_very_long_value() {
+        let output = Output { json: false, utc_offset: UtcOffset::UTC };
+        // Spaces at the end of a line are not printed, which keeps the test's output short.
+        let entries = [Value::from(" ".repeat(70_000))];
+        let column: TableColumn<'_> = ("TOPIC", &text);
+        assert!(output.entries(&entries, &[column], false).is_ok());
     }
 
     /// The last second of the year 9999 is a common way to say that a block never expires.
