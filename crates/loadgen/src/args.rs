@@ -19,6 +19,19 @@ pub enum Pattern {
     Churn,
 }
 
+impl Pattern {
+    /// The name on the command line.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::P2p => "p2p",
+            Self::FanIn => "fan-in",
+            Self::FanOut => "fan-out",
+            Self::Idle => "idle",
+            Self::Churn => "churn",
+        }
+    }
+}
+
 /// Generate load for any MQTT broker, measure throughput and latency, and check that no message is
 /// lost, duplicated or out of order.
 #[derive(Args, Clone, Debug)]

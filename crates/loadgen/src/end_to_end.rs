@@ -163,6 +163,12 @@ fn a_correct_broker_has_no_errors() {
 }
 
 #[test]
+fn the_report_names_the_pattern_like_the_command_line() {
+    let report = report(Misbehavior::None, "fan-out --clients 1").to_string();
+    assert!(report.starts_with("fan-out over "), "{report}");
+}
+
+#[test]
 fn lost_duplicate_and_reordered_messages_are_found() {
     let cases = [
         (Misbehavior::Drop, (1, 0, 0)),

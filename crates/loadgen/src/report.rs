@@ -109,7 +109,7 @@ impl LoadReport {
             Process::new(process, args.secs, delivered, idle_connections)
         });
         LoadReport {
-            pattern: format!("{:?}", args.pattern).to_lowercase(),
+            pattern: args.pattern.name().to_owned(),
             transport: args.transport.name(),
             publishers: plan.pubs,
             subscribers: plan.subs,
