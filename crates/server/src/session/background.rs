@@ -163,9 +163,12 @@ async fn apply_permission_changes(context: Arc<Context>) {
 pub(super) fn end_if_not_permitted(context: &Context, conn: &Conn, providers: &EnabledProviders) {
     let username = conn.grant.as_ref().and_then(|grant| grant.username());
     let address = conn.peer.address.map(|address| address.ip());
+    let client_id = conn.client_id.as_str();
+    let is_blocked = |name: Option<&str>| context.security.is_blocked(client_id, name, address);
+    let unverified = conn.unverified_username.as_deref();
     if has_lost_permissions(conn, providers, clock::wall_ms()) {
         conn.end(EndReason::Server(ReasonCode::NotAuthorized));
-    } else if context.security.is_blocked(conn.client_id.as_str(), username, address) {
+    } else if is_blocked(username) || (unverified.is_some() && is_blocked(unverified)) {
         // DISCONNECT has no reason code for a ban (MQTT 5 table 2-6).
         conn.end(EndReason::Server(ReasonCode::AdministrativeAction));
     }

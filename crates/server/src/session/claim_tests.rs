@@ -129,6 +129,30 @@ async fn a_client_that_is_blocked_during_its_handshake_is_disconnected() {
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
+/// An anonymous client has no grant, but a block applies to the user name in its CONNECT.
+#[tokio::test(start_paused = true)]
+async fn blocking_a_user_name_disconnects_an_anonymous_client_that_sent_it() {
+    let node = Node::new(1 << 20);
+    let security = &node.sessions.context.security;
+    security.load(Arc::new(RecordedRows::default())).expect("the tables load");
+    let tasks = node.sessions.start();
+    // Clean Start for the client `s`, with the user name `u`.
+    let body = [0, 4, b'M', b'Q', b'T', b'T', 5, 0x82, 0, 0, 0, 0, 1, b's', 0, 1, b'u'];
+    let mut client = node.connect_with(5, &body).await;
+    let block = Block {
+        kind: BlockType::Username,
+        value: "u".to_owned(),
+        target: None,
+        description: None,
+        expires_at_ms: None,
+        created_ms: 0,
+    };
+    security.block(block).await.expect("the block is stored");
+    assert_eq!(node.try_connect(5, &body).await.1, ReasonCode::Banned as u8);
+    assert_eq!(client.expect(DISCONNECT).await[0], ReasonCode::AdministrativeAction as u8);
+    tasks.iter().for_each(tokio::task::JoinHandle::abort);
+}
+
 /// A log whose next append panics once `panics` is set.
 struct PanickingLog {
     log: Arc<dyn PublishLog>,

@@ -116,6 +116,9 @@ pub(super) struct Conn {
     /// The client's permissions. `None` for an anonymous client, which can use all topics except
     /// the client events under `$SYS`.
     pub(super) grant: Option<Arc<Grant>>,
+    /// The user name in CONNECT, unless `grant` has the same one. An anonymous client has no grant,
+    /// and SCRAM has its own user name. Only blocks apply to this name.
+    pub(super) unverified_username: Option<Box<str>>,
     /// The authentication method in CONNECT.
     pub(super) method: Option<Box<str>>,
     /// The wall-clock time at which the client connected.
@@ -201,6 +204,7 @@ impl Conn {
             replays: Replays::default(),
             peer: request.peer.clone(),
             grant: request.grant.clone(),
+            unverified_username: request.unverified_username.clone(),
             method: request.method.as_deref().map(Box::from),
             connected_ms: clock::wall_ms(),
             application: row.is_application().then(|| Box::new(ApplicationGauges::connected())),

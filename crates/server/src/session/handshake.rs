@@ -178,6 +178,8 @@ fn connect_request(
 ) -> ConnectRequest {
     let expiry_s = effective_expiry(context, connect);
     let client_type = grant.as_ref().map(|grant| grant.client_type());
+    let granted_username = grant.as_ref().and_then(|grant| grant.username());
+    let username = connect.username.as_deref();
     ConnectRequest {
         client_id: client_id.clone(),
         clean_start: connect.clean_start,
@@ -188,6 +190,7 @@ fn connect_request(
         will: will.map(|will| Box::new(WillRow::new(will))),
         peer,
         grant: grant.clone(),
+        unverified_username: username.filter(|_| username != granted_username).map(Box::from),
         method: method.clone(),
     }
 }

@@ -16,6 +16,8 @@ pub(super) struct ConnectRequest {
     pub(super) peer: PeerInfo,
     /// The client's permissions. `None` for an anonymous client, to which no topic rules apply.
     pub(super) grant: Option<Arc<Grant>>,
+    /// The user name in the CONNECT, unless `grant` has the same one.
+    pub(super) unverified_username: Option<Box<str>>,
     /// The Authentication Method property of the CONNECT (MQTT 5).
     pub(super) method: Option<String>,
     pub(super) clean_start: bool,
