@@ -1,6 +1,11 @@
 -- The slow path of `ack.lua`, whose local variables it uses. It handles acknowledgements that are
 -- out of order or have gaps, and queues that have empty strings, parked entries or trimmed entries.
 -- `core.lua` explains the terms and the fields of `m`.
+
+-- Check for an eviction first. Otherwise, the number of a lost entry could remove a newer entry.
+if #seqs > 0 and m.next > m.base and not call('LINDEX', KEYS[2], m.next - m.base - 1) then
+  forget_evicted(m)
+end
 local head, has_gaps = 0, count_empty(m) > 0
 -- `missing` collects the acknowledged numbers that have no entry: they may have been trimmed.
 local base, stop, missing = m.base, m.next, {}

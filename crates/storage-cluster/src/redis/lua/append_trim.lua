@@ -15,15 +15,8 @@ local stored
 for at = 7 + skipped, #ARGV, 1000 do
   stored = call('RPUSH', KEYS[2], unpack(ARGV, at, math.min(at + 999, #ARGV)))
 end
--- If Redis has evicted the list, the new list contains only the entries appended since then. Remove
--- the lost entries from `m`. Otherwise, the code below would drop the new entries instead, or never
--- finish.
-if stored < m.next - m.base then
-  m.base, m.depth = m.next - stored, m.parked
-  for _, entry in ipairs(call('LRANGE', KEYS[2], 0, -1)) do
-    if entry ~= '' then m.depth = m.depth + 1 end
-  end
-end
+-- After an eviction, the code below would otherwise drop the new entries, or never finish.
+if stored < m.next - m.base then forget_evicted(m) end
 local dropped, expired = 0, 0
 -- An entry that may be in flight counts as dropped only if it is never acknowledged.
 local has_id, in_flight = id_lookup(m), {}

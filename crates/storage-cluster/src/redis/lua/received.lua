@@ -11,7 +11,11 @@ for at = 1, #seqs, 6 do
     early[#early + 1], is_new[seq] = seq, true
   elseif seq >= m.base then
     local entry = call('LINDEX', KEYS[2], seq - m.base)
-    if entry ~= '' and not is_received(entry) then
+    if not entry then
+      forget_evicted(m)
+      entry = seq >= m.base and call('LINDEX', KEYS[2], seq - m.base)
+    end
+    if entry and entry ~= '' and not is_received(entry) then
       call('LSET', KEYS[2], seq - m.base, with_received_bit(entry))
     end
   elseif m.parked > 0 then
