@@ -87,6 +87,23 @@ async fn an_unknown_user_costs_a_password_hash_only_if_it_is_refused() {
     }
 }
 
+#[tokio::test]
+async fn the_reason_for_a_rejection_names_the_provider_once() {
+    let (providers, ..) = providers_with(&[
+        ("SECURITY_MQTT_JWT_ENABLED", "true"),
+        ("SECURITY_MQTT_JWT_SECRET", "0123456789abcdef0123456789abcdef"),
+        ("SECURITY_MQTT_AUTH_ORDER", "jwt"),
+    ]);
+    let config = Config { providers, ..Config::default() };
+    let security = Security::new(config, Memory::new(MemoryConfig::default()).stores().tables);
+    let peer = PeerIdentity::default();
+    // The token is {"alg":"RS256"} with empty claims.
+    let password = Some("eyJhbGciOiJSUzI1NiJ9.e30.".as_bytes());
+    let attempt = ConnectAttempt { client_id: "c", username: None, password, peer: &peer };
+    let refused = security.admit(&attempt).await.expect_err("the token has no signature");
+    assert_eq!(refused.detail, "JWT: no key for algorithm RS256");
+}
+
 #[test]
 fn a_new_provider_can_be_named_in_the_order() {
     let (providers, ..) = providers_with(&[

@@ -250,36 +250,36 @@ impl TokenVerifier {
         client_id: &str,
         username: Option<&str>,
     ) -> Result<Identity, String> {
-        let header = decode_header(token).map_err(|error| format!("JWT: {error}"))?;
+        let header = decode_header(token).map_err(|error| error.to_string())?;
         let claims = self.verified_claims(set, token, &header)?;
         let matches = |claim: &Option<Arc<str>>, value: Option<&str>| match claim {
             Some(claim) => claims.get(&**claim).and_then(Value::as_str) == value,
             None => true,
         };
         if !matches(&self.config.client_id_claim, Some(client_id)) {
-            return Err("JWT: issued for another client ID".into());
+            return Err("issued for another client ID".into());
         }
         if self.config.username_claim.is_some()
             && (username.is_none() || !matches(&self.config.username_claim, username))
         {
-            return Err("JWT: issued for another user name".into());
+            return Err("issued for another user name".into());
         }
         let expires_at_s = claims.get("exp").and_then(Value::as_f64);
         // At least 1, because a `Grant` stores 0 for "never expires".
         let expires_at_ms = expires_at_s.map(|seconds| (seconds * 1000.0).max(1.0) as u64);
         if expires_at_ms.is_some_and(|end_ms| end_ms <= clock::wall_ms()) {
             // `jsonwebtoken` has checked `exp` too, but only compares whole seconds.
-            return Err("JWT: expired".into());
+            return Err("expired".into());
         }
         let rules = self.rules(&claims)?;
         if let Some(reason) = rules.invalid_reason() {
-            return Err(format!("JWT: {reason}"));
+            return Err(format!("invalid rules: {reason}"));
         }
         let subject = match claims.get("sub") {
             Some(Value::String(name)) => Some(name.clone()),
             // RFC 7519 requires a string, but many issuers send a numeric user ID.
             Some(Value::Number(id)) => Some(id.to_string()),
-            Some(_) => return Err("JWT: the sub claim is neither a string nor a number".into()),
+            Some(_) => return Err("the sub claim is neither a string nor a number".into()),
             None => None,
         };
         let verified_username = username.filter(|_| self.config.username_claim.is_some());
@@ -314,11 +314,11 @@ impl TokenVerifier {
         let configured = configured.map(|(_, key)| key);
         let from_set = set.iter().filter(|key| key.matches(header)).map(|key| &key.key);
         let validation = self.validation(header.alg);
-        let mut last_error = format!("JWT: no key for algorithm {:?}", header.alg);
+        let mut last_error = format!("no key for algorithm {:?}", header.alg);
         for key in configured.chain(from_set).take(MAX_KEYS_TRIED) {
             match decode::<Map<String, Value>>(token, key, &validation) {
                 Ok(decoded) => return Ok(decoded.claims),
-                Err(error) => last_error = format!("JWT: {error}"),
+                Err(error) => last_error = error.to_string(),
             }
         }
         Err(last_error)
@@ -361,7 +361,7 @@ impl TokenVerifier {
             let texts = value.as_array().filter(|list| list.len() <= limits::RULES_PER_LIST);
             let texts = texts.map(|list| list.iter().map(|v| v.as_str().map(str::to_owned)));
             let texts = texts.and_then(|texts| texts.collect::<Option<Vec<String>>>());
-            texts.map(Some).ok_or("JWT: a rules claim is not a list of strings, or is too long")
+            texts.map(Some).ok_or("a rules claim is not a list of strings, or is too long")
         };
         let publish = list(&self.config.publish_claim)?;
         let subscribe = list(&self.config.subscribe_claim)?;
