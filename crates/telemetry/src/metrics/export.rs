@@ -148,6 +148,7 @@ impl Collector for FamilyCollector {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
+        let integrations = integrations::all();
         self.families
             .iter()
             .map(|family| {
@@ -155,14 +156,14 @@ impl Collector for FamilyCollector {
                 out.set_name(family.name.into());
                 out.set_help(family.help.into());
                 out.set_field_type(family.kind);
-                out.set_metric(metrics_of(family));
+                out.set_metric(metrics_of(family, &integrations));
                 out
             })
             .collect()
     }
 }
 
-fn metrics_of(family: &Family) -> Vec<proto::Metric> {
+fn metrics_of(family: &Family, integrations: &[IntegrationMetrics]) -> Vec<proto::Metric> {
     if family.name == DROPPED.name {
         let sum = drop_kinds().map(|(reason, direction)| dropped_so_far(reason, direction)).sum();
         return vec![counter(&[], sum)];
@@ -203,7 +204,7 @@ fn metrics_of(family: &Family) -> Vec<proto::Metric> {
         let metrics = |listener| RejectReason::ALL.map(|reason| metric(listener, reason));
         return ListenerKind::ALL.into_iter().flat_map(metrics).collect();
     }
-    if let Some(metrics) = integration_metrics(family.name) {
+    if let Some(metrics) = integration_metrics(family.name, integrations) {
         return metrics;
     }
     let mut metrics: Vec<_> =
@@ -217,7 +218,7 @@ fn metrics_of(family: &Family) -> Vec<proto::Metric> {
 }
 
 /// Returns `None` if `family` is not an integration metric.
-fn integration_metrics(family: &str) -> Option<Vec<proto::Metric>> {
+fn integration_metrics(family: &str, all: &[IntegrationMetrics]) -> Option<Vec<proto::Metric>> {
     let results = |stats: &IntegrationMetrics| {
         [
             ("sent", stats.sent),
@@ -227,7 +228,6 @@ fn integration_metrics(family: &str) -> Option<Vec<proto::Metric>> {
         ]
         .map(|(result, n)| counter(&[("integration", &stats.name), ("result", result)], n))
     };
-    let all = integrations::all();
     let all = all.iter();
     Some(match family {
         name if name == integrations::MESSAGES.name => all.flat_map(results).collect(),
