@@ -29,6 +29,8 @@ pub(crate) struct StateChecker {
     /// The acknowledged state.
     retained: BTreeMap<usize, usize>,
     filters: BTreeSet<usize>,
+    /// Whether the subscription to `end` was acknowledged. A crash can interrupt the first attempt.
+    has_end_filter: bool,
     /// The last change, if it was not acknowledged. It may or may not have been made.
     pending: Option<StateChange>,
     received: Vec<Publish>,
@@ -46,6 +48,7 @@ impl StateChecker {
             next_value: 0,
             retained: BTreeMap::new(),
             filters: BTreeSet::new(),
+            has_end_filter: false,
             pending: None,
             received: Vec::new(),
             checks: 0,
@@ -74,14 +77,16 @@ impl StateChecker {
         mut connection: Connection,
         has_session: bool,
     ) -> Result<(), ConnectionEnd> {
+        if !self.has_end_filter {
+            self.request(&mut connection, |id| {
+                wire::subscribe(Level::V5, id, &[], &[(b"end", 1)])
+            })?;
+            self.has_end_filter = true;
+        }
         if has_session {
             self.check_retained(&mut connection)?;
             self.check_filters(&mut connection)?;
             self.checks += 1;
-        } else {
-            self.request(&mut connection, |id| {
-                wire::subscribe(Level::V5, id, &[], &[(b"end", 1)])
-            })?;
         }
         while self.state.phase() == Phase::Load {
             let change = self.pending.clone().unwrap_or_else(|| self.choose_change());
@@ -236,7 +241,10 @@ impl StateChecker {
         self.publish(connection, 0, "end", &nonce)?;
         let deadline = Instant::now() + TIMEOUT;
         let is_end = |publish: &Publish| publish.topic() == "end" && publish.payload() == nonce;
-        while !self.received.iter().any(is_end) && Instant::now() < deadline {
+        while !self.received.iter().any(is_end) {
+            if Instant::now() >= deadline {
+                return Err(ConnectionEnd::Violation("end: no copy received".to_owned()));
+            }
             self.recv(connection, Duration::from_millis(20))?;
         }
         for filter in 0..TOPICS {
