@@ -53,10 +53,13 @@ fn selected(names: &str) -> Vec<&'static Case> {
     if names == UPGRADE.name {
         return vec![&UPGRADE];
     }
-    let cases: Vec<&Case> = CASES.iter().filter(is_selected).collect();
     let all: Vec<&str> = CASES.iter().map(|case| case.name).collect();
-    assert!(!cases.is_empty(), "no case is called {names:?}; the cases are {}", all.join(", "));
-    cases
+    if !matches!(names, "all" | "short") {
+        for name in names.split(',') {
+            assert!(all.contains(&name), "no case is called {name:?}; the cases are {all:?}");
+        }
+    }
+    CASES.iter().filter(is_selected).collect()
 }
 
 fn program() -> PathBuf {
