@@ -35,8 +35,8 @@ pub(crate) struct Message {
     pub(crate) retain: bool,
     /// The logical time of each transmission.
     pub(crate) attempts: Vec<u64>,
-    /// The connections on which it was sent first and last.
-    connections: (u32, u32),
+    /// The connection on which it was sent last.
+    connection: u32,
     /// The logical time of the acknowledgement.
     pub(crate) acknowledged: Option<u64>,
     pub(crate) outcome: Outcome,
@@ -48,7 +48,7 @@ impl Message {
     /// unacknowledged message late, after its publisher has moved to another node.
     fn must_precede(&self, later: &Message, has_several_nodes: bool) -> bool {
         let is_stored = !has_several_nodes
-            || self.connections.1 == later.connections.1
+            || self.connection == later.connection
             || self.acknowledged.is_some_and(|at| Some(&at) < later.attempts.first());
         is_stored && self.attempts.last() < later.attempts.first()
     }
@@ -138,8 +138,8 @@ impl History {
 
     pub(crate) fn publish(&mut self, key: Key, topic: &str, qos: u8, retain: bool) {
         let (topic, attempts, outcome) = (topic.to_owned(), Vec::new(), Outcome::Open);
-        let (connections, acknowledged) = ((0, 0), None);
-        let message = Message { topic, qos, retain, attempts, connections, acknowledged, outcome };
+        let (connection, acknowledged) = (0, None);
+        let message = Message { topic, qos, retain, attempts, connection, acknowledged, outcome };
         self.messages.insert(key, message);
     }
 
@@ -151,10 +151,7 @@ impl History {
         let now = self.tick();
         let connection = self.connections.get(&key.0).copied().unwrap_or_default();
         if let Some(message) = self.messages.get_mut(&key) {
-            if message.attempts.is_empty() {
-                message.connections.0 = connection;
-            }
-            message.connections.1 = connection;
+            message.connection = connection;
             message.attempts.push(now);
         }
     }
