@@ -4,8 +4,8 @@
 //!
 //! * `off`: no limits.
 //! * `all on`: per-client message and byte limits and the throughput quota, but no subscribers.
-//! * `varying topics`: the same limits, with a lookup of the subscribers for each PUBLISH.
-//! * `fan-out of 1000`: the same limits, with a thousand persistent subscribers.
+//! * `all on, varying topics`: the same limits, with a lookup of the subscribers for each PUBLISH.
+//! * `all on, fan-out of 1000`: the same limits, with a thousand persistent subscribers.
 
 use std::hint::black_box;
 use std::sync::Arc;

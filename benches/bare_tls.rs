@@ -1,5 +1,5 @@
-//! A TLS server that only uses rustls. `benches/listeners` compares the broker's handshakes with
-//! it.
+//! A minimal TLS server, with rustls but without MQTT. `benches/listeners` uses it as the baseline
+//! for the broker's TLS handshakes.
 //!
 //! `cargo bench --bench bare_tls -- CERTIFICATE KEY` prints its port and process id, and exits when
 //! its standard input is closed.
@@ -26,7 +26,7 @@ fn config(cert: &Path, key: &Path) -> Arc<ServerConfig> {
     let chain = CertificateDer::pem_file_iter(cert).unwrap().map(Result::unwrap).collect();
     let mut config = builder.with_single_cert(chain, PrivateKeyDer::from_pem_file(key).unwrap());
     let config = config.as_mut().unwrap();
-    // Tickets without stored sessions, as in the broker.
+    // Like the broker, resume TLS sessions with tickets instead of a session cache.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.ticketer = rustls::crypto::ring::Ticketer::new().unwrap();
     Arc::new(config.clone())

@@ -3,7 +3,7 @@
 //!
 //! The socket accepts everything at once, so the kernel is not measured. With "one message per
 //! write", each subscriber receives a single message, as in a fan-out. With "16 messages per
-//! write", it receives several messages at once.
+//! write", each subscriber receives a whole batch at once.
 
 use std::hint::black_box;
 use std::io::{self, IoSlice};

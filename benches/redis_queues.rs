@@ -40,7 +40,7 @@ impl Server {
     fn start() -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let port = listener.local_addr().expect("its address").port();
+        let port = listener.local_addr().expect("the listener is bound").port();
         drop(listener);
         let child = Command::new("redis-server")
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""])
@@ -124,6 +124,7 @@ fn message() -> MessageRef {
     MessageRef::new(builder.finish(), 0)
 }
 
+/// The elapsed time of one phase, and the CPU time of this process and of Redis, in seconds.
 struct Phase {
     wall: f64,
     own: f64,
@@ -236,7 +237,7 @@ async fn read_all(queues: &Arc<dyn DurableQueues>, clients: usize, after: u64, b
 }
 
 fn main() {
-    // `cargo test --benches` only checks that it starts.
+    // `cargo bench -- --test` only checks that the benchmark starts.
     if std::env::args().any(|arg| arg == "--test") {
         return;
     }

@@ -120,7 +120,8 @@ fn help_and_version_are_printed() {
     assert!(out.contains("check-config") && out.contains("--config <FILE>"), "{out}");
 }
 
-/// Bash completes commands, options and their values with the printed script.
+/// Bash completes commands, options and their values with the script that `sluice completion bash`
+/// prints.
 #[test]
 fn bash_completes_commands_and_options() {
     let (code, script, _) = run(sluice(Path::new("/")).args(["completion", "bash"]));

@@ -1,6 +1,6 @@
-//! Coding rules that a reviewer would otherwise have to check. Each rule takes a file and returns
-//! its errors, as `path:line: what is wrong, and what to do`, so that unit tests can check the rule
-//! itself.
+//! Rules for code and documents that a reviewer would otherwise have to check. Each rule is a
+//! function that takes the contents of files and returns errors, so that unit tests can check the
+//! rule itself. Most errors have the form `path:line: what is wrong, and what to do`.
 
 #![allow(clippy::unwrap_used, reason = "in a test, unwrap is an assertion")]
 

@@ -15,7 +15,7 @@ use sluice_mqtt::ProtocolVersion;
 
 fuzz_target!(|data: &[u8]| {
     let Some((&choice, frame)) = data.split_first() else { return };
-    let agreed = match choice & 3 {
+    let negotiated = match choice & 3 {
         0 => None,
         1 => Some(ProtocolVersion::V31),
         2 => Some(ProtocolVersion::V311),
@@ -23,27 +23,27 @@ fuzz_target!(|data: &[u8]| {
     };
     let from = if choice & 4 == 0 { Peer::Client } else { Peer::Server };
     let _ = peek_protocol_level(frame);
-    let length = frame_length(frame, agreed, from, MAX_PACKET_SIZE);
+    let length = frame_length(frame, negotiated, from, MAX_PACKET_SIZE);
     let Ok(Some(length)) = length else {
-        assert!(decode(frame, agreed, from).is_err());
+        assert!(decode(frame, negotiated, from).is_err());
         return;
     };
     let Some(frame) = frame.get(..length.total) else { return };
-    let Ok(packet) = decode(frame, agreed, from) else { return };
-    assert!(decode(&frame[..frame.len() - 1], agreed, from).is_err());
+    let Ok(packet) = decode(frame, negotiated, from) else { return };
+    assert!(decode(&frame[..frame.len() - 1], negotiated, from).is_err());
 
-    let version = match (&packet, agreed) {
+    let version = match (&packet, negotiated) {
         (Packet::Connect(connect), _) => connect.version,
         (_, Some(version)) => version,
-        (other, None) => panic!("only a CONNECT comes first, not {other:?}"),
+        (other, None) => panic!("the first packet must be a CONNECT, not {other:?}"),
     };
-    let mut again = Vec::new();
-    match encode(&packet, version, &mut again) {
-        Ok(()) => assert_eq!(decode(&again, agreed, from).as_ref(), Ok(&packet)),
+    let mut encoded = Vec::new();
+    match encode(&packet, version, &mut encoded) {
+        Ok(()) => assert_eq!(decode(&encoded, negotiated, from).as_ref(), Ok(&packet)),
         Err(error) => assert_eq!(error, EncodeError::InvalidFilter),
     }
     if let Packet::Publish(publish) = &packet {
-        assert_eq!(PublishHeader::of(publish, version).wire_len(), again.len());
+        assert_eq!(PublishHeader::of(publish, version).wire_len(), encoded.len());
         let properties = forwarded_properties(&publish.properties).count();
         assert!((properties == 0) == publish.properties.is_empty());
     }

@@ -1,6 +1,6 @@
 //! Parses and matches a random topic filter and topic name, separated by NUL. There must be no
 //! panic, a shared filter must split into `$share/<share name>/<filter>` without loss, and each
-//! topic must match the filter with the same text.
+//! topic name must match itself when it is used as a filter.
 //!
 //! `cargo +nightly fuzz run topic_filter`
 

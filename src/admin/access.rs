@@ -82,8 +82,8 @@ pub(super) struct JsonBody<T>(pub(super) T);
 pub(super) struct QueryParams<T>(pub(super) T);
 
 /// Reads the whole request, and only then marks the connection as busy and runs the handler. At the
-/// connection limit, idle connections are closed before busy ones, and a client must not gain this
-/// protection by sending its request slowly.
+/// connection limit, idle connections are closed before busy ones, so a client must not be able to
+/// appear busy by sending its request slowly.
 pub(super) async fn buffer_request(
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
     request: Request,
@@ -96,8 +96,9 @@ pub(super) async fn buffer_request(
         Err(error) => return ApiError::new(error.status(), error.body_text()).into_response(),
     };
     let _guard = connection.start_request();
-    // A login is cancelled if its client disconnects. Otherwise, anybody could fill the queue for
-    // password hashing with abandoned logins.
+    // Requests that can change something run to completion, except logins. A login is cancelled if
+    // its client disconnects; otherwise, anybody could fill the queue for password hashing with
+    // abandoned logins.
     let must_complete = !head.method.is_safe() && head.uri.path() != "/api/auth/login";
     let response = next.run(Request::from_parts(head, Body::from(body)));
     if must_complete { run_to_completion(response).await } else { response.await }

@@ -113,10 +113,9 @@ impl Connections {
     }
 }
 
-/// The [`OpenConnection::source`] with the most connections that are idle or handle an anonymous
-/// request. Anonymous requests get no protection here, because anybody can keep connections busy
-/// with logins. In a tie, returns the source of the connection with the oldest
-/// [`ActivityState::since`].
+/// Returns the [`OpenConnection::source`] with the most connections that are idle or are handling
+/// an anonymous request. Both kinds count the same, because anybody can keep connections busy with
+/// logins. In a tie, returns the source of the connection with the oldest [`ActivityState::since`].
 fn busiest_source(open: &[OpenConnection]) -> Option<IpAddr> {
     let mut counts = BTreeMap::<IpAddr, usize>::new();
     for connection in open.iter().filter(|connection| !connection.activity.get().is_authenticated) {
@@ -202,8 +201,8 @@ impl ConnectionInfo {
         RequestGuard(Arc::clone(&self.activity))
     }
 
-    /// Protects the connection until its current request ends: other addresses can evict it only if
-    /// all connections are protected.
+    /// Marks the current request as authenticated. Until the request ends, a connection from
+    /// another address can evict this one only if all connections are marked in this way.
     pub(super) fn mark_authenticated(&self) {
         let mut state = self.activity.0.lock();
         state.is_authenticated = state.requests > 0;

@@ -171,8 +171,8 @@ impl Mapping {
                 ColumnType::Username => credential.username = non_empty(field),
                 ColumnType::ClientType => credential.client_type = parse_client_type(&field)?,
                 ColumnType::Password | ColumnType::PasswordHash if field.is_empty() => {
-                    // An empty password is an error for a new credential. With `None`, the import
-                    // would instead create a credential that requires no password.
+                    // Pass the empty password on, so that the import rejects it for a new
+                    // credential. `None` would create a credential that requires no password.
                     credential.password.get_or_insert(ImportedPassword::Plain(field));
                 }
                 ColumnType::Password | ColumnType::PasswordHash if has_password(&credential) => {

@@ -28,7 +28,8 @@ const DEFAULT_PERIOD_S: u64 = 15 * 60;
 const MAX_PERIOD_S: u64 = 7 * 24 * 3600;
 const STREAM_INTERVAL: Duration = Duration::from_secs(5);
 /// An integration is reported as a problem if it is retrying and its oldest message has waited this
-/// long, or if it has been unable to receive messages from the remote system for this long.
+/// long. An integration that also receives messages from its target is reported if receiving has
+/// failed for this long.
 const LONG_WAIT_MS: u64 = 60_000;
 /// An integration that has used this much of its retention limit will soon lose messages.
 const NEARLY_FULL_PERCENT: u64 = 80;

@@ -24,7 +24,8 @@ const MIN_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct ClusterStorage {
     /// The publish log and the tables.
     kafka: Kafka,
-    /// The queues of APPLICATION clients, their shared groups, and integrations, in Kafka topics.
+    /// The Kafka topics that hold the queues of APPLICATION clients, the backlogs of their shared
+    /// groups, and the messages of integrations.
     applications: ApplicationLogs,
     /// DEVICE queues, the acknowledgements of APPLICATION clients, token buckets, the event
     /// history, drop statistics and node reports.
@@ -131,7 +132,8 @@ impl ClusterStorage {
         on_step("writing to Kafka and leaving the cluster");
         let peers = kafka.peers();
         let stopped = tokio::task::spawn_blocking(move || kafka.stop()).await?;
-        // Leaving does not fence this node, because it has stopped reading the log by then.
+        // A clean stop does not set `is_fenced`: the node stops reading the log before it leaves
+        // the cluster, so it never sees its own removal.
         if peers.is_fenced() {
             return Err(fenced_error(&peers.fenced().await));
         }

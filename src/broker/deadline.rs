@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The time for all steps other than waiting for connections to end. Disconnecting the clients
-/// gradually takes up to half of this time. With the default settings, the deadline must stay below
-/// the 40 s that the Compose files and docs/cluster.md allow.
+/// The time for all steps other than waiting for connections to end. In a cluster, the gradual
+/// disconnection of clients takes up to half of this time. With the default settings, the whole
+/// shutdown must take less than the 40 s that the Compose files and docs/cluster.md allow.
 const OTHER_STEPS: Duration = Duration::from_secs(20);
 
 /// Ends the process with exit code 1 if a shutdown takes too long. This has the same effect as a

@@ -9,8 +9,8 @@ use sluice_telemetry::drop_stats::{self, Cursor, DroppedRow};
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes the changed rows of the statistics to the shared store, until the task is aborted. If the
-/// store is not available, they are written later. If another node has cleared the store, clears
-/// this node's statistics too.
+/// store is not available, the rows are written later. If another node has cleared the store,
+/// clears this node's statistics too.
 pub(super) async fn share(store: Arc<dyn DropStats>) {
     let mut cursor = Cursor::default();
     loop {

@@ -73,8 +73,11 @@ impl FolderOwner {
         Some(Self { user: id("SUDO_UID")?, group: id("SUDO_GID")? })
     }
 
-    /// The user can replace any file or folder with a link while this runs. So each one is opened
-    /// first, and then checked and changed through its file descriptor, never through its path.
+    /// Makes this user the owner of a new data folder, or of the contents of a data folder that the
+    /// user already owns.
+    ///
+    /// Meanwhile, the user can replace any file or folder with a link. So each one is opened first,
+    /// and then checked and changed through its file descriptor, never through its path.
     fn chown_folder(self, folder: &Path) -> io::Result<()> {
         // If the folder and `LOCK` both belong to root, `as_folder_owner` has just created them.
         if Self::of(folder).is_none() {
@@ -89,7 +92,8 @@ impl FolderOwner {
         Ok(())
     }
 
-    /// Fails if the path now leads to an existing folder instead of the new one.
+    /// Changes the owner of a folder that was just created. Fails if the folder contains anything
+    /// but `LOCK`, because another process may then have redirected the path to another folder.
     fn chown_new_folder(self, folder: &Path) -> io::Result<()> {
         // Remove any trailing slash, because it would disable `NOFOLLOW`.
         let path = folder.components().as_path();

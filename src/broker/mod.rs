@@ -269,9 +269,9 @@ impl Broker {
         })
     }
 
-    /// Skips the clean shutdown, because other nodes have taken over this node's sessions. Open
-    /// connections end when the process exits. After a restart, this node joins the cluster as a
-    /// new member.
+    /// Aborts the tasks of a fenced node, and returns the error to exit with. There is no clean
+    /// shutdown, because other nodes have taken over this node's sessions. Open connections end
+    /// when the process exits. After a restart, this node joins the cluster as a new member.
     fn abort(&self, reason: &str) -> BoxError {
         self.listeners.iter().chain(&self.background).for_each(JoinHandle::abort);
         self.node.abort();
@@ -289,8 +289,8 @@ impl Broker {
         shutdown: impl Future<Output = ()>,
         deadline: &ShutdownDeadline,
     ) -> Result<(), BoxError> {
-        // The node still serves clients during these steps, so it must stop at once if it is
-        // fenced. If that happens later, stopping the storage engine returns the error.
+        // The node serves clients until `serve` completes, so it must stop at once if it is fenced
+        // before then. If it is fenced later, stopping the storage engine returns the error.
         let serve = async {
             shutdown.await;
             systemd::notify(systemd::STOPPING);

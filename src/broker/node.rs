@@ -64,7 +64,7 @@ impl Node {
             config.integrations.clone(),
             Arc::clone(&stores.tables),
         )?;
-        // This comes last because it may write rows, which must wait until all tables are loaded.
+        // Load the sessions last: this may write rows, so all other tables must be loaded first.
         sessions.load(Duration::from_millis(WILL_GRACE_MS))?;
         let log = Arc::clone(&stores.log);
         Ok(LoadedNode {

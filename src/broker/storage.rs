@@ -23,8 +23,9 @@ use crate::config::{Config, EngineKind};
 /// The typical size of a history or audit log event on disk.
 const EVENT_BYTES: u64 = 250;
 
-// The reserved file descriptors must cover the database, HTTP connections, and all other uses: the
-// log, the listeners, the runtime and connections to an authentication service.
+// The reserved file descriptors must cover the embedded engine's database (fjall), HTTP
+// connections, and all other uses: the log, the listeners, the runtime and connections to an
+// authentication service.
 const _: () = {
     let other_files = 180;
     assert!(STATE_FILES + ADMIN_CONNECTIONS + other_files <= RESERVED_FILES);

@@ -51,8 +51,8 @@ pub(super) fn encode_message(queued: &QueuedMessage, packet_id: Option<PacketId>
     })
 }
 
-/// Returns the message, and its packet ID if it may have been sent. `seq` is always 0, because a
-/// backup does not store it.
+/// Returns the message, and its packet ID if the message may have been sent. The message's `seq` is
+/// always 0, because a backup does not store sequence numbers.
 pub(crate) fn decode_message(
     value: &[u8],
 ) -> Result<(QueuedMessage, Option<PacketId>), StorageError> {

@@ -165,8 +165,8 @@ impl ClusterBackups {
         self.write_table(out, Table::Sessions, |key, value| {
             let session = OfflineSession::from_row(value)?;
             // A session's incarnation is normally the log offset at which it began. But earlier
-            // versions of `sluice import` assigned incarnations beyond the end of the log. Such
-            // sessions are not new, so the range has an upper bound.
+            // versions of `sluice import` assigned incarnations beyond the end of the log. The
+            // upper bound of the range keeps such sessions from counting as new.
             let is_new = (queued_below..self.export.read_to()).contains(&session.incarnation);
             let is_persistent = session.expiry_s != Some(0);
             if is_new || !is_persistent {

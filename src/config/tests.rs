@@ -45,7 +45,7 @@ fn an_invalid_placeholder_in_a_variable_is_reported_with_that_variable() {
     assert_error("", &env, &["from environment variable SECURITY_ADMIN_PASSWORD"]);
 }
 
-/// SEC-1: in a secret, text that looks like the name of a variable may be part of the secret.
+/// SEC-1: in a secret, `${name}` may be literal text, so the error must not show `name`.
 #[test]
 fn an_invalid_placeholder_in_a_secret_is_reported_without_its_name() {
     let url = "redis://user:a${hidden}c@host";
@@ -378,7 +378,8 @@ fn an_invalid_rate_limit_is_rejected() {
     }
 }
 
-/// The configuration without the list of settings, which records the origin of each value.
+/// Returns the configuration without `Config::settings`, so that comparisons ignore where each
+/// value came from.
 fn values(loaded: &Loaded) -> Config {
     Config { settings: Default::default(), ..loaded.config.clone() }
 }

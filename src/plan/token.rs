@@ -32,7 +32,7 @@ struct PlanClaims {
     exp: u64,
 }
 
-/// Checks the token's signature with `key`, and returns its plan, even if that has expired.
+/// Checks the token's signature with `key`, and returns its plan. Does not check the expiry.
 pub(super) fn verify(token: &str, key: &PublicKey) -> Result<Plan, PlanError> {
     if token.len() > MAX_TOKEN_BYTES {
         return Err(malformed("it is too long"));

@@ -25,10 +25,12 @@ fn start_with_rules(start: Start, rules: &Value) -> (Broker, Operator, String) {
     (broker, operator, id)
 }
 
+/// A CONNECT with the credential `u`, to which the rules of the test apply.
 fn as_u(level: Level, id: &str) -> Connect {
     Connect::new(level, id).user("u")
 }
 
+/// A CONNECT with the unrestricted credential `all`.
 fn all(id: &str) -> Connect {
     Connect::v5(id).user("all")
 }
@@ -124,7 +126,7 @@ fn rules_match_whole_topics() {
         let mut client = Client::connect(&broker, &as_u(Level::V5, "c"));
         assert_eq!(client.publish("allowed", "m", 1), 0);
         for other in ["allowed/x", "allowedx", "ALLOWED", "allowed/", "xallowed", "/allowed"] {
-            assert_eq!(client.publish(other, "m", 1), 0x87, "{other} by {rules}");
+            assert_eq!(client.publish(other, "m", 1), 0x87, "{other} with {rules}");
         }
     }
 }
@@ -148,7 +150,7 @@ fn placeholder_values_cannot_widen_a_rule() {
         }
         let mut own = Client::connect(&broker, &as_u(Level::V5, "a.*"));
         for other in ["dev/other/#", "dev/abc/#", "dev/+/#", "dev/#"] {
-            assert_eq!(own.subscribe(other, 0), 0x87, "{other} by {rules}");
+            assert_eq!(own.subscribe(other, 0), 0x87, "{other} with {rules}");
         }
         let prefix = if rules.to_string().contains("username") { "x-u-" } else { "" };
         assert_eq!(own.subscribe(format!("dev/{prefix}a.*/#"), 0), 0, "{rules}");

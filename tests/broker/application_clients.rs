@@ -113,7 +113,7 @@ fn application_clients_receive_all_missed_messages() {
     assert_eq!(
         broker.metric("appProcessor_total"),
         Some(2100.0),
-        "the 100 messages of QoS 2 count twice"
+        "each of the 100 QoS 2 messages counts twice, for PUBREC and for PUBCOMP"
     );
     let timed = broker.metric("appProcessor_latency_seconds_count");
     assert!(timed.is_some_and(|timed| (2.0..=2100.0).contains(&timed)), "{timed:?} measurements");

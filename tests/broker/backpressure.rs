@@ -174,7 +174,7 @@ fn the_keep_alive_timer_stops_while_a_connection_is_paused() {
     // Send them at once: on a busy machine, the keep alive could expire between two writes.
     client.send(&wire::PINGREQ.repeat(PINGS));
     broker.await_metric("heldReaders", 1.0);
-    // Twice the timeout, which is 1.5 times the keep alive.
+    // The timeout is 3 s (1.5 times the keep alive). Wait twice as long.
     std::thread::sleep(Duration::from_millis(6200));
     assert_eq!(broker.metric("heldReaders"), Some(1.0));
     assert_eq!(broker.metric("connectedSessions"), Some(1.0));
@@ -189,7 +189,7 @@ fn the_keep_alive_timer_stops_while_a_connection_is_paused() {
     client.expect_disconnect(&[0x8D]);
 }
 
-/// OUT-4: the broker notices that a client disconnects while reading from it is paused.
+/// OUT-4: the broker notices a closed connection even if it has paused reading from it.
 #[test]
 fn a_paused_client_that_disconnects_is_noticed() {
     let broker = low_watermarks().start();
@@ -253,8 +253,8 @@ fn messages_for_unwritable_connections_are_dropped_and_counted() {
     });
 }
 
-/// OUT-4, RM-2, INV-6: the water marks limit the output buffer of each connection, and
-/// byte limits apply to messages that wait in memory for many subscribers.
+/// OUT-4, RM-2, INV-6: the water marks limit the output buffer of each connection. Further messages
+/// wait in memory, up to a byte limit for all subscribers together.
 #[test]
 fn slow_subscribers_use_limited_memory() {
     const SLOW: usize = 30;
@@ -398,9 +398,9 @@ fn a_full_queue_keeps_the_messages_in_flight() {
         for number in 0..8_u64 {
             publisher.publish(id, number.to_string(), qos);
             packet_ids.push(client.expect_publish().id);
-            // In a cluster, Redis answers this query only after it has stored the send position,
-            // which records how far the queue has been sent. So this message is known to be in
-            // flight before the next one is queued.
+            // In a cluster, Redis stores how far the queue has been sent, and answers this query
+            // only after that write. So Redis knows that this message is in flight before the next
+            // one is queued.
             await_queued(number + 1);
         }
         // The client has no credit left, so these messages wait. The limit applies only to them.

@@ -362,7 +362,7 @@ fn a_stalled_backup_affects_no_client() {
     assert!(broker.log().contains("backup failed"));
 }
 
-/// Only administrators can make backups, because they contain password hashes and other secrets.
+/// A backup contains password hashes and other secrets, so only administrators can make one.
 #[test]
 fn a_backup_needs_an_administrator() {
     let broker = operator::start().start();

@@ -56,8 +56,8 @@ fn bench_runs_over_every_transport() {
     listeners.broker.await_metric("allClientSessions", 0.0);
 }
 
-/// `bench` resumes TLS sessions only with `--resume`, sends a client certificate, and reports a
-/// broker certificate from an unknown authority.
+/// `bench` resumes TLS sessions only with `--resume`, and can send a client certificate. It fails
+/// if an unknown authority has signed the broker's certificate.
 #[test]
 fn bench_applies_its_tls_options() {
     let authority = Authority::new();

@@ -137,9 +137,9 @@ fn an_integration_sends_and_receives_without_loops() {
     while local.take().payload() != "while Sluice was down" {}
 }
 
-/// INT-6: an integration has crashed during a QoS 2 exchange with the other broker. If the
-/// integration resumed that session, the other broker would mistake the first new message for a
-/// duplicate, and discard it.
+/// INT-6: a crash can leave an unfinished QoS 2 exchange in the integration's session on the other
+/// broker. If the integration resumed that session, the other broker would mistake the first new
+/// message for a duplicate, and discard it.
 #[test]
 fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
     let other = Broker::start();
@@ -313,8 +313,9 @@ fn a_refused_message_does_not_count_as_a_dropped_retained_message() {
     assert_eq!(broker.dropped("Quota exceeded"), 0);
 }
 
-/// INT-6: a message for five queues costs more tokens than the throughput quota ever allows. If
-/// Sluice refused it, the other broker would resend it forever, so Sluice drops it.
+/// INT-6: a message for five persistent sessions costs six tokens, but this throughput quota never
+/// has more than five. If Sluice refused the message, the other broker would resend it forever, so
+/// Sluice drops it.
 #[test]
 fn a_message_that_costs_more_than_the_quota_does_not_block_a_bridge() {
     let other = Broker::start();

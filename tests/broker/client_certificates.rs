@@ -9,8 +9,8 @@ use crate::migration_from_tbmq::import_rows;
 use crate::operator::{self, Operator};
 use crate::support::{Broker, Client, Connect, Level, Start, free_port};
 
-/// A broker with client certificates. The broker must be dropped first, because it watches the
-/// authority's files.
+/// A broker that authenticates clients by certificate. `broker` must be dropped before `authority`,
+/// because it watches the authority's files.
 struct TlsBroker {
     broker: Broker,
     authority: Authority,
@@ -122,9 +122,9 @@ fn a_renewed_certificate_keeps_its_session() {
     assert_eq!(renewed.take().payload(), "queued");
 }
 
-/// TBMQ issue 237: only certificates in the verified chain from the client's certificate to the
-/// root are matched against credentials. A client cannot authenticate as another device by sending
-/// that device's certificate after its own.
+/// Only certificates in the verified chain from the client's certificate to the root are matched
+/// against credentials. A client cannot authenticate as another device by sending that device's
+/// certificate after its own. See issue 237 of the TBMQ broker.
 #[test]
 fn only_names_in_the_verified_chain_are_accepted() {
     let tls = TlsBroker::start("required", |start, _| start);

@@ -195,7 +195,8 @@ fn web_pages_of_other_hosts_need_credentials() {
     }
 }
 
-/// A proxy can pass on headers that the client has forged, so no header makes a client local.
+/// By default, only local clients may connect anonymously. A proxy can pass on headers that the
+/// client has forged, so a client behind a proxy never counts as local, whatever its headers say.
 #[test]
 fn clients_of_a_trusted_http_proxy_need_credentials() {
     let start = Start::new().allow_log("anonymous access").allow_log("rejecting remote client");

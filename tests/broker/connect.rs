@@ -165,8 +165,8 @@ fn the_announced_length_allocates_no_memory() {
     assert!(grown < 8 * 1024, "400 connections use {grown} KiB");
 }
 
-/// CON-8, MQTT-3.1.0-2: a second CONNECT closes the connection and publishes its Will. It does not
-/// create a session.
+/// CON-8, MQTT-3.1.0-2: after a second CONNECT, the broker closes the connection and publishes the
+/// Will of the first CONNECT. The second CONNECT creates no session.
 #[test]
 fn a_second_connect_is_a_protocol_error() {
     let broker = Broker::start();

@@ -109,7 +109,7 @@ fn the_audit_log_shows_who_changed_what() {
     admin.get("/api/audit-log?limit=0").refused(400);
 }
 
-/// ADM-3: the overview and the time series follow the load.
+/// ADM-3: the overview and the time series show the broker's current load.
 #[test]
 fn the_overview_and_the_time_series_show_the_load() {
     let broker = operator::start().start();
@@ -276,8 +276,8 @@ fn all_responses_have_security_headers() {
     }
 }
 
-/// ADM-5: the REST API lists the subscriptions that receive a topic, and explains which rule allows
-/// or denies it.
+/// ADM-5: the REST API lists the subscriptions that match a topic, and explains which rule allows
+/// or denies a client access to the topic.
 #[test]
 fn topics_show_their_subscribers_and_rules() {
     let broker = operator::start_basic().start();
@@ -475,7 +475,7 @@ fn settings_and_the_log_level_are_shown() {
 /// ADM-7: a viewer can see everything except accounts and backups, but cannot change anything.
 #[test]
 fn viewers_cannot_change_anything() {
-    // These change nothing, or only the password of the viewer.
+    // These endpoints change nothing, or only the viewer's own password.
     const ALLOWED: [&str; 4] =
         ["/api/access-check", "/api/auth/changePassword", "/api/auth/login", "/api/auth/token"];
     let broker = operator::start().start();

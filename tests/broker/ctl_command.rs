@@ -243,7 +243,7 @@ fn live_messages_are_shown_and_skipped_ones_counted() {
         publisher.publish("t/fast", number.to_string(), 0);
     }
     let (mut shown, mut skipped) = (0, 0);
-    // Some of the first messages may have been skipped, too.
+    // `skipped` may also include messages on `t/first`, so the sum can exceed `MESSAGES`.
     while shown + skipped < MESSAGES {
         let event = subscriber.events.recv_timeout(TIMEOUT).expect("the stream continues");
         match event["count"].as_u64() {
@@ -305,8 +305,8 @@ fn ctl_reports_errors_with_exit_codes() {
     ctl.fails(&["status", "--url", url], 4, "not logged in");
 }
 
-/// The file contains tokens, so it must not end up in whichever folder the user is in. `logout`
-/// writes the file as `login` does, but needs no broker.
+/// The stored logins (`ctl.json`) contain tokens, so they must not end up in the working directory.
+/// The test uses `logout`, which writes that file as `login` does, but needs no broker.
 #[test]
 fn logins_are_never_stored_in_the_working_directory() {
     let ctl = Ctl { folder: TempDir::new().unwrap(), url: String::new() };
@@ -346,7 +346,7 @@ fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {
         .stdout(Stdio::piped())
         .stdin(terminal.try_clone().unwrap())
         .stderr(terminal.try_clone().unwrap())
-        // Ctrl-C sends a signal to the whole group.
+        // Ctrl-C signals the whole process group, which must not include the test.
         .process_group(0)
         .spawn()
         .unwrap();

@@ -8,7 +8,7 @@ use std::process::ExitStatus;
 
 use crate::support::{Broker, Client, Connect, Start};
 
-/// Expects startup to fail, and the log to contain all of `words`.
+/// Expects startup to fail, and the log output to contain all of `words`.
 #[track_caller]
 fn expect_startup_error(result: Result<Broker, (ExitStatus, String)>, words: &[&str]) {
     let Err((status, log)) = result else { panic!("the broker started") };
@@ -176,9 +176,9 @@ fn third_payload(bytes: &[u8]) -> usize {
     bytes.windows(4).position(|window| window == b"2 xx").unwrap()
 }
 
-/// INV-2: damage in an old part of the log loses only the messages that cannot be read. The session
-/// receives the others, and new ones. Each loss is counted, the log output names the file and the
-/// position, and health is degraded.
+/// INV-2: if an old segment of the publish log is damaged, only the unreadable messages are lost.
+/// The session receives the others, and new ones. Each loss is counted, the log output names the
+/// file and the position, and the health status is `DEGRADED`.
 #[test]
 fn damage_in_an_old_segment_loses_only_unreadable_messages() {
     let cases: [Damage; 4] = [

@@ -119,7 +119,7 @@ const NOT_METRICS: &[&str] = &[
     "min",
 ];
 
-/// A node has every metric that the dashboard shows.
+/// The broker exports every metric that the Grafana dashboard uses.
 #[test]
 fn the_dashboard_uses_existing_metrics() {
     let page = Broker::start().scrape();

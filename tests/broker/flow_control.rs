@@ -216,9 +216,9 @@ fn open_exchanges_of_a_resumed_session_count_towards_the_receive_maximum() {
     resumed.expect_disconnect(&[0x93]);
 }
 
-/// FLO-5, FLO-6, FLO-7, MQTT-2.2.1-4, TBMQ issue 207: after packet ID 65 535, the broker
-/// continues with 1 and loses no message. It does not reuse the ID of an unacknowledged message,
-/// even after a reconnect.
+/// FLO-5, FLO-6, FLO-7, MQTT-2.2.1-4: after packet ID 65 535, the broker continues with 1 and loses
+/// no message. It does not reuse the ID of an unacknowledged message, even after a reconnect. See
+/// issue 207 of the TBMQ broker.
 #[test]
 fn packet_ids_wrap_around_and_skip_unacknowledged_ones() {
     const COUNT: usize = 66_000;

@@ -2,8 +2,8 @@
 
 use crate::support::{Client, Connect, Start};
 
-/// The settings for flow control and queues, with their smallest and largest values. The watermarks
-/// and the queue limit accept even larger ones, but larger watermarks cause a warning at startup.
+/// The settings for flow control and queues, with the smallest and largest values to test. The
+/// queue limit and the watermarks can be set higher, but higher watermarks cause a startup warning.
 const SETTINGS: [(&str, u64, u64); 11] = [
     ("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 1, 16_384),
     ("NETTY_WRITE_BUFFER_LOW_WATER_MARK", 1, 16_384),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
 
-/// Longer than the silence after which an active connection hibernates.
+/// Longer than the ten seconds of silence after which a connection hibernates.
 const SILENCE: Duration = Duration::from_secs(11);
 
 /// A connection that has published a message is *active*, and hibernates after ten seconds of
@@ -37,7 +37,7 @@ fn connections_work_after_a_long_silence() {
     successor.expect_disconnect(&[0x8B]);
 }
 
-/// The broker resumes 256 connections at a time, and must not forget the rest.
+/// One poll wakes at most 256 hibernating connections. The broker must also wake the rest.
 #[test]
 fn many_connections_wake_up_at_once() {
     let broker = Broker::start();

@@ -155,8 +155,8 @@ fn the_service_is_called_over_tls() {
     assert!(status.code() == Some(2) && log.contains("security.mqtt.http: missing.pem"), "{log}");
 }
 
-/// While the service does not respond, the broker sends it only the configured number of requests.
-/// Clients that another provider authenticates can connect, and send and receive messages.
+/// While the service does not respond, the broker keeps to the limit on parallel requests. Clients
+/// that another provider authenticates can still connect, and send and receive messages.
 #[test]
 fn a_slow_service_does_not_delay_other_clients() {
     let responding = Arc::new(AtomicBool::new(false));

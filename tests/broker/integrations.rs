@@ -1,4 +1,5 @@
-//! Integrations: messages reach an HTTP service despite crashes, pauses and rejections.
+//! Integrations forward messages to another system, their *target*. Most tests use an HTTP service
+//! as the target, and check that messages reach it despite crashes, pauses and rejections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -240,8 +241,8 @@ fn a_rewind_skips_no_waiting_messages() {
     assert_eq!(received.payloads(), ["waiting", "new"]);
 }
 
-/// INT-3: messages that the service rejects do not stop the others. They survive a crash, and can
-/// be sent again.
+/// INT-3: messages that the service rejects do not block the others. They are kept as *dead
+/// letters*, which survive a crash and can be sent again.
 #[test]
 fn rejected_messages_are_kept() {
     let received = Received::default();
@@ -593,8 +594,8 @@ fn messages_are_sent_over_tls() {
     broker.eventually("the message has arrived", |_| received.payloads() == ["secret"]);
 }
 
-/// INT-6: integrations that connect to their own broker, in either direction, do not create a
-/// message loop.
+/// INT-6: MQTT integrations (*bridges*) that connect to their own broker do not create a message
+/// loop, whether they send or receive.
 #[test]
 fn bridges_to_their_own_broker_do_not_loop() {
     let broker = operator::start().start();

@@ -114,13 +114,13 @@ fn tokens_are_verified_with_the_public_key() {
         for other in others.iter().filter(is_other) {
             refused(&broker, &connect_with(other.token(&claims)), 0x86);
         }
-        let confused = EncodingKey::from_secret(issuer.key.public_key_pem().as_bytes()).unwrap();
+        let hmac_key = EncodingKey::from_secret(issuer.key.public_key_pem().as_bytes()).unwrap();
         let header = Header::new(Algorithm::HS256);
-        let forged = jsonwebtoken::encode(&header, &claims, &confused).unwrap();
+        let forged = jsonwebtoken::encode(&header, &claims, &hmac_key).unwrap();
         refused(&broker, &connect_with(forged), 0x86);
         let good = issuer.token(&claims);
         let body = good.split('.').nth(1).unwrap();
-        // {"alg":"none"}
+        // An unsigned token: the header decodes to {"alg":"none"}.
         refused(&broker, &connect_with(format!("eyJhbGciOiJub25lIn0.{body}.")), 0x86);
     }
 }
@@ -199,14 +199,14 @@ fn a_new_key_is_loaded_for_a_token_without_a_key_id() {
     let claims = json!({ "sub": "c" });
     assert!(is_accepted(&broker, old.token(&claims)));
     *response.lock() = json!({ "keys": [new.public()] });
-    let pause = Duration::from_millis(sluice_limits::JWKS_REFRESH_MIN_MS);
-    std::thread::sleep(pause);
+    let interval = Duration::from_millis(sluice_limits::JWKS_REFRESH_MIN_MS);
+    std::thread::sleep(interval);
     assert!(is_accepted(&broker, new.token(&claims)));
     for _ in 0..5 {
         refused(&broker, &connect_with(old.token(&claims)), 0x86);
     }
-    let pauses = started.elapsed().as_millis() / pause.as_millis();
-    assert!(service.requests().len() as u128 <= 1 + pauses, "reloads are rate-limited");
+    let intervals = started.elapsed().as_millis() / interval.as_millis();
+    assert!(service.requests().len() as u128 <= 1 + intervals, "reloads are rate-limited");
 }
 
 #[test]

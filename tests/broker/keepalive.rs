@@ -131,8 +131,8 @@ fn the_maximum_keep_alive_is_announced_and_enforced() {
     v3_client.ping();
 }
 
-/// KAL-4, section 3.1.4: other clients can connect while incomplete connections wait for their
-/// timeout. Then the broker releases their file descriptors.
+/// KAL-4, section 3.1.4: connections without a complete CONNECT time out, and the broker releases
+/// their file descriptors. Other clients can connect meanwhile.
 #[test]
 fn connections_without_a_connect_time_out() {
     let broker = Start::new()
@@ -191,8 +191,8 @@ fn a_slow_connect_times_out() {
     client.expect_connect_refused(&[0x80, 0x81, 0x82, 0x83, 0x9F]);
 }
 
-/// KAL-6, MQTT-3.1.4-5: all clients lose their connections and reconnect at once. Publishing their
-/// Wills and cleaning up does not delay them.
+/// KAL-6, MQTT-3.1.4-5: all clients lose their connections and reconnect at once. The reconnects
+/// are not delayed while the broker publishes the Wills and cleans up the old connections.
 #[test]
 fn all_clients_can_reconnect_after_a_mass_disconnect() {
     const CLIENTS: usize = 300;

@@ -36,8 +36,8 @@ fn connect_packets_have_their_own_size_limit() {
     client.expect_connect_refused(&[0x95]);
 }
 
-/// IN-4: many clients send large packets without their last byte. Small messages are still
-/// accepted.
+/// IN-4: many clients each send all but the last byte of a large packet. Memory use stays bounded,
+/// and small messages are still accepted.
 #[test]
 fn incomplete_large_packets_share_a_memory_limit() {
     const BUDGET: usize = 16 * MIB;
@@ -51,7 +51,7 @@ fn incomplete_large_packets_share_a_memory_limit() {
         client.send_until_stuck(&packet[..packet.len() - 1], 1, Duration::from_millis(100));
     }
     let grown = broker.rss_kib().saturating_sub(before) as usize * 1024;
-    assert!(grown < 3 * BUDGET, "grown by {grown} bytes");
+    assert!(grown < 3 * BUDGET, "memory grew by {grown} bytes");
     let mut client = Client::connect(&broker, &Connect::v311("client"));
     assert_eq!(client.publish("t", "small", 1), 0, "small messages do not wait");
 }
@@ -79,6 +79,6 @@ fn a_large_message_for_many_clients_is_in_memory_once() {
         .collect();
     broker.await_metric("flowControl_inflightCount", CLIENTS as f64);
     let grown = broker.rss_kib().saturating_sub(before) as usize / 1024;
-    assert!(grown < 100, "{CLIENTS} copies of 8 MiB take {grown} MiB");
+    assert!(grown < 100, "memory grew by {grown} MiB for {CLIENTS} subscribers");
     assert!(clients[0].take().payload == payload, "the message differs");
 }

@@ -81,7 +81,7 @@ fn is_closed(stream: &mut TcpStream) -> bool {
     }
 }
 
-/// A PROXY header of version 2.
+/// A header for version 2 of the PROXY protocol.
 fn proxy_v2(command: u8, body: &[u8]) -> Vec<u8> {
     let length = (body.len() as u16).to_be_bytes();
     [b"\r\n\r\n\0\r\nQUIT\n", &[command, 0x11][..], &length, body].concat()
@@ -294,8 +294,8 @@ fn incomplete_connections_do_not_block_new_clients() {
     listeners.client(Transport::Wss, b"", &Connect::v5("new")).disconnect();
 }
 
-/// PAR-5: random bytes, and single bytes sent slowly, on all listeners. A regular client is not
-/// affected, nothing panics, and all files are closed.
+/// PAR-5: attackers send random bytes, or send one byte at a time, to all listeners. A regular
+/// client is not affected, nothing panics, and no file descriptor leaks.
 #[test]
 fn invalid_input_does_not_affect_other_clients() {
     let start = Start::new()
@@ -453,6 +453,6 @@ fn closed_tls_connections_free_their_memory() {
     let before = listeners.broker.rss_kib();
     connects(600);
     let grown = listeners.broker.rss_kib().saturating_sub(before);
-    // The buffers of one handshake take tens of KiB, and those of 600 more than 20 MiB.
-    assert!(grown < 6 * 1024, "grown by {grown} KiB");
+    // The buffers of one handshake take tens of KiB, so 600 leaks would take more than 20 MiB.
+    assert!(grown < 6 * 1024, "memory grew by {grown} KiB");
 }

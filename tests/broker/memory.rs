@@ -1,4 +1,4 @@
-//! Memory of the broker with clients that are slow, offline, or never acknowledge.
+//! The broker's memory use with clients that are slow, offline, or never acknowledge.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -85,8 +85,8 @@ fn queues_of_offline_clients_are_limited() {
         });
     }
     let grown = broker.rss_kib().saturating_sub(before);
-    // 180 000 copies of 1 KB were queued and dropped. The log keeps 32 MiB in memory, and the Kafka
-    // client (16 MiB) and the Redis client have their own buffers.
+    // 180 000 copies of 1 KB were queued and dropped. The publish log keeps 32 MiB in memory. In a
+    // cluster, the Kafka client (16 MiB) and the Redis client have their own buffers.
     let bound = if crate::services().is_empty() { 48 } else { 160 };
     assert!(grown < bound * MIB, "{grown} KiB");
     let mut client = Client::connect(&broker, &Connect::v5("away7").persistent().resume());
@@ -113,7 +113,7 @@ fn ended_sessions_release_their_memory() {
     let before = broker.rss_kib();
     (20..80).for_each(|n| round(&mut publisher, n));
     let grown = broker.rss_kib().saturating_sub(before);
-    // 60 MB were in flight and queued in these rounds. The log keeps 32 MiB in memory.
+    // 60 MB were in flight and queued in these rounds. The publish log keeps 32 MiB in memory.
     assert!(grown < 40 * MIB, "{grown} KiB");
     let mut last = Client::connect(&broker, &Connect::v5("slow"));
     last.ping();
@@ -153,7 +153,7 @@ fn refused_retained_messages_use_no_memory() {
     let before = broker.rss_kib();
     assert!((100..1100).all(|n| retain(n) == 0x97));
     let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 32 * MIB, "{grown} KiB for 100 MB that were refused");
+    assert!(grown < 32 * MIB, "memory grew by {grown} KiB after refusing 100 MB");
 }
 
 /// QTA-2: a client that sends oversized packets and reconnects at once is told the reason each
@@ -185,5 +185,5 @@ fn reconnecting_after_oversized_packets_is_rate_limited() {
     assert_eq!((accepted, refused), (10, 20));
     let lines = |broker: &Broker| broker.log().matches("connection rate limit exceeded").count();
     broker.eventually("the limit is logged", |broker| lines(broker) > 0);
-    assert_eq!(lines(&broker), 1, "one line per minute");
+    assert_eq!(lines(&broker), 1, "expected only one such log line per minute");
 }

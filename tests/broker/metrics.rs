@@ -1,11 +1,11 @@
-//! Metrics of messages in flight, statistics in the log, and the session limit.
+//! Message metrics, periodically logged statistics, and the session limit.
 
 use std::time::{Duration, Instant};
 
 use crate::support::{Broker, Client, Connect, Level, Packet, Start, prop, wire};
 
-/// MET-1: gauges count the messages in flight and those waiting for credit, and fall to 0 when the
-/// connection ends.
+/// MET-1: gauges count the messages in flight and those that Receive Maximum holds back. Both
+/// fall to 0 when the connection ends.
 #[test]
 fn flow_control_gauges_follow_the_connection() {
     let broker = Broker::start();
@@ -72,7 +72,7 @@ fn every_metric_on_the_path_of_a_message_changes() {
     }
 }
 
-/// MET-1: the log stores a PUBREL like a message, but the metrics do not count it as one.
+/// MET-1: the publish log stores a PUBREL like a message, but the metrics do not count it as one.
 #[test]
 fn a_qos2_message_is_counted_once() {
     let broker = Broker::start();
@@ -140,7 +140,7 @@ fn sessions_above_the_limit_are_refused() {
     Client::connect(&broker, &kept.resume()).disconnect();
     first.disconnect();
     broker.await_metric("connectedSessions", 0.0);
-    // In a cluster, the end of the session must first pass through the log.
+    // In a cluster, the end of the session must first pass through the publish log.
     broker.eventually("a new session is accepted", |broker| {
         let mut third = Client::open(broker, Level::V5);
         third.send(&Connect::v5("third").bytes());

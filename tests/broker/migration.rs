@@ -93,8 +93,8 @@ pub(crate) fn run_import(
         .unwrap()
 }
 
-/// Every session receives its queued messages, users keep their passwords and rules, and nothing is
-/// overwritten.
+/// Every session receives its queued messages, and users keep their passwords and rules. A second
+/// import without `--overwrite` is refused.
 #[test]
 fn everything_is_imported_from_mosquitto() {
     let folder = TempDir::new().unwrap();
@@ -311,7 +311,7 @@ fn the_broker_does_not_start_until_an_interrupted_import_is_repeated() {
 
     let mut broker = Start::new().env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20).start();
     broker.stop();
-    // The system kills the import when it stores the message, because no file may exceed 2 MiB.
+    // `ulimit -f` limits files to 2 MiB, so the kernel kills the import as it stores the message.
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -c 0 && ulimit -f 4096 && exec \"$0\" import mosquitto \"$1\""]);
     command.arg(env!("CARGO_BIN_EXE_sluice")).arg(mosquitto.config_file()).env_clear();

@@ -46,7 +46,7 @@ rule_engine {
 }
 "##;
 
-/// A term in Erlang's external term format, without its first byte.
+/// A term in Erlang's external term format, without the leading version byte.
 type Encoded = Vec<u8>;
 
 fn atom(name: &str) -> Encoded {
@@ -96,7 +96,7 @@ fn user(name: &str, hash: &str, salt: &str, is_superuser: &str) -> Encoded {
     ])
 }
 
-/// Allows a user to publish and subscribe.
+/// A row of the ACL table that allows `user` to publish and subscribe to `filter`.
 fn rules(user: &str, filter: &str) -> Encoded {
     let qos = tuple([atom("qos"), vec![107, 0, 3, 0, 1, 2]]);
     let action = tuple([atom("all"), list([qos, tuple([atom("retain"), atom("all")])])]);
@@ -333,7 +333,8 @@ fn settings_with_the_value_zero_are_not_copied() {
     assert!(notes.contains("max_mqueue_len, session_expiry_interval"), "{notes}");
 }
 
-/// The export omits an authenticator that `emqx.conf` defines, but contains its users.
+/// An export omits authenticators that are defined in `emqx.conf`, but contains their users. If
+/// there are users, the import therefore assumes that EMQX required authentication.
 #[test]
 fn anonymous_clients_are_allowed_only_without_users() {
     let (_, shown) = import("", &[]);

@@ -1,4 +1,4 @@
-//! `sluice import tbmq`, with a server that responds like the REST API of TBMQ.
+//! `sluice import tbmq`, with a server that imitates the REST API of TBMQ, the ThingsBoard broker.
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -11,7 +11,7 @@ use crate::migration::settings_and_notes;
 use crate::support::{Broker, Client, Connect, Level, Start};
 use crate::third_party_clients::text;
 
-/// `s3cret`, as TBMQ stores it.
+/// The bcrypt hash of the password `s3cret`, as TBMQ stores it.
 const HASH: &str = "$2b$04$abcdefghijklmnopqrstuuLZYjhNQAOdpbzt4WxWlUHjv1wsyH5DG";
 
 fn credentials() -> Vec<Value> {
@@ -284,6 +284,7 @@ fn without_an_enabled_provider_everybody_can_connect() {
     assert!(shown.contains("allow-anonymous: true"), "{shown}");
 }
 
+/// TBMQ's rules are regular expressions, even if they look like topic filters.
 #[test]
 fn rules_that_look_like_filters_allow_no_more_than_in_tbmq() {
     let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
@@ -297,6 +298,8 @@ fn rules_that_look_like_filters_allow_no_more_than_in_tbmq() {
     assert_eq!(["cmd/#", "a//b", "a/x/b"].map(|filter| client.subscribe(filter, 1)), [1, 1, 0x87]);
 }
 
+/// A subscribe rule such as `v1\.0/#` spells out a topic filter, so the import report has no note
+/// about it. As a publish rule, it is a regular expression that matches no topic.
 #[test]
 fn a_filter_with_an_escaped_dot_needs_no_note_and_allows_no_publishing() {
     let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();

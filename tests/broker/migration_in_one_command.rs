@@ -49,7 +49,7 @@ impl Sluice {
             seen.push(line);
             is_ready
         });
-        assert!(is_ready, "the broker has ended: {seen:#?}");
+        assert!(is_ready, "the broker exited before it was ready: {seen:#?}");
         std::thread::spawn(move || lines.for_each(drop));
         sluice
     }
@@ -158,7 +158,7 @@ fn clients_continue_on_the_same_ports_after_one_command() {
     assert!(output.status.success(), "{}", text(&output));
     let _sluice = Sluice::start(&String::from_utf8(output.stdout).unwrap());
 
-    // `mosquitto.connect` uses the port that Mosquitto had.
+    // `mosquitto.connect` now reaches Sluice, which listens on Mosquitto's former port.
     let [screen, laptop, valve, mut new] = sessions(&mosquitto).map(|(client, _)| client);
     for mut client in [screen, laptop, valve] {
         assert!(client.session_present);
@@ -260,8 +260,9 @@ fn the_import_refuses_unknown_files_and_unsafe_links() {
     }
 }
 
-/// Also checks that the import saves `STORAGE_EMBEDDED_PATH` in `sluice.yml`, because the broker is
-/// started without this variable.
+/// After the import, WebSocket clients can still use their URL path, over both IPv4 and IPv6. The
+/// import also saves `STORAGE_EMBEDDED_PATH` in `sluice.yml`, because the broker is started without
+/// this variable.
 #[test]
 fn websocket_clients_keep_their_path_and_their_ip_version() {
     let (folder, port) = (TempDir::new().unwrap(), free_port());

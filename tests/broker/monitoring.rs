@@ -87,7 +87,8 @@ fn a_clean_restart_keeps_stored_data() {
     assert_eq!((got.payload().as_str(), got.retain), ("kept", true));
 }
 
-/// WIL-3, MQTT-3.1.2-8: a delayed Will is published at the latest when the session ends.
+/// WIL-3, MQTT-3.1.2-8: a delayed Will is published at the latest when the session ends. Here,
+/// the session ends with the connection, so the delay of 60 seconds does not apply.
 #[test]
 fn a_delayed_will_is_published_when_the_session_ends() {
     let broker = Broker::start();

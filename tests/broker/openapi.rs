@@ -50,7 +50,7 @@ fn a_client_generated_from_the_openapi_document_works() {
     std::fs::write(folder.path().join("config.yml"), "post_hooks: []").unwrap();
     let run = |arguments: &[&str]| {
         let mut command = Command::new(&python);
-        // The client would use a proxy that is set in the environment.
+        // Clear the environment, so that the client does not pick up an HTTP proxy from it.
         let output = command.args(arguments).env_clear().current_dir(&folder).output().unwrap();
         assert!(output.status.success(), "{}", text(&output));
         String::from_utf8(output.stdout).unwrap()

@@ -157,7 +157,7 @@ fn the_log_escapes_controls_line_separators_and_bidi_overrides() {
     assert_eq!(serde_json::from_str::<Value>(&json).unwrap()["client_id"], client_id);
 }
 
-/// The generated password is shown only once, so no log filter may hide it.
+/// The generated admin password is shown only once, so no log filter may hide it.
 #[test]
 fn the_generated_password_is_printed_as_json_even_if_logging_is_off() {
     let broker = Start::new().env("LOGGING_FORMAT", "json").env("RUST_LOG", "off").start();
@@ -218,7 +218,7 @@ fn every_disconnect_is_logged_with_its_reason() {
     assert!(logged(&broker, "stays", "server shutting down"), "{}", broker.log());
 }
 
-/// A setting limits the logged disconnects per minute.
+/// `LOGGING_DISCONNECTS_PER_MINUTE` limits how many disconnects are logged.
 #[test]
 fn logged_disconnects_are_rate_limited() {
     let mut broker = Start::new().env("LOGGING_DISCONNECTS_PER_MINUTE", 1).start();

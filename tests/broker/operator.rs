@@ -18,7 +18,7 @@ pub(crate) struct Response {
     pub(crate) body: Value,
 }
 
-/// An administrator, or an anonymous client without a token.
+/// A REST client that is logged in to an account, or anonymous if it has no token.
 pub(crate) struct Operator {
     pub(crate) address: std::net::SocketAddrV4,
     pub(crate) token: Option<String>,
@@ -128,7 +128,7 @@ impl Response {
         self.body
     }
 
-    /// Expects an error with this status, in TBMQ's format.
+    /// Expects an error with this status, and a JSON body with `status` and `message`.
     #[track_caller]
     pub(crate) fn refused(self, status: u16) {
         assert_eq!(self.status, status, "{}", self.text);

@@ -112,7 +112,8 @@ fn a_topic_alias_does_not_make_a_message_too_large() {
 fn responses_respect_the_clients_packet_size() {
     let broker = Start::new().env("MQTT_SUBSCRIPTION_MAX_PER_CLIENT", 5).start();
     let small = |id: &str, limit| Connect::v5(id).with(prop::u32(0x27, limit));
-    // CONNACK fits, and so do the shortened responses. SUBACK cannot be shortened.
+    // CONNACK and the first two responses fit into 20 bytes without optional properties. A SUBACK
+    // with 40 reason codes does not.
     let mut client = Client::connect(&broker, &small("s", 20));
     client.publish("$x", "m", 1);
     client.subscribe("a/#/b", 0);
@@ -252,7 +253,7 @@ fn outbound_topic_aliases_respect_the_clients_maximum() {
                 let alias = got.properties.number(0x23);
                 assert!(
                     alias.unwrap_or(0) <= alias_maximum.unwrap_or(0).into(),
-                    "{alias:?} of {alias_maximum:?}"
+                    "alias {alias:?} exceeds the maximum {alias_maximum:?}"
                 );
                 let alias = alias.map(|alias| alias as usize);
                 match (got.topic(), alias) {
@@ -300,6 +301,7 @@ fn expired_messages_are_counted() {
         publisher.publish_with(
             "t",
             number.to_string(),
+            // The flags for QoS 1 (2) or, for every third message, QoS 2 (4).
             2 + number % 3 % 2 * 2,
             &prop::u32(2, expiry),
         );

@@ -119,7 +119,7 @@ fn every_pubrel_is_answered() {
 }
 
 /// QOS-5, MQTT-4.3.3-8: after a reconnect, each PUBLISH on the new connection is answered with one
-/// PUBREC, and none from the old connection is answered.
+/// PUBREC. The new connection receives no PUBREC for a PUBLISH that was sent on the old one.
 #[test]
 fn a_resumed_publish_gets_one_pubrec() {
     for level in LEVELS {
@@ -233,8 +233,8 @@ fn expiry_does_not_end_a_started_exchange() {
     sub.expect_silence(Duration::from_millis(50));
 }
 
-/// QOS-10, DEV-5: above the queue limit, the oldest messages are dropped and counted. PUBACK has
-/// 0x00, because the message was stored.
+/// QOS-10, DEV-5: above the queue limit, the oldest messages are dropped and counted. PUBACK still
+/// has the reason code 0x00, because the message was stored.
 #[test]
 fn every_message_is_delivered_or_counted_as_dropped() {
     const MESSAGES: usize = 500;

@@ -1,5 +1,5 @@
-//! The throughput quota, and the rate limit for copying messages into durable queues. The refill
-//! periods are so long that no tokens are added during a test.
+//! The throughput quota, and the rate limit for copying messages into durable queues. Both are
+//! token buckets. Their refill periods are so long that no tokens are added during a test.
 
 use std::time::Duration;
 
@@ -158,7 +158,7 @@ fn wills_are_charged() {
     }
 }
 
-/// QUO-9: an exceeded quota is logged and shown by the REST API, until it is acknowledged.
+/// QUO-9: an exceeded quota is logged. The REST API shows it until an operator acknowledges it.
 #[test]
 fn a_rejected_publish_sets_the_quota_indicator() {
     let broker = with_tokens(1).start();
@@ -216,8 +216,8 @@ fn without_a_plan_or_setting_there_is_no_quota() {
     }
 }
 
-/// DEV-7: copies enter DEVICE queues only at a limited rate. Excess ones are dropped and
-/// counted, and copies that entered a queue stay there, even after a crash.
+/// DEV-7: messages are copied into the queues of DEVICE (ordinary) clients at a limited rate.
+/// Excess copies are dropped and counted. Queued copies stay in their queue, even after a crash.
 #[test]
 fn copies_into_persistent_queues_are_rate_limited() {
     let mut broker = Start::new()
@@ -266,7 +266,7 @@ fn rest_messages_above_the_quota_do_not_count_as_retained() {
     // The number of refusals varies: while the node waits for tokens from the bucket, it accepts
     // messages and charges them later.
     let refused = (0..40).filter(is_refused).count();
-    // All refusals come from the quota. If refused messages counted as retained, the limit of 30,
-    // which is checked first, would cause some of them.
+    // All refusals must come from the quota. The limit of 30 retained messages is checked first, so
+    // it would cause some refusals if refused messages counted towards it.
     assert_eq!(broker.metric("rateLimited_total"), Some(refused as f64));
 }

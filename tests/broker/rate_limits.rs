@@ -7,8 +7,8 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, S
 
 const BURST: u16 = 100;
 
-/// Starts a broker with these limits for each publisher. The tests use windows of an hour, which do
-/// not end during a test, even on a slow machine.
+/// Starts a broker with these limits for each publisher. The tests use windows of at least an
+/// hour, which do not end during a test, even on a slow machine.
 fn start_limited(windows: &str) -> Broker {
     Start::new()
         .env("MQTT_INCOMING_RATE_LIMITS_ENABLED", true)
@@ -123,7 +123,7 @@ fn messages_and_bytes_are_limited_together() {
     // The mask turns 0x10 (no subscribers) into 0, and 0x97 (quota exceeded) into 0x87.
     let codes =
         [400, 400, 400, 1, 400, 150].map(|n| client.publish("t/x", "m".repeat(n), 1) & 0x87);
-    assert_eq!(codes, [0, 0, 0x87, 0, 0x87, 0], "each topic counts as 3 bytes");
+    assert_eq!(codes, [0, 0, 0x87, 0, 0x87, 0], "the topic adds 3 bytes to each message");
 }
 
 /// A repeated QoS 2 message is answered before any limit is checked, and messages that a resumed
@@ -167,8 +167,8 @@ fn an_invalid_rate_limit_aborts_startup() {
     }
 }
 
-/// OUT-5: the limit applies to messages that are published at QoS 0, for persistent and other
-/// subscribers. QoS 1 and 2 are not limited, whatever the QoS of the subscription.
+/// OUT-5: the outgoing rate limit applies to messages published at QoS 0, whether or not the
+/// session is persistent. QoS 1 and 2 are not limited, whatever the QoS of the subscription.
 #[test]
 fn outgoing_qos_0_messages_are_limited_per_subscriber() {
     let broker = Start::new()

@@ -22,7 +22,7 @@ fn the_number_of_retained_messages_is_limited() {
     assert_eq!(codes, [0, 0, 0, 0x97, 0x97, 0x97]);
     assert_eq!(publisher.retain("t/1", "replaced"), 0);
     assert_eq!(publisher.retain("t/9", "m"), 0x97);
-    assert_eq!(publisher.publish("t/9", "m", 1) & 0x80, 0, "this message is not retained");
+    assert_eq!(publisher.publish("t/9", "m", 1) & 0x80, 0, "no limit applies without RETAIN");
     assert_eq!(publisher.retain("t/2", ""), 0);
     broker.await_metric("retainedMessages", 2.0);
     assert_eq!(publisher.retain("t/9", "m"), 0);
@@ -104,7 +104,8 @@ fn the_number_of_subscriptions_per_client_is_limited() {
     assert_eq!(client.take().topic(), "d");
 }
 
-/// Thousands of filters with `+` can match one topic, which would delay all other clients.
+/// Thousands of different filters with `+` can match the same topic. Without a limit, matching them
+/// would delay all other clients.
 #[test]
 fn the_number_of_filters_with_a_plus_is_limited_by_default() {
     let broker = Broker::start();
@@ -139,7 +140,7 @@ fn the_memory_of_sessions_and_subscriptions_is_limited() {
         [1, 2, 3, 4, 5].map(|n| subscriber.subscribe(long_filter(n), 1)),
         [1, 1, 1, 1, 0x97]
     );
-    assert_eq!(subscriber.subscribe(long_filter(1), 0), 0, "an existing subscription");
+    assert_eq!(subscriber.subscribe(long_filter(1), 0), 0, "resubscribing is allowed");
     let mut v3_client = Client::connect(&broker, &Connect::v311("v3"));
     assert_eq!(v3_client.subscribe(long_filter(5), 1), 0x80);
     let will = Will::new("w", "x".repeat(10_000));

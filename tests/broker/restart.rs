@@ -130,8 +130,8 @@ fn kills_while_publishing_lose_nothing() {
     assert_eq!(got, acked, "every acknowledged message once, in order");
 }
 
-/// INV-2, DEV-5: acknowledgements of subscribers are stored long before the next regular
-/// checkpoint. Otherwise, the acknowledged messages would reappear in the queue after each crash.
+/// INV-2, DEV-5: when a subscriber has acknowledged many messages, an early checkpoint stores the
+/// acknowledgements. Otherwise, those messages would reappear in the queue after each crash.
 #[test]
 fn subscriber_acknowledgements_are_stored_promptly() {
     const MESSAGES: usize = 1000;
@@ -154,7 +154,7 @@ fn subscriber_acknowledgements_are_stored_promptly() {
         if again < MESSAGES / 2 {
             break;
         }
-        // On a busy machine a checkpoint takes longer.
+        // On a busy machine the early checkpoint takes longer, so retry with a longer pause.
         pause *= 3;
         assert!(pause < 10 * SECOND, "{again} messages were repeated");
     }
@@ -192,8 +192,8 @@ fn repeated_kills_do_not_fill_the_queue_of_a_client_that_acknowledges() {
     }
 }
 
-/// INV-7: after a crash, messages are routed again. Those whose recipient has received them and
-/// disconnected do not count as dropped.
+/// INV-7: after a crash, messages are routed again. A message does not count as dropped if its
+/// subscriber had already received it and disconnected.
 #[test]
 fn messages_delivered_before_a_kill_are_not_counted_as_dropped() {
     let late_checkpoint = Start::new().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
@@ -289,9 +289,9 @@ fn session_expiry_continues_after_a_stop() {
     check_session_expiry(Broker::stop, Broker::start_again);
 }
 
-/// WIL-11, section 3.1.2.5: after a crash, if a client does not reconnect, the broker publishes its
-/// Will exactly once, after a grace period of 10 s. A second crash does not restart that period.
-/// Offline sessions expire in time, however often the broker crashes.
+/// WIL-11, section 3.1.2.5: after a crash, clients have a grace period of 10 s to reconnect. The
+/// broker then publishes the Wills of the missing clients exactly once. A second crash does not
+/// restart that period. Offline sessions expire on time, however often the broker crashes.
 #[test]
 fn wills_are_published_and_sessions_expire_after_a_kill() {
     let mut broker = Broker::start();

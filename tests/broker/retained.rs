@@ -302,7 +302,7 @@ fn a_wildcard_returns_every_retained_message() {
         client.expect_silence(QUIET);
     }
     let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 32 * 1024, "the retained messages used {grown} KiB");
+    assert!(grown < 32 * 1024, "sending the retained messages used {grown} KiB");
     assert_eq!(broker.dropped("Channel not writable"), 0);
     assert_eq!(broker.dropped("Queue limit exceeded"), 0);
 }
@@ -351,8 +351,8 @@ fn retained_messages_do_not_displace_queued_ones() {
     assert_eq!(broker.dropped("Queue limit exceeded"), 0);
 }
 
-/// OUT-2: however many SUBSCRIBEs a client sends, the broker looks up retained messages for one at
-/// a time, only as fast as the client reads, and stops when the client disconnects.
+/// OUT-2: the broker looks up retained messages for one SUBSCRIBE of a client at a time, and only
+/// as fast as the client reads. It stops when the client disconnects.
 #[test]
 fn one_retained_lookup_at_a_time_runs_for_a_stalled_client() {
     let broker = start_with_small_buffers();
@@ -400,8 +400,8 @@ fn unsubscribing_stops_the_retained_messages() {
     client.expect_silence(QUIET);
 }
 
-/// INV-5: if a client repeats SUBSCRIBE without reading the retained messages, further
-/// subscriptions are refused until it has read them.
+/// INV-5: if a client keeps subscribing without reading the retained messages, the broker refuses
+/// further subscriptions that need a retained lookup until the client has caught up.
 #[test]
 fn pending_retained_lookups_are_limited() {
     let broker = start_with_small_buffers();
@@ -425,7 +425,7 @@ fn pending_retained_lookups_are_limited() {
             reason_codes.push(codes[0]);
         }
     }
-    assert_eq!(reason_codes, [0, 0, 0, 0x97, 0, 0], "the last two need no retained messages");
+    assert_eq!(reason_codes, [0, 0, 0, 0x97, 0, 0], "the last two filters need no lookup");
     broker.eventually("the client can subscribe again", |_| client.subscribe("nothing/+", 0) == 0);
 }
 

@@ -13,7 +13,7 @@ use crate::operator::Operator;
 use crate::support::{Broker, Client, Connect, Start, free_port};
 
 const JWT_SECRET: &str = "jwt-secret-0123456789abcdef0123456789abcdef";
-/// 64 bytes in Base64.
+/// In Base64. The broker requires at least 64 bytes.
 const SIGNING_KEY: &str = "c2lnbmluZy1rZXktc2VjcmV0LTAxMjM0NTY3ODlhYmNkZWYwMTIzNDU2Nzg5YWJjZGVm\
                            MDEyMzQ1Njc4OWFiY2RlZg==";
 /// The password of `ec_encrypted.key`.

@@ -43,7 +43,7 @@ fn an_expired_session_is_removed() {
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     broker.await_metric("connectedSessions", 1.0);
     publisher.publish("t", "queued", 1);
-    // Sessions expire without a new connection.
+    // Sessions expire even if their clients never reconnect.
     broker.await_metric("allClientSessions", 2.0);
     broker.await_metric("subscriptions", 1.0);
     assert_eq!(broker.metric("sessionsExpired_total"), Some(2.0));

@@ -1,5 +1,5 @@
-//! Messages that wait for a shared group, and those that its members return (SHR-1 … SHR-5,
-//! docs/decisions/010).
+//! The backlog of a shared group, and messages that go back to the group when a member leaves
+//! (SHR-1 … SHR-5, docs/decisions/010).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ fn subscribe_and_disconnect(broker: &Broker, id: &str, filter: &str) {
     client.disconnect();
 }
 
-/// Publishes consecutive numbers as fast as the broker accepts them.
+/// Publishes consecutive numbers at QoS 1 or 2, as fast as the broker accepts them.
 pub(crate) fn publish(
     publisher: &mut Client,
     topic: &str,
@@ -221,7 +221,7 @@ fn qos_0_members_get_no_duplicates_and_resumed_members_get_messages() {
     got.assert_no_duplicates();
 }
 
-/// SHR-3, DEV-8: when the last session of a group ends, its waiting messages are dropped and
+/// SHR-3, DEV-8: when the session of a group's last member ends, the group's backlog is dropped and
 /// counted.
 #[test]
 fn the_group_backlog_is_dropped_with_the_last_member() {
@@ -274,8 +274,8 @@ fn the_group_backlog_survives_crashes_during_delivery() {
     got.assert_no_duplicates();
 }
 
-/// SHR-19, SHR-5: when a member disconnects, messages that were not sent to it go to the
-/// others. Those that were sent wait until it reconnects.
+/// SHR-19, SHR-5: when a persistent member disconnects, its unsent messages go to the other
+/// members. Messages that were already sent to it wait until it reconnects.
 #[test]
 fn unsent_messages_of_a_disconnected_member_go_to_the_others() {
     let broker = Broker::start();
@@ -489,7 +489,8 @@ fn constantly_reconnecting_members_lose_nothing() {
     got.collect(&mut members, MESSAGES);
 }
 
-/// The last member has left the group, so nobody can take its unacknowledged messages.
+/// When the last member leaves a group, its unacknowledged messages count as dropped, because no
+/// other member can take them.
 #[test]
 fn messages_that_cannot_return_to_their_group_are_counted() {
     let broker = Broker::start();

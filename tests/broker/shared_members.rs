@@ -17,7 +17,7 @@ fn members(broker: &Broker, ids: std::ops::Range<usize>, filter: &str) -> Vec<Cl
     ids.map(member).collect()
 }
 
-/// SHR-17, TBMQ issues 88, 224 and 255: two members, and later six, receive even shares of the
+/// SHR-17, TBMQ issues 88, 224 and 255: two members, and later six, receive equal shares of the
 /// messages, in order and without duplicates, even with many topics.
 #[test]
 fn every_member_gets_its_share_of_many_topics() {
@@ -59,8 +59,8 @@ fn a_stop_returns_the_messages_of_a_non_persistent_member_once() {
     assert_eq!(Client::connect(&broker, &persistent).drain_at_least(100, 2 * QUIET).len(), 100);
 }
 
-/// SHR-1: a hundred members receive even shares. Members that connect and disconnect lose no
-/// message.
+/// SHR-1: a hundred members receive equal shares. No message is lost while members connect and
+/// disconnect.
 #[test]
 fn a_hundred_members_share_evenly_while_some_come_and_go() {
     const MEMBERS: usize = 100;
@@ -90,8 +90,8 @@ fn a_hundred_members_share_evenly_while_some_come_and_go() {
     got.collect(&mut all, MESSAGES + 500);
 }
 
-/// SHR-5: messages in flight to a member without a persistent session go to the others when a new
-/// connection replaces it.
+/// SHR-5: when a new connection takes over the client ID of a non-persistent member, the messages
+/// in flight to that member go to the other members.
 #[test]
 fn a_takeover_of_a_non_persistent_member_loses_nothing() {
     const ROUNDS: usize = 10;

@@ -53,7 +53,7 @@ fn receive_all(members: &mut [Client], total: usize) -> Vec<Vec<(String, String)
             }
         }
         let counts: Vec<usize> = got.iter().map(Vec::len).collect();
-        assert!(Instant::now() < deadline, "{counts:?} of {total}");
+        assert!(Instant::now() < deadline, "the members received {counts:?} of {total} messages");
     }
     got
 }
@@ -177,8 +177,8 @@ fn shared_subscriptions_can_be_disabled() {
     assert_eq!(on.connack.number(0x2A), None, "enabled by default");
 }
 
-/// SHR-1: a group uses the processing type of its entity, or the configured one. A change applies
-/// to the next message.
+/// SHR-1: a group uses the processing type of its entity, or else the default from the broker's
+/// settings. A change applies from the next message on.
 #[test]
 fn a_group_uses_its_processing_type() {
     let setting = "MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE";

@@ -63,7 +63,7 @@ fn members_that_left_receive_nothing() {
     members[0].unsubscribe(&[b"$share/g/t"]);
     members.remove(1).disconnect();
     members.remove(1).reset();
-    broker.eventually("both are disconnected", |broker| {
+    broker.eventually("two members are disconnected", |broker| {
         broker.metric("connectedSessions") == Some(3.0)
     });
     for _ in 0..10 {
@@ -196,8 +196,8 @@ fn wildcards_match_in_shared_subscriptions() {
     }
 }
 
-/// Stored messages name their group by the XXH3 hash of its filter, so a second group with the same
-/// hash would get the messages of the first.
+/// A stored message identifies its group by the XXH3 hash of the group's filter. A second group
+/// with the same hash would get the messages of the first.
 #[test]
 fn a_filter_with_the_hash_of_another_group_is_refused() {
     let [first, colliding] = [('a', 'b'), ('b', 'a')].map(|(one, other)| {
@@ -357,7 +357,7 @@ fn a_kill_returns_the_messages_of_a_non_persistent_member() {
 }
 
 /// After a crash, unacknowledged messages that a non-persistent member took from the group's
-/// backlog also return to the group, whether or not a checkpoint was written in between.
+/// backlog return to the group, whether or not a checkpoint was written in between.
 #[test]
 fn a_kill_returns_the_backlog_of_a_non_persistent_member() {
     for checkpoint_ms in [50, 600_000] {

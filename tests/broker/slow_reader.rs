@@ -36,7 +36,7 @@ fn a_subscriber_that_stops_reading_affects_no_other() {
         got += 1;
     }
     let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 48 * 1024, "a slow reader uses {grown} KiB");
+    assert!(grown < 48 * 1024, "the broker grew by {grown} KiB with one slow reader");
     let arrived: Vec<usize> = slow
         .drain(Duration::from_millis(500))
         .iter()

@@ -1,5 +1,5 @@
-//! Slow, stalled, crashing and flooding clients together, with random behaviour. Lost messages must
-//! match the counters exactly, and no state may remain.
+//! Runs slow, stalled, crashing and flooding clients together, with random behaviour. The number of
+//! lost messages must equal the broker's drop counters, and no state may remain afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Barrier;
@@ -13,8 +13,8 @@ use crate::support::{
     AckKind, Broker, Client, Connect, Level, Publish, Random, TIMEOUT, prop, wire,
 };
 
-/// Clients without a queue that stay connected for a whole round: every message that they do not
-/// receive was dropped.
+/// Clients without a persistent session. They stay connected for a whole round, so any message that
+/// they miss was dropped. `stalled1` subscribes at QoS 1, the others at QoS 0.
 const TRANSIENT: [&str; 4] = ["fast", "slow0", "stalled0", "stalled1"];
 /// Persistent sessions, which receive every message.
 const PERSISTENT: [&str; 3] = ["reconnecting1", "reconnecting2", "slow"];
@@ -133,7 +133,8 @@ impl Round<'_> {
         got
     }
 
-    /// Reconnects a persistent session randomly until it has received every message.
+    /// Receives every message with a persistent session. All clients except `slow` reconnect at
+    /// random.
     fn receive_with_session(&self, which: usize) {
         let (id, mut random) = (PERSISTENT[which], self.random(300 + which as u64));
         let connect = Connect::v5(id).persistent().with(prop::receive_maximum(50));

@@ -77,8 +77,8 @@ fn all_properties(number: usize) -> Vec<u8> {
 }
 
 /// STO-12, MQTT-3.3.2-17, MQTT-4.5.0-1: after a crash, queued messages still have all properties in
-/// order, their Subscription Identifiers, and any payload bytes. The first one arrives without
-/// delay.
+/// order, their Subscription Identifiers, and their binary payloads. The first message arrives
+/// without delay.
 #[test]
 fn queued_messages_keep_every_field_after_a_kill() {
     const MESSAGES: u16 = 1500;

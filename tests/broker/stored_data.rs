@@ -118,6 +118,7 @@ fn receive_without_completing(broker: &Broker) {
     client.reset();
 }
 
+/// Checks that the broker has all the data that `fill` stored.
 fn check(broker: &Broker) {
     Operator::login(broker);
     let mut blocked = Client::open(broker, Level::V5);
@@ -194,7 +195,7 @@ fn the_data_of_every_release_can_be_read() {
     }
 }
 
-/// STO-14.
+/// STO-14: the backups contain the same data as the data folders.
 #[test]
 fn the_backup_of_every_release_can_be_restored() {
     let clock = fixture_clock();
@@ -213,7 +214,7 @@ fn the_backup_of_every_release_can_be_restored() {
     }
 }
 
-/// An older release does not change data that it cannot read.
+/// The broker refuses to start on data in a newer format, and leaves the data unchanged.
 #[test]
 fn a_downgrade_that_cannot_work_is_refused() {
     let mut broker = Start::new().allow_log("stopped").start();
@@ -247,8 +248,8 @@ fn a_data_folder_copied_while_in_use_is_refused() {
     let Err((status, log)) = start(&running) else { panic!("the broker started") };
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("copied while it was in use") && log.contains("LOCK"), "{log}");
-    // The check must not reject the original folder after a crash, or a copy that was made while
-    // the broker was stopped.
+    // The broker still accepts the original folder after a crash, and a copy that was made while it
+    // was stopped.
     broker.kill_and_restart();
     broker.stop();
     assert!(start(&copy(&broker)).is_ok());

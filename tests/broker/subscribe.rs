@@ -55,8 +55,8 @@ fn changing_the_qos_loses_no_message() {
     subscriber.expect_silence(QUIET);
 }
 
-/// SUB-3, MQTT-3.8.4-3: a second SUBSCRIBE replaces or removes the Subscription Identifier, even
-/// after a crash.
+/// SUB-3, MQTT-3.8.4-3: a second SUBSCRIBE replaces or removes the Subscription Identifier. The new
+/// identifier survives a crash.
 #[test]
 fn a_second_subscribe_replaces_the_identifier() {
     let mut broker = Broker::start();
@@ -146,8 +146,8 @@ fn there_is_one_code_for_each_filter() {
     }
 }
 
-/// SUB-7, MQTT-3.8.4-5, MQTT-3.9.3-1: an invalid filter has an error code at its position, or ends
-/// the connection.
+/// SUB-7, MQTT-3.8.4-5, MQTT-3.9.3-1: an invalid filter either gets an error code at its position
+/// in SUBACK, or ends the connection.
 #[test]
 fn one_bad_filter_does_not_shift_the_codes() {
     let broker = Broker::start();
@@ -306,7 +306,7 @@ fn malformed_subscribe_packets_end_the_connection() {
     for level in Level::ALL {
         let subscribe = wire::subscribe(level, 7, &[], &[(b"t", 0)]);
         let unsubscribe = wire::unsubscribe(level, 7, &[b"t"]);
-        // In MQTT 3.1, the broker checks only the QoS bits.
+        // In MQTT 3.1, the broker checks only the QoS bits of the fixed header flags.
         let flags: &[u8] = if level == Level::V31 { &[1, 5] } else { &[0, 1, 3, 0xA, 0xF] };
         for bits in flags {
             let with = |packet: &[u8]| wire::concat(&[&[packet[0] & 0xF0 | bits], &packet[1..]]);
@@ -337,7 +337,7 @@ fn malformed_subscribe_packets_end_the_connection() {
     assert_refused(Level::V5, &hex("820b 0007 04 0b01 0b02 0001 61 00"));
 }
 
-/// Reduces the Remaining Length by one.
+/// Applied to each byte of a short packet, reduces its Remaining Length (byte 1) by one.
 fn shorten((index, byte): (usize, u8)) -> u8 {
     if index == 1 { byte - 1 } else { byte }
 }

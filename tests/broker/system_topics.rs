@@ -32,6 +32,7 @@ fn state_until(client: &mut Client, last: &str) -> BTreeMap<String, String> {
 #[test]
 fn subscribers_receive_the_state_of_the_broker() {
     let broker = start();
+    // None of this client's filters may receive a `$SYS` message.
     let mut others = Client::connect(&broker, &Connect::v5("others"));
     for filter in ["#", "+/broker/#", "$share/g/$SYS/#"] {
         others.subscribe(filter, 1);
@@ -127,7 +128,8 @@ fn connect_and_disconnect_events_are_published() {
     }
 }
 
-/// SYS-3: without a rule that names `$SYS`, clients do not learn the IDs of others.
+/// SYS-3: a client receives connect and disconnect events, which reveal other clients' IDs, only if
+/// one of its authorization rules names `$SYS`.
 #[test]
 fn client_events_need_an_explicit_rule() {
     let start = operator::start_basic().env("MQTT_SYS_TOPICS_INTERVAL_SECONDS", "1");

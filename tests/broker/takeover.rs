@@ -343,14 +343,15 @@ fn many_clients_with_the_same_id_do_not_affect_others() {
         }
         stop.store(true, Ordering::Relaxed);
     });
-    // A CONNECT from a broken connection can be processed after the clean start below, so retry.
+    // End the remaining sessions with a clean start. The broker may process the CONNECT of an
+    // aborted connection later, which creates a session again, so retry.
     broker.eventually("only the healthy client's session is left", |broker| {
         for number in 1..=5 {
             let clean = Connect::v5(format!("x{number}"));
             let mut client = Client::open(broker, clean.level);
             client.send(&clean.bytes());
             match client.recv() {
-                // Such a CONNECT can also take over this connection.
+                // A late CONNECT can also take over this connection, so sending may fail.
                 Packet::Connack { code: 0, .. } => {
                     client.try_send(&wire::DISCONNECT);
                     client.expect_close();

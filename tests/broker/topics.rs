@@ -127,8 +127,8 @@ fn wildcards_are_refused_in_topic_names() {
     assert_eq!(everything.take().topic(), "end", "an unexpected message was forwarded");
 }
 
-/// Strings with U+0000 or invalid UTF-8: lone continuation bytes, an overlong encoding, a
-/// surrogate, and a code point above U+10FFFF.
+/// Strings with U+0000 or invalid UTF-8: invalid bytes, a lone continuation byte, an overlong
+/// encoding, a surrogate, a code point above U+10FFFF, and a truncated character.
 const INVALID_STRINGS: [&str; 8] =
     ["00", "61 00 62", "ff fe", "80", "c0 80", "ed a0 80", "f4 90 80 80", "61 e2 82"];
 

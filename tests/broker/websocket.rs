@@ -9,7 +9,7 @@ use crate::support::{Broker, Connect, Level, Packet, Start, free_port, parse, wi
 
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Starts a broker with a WebSocket listener, and returns its port.
+/// Starts a broker with a WebSocket listener, and returns the broker and the listener's port.
 fn broker(settings: &[(&str, &str)]) -> (Broker, u16) {
     let port = free_port();
     let start = Start::new()
@@ -191,8 +191,8 @@ fn packets_can_span_and_share_websocket_frames() {
     assert_eq!(kinds, [2, 3, 9, 13], "CONNACK, PUBLISH, SUBACK, PINGRESP");
 }
 
-/// WSS-2, WSS-4: text messages, unmasked, compressed and oversized frames end the connection with
-/// the right close code, before and after CONNECT.
+/// WSS-2, WSS-4: a text message, or a frame that is unmasked, compressed or too large, ends the
+/// connection with the right close code, before and after CONNECT.
 #[test]
 fn websocket_violations_end_with_a_close_code() {
     let (broker, port) = broker(&[]);

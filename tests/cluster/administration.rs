@@ -44,7 +44,7 @@ fn every_node_lists_all_sessions() {
             let connect = if number % 2 == 0 { connect.persistent() } else { connect };
             let mut client = Client::connect(&nodes[(number + round) % 3], &connect);
             client.subscribe(format!("t/{number}"), 1);
-            // Another node has taken over the previous connection.
+            // The new connection has replaced the client's previous one on another node.
             drop(clients.remove(&name));
             match (number + round) % 4 {
                 0 => client.disconnect(),
@@ -182,8 +182,8 @@ fn rules_apply_to_the_will_of_a_client_that_changes_nodes() {
 /// of a shared group), and shows all members of the group.
 #[test]
 fn shared_subscription_entities_are_the_same_on_every_node() {
-    let all = "MQTT_SHARED_SUBSCRIPTIONS_APP_WITHOUT_ENTITY";
-    let env = [ADMIN[0], ("SECURITY_MQTT_BASIC_ENABLED", "true"), (all, "false")];
+    let without_entity = "MQTT_SHARED_SUBSCRIPTIONS_APP_WITHOUT_ENTITY";
+    let env = [ADMIN[0], ("SECURITY_MQTT_BASIC_ENABLED", "true"), (without_entity, "false")];
     let Some(nodes) = nodes_with(2, &env, &[]) else { return };
     let operators = operators(&nodes);
     let value = json!({ "userName": "app" });

@@ -125,7 +125,8 @@ fn a_backlog_survives_the_node_that_appended_it() {
     while got.last() != Some(&199) {
         got.push(client.take().payload().parse().unwrap());
     }
-    // The last acknowledgements may be lost with the node.
+    // The killed node may not have stored the acknowledgements of the first five messages, so these
+    // may be sent again.
     let first = got[0];
     assert!(first <= 5, "{got:?}");
     assert_eq!(got, (first..200).collect::<Vec<_>>());

@@ -50,8 +50,8 @@ fn backup_command(node: &Broker, file: &str) -> Command {
 }
 
 /// STO-13: the backup of a running cluster contains credentials, accounts, settings and retained
-/// messages. A new cluster can be restored from it. Restoring a version 1 backup leaves sessions
-/// untouched.
+/// messages. A new cluster can be restored from it. A backup in format 1 contains no sessions, so
+/// restoring it leaves the existing ones untouched.
 #[test]
 fn the_tables_of_a_cluster_can_be_restored() {
     if services().is_none() {
@@ -77,7 +77,7 @@ fn the_tables_of_a_cluster_can_be_restored() {
     check(&back_up(&old, &file), true, "1 retained messages, 1 credentials");
 
     // Without sessions, backup formats 1 and 2 differ only in their version number, so changing it
-    // produces a version 1 backup.
+    // produces a backup in format 1.
     let mut bytes = std::fs::read(&file).unwrap();
     bytes[8] = 1;
     std::fs::write(&file, bytes).unwrap();
@@ -305,7 +305,7 @@ fn a_restored_cluster_delivers_all_queued_messages() {
         eprintln!("{:?}: restored", started.elapsed());
     });
     wait_for_long_retention(&new);
-    // Discards the requests of the old cluster.
+    // Discard the connections that the old cluster has opened to the integration's target.
     target.set_nonblocking(true).unwrap();
     while target.accept().is_ok() {}
     target.set_nonblocking(false).unwrap();
@@ -388,7 +388,7 @@ fn a_backup_fails_if_redis_restarts() {
     let node =
         cluster.node_settings("a").env("REDIS_PORT", redis.port()).allow_log("Redis").start();
     let mut backup = backup_command(&node, "-");
-    // Without Redis, the node cannot commit, so the backup waits.
+    // Without Redis, the dispatcher cannot commit its position, so the backup waits.
     redis.kill();
     let backup = backup.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     node.eventually("the backup has started", |node| node.log().contains("backup started"));

@@ -31,9 +31,9 @@ fn a_congested_session_recovers_on_another_node() {
         let broker: &Broker = &nodes[at];
         Client::connect(broker, &Connect::v5(format!("p{at}")))
     });
-    // Once packet IDs are reserved, new messages go straight into the outbox. Otherwise, they would
-    // wait in the queue while the socket is full, and the outbox might never reach its high-water
-    // mark.
+    // The first message makes the queue reserve packet IDs, so that later messages go straight into
+    // the outbox. Without reserved IDs, they would wait in the queue while the socket is full, and
+    // the outbox might never reach its high-water mark.
     publishers[0].publish("t", "first", 1);
     assert_eq!(slow.take().payload(), "first");
     let mut next = 0;
@@ -136,8 +136,9 @@ fn nodes_share_the_rate_limit_for_queued_copies() {
     assert_eq!((got, dropped()), (TOKENS, 20 - TOKENS), "each copy takes one token");
 }
 
-/// DEV-7, MET-2: a session moves before the publish log records that the rate limit has rejected
-/// the copy of a message for its queue. The copy is delivered, and not counted as dropped.
+/// DEV-7, MET-2: the rate limit rejects a copy of a message for a session's queue, but the session
+/// moves to another node before the rejection is stored in the publish log. The copy is delivered,
+/// and not counted as dropped.
 #[test]
 fn a_copy_is_delivered_if_its_session_moves_before_the_rejection_is_stored() {
     let folder = tempfile::tempdir().unwrap();

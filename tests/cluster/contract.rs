@@ -118,9 +118,9 @@ impl Factory for KafkaAndRedis {
 
 suite!(KafkaAndRedis);
 
-/// INT-2: a rewind, which makes an integration resend its messages from a given time, uses the time
-/// at which a message was received, not when it was appended. So it never begins at the duplicates
-/// that a failover leaves in the application log.
+/// INT-2: a rewind makes an integration resend its messages from a given time. It uses the time at
+/// which a message was received, not appended. So if a failover has appended a message twice, the
+/// rewind begins at the first copy.
 #[tokio::test]
 async fn a_rewind_finds_messages_by_receive_time() {
     if !KafkaAndRedis.is_ready() {
@@ -191,7 +191,7 @@ async fn a_removal_from_an_application_log_returns_only_after_it_is_saved() {
 
 /// APP-2: a connection that uses packet IDs reserved by the previous connection saves nothing when
 /// it sends messages. If its node crashes, these messages must still be resent with DUP, so the
-/// send position that the previous connection saved must no longer apply.
+/// final send position (`sent_below`) that the previous connection saved must no longer apply.
 #[tokio::test]
 async fn the_final_send_position_of_an_application_log_is_used_only_once() {
     if !KafkaAndRedis.is_ready() {

@@ -1,4 +1,4 @@
-//! Kafka hangs, rejects a message, or loses a broker.
+//! Kafka hangs or rejects a message, a topic is deleted, or a Kafka broker fails.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::operator::{Operator, PASSWORD};
 use crate::services::{Services, services};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wire};
 
-/// Starts a broker on `services`. Other tests must not share these services, because the caller
-/// suspends Kafka.
+/// Starts a Sluice broker that uses `services`. Other tests must not share these services, because
+/// the caller suspends Kafka.
 fn start(services: &Services, append_timeout: Duration) -> Broker {
     options(services, append_timeout).start()
 }
@@ -53,8 +53,8 @@ fn expect_close_without_ack(client: &mut Client) {
 }
 
 /// IN-7, IN-2, IN-5: publishers that wait for Kafka are disconnected after the timeout, without an
-/// acknowledgement. When Kafka resumes, the broker recovers, and all acknowledged messages
-/// are delivered once and in order.
+/// acknowledgement. When Kafka resumes, Sluice recovers, and all acknowledged messages are
+/// delivered once and in order.
 #[test]
 fn no_message_is_acknowledged_while_kafka_hangs() {
     if services().is_none() {
@@ -73,7 +73,7 @@ fn no_message_is_acknowledged_while_kafka_hangs() {
     publish(&mut publisher, 100, "in doubt");
     publish(&mut waiting, 100, "in doubt");
     publish(&mut leaving, 100, "in doubt");
-    // The broker still sends packets to clients that wait for the publish log.
+    // Sluice still sends packets to clients that wait for the publish log.
     waiting.ping();
     leaving.reset();
     expect_close_without_ack(&mut publisher);
@@ -102,7 +102,7 @@ fn no_message_is_acknowledged_while_kafka_hangs() {
 }
 
 /// INV-5: librdkafka polls its socket in a busy loop if a record is due to be sent but has to wait
-/// for requests in flight. The broker must not let that happen.
+/// for requests in flight. Sluice must not let that happen.
 #[test]
 fn a_hanging_kafka_causes_no_busy_loop() {
     const CLIENTS: u16 = 12;

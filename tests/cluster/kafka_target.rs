@@ -16,7 +16,7 @@ use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_n
 
 use crate::services::services;
 
-/// How many one-second polls to wait for a record.
+/// How many times a test polls for a record or retries a delivery, for up to a second each time.
 const ATTEMPTS: usize = 60;
 
 fn target(mut client: Value) -> Arc<dyn Target> {
@@ -141,7 +141,8 @@ async fn the_default_key_is_the_client_id() {
     assert_eq!(key(json!({"bootstrapServers": "kafka", "key": "${null}"})), Value::Null);
 }
 
-/// INT-3: Kafka applies `max.message.bytes` to a whole batch of records.
+/// INT-3: Kafka applies `max.message.bytes` to a whole batch of records. Messages that fit on their
+/// own must still be delivered.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_size_limit_rejects_only_the_messages_that_exceed_it() {
     const TOO_LARGE: usize = 50;
@@ -163,6 +164,7 @@ async fn a_small_size_limit_rejects_only_the_messages_that_exceed_it() {
 /// The mock cluster stands in for a Kafka that is far away, or has stalled.
 #[tokio::test]
 async fn parallel_requests_wait_for_a_slow_kafka_without_a_busy_loop() {
+    // `assert_no_busy_loop` needs a Kafka broker ID that no other test in this process uses.
     const LEADER: i32 = 9;
     let mock = MockCluster::new(LEADER).unwrap();
     mock.create_topic("slow", 1, 1).unwrap();

@@ -251,7 +251,8 @@ fn no_message_is_lost_when_a_node_is_killed() {
     (100..120).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
     let mut reconnected = Client::connect(&nodes[2], &online);
     assert!(reconnected.session_present);
-    // The last acknowledgements may be lost with the node.
+    // The killed node may not have stored the client's last acknowledgements, so some of the first
+    // 50 messages may be sent again.
     let mut got = vec![reconnected.take()];
     while got.last().is_some_and(|last| last.payload() != "119") {
         got.push(reconnected.take());
@@ -274,7 +275,7 @@ fn no_message_is_lost_when_a_node_is_killed() {
 }
 
 /// TKO-6, WIL-11, CLU-7: other nodes take over the sessions of a suspended node. When that node
-/// resumes, it logs the reason and stops.
+/// resumes, it exits with code 1.
 #[test]
 fn a_suspended_node_stops_when_it_was_declared_dead() {
     let allowed = ["missed its heartbeats", "excluded this node"];

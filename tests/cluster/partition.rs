@@ -188,10 +188,10 @@ fn a_node_without_redis_keeps_its_sessions() {
     assert_eq!(warnings, 1, "{}", partition.b.log());
 }
 
-/// QOS-1, RET-18, CLU-1: a node that was cut off from Kafka stores messages after their publisher
-/// has moved to another node. Each QoS 2 message is delivered exactly once, whether or not the
-/// publisher has resent it to the new node. An old retained message does not replace a newer one,
-/// even after a restart. All packet IDs can be used again.
+/// QOS-1, RET-18, CLU-1: a node is cut off from Kafka, and can store its pending messages only
+/// after their publisher has moved to another node. Each QoS 2 message is delivered exactly once,
+/// whether or not the publisher has resent it to the new node. An old retained message does not
+/// replace a newer one, even after a restart. All packet IDs can be used again.
 #[test]
 fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     let Some(mut partition) = Partition::start() else { return };
@@ -219,7 +219,8 @@ fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     new.retain("kept", "new");
     assert_eq!(payloads(&mut watcher, 1), ["once"]);
     partition.kafka.unblock();
-    // Delayed QoS 1 messages are always delivered: duplicates are allowed.
+    // The QoS 2 message that was not resent is delivered now. A delayed QoS 1 message is always
+    // delivered, because QoS 1 allows duplicates.
     let mut late = payloads(&mut watcher, 2);
     late.sort();
     assert_eq!(late, ["forgotten", "late"]);

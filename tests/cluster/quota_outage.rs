@@ -10,6 +10,7 @@ use crate::redis_server::{RedisServer, Sentinel};
 use crate::services::services;
 use crate::support::{Broker, Client, Connect, Start};
 
+/// How long the broker admits messages while Redis is unavailable.
 const GRACE: Duration = Duration::from_secs(30);
 
 /// Disables token leasing, so each PUBLISH takes one token from Redis.
@@ -109,7 +110,8 @@ fn the_quota_admits_everything_for_30_seconds_without_redis() {
     });
 }
 
-/// QUO-8: after a second without a reply, Redis counts as unavailable until it is fast again.
+/// QUO-8: after a second without a reply, Redis counts as unavailable until it replies in time
+/// again.
 #[test]
 fn the_quota_waits_for_redis_for_up_to_a_second() {
     if services().is_none() {

@@ -1,5 +1,5 @@
 //! The contract tests of queues and the token bucket on a real Redis. The publish log is in memory.
-//! A crash kills Redis and drops the backend.
+//! To simulate a crash, they drop the Redis client without a clean shutdown, and kill Redis.
 
 use std::time::Duration;
 

@@ -67,8 +67,8 @@ async fn sentinel_promotes_a_lagging_replica() {
 }
 
 /// After a manual failover, or one caused by a short stall, the old master keeps accepting writes
-/// until Sentinel turns it into a replica. By then, a node has already discarded the recent writes
-/// that it keeps for replay on a new master.
+/// until Sentinel turns it into a replica. By then, a Sluice node has already discarded the recent
+/// writes that it keeps for replay on a new master.
 #[tokio::test]
 async fn no_message_is_lost_when_sentinel_replaces_a_running_master() {
     let master = RedisServer::start();
@@ -93,7 +93,7 @@ async fn no_message_is_lost_when_sentinel_replaces_a_running_master() {
 }
 
 /// The queues are spread over all masters. After the failover, appends, acknowledgements and packet
-/// id reservations all reach the new master.
+/// ID reservations all reach the new master.
 #[tokio::test]
 async fn no_message_is_lost_when_a_cluster_master_fails() {
     let mut cluster = RedisCluster::start();
@@ -197,7 +197,7 @@ async fn a_shutdown_waits_for_calls_whose_slots_have_moved() {
         queues.open(queue, 1).await.unwrap();
     }
     append(&*queues, &records(&keys, 0, 60)).await;
-    // This blocks the runtime, so the node does not notice that the slots move.
+    // This blocks the runtime, so the Redis client does not notice that the slots move.
     cluster.reshard(1, 0, 2000);
     assert_ne!(cluster.nodes[0].command(&["DBSIZE"]), "0", "some queues have moved");
     // Delay the moved calls, so that a shutdown that does not wait for them ends first.
@@ -209,8 +209,8 @@ async fn a_shutdown_waits_for_calls_whose_slots_have_moved() {
     }
 }
 
-/// A reservation of packet IDs is not durable if only a master that has just lost its only replica
-/// has stored it, because that replica may be the new master.
+/// If a master has just lost its only replica, that replica may have become the new master. So a
+/// reservation of packet IDs is not durable while only the old master has stored it.
 #[tokio::test]
 async fn a_replaced_master_does_not_confirm_durable_writes() {
     let master = RedisServer::start();

@@ -173,8 +173,8 @@ async fn an_acknowledgement_waits_until_the_acl_allows_all_its_writes() {
     wait_until("the acknowledgement", async || texts(&*queues, &queue).await == ["1", "2"]).await;
 }
 
-/// Redis does not undo the writes of a failed script. Each repetition of this one would add the
-/// message again.
+/// Redis does not undo the writes of a failed script. So each retry of a failed append script would
+/// add the message again.
 #[tokio::test]
 async fn a_script_that_fails_after_a_write_is_not_repeated() {
     let server = RedisServer::start();
@@ -214,7 +214,7 @@ async fn a_full_queue_recovers_from_the_eviction_of_its_list() {
 }
 
 /// INV-5: a node can crash after it has stored a PUBREC, but before it reports its send position.
-/// The entry must stay, but the places of the entries that are dropped after it must not.
+/// The entry must stay, but later entries that are dropped must not leave placeholders.
 #[tokio::test]
 async fn a_pubrec_above_the_send_position_does_not_make_the_list_grow() {
     let server = RedisServer::start();
@@ -258,8 +258,9 @@ async fn an_evicted_entry_can_be_acknowledged() {
     }
 }
 
-/// Redis evicts the list of a queue (key suffix `l`) or its parked entries (`p`), but not its meta
-/// string.
+/// Redis evicts the list of a queue (key suffix `l`) or its hash of parked entries (`p`), but not
+/// the string that holds the queue's state. Parked entries are unacknowledged messages that were
+/// moved out of the list.
 #[tokio::test]
 async fn a_summary_omits_evicted_entries() {
     for (has_parked, suffix, left) in [(false, "l", 0), (true, "l", 1), (true, "p", 2)] {
@@ -457,9 +458,9 @@ async fn tls_verifies_both_certificates() {
     std::fs::remove_dir_all(folder).unwrap();
 }
 
-/// Reads a message of 2 MiB 100 times at once, and returns Redis's command statistics. Redis closes
-/// a connection whose replies exceed `buffer_limit`. To the node, this is like a timeout, but it
-/// does not depend on the speed of the machine.
+/// Starts 100 concurrent reads of a 2 MiB message, and returns Redis's command statistics. Redis
+/// closes a connection whose replies exceed `buffer_limit`. This affects the node like a timeout,
+/// but does not depend on the speed of the machine.
 async fn read_large_pages(buffer_limit: &str) -> String {
     let server = RedisServer::start();
     let settings = RedisSettings { read_timeout: TIMEOUT, ..server.settings() };

@@ -1,5 +1,6 @@
-//! Redis loses its newest writes, or all data. The node restores its recent writes exactly once,
-//! with the same sequence numbers.
+//! Redis loses its newest writes, or all data. A node keeps its recent writes in memory and replays
+//! them (docs/decisions/013). Each message must be restored exactly once, with its original
+//! sequence number.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -114,9 +115,10 @@ async fn repeated_writes_restore_the_sequence_numbers() {
     assert_eq!(all(&*queues, &queue).await, before);
 }
 
-/// A node resumes after a pause, and repeats writes that its successor made long ago. The node
-/// cannot know their sequence numbers, so a replay appends them to the end of the queue. In this
-/// test, Redis loses everything from those writes onwards, so they get their original numbers.
+/// A node resumes after a pause, and repeats writes that its successor (the node that took over the
+/// session) made long ago. The late node cannot know the sequence numbers of these messages, so its
+/// replay appends them to the end of the queue. In this test, Redis loses these messages and all
+/// later ones, so they get their original numbers.
 #[tokio::test]
 async fn late_writes_keep_their_sequence_numbers() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
@@ -191,7 +193,8 @@ async fn packet_ids_of_an_earlier_connection_are_restored() {
 #[tokio::test]
 async fn a_late_reservation_does_not_change_the_packet_ids_of_a_newer_connection() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
-    // Without a replay, the earlier connection always reaches the new master first.
+    // A `replica_lag` of zero disables the replay, so the earlier connection always reaches the
+    // restarted Redis first.
     let settings = RedisSettings { replica_lag: Duration::ZERO, ..settings(&server) };
     let earlier = Redis::connect(settings.clone()).await.unwrap();
     let newer = Redis::connect(settings).await.unwrap();
@@ -208,8 +211,8 @@ async fn a_late_reservation_does_not_change_the_packet_ids_of_a_newer_connection
     outcomes.stored(1).await;
     newer.queues().reserve_ids(&queue, 1, range, Arc::clone(&outcomes) as _, 2);
     outcomes.stored(2).await;
-    // An `ack` without sequence numbers ends the earlier connection. Its node then sends the
-    // reservation without an epoch, so Redis cannot fence it.
+    // An `ack` without sequence numbers reports that the earlier connection has ended. Its node
+    // then sends the reservation without an epoch, so Redis cannot fence it.
     earlier.queues().ack(&queue, 1, &[], 1);
     earlier.queues().reserve_ids(&queue, 1, late, Arc::clone(&outcomes) as _, 3);
     outcomes.stored(3).await;
@@ -260,8 +263,8 @@ async fn a_send_position_is_not_final_if_redis_may_have_lost_a_newer_connection(
     assert!(sent_below >= 4, "only the messages below {sent_below} get DUP");
 }
 
-/// An idle queue has no recent writes to replay. It is recreated by the next append and continues
-/// its sequence numbers.
+/// An idle queue has no recent writes to replay. The next append reports that the queue is missing.
+/// `restore` then recreates it, and its sequence numbers continue.
 #[tokio::test]
 async fn a_lost_idle_queue_keeps_its_sequence_numbers() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
@@ -285,8 +288,8 @@ async fn a_lost_idle_queue_keeps_its_sequence_numbers() {
     assert_eq!(all(&*queues, &queue).await, [(6, "6".to_owned(), false)]);
 }
 
-/// STO, docs/decisions/013: a replica that lags behind is promoted. Missing entries, new queues and
-/// removals are restored.
+/// STO, docs/decisions/013: a replica that lags behind is promoted. The node replays the writes
+/// that the replica has missed: appends, and the creation and removal of queues.
 #[tokio::test]
 async fn a_promoted_replica_gets_the_missing_writes() {
     let mut master = RedisServer::start();
@@ -313,7 +316,7 @@ async fn a_promoted_replica_gets_the_missing_writes() {
     replica.replace(&master);
     append(&*queues, &records(&[old.clone(), fresh.clone()], 30, 40)).await;
     let found = all(&*queues, &old).await;
-    assert_eq!(found[..20], before.0[..], "with the same sequence numbers");
+    assert_eq!(found[..20], before.0[..], "the messages or their sequence numbers changed");
     assert_eq!(found.len(), 25);
     let found = all(&*queues, &fresh).await;
     assert_eq!(found[..10], before.1[..]);

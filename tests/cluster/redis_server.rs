@@ -19,7 +19,7 @@ pub(crate) struct RedisServer {
     child: Option<Child>,
 }
 
-/// Finds a port for a cluster node, which also uses the port 10000 above it.
+/// Finds a port for a Redis Cluster node, which also needs `port + 10000` for the cluster bus.
 fn free_cluster_port() -> u16 {
     eventually("a free pair of ports", || {
         let port = free_port();
@@ -58,8 +58,8 @@ impl RedisServer {
         self.port
     }
 
-    /// A server that requires TLS with client certificates. Also returns the folder with `ca.pem`,
-    /// `me.pem` and `me.key`.
+    /// A server that requires TLS with client certificates. Also returns the folder with the CA
+    /// certificate (`ca.pem`) and the client's certificate and key (`me.pem`, `me.key`).
     pub(crate) fn with_tls() -> (Self, PathBuf) {
         let folder = tempfile::tempdir().expect("a folder").keep();
         let script = "

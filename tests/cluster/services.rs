@@ -1,4 +1,5 @@
-//! Kafka and Redis for this test binary, started by a child process that ends with it.
+//! Kafka and Redis for this test binary, started by a child process. They stop when the test binary
+//! exits.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};

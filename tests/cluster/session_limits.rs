@@ -128,7 +128,7 @@ fn the_application_client_limit_applies_to_the_whole_cluster() {
     drop(first.client);
     assert!(
         accepted(vec![connect_app(20), connect_app(21)]).is_empty(),
-        "an offline session counts"
+        "an offline session must count towards the limit"
     );
     let clean = Connect::v5(&first.name).user("app");
     Client::connect(&nodes[1 - first.node], &clean).disconnect();

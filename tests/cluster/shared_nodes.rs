@@ -95,7 +95,8 @@ fn unacknowledged_messages_go_to_members_on_other_nodes() {
 }
 
 /// SHR-5, INV-2: a member unsubscribes, and moves to another node. Its session then ends on that
-/// node, or by a clean start on a third one. The other member receives the messages.
+/// node, or by a clean start on a third one. The other member receives the messages that the first
+/// has not acknowledged.
 #[test]
 fn an_unsubscribed_member_returns_its_messages_after_it_has_moved() {
     for clean_start in [false, true] {
@@ -108,7 +109,8 @@ fn an_unsubscribed_member_returns_its_messages_after_it_has_moved() {
         publish(&mut publisher, "p/x", 1, 0..20);
         (0..5).for_each(|_| _ = a.expect_publish());
         a.unsubscribe(&[b"$share/g/+/x"]);
-        // The first connection stays open, so that its node does not return the messages.
+        // The first connection stays open, so that its node does not return the unacknowledged
+        // messages to the group.
         let mut moved = Client::connect(&nodes[1], &limited);
         (0..5).for_each(|_| _ = moved.expect_publish());
         if clean_start {

@@ -15,7 +15,8 @@ fn a_node_that_does_not_wait_for_connections_stops_cleanly() {
     }
     let mut node = Start::new()
         .env("ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS", 0)
-        // The harness opens a connection to find out whether the node is listening.
+        // The harness opens a connection to find out whether the node is listening. That connection
+        // may still be open at shutdown.
         .allow_log("connections that did not end in time")
         .start();
     node.stop();

@@ -1,4 +1,5 @@
-//! The node that writes table rows to their topics, and what happens if it is suspended.
+//! One node of a cluster writes the table rows to their Kafka topics. These tests suspend that
+//! node, or start a second process under its name.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -57,9 +58,9 @@ fn is_last(topic: &str, key: &str, text: &str) -> bool {
     stored_values(topic, key).last().is_some_and(|value| value.contains(text))
 }
 
-/// CLU, STO, docs/decisions/019: the node that writes table rows is suspended while it holds an old
-/// row. By the time it resumes, its successor has written a newer one, which must remain the latest
-/// value in the topic.
+/// CLU, STO, docs/decisions/019: the node that writes table rows is suspended while its producer
+/// still buffers a row. By the time it resumes, another node has taken over and written a newer
+/// row, which must remain the latest value in the topic.
 #[test]
 fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     let folder = tempfile::tempdir().unwrap();

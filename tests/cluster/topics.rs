@@ -76,8 +76,8 @@ async fn a_table_is_loaded_from_all_partitions() {
     }
 }
 
-/// CLU: committed records are deleted after the retention time. A node that joins later and needs
-/// them refuses to start. It must not treat the log as empty.
+/// CLU: records that every node has processed and committed are deleted after the retention time. A
+/// node that joins later and needs them refuses to start. It must not treat the log as empty.
 #[tokio::test]
 async fn log_records_are_deleted_when_no_node_needs_them() {
     let Some(mut settings) = settings() else { return };

@@ -81,7 +81,7 @@ fn nodes_wait_for_kafka_and_redis() {
     run_until_it_succeeds(&format!("{log} Kafka'"), TIMEOUT);
 }
 
-/// The generated password is in the log once, and the REST API is available through the balancer.
+/// The generated password is logged once, and the REST API is available through the load balancer.
 fn administrator_can_log_in() {
     let output = run(&documented("On first startup, Sluice generates"));
     let passwords: Vec<&str> = output.lines().filter(|line| line.contains("  password ")).collect();
@@ -113,8 +113,8 @@ fn each_node_can_be_reached(token: &str) {
     for (name, address) in nodes.lines().map(|line| line.split_once(' ').unwrap()) {
         run(&format!("curl --fail --silent --show-error http://{address}:8083/"));
         let show_client = documented("In this case, run `sluice ctl`").replace("NAME", name);
-        // The client ID appears only in the client's history, which reaches the other nodes after a
-        // moment.
+        // In the output, the client ID appears only in the client's history, which reaches the
+        // other nodes after a moment.
         run_until_it_succeeds(&format!("TOKEN={token}; {show_client} | grep sensor-17"), TIMEOUT);
     }
 }
@@ -175,7 +175,8 @@ fn wait_until_healthy(container: &str) {
     run_until_it_succeeds(&format!("test $({health}) = healthy"), TIMEOUT);
 }
 
-/// A node disconnects its clients in steps, so that other nodes are not overloaded.
+/// Restarts one node after another. A stopping node disconnects its clients in steps, so that the
+/// other nodes are not overloaded.
 fn restart_all_nodes(load: &Load) {
     let (_, offline) = load.during("rolling restart", || {
         for node in nodes() {

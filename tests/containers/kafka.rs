@@ -20,7 +20,8 @@ pub(crate) fn active_controller() -> u64 {
     serde_json::from_str::<Value>(&state).unwrap()["leaderId"].as_u64().expect(&state)
 }
 
-/// A restarted broker opens its port before it has caught up. Until then, no other broker may fail.
+/// A restarted broker opens its port before it has caught up. The test must not kill another broker
+/// until the replicas are in sync.
 pub(crate) fn wait_until_replicas_are_in_sync() {
     wait_for_log_partition("isrs: .,.,.");
 }

@@ -91,7 +91,7 @@ impl Load {
         let counts = self.shared.counts();
         eprintln!(
             "{name}: {took} s, {} messages, {} lost, {} reordered, deliveries interrupted for \
-             {interruption:.1} s, a client without connection for {offline:.1} s",
+             {interruption:.1} s, an idle client was offline for {offline:.1} s",
             counts.acked, counts.lost, counts.reordered
         );
         assert!(complete && counts.lost == 0 && counts.reordered == 0, "{name}: {counts:?}");

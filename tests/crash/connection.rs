@@ -11,10 +11,10 @@ use crate::support::{Connect, Level, Packet, parse};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionEnd {
     Closed,
-    /// The broker shuts down or drains, or its storage is unavailable. Another node may accept the
-    /// client.
+    /// The broker is shutting down or draining its clients, or its storage is unavailable. Another
+    /// node may accept the client.
     Unavailable,
-    /// The broker sent a packet that is malformed or fails a check of the client.
+    /// The broker sent a packet that is malformed or fails one of the test client's checks.
     Violation(String),
 }
 
@@ -65,9 +65,10 @@ impl Connection {
                 parse(self.level, &self.read).map_err(ConnectionEnd::Violation)?
             {
                 self.read.drain(..length);
-                // A node that shuts down, drains or has no storage sends these codes to MQTT 5
-                // clients. 0x8E can occur, too: the broker may process an earlier, abandoned
-                // CONNECT late, and that CONNECT then takes over from this connection.
+                // A node sends 0x80, 0x8B or 0x9C to MQTT 5 clients if its storage is unavailable,
+                // or if it is shutting down or draining. 0x8E (Session taken over) can occur, too:
+                // the broker may process an earlier, abandoned CONNECT late, and that CONNECT then
+                // takes over from this connection.
                 if matches!(packet, Packet::Disconnect { code: 0x80 | 0x8B | 0x8E | 0x9C, .. }) {
                     return Err(ConnectionEnd::Unavailable);
                 }

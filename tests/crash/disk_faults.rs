@@ -42,7 +42,7 @@ fn publish(broker: &Broker, level: Level, qos: u8, text: &str) -> PublishResult 
     publish_on(&mut client, qos, text)
 }
 
-/// Publishes on a connection that has at least sent CONNECT.
+/// Publishes on a connection that has sent CONNECT, whether or not it has received CONNACK.
 fn publish_on(client: &mut Client, qos: u8, text: &str) -> PublishResult {
     let level = client.level;
     client.try_send(&wire::publish(level, qos << 1, "t", 1, &[], text));
@@ -112,7 +112,7 @@ fn assert_received(broker: &Broker, connect: &Connect, acked: &[String], refused
     let missing: Vec<_> = acked.iter().filter(|text| !got.contains(text)).collect();
     assert!(missing.is_empty(), "acknowledged and not received: {missing:?}");
     let wrong: Vec<_> = refused.iter().filter(|text| got.contains(text)).collect();
-    assert!(wrong.is_empty(), "refused and received: {wrong:?}");
+    assert!(wrong.is_empty(), "refused, but received: {wrong:?}");
 }
 
 /// Kills the broker, removes all unsynced data, and starts the broker again.
@@ -198,7 +198,7 @@ fn a_disk_that_fills_up_keeps_what_was_acknowledged() {
     let sub = subscribe(&broker);
     let (mut acked, mut refused) = (Vec::new(), Vec::new());
     for round in 0..4_u32 {
-        // Use an odd size, so that the last write is incomplete.
+        // Use a limit that is not a round number, so that the last write is incomplete.
         disk.limit_space(Some(3001 + 777 * u64::from(round)));
         for number in 0..12 {
             let text = format!("{round}/{number}/{}", "x".repeat(500));
@@ -220,9 +220,9 @@ fn a_disk_that_fills_up_keeps_what_was_acknowledged() {
 }
 
 /// STO-1, docs/decisions/021: after a failed sync, it is unknown whether the message is stored. It
-/// is neither acknowledged nor rejected, and the connection is closed. The test treats the data as
-/// lost, even if a later sync succeeds. After a power failure, all acknowledged messages are still
-/// there.
+/// is neither acknowledged nor rejected, and the connection is closed. The simulated disk treats
+/// the data as unsynced, even if a later sync succeeds. After a power failure, all acknowledged
+/// messages are still there.
 #[test]
 fn a_failed_sync_acknowledges_nothing() {
     let Some(mut broker) = start() else { return };
@@ -239,8 +239,8 @@ fn a_failed_sync_acknowledges_nothing() {
         // code. Later messages are certainly not stored.
         if !log_works {
             let first = publish_on(&mut steady, 1, "in doubt");
-            // After a restart, the first write to fail may have been one of the broker's own table
-            // rows. This message is then refused.
+            // After a restart, the broker writes table rows of its own. If such a write was the
+            // first to fail, the broker refuses this message instead.
             let row_failed = scope != Scope::Log && matches!(first, PublishResult::Refused(_));
             assert!(first == PublishResult::Closed || row_failed, "{scope:?}: {first:?}");
         }
@@ -275,7 +275,7 @@ fn nothing_is_acknowledged_while_a_sync_hangs() {
         "acknowledged before its sync"
     );
     assert!(started.elapsed() < TIMEOUT, "the connection was closed too late");
-    assert!(broker.get("/actuator/health").0 > 0, "the HTTP server still responds");
+    assert!(broker.get("/actuator/health").0 > 0, "the HTTP server does not respond");
     disk.set_sync_delay_us(0);
     acked.extend(await_recovery(&broker));
     publish_during_fault(

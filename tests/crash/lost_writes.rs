@@ -19,7 +19,8 @@ const SECTOR: u64 = 512;
 pub(crate) enum Loss {
     Nothing,
     Everything,
-    /// Each sector, size and directory entry returns to one of its earlier states.
+    /// Each sector, file size and directory entry randomly keeps its state or returns to an earlier
+    /// one.
     Some,
 }
 
@@ -32,6 +33,7 @@ pub(crate) const ENOSPC: u32 = 28;
 pub(crate) enum Scope {
     All = 0,
     Log = 1,
+    /// All files except the log.
     State = 2,
 }
 
@@ -88,7 +90,7 @@ impl Disk {
         Disk { folder, control: control.expect("the shim was loaded") }
     }
 
-    // --- control; the offsets are those of `struct control` in the shim
+    // --- fault injection and counters; the offsets are those of `struct control` in the shim
 
     pub(crate) fn fail_writes(&self, errno: u32) {
         self.set(0, errno);
@@ -98,7 +100,7 @@ impl Disk {
         self.set(4, errno);
     }
 
-    /// Sets the duration of each sync.
+    /// Delays each sync by this time.
     pub(crate) fn set_sync_delay_us(&self, microseconds: u32) {
         self.set(8, microseconds);
     }
@@ -194,23 +196,23 @@ impl Disk {
         loss: Loss,
         random: &mut Random,
     ) -> usize {
-        let mut open: Vec<(u64, &Change)> = Vec::new();
+        let mut unsynced: Vec<(u64, &Change)> = Vec::new();
         for JournalEntry { sequence, change } in journal {
             match change {
-                Change::FolderSynced { path, through } => open.retain(|(at, change)| {
+                Change::FolderSynced { path, through } => unsynced.retain(|(at, change)| {
                     at > through
                         || change.entry_path().and_then(Path::parent) != Some(path.as_path())
                 }),
-                _ if change.entry_path().is_some() => open.push((*sequence, change)),
+                _ if change.entry_path().is_some() => unsynced.push((*sequence, change)),
                 _ => {}
             }
         }
         let kept = match loss {
             Loss::Everything => 0,
-            Loss::Some | Loss::Nothing => random.below(open.len() + 1),
+            Loss::Some | Loss::Nothing => random.below(unsynced.len() + 1),
         };
         let saved = |sequence: u64| self.shim_folder().join(format!("saved.{sequence}"));
-        for (sequence, change) in open[kept..].iter().rev() {
+        for (sequence, change) in unsynced[kept..].iter().rev() {
             // Undoing a change can fail if a later change was synced. The directory entry then
             // stays as it is.
             let _result = match change {
@@ -228,7 +230,7 @@ impl Disk {
                 | Change::Sent { .. } => Ok(()),
             };
         }
-        open.len() - kept
+        unsynced.len() - kept
     }
 }
 
@@ -264,30 +266,30 @@ impl Written {
 /// For each inode, the changes that no successful sync covers, with their sequence numbers, oldest
 /// first.
 fn unsynced_writes(journal: &[JournalEntry]) -> HashMap<u64, Vec<(u64, &Written)>> {
-    let mut open: HashMap<u64, Vec<(u64, bool, &Written)>> = HashMap::new();
+    let mut unsynced: HashMap<u64, Vec<(u64, bool, &Written)>> = HashMap::new();
     for JournalEntry { sequence, change } in journal {
         match change {
             Change::Written(written) => {
-                open.entry(written.inode).or_default().push((*sequence, false, written));
+                unsynced.entry(written.inode).or_default().push((*sequence, false, written));
             }
             Change::Synced { inode, through } => {
-                if let Some(changes) = open.get_mut(inode) {
+                if let Some(changes) = unsynced.get_mut(inode) {
                     sync(changes, *through);
                 }
             }
             // The kernel marks these pages as clean, so a later sync does not write them.
             Change::SyncFailed { inode, through } => {
-                for (at, failed, _) in open.entry(*inode).or_default() {
+                for (at, failed, _) in unsynced.entry(*inode).or_default() {
                     *failed |= *at <= *through;
                 }
             }
             _ => {}
         }
     }
-    let without_mark = |changes: Vec<(u64, bool, _)>| {
+    let without_flag = |changes: Vec<(u64, bool, _)>| {
         changes.into_iter().map(|(at, _, written)| (at, written)).collect::<Vec<_>>()
     };
-    open.into_iter().map(|(inode, changes)| (inode, without_mark(changes))).collect()
+    unsynced.into_iter().map(|(inode, changes)| (inode, without_flag(changes))).collect()
 }
 
 /// Removes the changes that a successful sync has made durable: all up to `through`, except those
@@ -313,7 +315,7 @@ fn sync(changes: &mut Vec<(u64, bool, &Written)>, through: u64) {
 fn undo(path: &Path, changes: &[(u64, &Written)], loss: Loss, random: &mut Random) -> usize {
     let Some((first, _)) = changes.first() else { return 0 };
     let last = changes.last().map_or(*first, |(at, _)| *at);
-    // Chooses the first sequence number whose change is lost.
+    // Chooses a sequence number of the journal. That change and all later ones are lost.
     let mut lost_from = || match loss {
         Loss::Nothing => u64::MAX,
         Loss::Everything => 0,

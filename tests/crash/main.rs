@@ -25,7 +25,8 @@ mod shared_state;
 mod state_checker;
 mod subscriber;
 
-/// These tests need no services.
+/// The `support` module calls this for the settings of Kafka and Redis, which these tests do not
+/// need.
 pub(crate) fn services() -> Vec<(String, String)> {
     Vec::new()
 }

@@ -53,7 +53,7 @@ fn the_log_is_synced_before_the_acknowledgement_is_sent() {
     let before = disk.syncs();
     publisher.send(&wire::publish(publisher.level, 2, "t", 0x4142, &[], "the first message"));
     publisher.acknowledged(AckKind::Puback, 0x4142);
-    assert!(disk.syncs() > before, "the shim sees the log's fdatasync");
+    assert!(disk.syncs() > before, "the shim saw no fdatasync of the log");
     publisher.send(&wire::publish(publisher.level, 4, "t", 0x4344, &[], "the second message"));
     publisher.acknowledged(AckKind::Pubrec, 0x4344);
     let released = disk.journal().len();

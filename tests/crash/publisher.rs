@@ -9,7 +9,7 @@ use crate::connection::{Connection, ConnectionEnd};
 use crate::shared_state::{Phase, Series, SharedState, payload};
 use crate::support::{AckKind, Connect, Level, Packet, Random, wire};
 
-/// The maximum number of pending messages.
+/// The maximum number of unacknowledged messages.
 const WINDOW: usize = 40;
 
 struct PendingPublish {

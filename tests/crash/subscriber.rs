@@ -10,7 +10,7 @@ use crate::connection::{Connection, ConnectionEnd};
 use crate::shared_state::{Phase, Series, SharedState, read_payload};
 use crate::support::{AckKind, Connect, Level, Packet, Publish, Random, prop, wire};
 
-/// The received messages of one series.
+/// The received messages of one series: those of one publisher with one QoS.
 #[derive(Default)]
 struct Received {
     /// For each message number: how often it was delivered in total, and how often with DUP=0.

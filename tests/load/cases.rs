@@ -13,6 +13,7 @@ use crate::extra::AdditionalLoad;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
+    /// Signals or starts a process. `Stop` and `Cont` pause and resume it.
     Do(Action, Target),
     /// In milliseconds.
     Wait(u64),
@@ -90,11 +91,12 @@ pub(crate) const UPGRADE: Case = Case {
 };
 
 /// Each subscriber is the only member of its own shared group. With that many groups, every node is
-/// the coordinator of some. The killed node stays down until the others have taken over its groups.
+/// the coordinator of some, which means that it distributes their messages. The killed node stays
+/// down until the others have taken over its groups.
 ///
 /// This case runs on its own cluster, at a third of the rate, because each message passes through
-/// Kafka at least twice. Order is checked only before the fault: a take-over can change it
-/// (docs/decisions/010).
+/// Kafka at least twice. Order is checked only before the fault: a change of coordinator can
+/// reorder messages (docs/decisions/010).
 pub(crate) const SHARED_GROUPS: Case = case(
     "shared_groups",
     "all subscriptions are shared; a node is killed, and restarted after 10 s",
@@ -172,7 +174,7 @@ pub(crate) const CASES: &[Case] = &[
     ),
     case(
         "redis_kill",
-        "Redis is killed, and restarted with its journal",
+        "Redis is killed, and restarted with its append-only file",
         &[Do(Kill, Redis), Wait(2000), Do(Start, Redis)],
     ),
     case("redis_term", "Redis is restarted", &[Do(Term, Redis), Wait(1000), Do(Start, Redis)]),
@@ -323,7 +325,7 @@ pub(crate) const CASES: &[Case] = &[
         settings: &[("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", "1000000")],
         ..case(
             "wildcard",
-            "a subscriber to all topics returns after 10 s to a large queue",
+            "a subscriber to all topics is offline for 10 s, and then receives a large backlog",
             &[WildcardOffline(10)],
         )
     },

@@ -93,7 +93,7 @@ impl Connection {
             self.buffer.copy_within(taken..self.filled, 0);
             self.filled -= taken;
         }
-        assert!(self.filled < self.buffer.len(), "a packet larger than the buffer");
+        assert!(self.filled < self.buffer.len(), "a packet is larger than the buffer");
     }
 
     /// The next packet, for handshakes.

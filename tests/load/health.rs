@@ -20,15 +20,17 @@ const MAX_HEALTHY_LAG: Ticks = 3 * TICKS_PER_SECOND;
 pub(crate) struct NodeHealth {
     up_since: Option<Ticks>,
     down_since: Option<Ticks>,
-    /// When the node began to accept resumed sessions.
+    /// When the node began to accept its probe client, which resumes a session twice a second.
     serving_since: Option<Ticks>,
-    /// When the node began to refuse resumed sessions.
+    /// When the node began to refuse its probe client.
     refusing_since: Option<Ticks>,
     lagging_since: Option<Ticks>,
-    /// The longest period in which it reported UP while it refused clients or lagged.
+    /// The longest period in which the node reported UP while it refused clients or exceeded
+    /// `MAX_HEALTHY_LAG`.
     pub(crate) false_up: Ticks,
-    /// How long it reported DOWN, and the latest reason.
+    /// How long the node reported DOWN in total.
     pub(crate) down: Ticks,
+    /// The latest reason for DOWN.
     pub(crate) problem: String,
 }
 
@@ -93,7 +95,8 @@ impl HealthWatch {
         self.nodes.lock()[node].probed(failure, now);
     }
 
-    /// Records the lag of each node's subscribers.
+    /// Records the lag of each node's subscribers: the age of the oldest acknowledged message that
+    /// they have not received.
     pub(crate) fn record_lags(&self, lags: [Ticks; NODES], now: Ticks) {
         self.nodes.lock().iter_mut().zip(lags).for_each(|(node, lag)| node.record_lag(lag, now));
     }

@@ -1,4 +1,5 @@
-//! Latency over a period, and the time at which it was normal again.
+//! Latency over a period, and the time at which it returned to normal after a fault. Latency is
+//! recorded in windows of 100 ms.
 
 use std::fmt;
 

@@ -4,8 +4,9 @@
 //! `tests/run load` builds the release binary and runs the short suite. `tests/run load-faults`
 //! runs all cases of `cases.rs` except `upgrade`. To run this test directly, set these variables:
 //!
-//! * `SLUICE_LOAD`: `short`, `all`, or names of cases, separated by commas. Without it the test is
-//!   skipped, because `cargo test` only builds the debug binary, which is too slow.
+//! * `SLUICE_LOAD`: `short`, `all`, `upgrade`, or names of other cases, separated by commas.
+//!   Without this variable the test is skipped, because `cargo test` only builds the debug binary,
+//!   which is too slow.
 //! * `SLUICE_BIN`: another binary instead of `target/release/sluice`.
 //! * `SLUICE_OTHER_BIN`: the binary of another release, for the case `upgrade`.
 //! * `SLUICE_LOAD_RATE`: messages per second, instead of 70 % of the highest steady rate. The case
@@ -69,7 +70,7 @@ fn program() -> PathBuf {
     });
     program
         .canonicalize()
-        .expect("`cargo build --release --features cluster` has built the program")
+        .expect("the binary is missing; run `cargo build --release --features cluster`")
 }
 
 /// CLU-1, INV-1, INV-3: at full load, and whatever fails, no acknowledged message is lost or
@@ -92,7 +93,8 @@ fn the_cluster_survives_failures_at_full_load() {
             running = None;
         }
         if shared_groups && rate.is_none() {
-            // The rates that `find_rate` tries are too high for shared subscriptions.
+            // The rates that `find_rate` tries are too high for shared subscriptions, so find the
+            // rate on a cluster with ordinary ones.
             rate = Some(TestBed::start(&program, &[], false).find_rate());
         }
         let test_bed =

@@ -12,9 +12,11 @@ use crate::shared::{NODES, Refusal};
 
 /// A case fails if a node reports UP for longer than this while it does not serve its clients.
 const MAX_FALSE_UP: Ticks = 15 * TICKS_PER_SECOND;
-/// The highest lag of shared subscriptions before the fault.
+/// The case `shared_groups` fails if a message is delayed for longer than this before the fault.
 const MAX_GROUP_LAG: Ticks = 2 * TICKS_PER_SECOND;
 
+/// The columns `order`, `repeat` and `dup` show the `reordered`, `redelivered` and `duplicates` of
+/// [`Counts`]. `false UP` is the longest time that a node reported UP without serving its clients.
 pub(crate) const HEADER: &str = "\
     case                   rate    sent    lost order repeat  dup refused | \
     before ms     during ms          after ms      | outage recovery | DOWN s a/b/c   false UP";
@@ -27,6 +29,7 @@ pub(crate) struct Report {
     pub(crate) before: Latency,
     pub(crate) during: Latency,
     pub(crate) after: Latency,
+    /// The time from the first fault to the end of the case's last step.
     pub(crate) outage: Ticks,
     /// The time from the end of the outage until latency is normal and every node serves its
     /// clients.
@@ -59,7 +62,7 @@ pub(crate) struct Report {
 impl Report {
     pub(crate) fn add_connect_times(&mut self, times: Vec<Ticks>) {
         let (count, times) = (times.len(), Latency::of_all(times, 1));
-        self.remarks.push(format!("{count} additional clients connected, in {times} ms"));
+        self.remarks.push(format!("{count} additional CONNECTs, p50/p99/max {times} ms"));
     }
 
     /// Names some of the subscribers that lost messages, so that they can be found in the logs.
@@ -114,8 +117,8 @@ impl Report {
                 self.refused_after_recovery > 0,
                 format!("{} clients refused after the recovery", self.refused_after_recovery),
             ),
-            // The test restarts an exited node with the older binary, which would hide a failed
-            // upgrade.
+            // The test restarts an exited node with the default binary instead of
+            // `SLUICE_OTHER_BIN`, which would hide a failed upgrade.
             (
                 self.name == UPGRADE.name
                     && (self.start_timed_out || !self.exited_nodes.is_empty()),

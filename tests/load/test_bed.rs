@@ -23,7 +23,7 @@ use crate::shared::{NODES, PAIRS, Shared};
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long latency is measured before the fault and after the recovery.
 const STEADY_PERIOD: Duration = Duration::from_secs(3);
-/// A latency below this limit is always normal.
+/// A latency below this limit counts as normal, however low it was before the fault.
 const NORMAL_LATENCY: Ticks = TICKS_PER_SECOND / 10;
 /// Number of subscribers that are offline from half a second before the fault until its end.
 const OFFLINE_SUBSCRIBERS: usize = 5;
@@ -277,7 +277,8 @@ impl TestBed {
         if self.idle_clients > 0 {
             let connected = self.extra.idle.load(Ordering::Relaxed);
             report.remarks.push(format!(
-                "{connected} of {} idle clients are connected, {:.1} s after the fault",
+                "{connected} of {} idle clients are connected; some were offline until {:.1} s \
+                 after the fault began",
                 self.idle_clients,
                 seconds(self.idle_last_offline.saturating_sub(fault))
             ));

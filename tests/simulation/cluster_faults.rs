@@ -113,7 +113,7 @@ async fn inject_fault(
     // rate of crashes.
     if faults.crashes && rng.chance(sim.plan.max_fault_pause_ms / 20) {
         if rng.chance(400) {
-            // A node that lags behind the log leaves more work to the others.
+            // Make the node lag behind the log first, so that the others must take over more work.
             if faults.storage_errors {
                 block(&[Traffic::LogReads], rng.ms(0, 4000), sim, host, &running).await;
             }

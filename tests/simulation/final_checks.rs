@@ -78,7 +78,8 @@ fn check_received(sim: &Simulation) {
     }
 }
 
-/// Whether a subscription existed from before the message was sent until it was acknowledged.
+/// Whether the session must receive the message: it has a matching subscription that delivers the
+/// message with QoS 1 or 2, and that existed from before the PUBLISH until its acknowledgement.
 fn expects(session: &Session, message: &Message) -> bool {
     let is_earlier = |from: u64| message.attempts.first().is_some_and(|sent| from < *sent);
     let is_later = |until: u64| message.acknowledged.is_some_and(|at| at < until);
@@ -127,8 +128,8 @@ fn check_wills(sim: &Simulation) {
         return;
     };
     let outages = sim.outages.lock();
-    // When a client moves, its new node waits only half a second for the old node to process the
-    // DISCONNECT. If storage is slow, the takeover can come first and publish the Will.
+    // When a client moves to another node, that node waits only half a second for the old node to
+    // process the DISCONNECT. If storage is slow, the takeover can come first and publish the Will.
     let may_overtake = sim.plan.nodes > 1 && sim.plan.faults.storage_errors;
     for (key, expected, at_ms) in sim.wills.lock().iter() {
         let near_outage =
@@ -199,9 +200,9 @@ async fn check_retained(sim: &Simulation, mut rng: Rng) {
     for topic in ["r/0", "r/1", "r/2"] {
         let allowed = allowed_retained(&history, topic);
         let value = found.get(topic).copied();
-        sim.trace.note(NAME, format_args!("{topic} is {value:?}"));
+        sim.trace.note(NAME, format_args!("{topic} retains {value:?}"));
         if !allowed.contains(&value) {
-            let text = format!("{topic} is {value:?}, expected one of {allowed:?}");
+            let text = format!("{topic} retains {value:?}, expected one of {allowed:?}");
             sim.trace.report_violation(NAME, text);
         }
     }

@@ -23,8 +23,8 @@ pub(crate) enum Outcome {
     Acknowledged,
     /// The broker reported an error, and the message was sent only once.
     Refused,
-    /// The message may have been stored: the publisher gave up, or only a retransmission was
-    /// rejected.
+    /// The message may have been stored: the publisher's session ended before the response, or the
+    /// broker rejected a retransmission but may have stored an earlier transmission.
     Unknown,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct Message {
     pub(crate) retain: bool,
     /// The logical time of each transmission.
     pub(crate) attempts: Vec<u64>,
-    /// The connection on which it was sent last.
+    /// The number of the publisher's connection that carried the last transmission.
     connection: u32,
     /// The logical time of the acknowledgement.
     pub(crate) acknowledged: Option<u64>,
@@ -43,9 +43,10 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Whether a subscriber must receive this message before `later`. Overlapping transmissions may
-    /// arrive in any order. If there are several nodes, the old node may also store an
-    /// unacknowledged message late, after its publisher has moved to another node.
+    /// Whether a subscriber must receive this message before `later`. Any order is allowed if this
+    /// message was resent after `later` was first sent. In a cluster, any order is also allowed if
+    /// the publisher reconnected and this message was unacknowledged when `later` was first sent,
+    /// because the previous node may store it late.
     fn must_precede(&self, later: &Message, has_several_nodes: bool) -> bool {
         let is_stored = !has_several_nodes
             || self.connection == later.connection
@@ -71,14 +72,14 @@ pub(crate) struct Session {
     pub(crate) ended: bool,
     /// How many times the client has unsubscribed from the shared subscription.
     pub(crate) group_exits: u32,
-    /// How many times the client has reconnected after a connection during which it may have been
-    /// outside the group. Only in that case may the broker return messages to the group that it has
-    /// already sent to this client.
+    /// How many times the client has reconnected after it may have left the shared group. Only then
+    /// may the broker take back messages that it has already sent to this client, and return them
+    /// to the group.
     pub(crate) reconnects_after_exit: u32,
     pub(crate) subscriptions: Vec<Subscription>,
     pub(crate) counts: BTreeMap<Key, Count>,
-    /// The numbers of received messages by publisher, topic and QoS, in order of their first
-    /// receipt.
+    /// The sequence numbers of the received messages by publisher, topic and QoS, in order of their
+    /// first receipt.
     first_receipts: BTreeMap<(u32, String, u8), Vec<u32>>,
 }
 
@@ -92,7 +93,7 @@ impl Session {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Count {
-    /// Deliveries, without retransmissions of a known exchange.
+    /// Deliveries, except retransmissions that the subscriber recognised by their packet ID.
     pub(crate) all: u32,
     /// Deliveries with DUP=0.
     pub(crate) without_dup: u32,
@@ -100,7 +101,7 @@ pub(crate) struct Count {
     earlier_reconnects: u32,
 }
 
-/// A received PUBLISH that is not a retransmission of a known exchange.
+/// A received PUBLISH, unless the subscriber recognised it as a retransmission by its packet ID.
 #[derive(Clone, Debug)]
 pub(crate) struct Receipt {
     pub(crate) key: Key,
@@ -122,7 +123,8 @@ pub(crate) struct History {
     /// group member may have held it. Each time, the message may be returned to its group again at
     /// QoS 1 ("After a crash" in shared-subscriptions.md).
     extra_returns: BTreeMap<Key, u32>,
-    /// Simulated time of the last receipt or acknowledgement.
+    /// The simulated time of the last activity, such as a receipt, an acknowledgement or a stall.
+    /// The run ends when there has been none for a while.
     pub(crate) active_ms: u64,
 }
 

@@ -196,7 +196,7 @@ impl Host {
         node.stop(Duration::from_secs(5)).await;
         let stopped_storage = match backend {
             Backend::Disk(disk, embedded) => {
-                // This can fail on a faulty disk. Durable data stays durable.
+                // Stopping can fail on a faulty disk, but that does not affect data that is synced.
                 drop(embedded.stop());
                 if power.is_lost() {
                     let Image { disk, database } = disk.cut();
@@ -204,6 +204,7 @@ impl Host {
                 } else {
                     // Remove the faults, because a node cannot start on a faulty disk.
                     disk.remove_faults();
+                    // `crash(usize::MAX)` copies the database without losing any writes.
                     StoppedStorage::Disk(
                         disk.sim().clone(),
                         Arc::new(disk.database().crash(usize::MAX)),

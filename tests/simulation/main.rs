@@ -7,7 +7,7 @@
 //! * `SLUICE_SIMULATION_SEEDS=1000 cargo test --test simulation seeds` runs this many seeds,
 //!   beginning at `SLUICE_SIMULATION_FIRST_SEED`.
 //!
-//! With `cluster` instead of `seeds`, these commands simulate several nodes.
+//! With the test filter `cluster` instead of `seeds`, these commands simulate several nodes.
 //!
 //! The first letter of a client ID shows the client's role: `p` is a publisher, `k` a subscriber
 //! with a persistent session, and `q` a subscriber without one. `g` and `h` are members of the

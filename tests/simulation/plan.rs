@@ -46,10 +46,10 @@ pub(crate) struct Plan {
     /// The longest pause of a subscriber between two actions, such as disconnecting.
     pub(crate) max_client_pause_ms: u64,
     /// In a cluster, the longest pause between two faults of a node. A node's dispatcher commits
-    /// only after several seconds without a fault.
+    /// only after several seconds without a fault, so some runs need long pauses.
     pub(crate) max_fault_pause_ms: u64,
     pub(crate) has_redis_failovers: bool,
-    /// The high-water mark of each connection's write buffer.
+    /// The high-water mark of each connection's outbox.
     pub(crate) high_bytes: usize,
     pub(crate) config: Config,
 }

@@ -43,6 +43,7 @@ pub(crate) struct Publisher {
 
 /// How the client ends a connection.
 enum DisconnectMode {
+    /// The publisher has finished. It sends DISCONNECT and does not reconnect.
     Done,
     Drop,
     /// Leaves the connection open and unused for a while, so that the next connection may take over
@@ -234,7 +235,7 @@ impl Publisher {
         }
     }
 
-    /// Packet IDs are reused soon, to detect IDs that are freed too early.
+    /// Returns a free packet ID. IDs are reused soon, to test that the broker frees them correctly.
     fn fresh_id(&mut self) -> u16 {
         loop {
             self.next_id = self.next_id % 40 + 1;

@@ -1,5 +1,6 @@
 //! Scripted scenarios: a client publishes at QoS 2 on a node that can write to the log, but is
-//! behind in reading it.
+//! behind in reading it. The node sends PUBREC or PUBCOMP only after it has read the record back
+//! from the log. A *displaced* connection is the older connection in a takeover.
 
 use std::time::Duration;
 
@@ -170,9 +171,9 @@ async fn release_after_takeover() {
     assert!(matches!(packet, Packet::Disconnect { code: 0x8E, .. }), "{packet:?}");
 }
 
-/// IN-7, IN-8: the Kafka reader stops while routing is stalled. A publisher whose messages are
-/// stored stays connected meanwhile. However, it is disconnected if the log does not confirm a
-/// write.
+/// IN-7, IN-8: a node stops reading from Kafka while routing is stalled, which this test simulates
+/// by blocking log reads. A publisher whose messages are stored stays connected meanwhile. However,
+/// it is disconnected if the log does not confirm a write.
 #[test]
 fn only_an_unconfirmed_append_times_out() {
     run(publish_while_the_reader_is_stopped());
@@ -183,8 +184,8 @@ async fn publish_while_the_reader_is_stopped() {
     let mut rng = Rng::new(1);
     let mut plan = Plan::cluster(&mut rng);
     plan.config.session.append_timeout = APPEND_TIMEOUT;
-    // With this limit, the session task stops reading from the socket after two messages. It then
-    // checks the append timeout too.
+    // With this limit, the session task stops reading from the socket after two messages. While it
+    // waits, it checks the append timeout itself, in addition to the periodic background check.
     plan.config.session.read_ahead_messages = 2;
     let host = Host::new(1);
     let running = host.start(&plan, StoppedStorage::Cluster(Cluster::new(1)), &mut rng).await;

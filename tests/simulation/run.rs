@@ -29,6 +29,7 @@ use crate::{cluster_faults, fault_injection, final_checks, one_shot_clients};
 pub(crate) enum Phase {
     /// Clients subscribe. There are no faults.
     Setup,
+    /// Clients publish, and faults are injected.
     Run,
     /// There are no more faults, and pending exchanges finish.
     Drain,
@@ -60,7 +61,8 @@ pub(crate) struct Simulation {
     pub(crate) wills: Mutex<Vec<(Key, ExpectedWill, u64)>>,
     /// The times at which a node stopped, restarted or was stalled, in milliseconds.
     pub(crate) outages: Mutex<Vec<u64>>,
-    /// Requests a crash soon. A client signals it after an action that a crash could partly undo.
+    /// In a single-node run, a notification makes the node crash or restart soon, if the plan
+    /// allows it. Subscribers use it to test a crash during a change of their subscriptions.
     pub(crate) crash_soon: Notify,
     phase: AtomicU8,
     phase_changed: Notify,
@@ -167,8 +169,8 @@ pub(crate) enum Kind {
     Cluster,
 }
 
-/// Runs a seed and returns the fingerprint of the run. After a failure, panics with the command
-/// that repeats it.
+/// Runs a seed and returns [`Trace::fingerprint`]. If the run fails, panics with a message that
+/// shows how to repeat it.
 pub(crate) fn run(kind: Kind, seed: u64, print: bool) -> (u64, u64) {
     let result = catch_unwind(AssertUnwindSafe(|| {
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -258,7 +260,7 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
                 }
             });
         }
-        sim.cluster.set(cluster.clone()).expect("it is set only here");
+        sim.cluster.set(cluster.clone()).expect("the cluster is set only once");
         let failovers =
             cluster_faults::run_redis_failovers(Arc::clone(sim), cluster.clone(), host_rng.fork());
         task::spawn("redis failovers", failovers);
@@ -299,6 +301,7 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
 /// Starts the phases one after the other. Returns `false` if a check has failed.
 async fn run_phases(sim: &Simulation) -> bool {
     let members = sim.plan.members + sim.plan.temporary_members;
+    // The additional subscriber is the one that receives all Wills.
     let subscribers =
         sim.plan.persistent_subscribers + sim.plan.temporary_subscribers + members + 1;
     let mut run_until = RUN_MAX_MS;

@@ -36,6 +36,7 @@ pub(crate) struct Subscriber {
     ready: bool,
     /// The maximum delay of an acknowledgement.
     ack_delay_ms: u64,
+    /// Unsent acknowledgements: the time at which each is due, its packet type, and its packet ID.
     acks: VecDeque<(Instant, u8, u16)>,
     /// A pending SUBSCRIBE or UNSUBSCRIBE.
     request: Option<Request>,
@@ -69,6 +70,7 @@ enum DisconnectMode {
     TakeOver,
     Disconnect,
     Lost(ConnectionEnd),
+    /// The run is over. The client leaves the connection open.
     End,
 }
 
@@ -444,7 +446,7 @@ impl Subscriber {
     fn acknowledge(&mut self, connection: &mut Connection) {
         let Some((_, kind, id)) = self.acks.pop_front() else { return };
         connection.send(&wire::ack(kind, id));
-        self.sim.trace.note(&self.name, format_args!("ack {kind} for {id}"));
+        self.sim.trace.note(&self.name, format_args!("sent packet type {kind} for id {id}"));
         match kind {
             4 => self.exchanges.puback(id),
             5 => self.exchanges.pubrec(id),

@@ -1,4 +1,4 @@
-//! A client with a Will that disconnects in different ways.
+//! A client that connects with a Will, and ends its connections in different ways.
 
 use std::sync::Arc;
 

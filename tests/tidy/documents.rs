@@ -113,12 +113,13 @@ pub(crate) fn requirements(text: &str, files: &[Source]) -> Vec<String> {
 
 /// Prefixes of the requirements that must be tested with embedded storage and with Kafka and Redis.
 const BOTH_ENGINES: [&str; 7] = ["IN-", "OUT-", "DEV-", "RM-", "MET-", "MEM-", "FLO-"];
-/// Exceptions to `BOTH_ENGINES`, which do not depend on storage: a socket option, and the names of
-/// metrics.
+/// Exceptions to `BOTH_ENGINES`. These requirements do not depend on storage: they concern a socket
+/// option and the names of metrics.
 const WITHOUT_STORAGE: [&str; 2] = ["IN-3", "MEM-5"];
 
 /// Checks that each row for an ID in `BOTH_ENGINES` names tests with both kinds of storage.
-/// `cluster` is the text of `tests/cluster/main.rs`, which includes modules of the black-box tests.
+/// `cluster` is the text of `tests/cluster/main.rs`. The files of `tests/broker` that it includes
+/// as modules run on both kinds.
 pub(crate) fn both_engines(text: &str, cluster: &str) -> Vec<String> {
     let mut errors = Vec::new();
     for (index, row) in text.lines().enumerate().filter(|(_, line)| is_row(line)) {
@@ -226,8 +227,8 @@ pub(crate) fn has_test(file: &Source, name: &str, files: &[Source]) -> bool {
 /// declaration and in the suite.
 const CONTRACT: &str = "crates/storage-testing/src/contract/mod.rs";
 
-/// The IDs that must have a row: requirements that can be tested on one node, the test vectors of
-/// the codec, and the invariants in ARCHITECTURE.md that the compiler does not check.
+/// The IDs that must have a row in `docs/requirements.md`: the requirements listed here, the test
+/// vectors of the codec, and all invariants in ARCHITECTURE.md except INV-9.
 fn required_ids() -> Vec<String> {
     const IDS: [(&str, &[u8]); 27] = [
         ("TKO", &[1, 2, 4, 6, 7, 8]),

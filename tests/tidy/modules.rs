@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::source::{Source, is_name, words};
 
-/// Every crate and every module with a folder begins with `//!`.
+/// Every `lib.rs` and `mod.rs` must begin with `//!`.
 pub(crate) fn module_docs(file: &Source) -> Vec<String> {
     let with_folder = file.path.ends_with("/mod.rs") || file.path.ends_with("/lib.rs");
     if with_folder && !file.text.starts_with("//!") {
@@ -31,7 +31,7 @@ pub(crate) fn unreachable(files: &[Source]) -> Vec<String> {
     files.iter().filter(is_unreachable).map(error).collect()
 }
 
-/// Files that Cargo compiles: libraries, programs, tests and benches.
+/// Whether a file is the crate root of a library, program, test or benchmark.
 fn is_root(path: &str) -> bool {
     let inner = path.strip_prefix("tests/").or_else(|| path.strip_prefix("benches/"));
     match (inner, path) {

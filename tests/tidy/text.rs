@@ -95,7 +95,7 @@ pub(crate) fn machine_specific(path: &str, text: &str) -> Vec<String> {
         }
         errors.extend(line.split("://").skip(1).filter(|host| is_private(host)).map(|host| {
             let host: String = host.chars().take(30).collect();
-            format!("{at}: an address in a private network: {host}")
+            format!("{at}: a machine-specific host or IP address: {host}")
         }));
     }
     errors
@@ -108,7 +108,8 @@ fn absolute(line: &str, folder: &str) -> bool {
     })
 }
 
-/// Hosts with a private suffix, and IP addresses except those of the local machine.
+/// Whether `rest`, the text after `://`, begins with a host name that has a private suffix, or with
+/// an IP address other than those of the local machine.
 fn is_private(rest: &str) -> bool {
     let host: &str = rest.split(['/', ':', '"', '\'', '`', ' ', ')', '>']).next().unwrap_or(rest);
     let parts: Vec<&str> = host.split('.').collect();

@@ -433,8 +433,8 @@ fn publish(client: &mut Client, args: PublishArgs, output: &Output) -> Result<()
     })
 }
 
-/// Shows messages until an error occurs. The broker ends the stream when the token expires, so
-/// this function then opens a new stream, for which `client` renews the token.
+/// Shows messages until an error occurs. The broker ends the stream when the token expires. The
+/// next request then renews the token and opens a new stream.
 fn subscribe(client: &mut Client, args: &SubscribeArgs, output: &Output) -> Result<()> {
     loop {
         show_stream(client, args, output)?;

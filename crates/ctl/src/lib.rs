@@ -36,7 +36,7 @@ pub fn run(args: CtlArgs) -> ExitCode {
     let output = Output::new(args.json);
     let result = execute(args, &output);
     let Err(error) = result else { return ExitCode::SUCCESS };
-    // If standard error is closed, the exit code has to be enough.
+    // Ignore a write error: the exit code still reports the failure.
     let _written = writeln!(std::io::stderr(), "sluice ctl: {error}");
     ExitCode::from(error.exit_code())
 }

@@ -38,7 +38,7 @@ fn watermark_and_credit_allocate_nothing() {
 }
 
 /// OUT-2, MET-2, INV-4: counting a message that a non-writable connection drops allocates nothing,
-/// and does not wait for the statistics locks.
+/// and does not wait for the locks that protect the statistics of dropped messages.
 #[tokio::test]
 async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
     let queues = Memory::new(MemoryConfig::default()).stores().queues;

@@ -12,8 +12,8 @@ use super::Outbox;
 use super::packet_ids::Stage;
 use super::write_state::WriteState;
 
-/// Identifies the storage write that reserves packet IDs. Writes that store PUBRECs have higher
-/// append IDs, so `on_complete` can tell which kind of write has completed.
+/// The append ID of every storage write that reserves packet IDs. Writes that store PUBRECs have
+/// higher append IDs, so `on_complete` can tell which kind of write has completed.
 pub(super) const RESERVATION_APPEND_ID: u64 = 0;
 
 /// An acknowledgement from the client.
@@ -158,9 +158,9 @@ impl Outbox {
             (AckKind::Pubrec, Some(Stage::Pubcomp)) if !is_rejected => {
                 send_pubrel(state, ack.id, ReasonCode::Success);
             }
-            // This PUBREC answers a PUBLISH from an earlier connection, which this connection may
-            // still resend. Ignore the PUBREC: after a PUBREL, the client would mistake the resent
-            // PUBLISH for a new message.
+            // An earlier connection sent the PUBLISH, and this connection may still resend it.
+            // Ignore the PUBREC: after a PUBREL, the client would mistake the resent PUBLISH for a
+            // new message.
             (AckKind::Pubrec, None)
                 if state.queue.as_deref().is_some_and(|queue| queue.may_resend(ack.id)) => {}
             // Answer an unknown PUBREC, so that the client can end the exchange.

@@ -22,11 +22,13 @@ pub struct DeliveryConfig {
     pub delayed_messages: usize,
     /// The maximum total size of the delayed messages per connection.
     pub delayed_bytes: usize,
-    /// A memory budget for the delayed messages of all sessions. A session's buffered and delayed
-    /// bytes are added up, and only the excess over the high-water mark counts. When the budget is
-    /// exhausted, messages that need it are dropped as described for [`Self::delayed_messages`].
+    /// A memory budget for the delayed messages of all connections. A connection uses the budget
+    /// only for the part of its buffered and delayed bytes that exceeds the high-water mark. When
+    /// the budget is exhausted, further messages above that mark are dropped as described for
+    /// [`Self::delayed_messages`].
     pub delayed_memory: DelayedMemory,
     /// How long a message may be delayed (RM-2) before it is dropped as `Inflight window exceeded`.
+    /// Does not apply to messages from a shared group's backlog.
     pub delayed_ttl: Duration,
     /// The maximum number of topic aliases per client, or 0 to disable aliases (MEM-7).
     pub topic_alias_max: u16,

@@ -205,5 +205,5 @@ async fn a_socket_that_fails_ends_the_write_side() {
     assert!(outbox.is_closing());
     tokio::task::yield_now().await;
     assert_eq!(owner.write_side_ended.load(Ordering::SeqCst), 0);
-    assert_eq!(Arc::strong_count(&socket), 1, "only this test still uses it");
+    assert_eq!(Arc::strong_count(&socket), 1, "the outbox must release the socket");
 }

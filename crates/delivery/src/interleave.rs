@@ -164,7 +164,7 @@ fn session(outbox: &Outbox, socket: &TestSocket) {
                 let number = u32::from_be_bytes(number);
                 let stream = (publish.retain, publish.packet_id.is_some());
                 let expected = next.entry(stream).or_default();
-                assert!(number >= *expected, "{number} after {expected}");
+                assert!(number >= *expected, "got message {number}, expected at least {expected}");
                 *expected = number + 1;
                 acks.extend(publish.packet_id.map(ack));
             }

@@ -18,7 +18,7 @@ pub(super) const MAX_COPIED_PAYLOAD_BYTES: usize = 1024;
 /// Memory overhead of a shared payload: the packet's header, and two [`OutputChunk`] values (one
 /// for the header, one for the payload).
 const SHARED_OVERHEAD_BYTES: usize = 128;
-/// Empty buffers that a thread keeps for reuse.
+/// The maximum number of empty buffers that a thread keeps for reuse.
 const MAX_SPARE_BUFFERS: usize = 8;
 
 /// A metric records how long bytes wait in a buffer. Only one in this many buffers is timed,
@@ -32,7 +32,7 @@ thread_local! {
     static SPARE_BUFFERS: RefCell<Vec<Box<OutBuffer>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Slices in one vectored write.
+/// The maximum number of slices in one vectored write.
 const MAX_SLICES: usize = 32;
 
 #[derive(Debug)]

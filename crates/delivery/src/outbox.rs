@@ -1,5 +1,7 @@
 //! The public interface to a connection's write side. The module `client_acks` handles
 //! acknowledgements from the client, and `queue_delivery` sends the session's queued messages.
+//!
+//! A *copy* is one message for one client (see [`Outgoing`]).
 
 use std::sync::{Arc, Weak};
 
@@ -34,8 +36,8 @@ pub struct OutboxStatus {
     pub delayed: usize,
     /// See [`Outbox::buffered`].
     pub buffered: usize,
-    /// Sending is paused, because the connection is not writable, or because it was not writable
-    /// and the client has not yet acknowledged the messages in flight (DEV-3).
+    /// Sending is paused. Either the connection is not writable, or it has become writable again
+    /// and delivery from the queue waits until the messages in flight are acknowledged (DEV-3).
     pub paused: bool,
 }
 
@@ -400,6 +402,8 @@ impl Outbox {
         }
     }
 
+    /// Whether the outbox has been closed. It may still be writing its buffered bytes; use
+    /// [`Self::closed`] to wait until it has finished.
     pub fn is_closing(&self) -> bool {
         self.state.lock().closing
     }

@@ -48,9 +48,9 @@ pub(super) struct QueueCursor {
     /// After congestion, sending is paused for a while (DEV-2, DEV-3).
     pub pause: Pause,
     pub ack_timer: AckTimer,
-    /// The queue must be read even if the next message has no packet ID. This is set at first, to
-    /// find the queue's first message. It is set again if a reservation does not cover the next
-    /// message, because the writer task reserves more IDs after each read.
+    /// The queue must be read even if the next message has no packet ID. A new cursor sets this
+    /// flag to find the queue's first message. The flag is also set if a stored reservation does
+    /// not cover the next message: after the forced read, the writer task reserves more IDs.
     must_read: bool,
 }
 
@@ -138,9 +138,9 @@ impl QueueCursor {
         self.first_unreported = None;
     }
 
-    /// Whether storage must learn the send position now. The queue drops a message that is not
-    /// reported as sent once `limit` newer messages follow it. Reporting after `limit / 2` messages
-    /// leaves time for the report to arrive.
+    /// Whether the send position must be reported to storage now. Once `limit` newer messages
+    /// follow a message, the queue drops it unless it was reported as sent. Reporting after
+    /// `limit / 2` messages leaves time for the report to arrive.
     pub(super) fn must_report_position(&self, limit: u64) -> bool {
         self.first_unreported.is_some_and(|seq| self.end_seq.saturating_sub(seq.get()) >= limit / 2)
     }
@@ -304,7 +304,7 @@ mod tests {
         assert_eq!(ids, [Some(2000), Some(2519), Some(7)]);
     }
 
-    /// DEV-5: the send position is reported only if the limit could soon drop a sent message.
+    /// DEV-5: the send position is reported only if the queue limit could soon drop a sent message.
     #[test]
     fn the_send_position_is_reported_at_half_the_limit() {
         let mut cursor = cursor(vec![], 101, 1);

@@ -68,7 +68,7 @@ impl Outbox {
         let client_is_ready = state.can_send_queued();
         let Some(cursor) = state.queue.as_deref_mut() else { return };
         cursor.extended_to(seq + 1);
-        // The client must have space for the message, and all earlier ones must be sent.
+        // Sending needs credit and buffer space, and all earlier messages must have been sent.
         if !client_is_ready || !cursor.is_next(seq) {
             return;
         }
@@ -103,8 +103,8 @@ impl Outbox {
     }
 
     /// Tells storage which messages were sent, so that the queue limit does not drop them (DEV-5).
-    /// A report is rarely needed, because each acknowledgement includes one. The state stays
-    /// locked, so that this report cannot follow the final one in [`Self::close`].
+    /// This is rarely needed, because every call to [`DurableQueues::ack`] reports the same. The
+    /// state stays locked, so that this report cannot follow the final one in [`Self::close`].
     fn report_position_if_due(&self, state: &mut WriteState) {
         let Some(cursor) = state.queue.as_deref_mut() else { return };
         let limit = self.queues.message_limit(&cursor.queue);

@@ -1,5 +1,6 @@
 //! Rate limits on sending: QoS 0 messages per subscriber (OUT-5), and the throughput quota (QUO-4).
-//! They are checked last, so that a copy consumes no tokens if the client has no space for it.
+//! They apply to each *copy*, that is, to one message for one client. The outbox checks them after
+//! its own limits, so that a copy consumes no tokens if it can be neither sent nor delayed.
 
 use sluice_limits::quota::TokenReservation;
 use sluice_limits::{RateKey, RateTable};
@@ -13,7 +14,7 @@ use super::Outgoing;
 pub struct SendLimits<'a> {
     /// The subscriber's rate limit for messages that were published at QoS 0, if there is one.
     pub subscriber: Option<(&'a RateTable, RateKey)>,
-    /// Throughput tokens for the copies of all subscribers.
+    /// Tokens from the throughput quota, shared by all subscribers. Each copy costs one token.
     pub tokens: &'a mut TokenReservation,
 }
 

@@ -1,6 +1,6 @@
-//! Handles through which routing reaches the sessions. A session gets a handle when it first
-//! subscribes or connects, or when this node reads its row from storage. The handle exists until
-//! the session ends.
+//! A session handle gives the dispatcher access to a session's state and outbox. A session gets a
+//! handle when it first subscribes or connects, or when this node reads its row from storage. The
+//! handle exists until the session ends.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -40,9 +40,10 @@ pub struct SessionHandle {
     /// The session's latest claim (the row that makes a connection its owner) that the dispatcher
     /// has read from the log. Only in a cluster.
     claim: Mutex<Option<Box<NodeClaim>>>,
-    /// The epoch of the newest connection that has finished publishing a QoS 2 message, according
-    /// to the part of the log that the dispatcher has read. The dispatcher ignores a QoS 2 PUBLISH
-    /// from an older connection, because it may be a duplicate. Only in a cluster.
+    /// The epoch of the client's newest connection that has completed a QoS 2 exchange as the
+    /// publisher, according to the part of the log that the dispatcher has read. The dispatcher
+    /// ignores a QoS 2 PUBLISH from an older connection, because the message may be a duplicate.
+    /// Only in a cluster.
     finished_epoch: AtomicU64,
 }
 

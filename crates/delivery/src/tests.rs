@@ -213,7 +213,7 @@ async fn paused_delivery_resumes_after_the_last_ack() {
     assert!(!fixture.outbox.is_writable(), "above the high-water mark");
     assert!(
         fixture.outbox.buffered() <= HIGH_WATER_MARK + 2 * PAYLOAD_BYTES,
-        "at most one packet above it"
+        "the buffer may exceed the high-water mark by at most one packet"
     );
     let first = fixture.read().await;
     assert!((8..12).contains(&first.len()), "{} messages", first.len());
@@ -285,8 +285,8 @@ async fn delivery_continues_with_new_credit() {
     assert_eq!(numbers(&fixture.read().await), [2], "one message per credit");
 }
 
-/// SHR-5: a member without a queue that reads but does not acknowledge gets only 32 MiB of group
-/// messages, because they stay in memory. Acknowledgements let delivery continue.
+/// SHR-5: if a shared group member has no queue, its unacknowledged messages stay in memory, so
+/// they are limited to 32 MiB. Acknowledgements let delivery continue.
 #[tokio::test(start_paused = true)]
 async fn unacknowledged_group_messages_have_a_byte_limit() {
     let memory = Memory::new(MemoryConfig::default());
@@ -378,8 +378,8 @@ async fn two_replays_send_the_same_retained_message() {
     assert!(!fixture.outbox.begin_retained_replay().was_sent_live("t"));
 }
 
-/// OUT-2: a replay skips a topic only if the live message was sent or delayed. If it was dropped,
-/// the client would otherwise get no value at all.
+/// OUT-2: a replay skips a topic only if the live message was sent or delayed. Skipping the topic
+/// of a dropped message would leave the client with no value for that topic.
 #[tokio::test(start_paused = true)]
 async fn a_replay_sends_a_topic_whose_live_message_was_dropped() {
     let memory = Memory::new(MemoryConfig::default());
@@ -430,8 +430,8 @@ async fn nothing_is_sent_after_the_outbox_is_closed() {
     assert!(rest.is_empty(), "{rest:02x?}");
 }
 
-/// INV-1, MQTT-4.3.3-6: PUBREL is sent only when its PUBREC is stored. Otherwise, the message could
-/// be sent again after a crash, with a packet ID that the receiver has already freed.
+/// INV-1, MQTT-4.3.3-6: PUBREL is sent only after its PUBREC is stored. Otherwise, the message
+/// could be sent again after a crash, with a packet ID that the receiver has already freed.
 #[tokio::test(start_paused = true)]
 async fn pubrel_waits_until_its_pubrec_is_stored() {
     let mut fixture = Fixture::new(10).await;
@@ -451,7 +451,7 @@ async fn pubrel_waits_until_its_pubrec_is_stored() {
     assert_eq!(fixture.undecoded, [0x62, 2, high, low], "expected PUBREL");
 }
 
-/// FLO-8, MQTT-4.4.0-1, docs/decisions/016: a packet ID is used only when its reservation is
+/// FLO-8, MQTT-4.4.0-1, docs/decisions/016: a packet ID is used only after its reservation is
 /// stored. Otherwise, a message could be sent again after a crash with another ID.
 #[tokio::test(start_paused = true)]
 async fn messages_wait_until_their_packet_ids_are_reserved() {
@@ -475,7 +475,7 @@ async fn delivery_continues_after_a_gap_that_skips_a_reservation() {
     let first = fixture.read().await;
     fixture.make_storage_slow();
     fixture.acknowledge(&first);
-    // The second range is reserved when this message is sent.
+    // Sending message 599 starts the reservation of the second range of packet IDs.
     let second = fixture.read().await;
     assert_eq!(numbers(&second), [599]);
     fixture.acknowledge(&second);

@@ -14,12 +14,12 @@ use super::Outgoing;
 /// message of any size can be sent.
 const MAX_BYTES: usize = 32 << 20;
 
-/// The shared group that a copy belongs to.
+/// Marks a copy of a message (see [`Outgoing`]) as belonging to a shared group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupCopy {
     /// Identifies the group, and the original message's location in the log.
     pub source: GroupDecision,
-    /// The message comes from the group's backlog. If the client has no space for a QoS 1 or 2
+    /// The message comes from the group's backlog. If the outbox cannot accept a QoS 1 or 2
     /// copy, the message goes back to the backlog instead of being dropped.
     pub from_backlog: bool,
 }

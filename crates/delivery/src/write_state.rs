@@ -1,5 +1,5 @@
 //! The state of one connection's write side. All methods run under the outbox's lock, and none of
-//! them waits.
+//! them waits. A *copy* is one message for one client (see [`Outgoing`]).
 
 use sluice_mqtt::codec::{AckKind, PublishHeader};
 use sluice_mqtt::{Delivery, PacketId, QoS};
@@ -24,10 +24,12 @@ use super::{DeliveryConfig, OutboxSettings, Outgoing, SendLimits};
 ///
 /// ```text
 /// writable ──above high-water mark──→ non-writable ──below low-water mark──→ writable
-/// writable ──no credit left──→ QoS 1 and 2 wait, in memory or in the queue ──ack──→ writable
 /// non-writable, with a queue ──below low-water mark──→ paused ──nothing in flight──→ writable
 /// any ──close──→ closing: accepts nothing more, sends what is buffered ──→ closed
 /// ```
+///
+/// Credit does not affect these states. While none is left, QoS 1 and 2 messages wait in memory or
+/// in the queue until the client acknowledges an earlier message.
 pub(super) struct WriteState {
     settings: OutboxSettings,
     /// `None` while there is nothing to write.

@@ -43,9 +43,9 @@ pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner:
     if exit == WriterExit::Idle {
         return;
     }
-    // The session task notices a broken socket by itself. But after the outbox was closed, it would
-    // keep waiting for a client that leaves its side open or has stopped reading. In that case,
-    // tell the connection (`owner`) to end, whether or not the last write succeeded.
+    // The session task notices a broken socket by itself, but not a closed outbox. It would keep
+    // waiting for a client that leaves its side open or has stopped reading. So if the outbox was
+    // closed, tell the connection (`owner`) to end, whether or not the last write succeeded.
     let must_notify = outbox.is_closing();
     outbox.close(None);
     if exit == WriterExit::Closed {

@@ -403,8 +403,9 @@ mod tests {
         assert_eq!(value, Ok((MAX_DEPTH + 1).into()));
     }
 
-    /// `serde_json` parses the string under this key with a new depth limit, so nested strings
-    /// could overflow the stack.
+    /// `serde_json` treats the key `$serde_json::private::RawValue` specially: it parses the key's
+    /// string value as JSON, with a new depth limit. If payloads were parsed that way, nested
+    /// strings could overflow the stack.
     #[test]
     fn no_key_of_a_payload_is_special() {
         let parse = |text: String| {

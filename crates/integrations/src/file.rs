@@ -216,7 +216,7 @@ fn create_folder(folder: &Path) -> io::Result<()> {
     let missing = folder.ancestors().take_while(|path| !path.exists()).count();
     fs::create_dir_all(folder)?;
     for parent in folder.ancestors().skip(1).take(missing) {
-        // The last ancestor of a relative path is empty.
+        // Append `.`, because the last ancestor of a relative path is empty and cannot be opened.
         File::open(parent.join("."))?.sync_all()?;
     }
     Ok(())

@@ -44,7 +44,8 @@ enum PayloadType {
     Binary,
 }
 
-/// The default format: the payload together with its MQTT attributes, named as in TBMQ.
+/// The default format: the payload together with its MQTT attributes. The fields have the same
+/// names as in the MQTT broker TBMQ.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Envelope<'a> {

@@ -1,9 +1,9 @@
 //! Sends messages to a topic of a Kafka cluster.
 //!
-//! An idempotent producer of librdkafka sends nothing to a partition while five or more of its
-//! records are in flight, and waits for them in a busy loop. [`KafkaTarget`] therefore sends in
-//! *rounds*: concurrent calls of [`KafkaTarget::send`] enqueue their records, one of them flushes
-//! the producer, and the next round begins when Kafka has answered.
+//! An idempotent librdkafka producer sends nothing to a partition while five or more records for
+//! that partition are in flight, and waits in a busy loop. [`KafkaTarget`] therefore sends in
+//! *rounds*: concurrent calls of [`KafkaTarget::send`] enqueue their records, one of these calls
+//! flushes the producer, and the next round begins when Kafka has answered.
 //! `docs/decisions/012-kafka-batches.md` lists the cases in which the busy loop can still occur.
 
 use std::sync::Arc;
@@ -88,8 +88,8 @@ struct KafkaRecord {
 struct Reports {
     /// Whether the topic depends on the message. Only then is an unknown topic the message's fault.
     has_topic_template: bool,
-    /// For each message, whether it is too large to share a Kafka batch with another one. Only for
-    /// such a message does the error "too large" prove that the message itself is at fault.
+    /// For each message, whether it is too large to share a Kafka batch with another one. For a
+    /// smaller message, the error "too large" may refer to the batch instead of the message.
     is_alone: Vec<bool>,
     results: Mutex<Results>,
 }
@@ -366,8 +366,9 @@ impl KafkaTarget {
                 return;
             }
         }
-        // Kafka is slow, or a topic is missing. A record for a missing topic takes seconds to fail.
-        // If the topic is a template, start the next round now, so that other topics need not wait.
+        // If reports are still missing after the flush, Kafka is slow or a topic does not exist. A
+        // record for such a topic takes seconds to fail. So if the topic is a template, start the
+        // next round now, so that other topics need not wait.
         if self.topic.has_expressions() {
             drop(in_flight);
         }

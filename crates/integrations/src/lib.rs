@@ -117,7 +117,8 @@ pub trait Inbox: Send + Sync {
     /// Called when the other system has accepted the subscriptions.
     fn subscribed(&self);
 
-    /// Publishes the message at once, or returns the reason why it is refused at the moment.
+    /// Starts to publish the message in Sluice, without waiting for it to be stored. Fails with the
+    /// reason if Sluice cannot accept the message now.
     fn publish(&self, message: ReceivedMessage) -> Result<Storing, String>;
 }
 
@@ -128,7 +129,7 @@ pub type Storing = BoxFuture<'static, Result<(), String>>;
 /// creates the integration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TargetRestrictions {
-    /// The folder for files. `None`: targets cannot write files.
+    /// The folder in which `FILE` targets create their own folders. `None` disables these targets.
     pub files_dir: Option<PathBuf>,
     /// Refuses addresses of this machine and of private networks.
     pub only_public_addresses: bool,

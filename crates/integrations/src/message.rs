@@ -13,7 +13,8 @@ use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties};
 /// `INCARNATION-SEQ-TIME`, for example `7-123456-1766264158123`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MessageId {
-    /// Distinguishes the integration's session, and thus its queue, from earlier ones.
+    /// An integration's queue belongs to a session. This value distinguishes that session, and thus
+    /// the queue, from earlier ones.
     pub incarnation: u64,
     pub seq: u64,
     /// When Sluice received the message. It distinguishes messages with the same sequence number:

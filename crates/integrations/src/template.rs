@@ -55,7 +55,8 @@ impl Template {
         self.with_each_value("x")
     }
 
-    /// Whether [`Escape::Json`] produces JSON or JSON Lines, whatever the values are.
+    /// Whether filling this template with [`Escape::Json`] produces valid JSON or JSON Lines,
+    /// whatever the values are.
     pub(crate) fn is_json(&self) -> bool {
         // Test with `[]`, which is valid only as a whole value or inside a string. Other test
         // values would miss invalid templates: a number is valid in `-${qos}`, and `null` is valid

@@ -60,13 +60,14 @@ pub const KB: usize = 1024;
 /// The *read-ahead* of a connection: messages that were read from it, but are not stored yet
 /// (IN-4). Above this, its socket is not read.
 pub const DEFAULT_READ_AHEAD_MESSAGES: usize = 1000;
-/// Bytes of one connection that are not stored yet (IN-4). Above this, its socket is not read.
+/// Bytes that were read from one connection, but are not stored yet (IN-4). Above this, its socket
+/// is not read.
 pub const DEFAULT_READ_AHEAD_BYTES: usize = 262_144;
-/// Bytes of all connections that are not stored yet (IN-4). Above this, connections stop reading
-/// until memory is available.
+/// Bytes that were read from all connections together, but are not stored yet (IN-4). Above this,
+/// connections stop reading until memory is available.
 pub const DEFAULT_INBOUND_BUDGET_BYTES: usize = 256 * KB * KB;
 /// Above this number of buffered bytes, a connection is non-writable (OUT-1): QoS 0 messages are
-/// dropped and queued ones stay in the queue.
+/// dropped, and messages in its durable queue stay there.
 pub const DEFAULT_WRITE_BUFFER_HIGH_BYTES: usize = 1280 * KB;
 /// Below this number of buffered bytes, a connection is writable again (OUT-1).
 pub const DEFAULT_WRITE_BUFFER_LOW_BYTES: usize = 640 * KB;
@@ -127,7 +128,7 @@ pub const LARGE_PACKET_PERIODS: usize = 6;
 pub const CONTROL_PACKET_BYTES: usize = 64 * KB;
 /// A socket counts as writable only while the kernel holds fewer unsent bytes than this (OUT-1).
 pub const NOTSENT_LOWAT_BYTES: usize = 128 * KB;
-/// Messages in one page that is read from a queue.
+/// Messages in one *page*: the part of a durable queue that is read at once.
 pub const QUEUE_PAGE_MESSAGES: usize = 1024;
 /// Bytes in one page that is read from a queue. A larger message has a page of its own.
 pub const QUEUE_PAGE_BYTES: usize = 512 * KB;
@@ -178,9 +179,9 @@ pub const WS_FRAME_OUT_BYTES: usize = 64 * KB;
 /// process's limit on open files is too low for these and `listener.max_connections`, that setting
 /// is lowered.
 pub const RESERVED_FILES: usize = 512;
-/// Concurrent HTTP connections. At the limit, a new connection replaces one from the address with
-/// the most idle or anonymous connections. Connections with an authenticated request are replaced
-/// last.
+/// Concurrent connections to the HTTP listener. At the limit, a new connection replaces one from
+/// the address that has the most connections without an authenticated request. Connections with an
+/// authenticated request are replaced last.
 pub const ADMIN_CONNECTIONS: usize = 128;
 /// Concurrent HTTP connections from one IPv4 address or IPv6 /64 network. Enforced like
 /// [`ADMIN_CONNECTIONS`].
@@ -213,8 +214,8 @@ pub const PENDING_PICKS_BYTES: usize = 256 << 20;
 
 /// Entries in one list of authorization rules. A credential with more is refused.
 pub const RULES_PER_LIST: usize = 128;
-/// Length of one rule, of a credential's pattern for the common name, and of an account's user
-/// name. Longer ones are refused.
+/// Length of one rule, of a credential's pattern for a certificate's common name, and of an
+/// account's user name. Longer ones are refused.
 pub const RULE_BYTES: usize = 1024;
 /// Size of one compiled list of regular expressions, and of its cache per thread. Above this, the
 /// credential is refused. If the list exceeds the limit only when it is compiled for a specific
@@ -235,8 +236,8 @@ pub const SERVICE_QUEUE: usize = 4096;
 /// Consecutive failed requests after which the HTTP authentication service is not called for a
 /// while.
 pub const SERVICE_FAILURES: u32 = 3;
-/// How long the HTTP authentication service is not called after these failures. During this time,
-/// clients are refused with 0x88 (v3: 3).
+/// How long the HTTP authentication service is not called after [`SERVICE_FAILURES`] failures.
+/// During this time, clients are refused with 0x88 (v3: 3).
 pub const SERVICE_PAUSE_MS: u64 = 1000;
 /// Keys in a JSON Web Key Set. A set with more is ignored.
 pub const JWKS_KEYS: usize = 64;
@@ -291,7 +292,7 @@ pub const LOGIN_FAILURES_PER_ADDRESS: u32 = 50;
 /// See [`LOGIN_FAILURES`].
 pub const LOGIN_WINDOW_MS: u64 = 60_000;
 /// Counters of failed logins: one per address, and one per pair of account and address. Above this,
-/// expired counters are removed, or all of them if that is not enough.
+/// expired counters are removed. If that is not enough, all counters are removed.
 pub const LOGIN_SOURCES: usize = 10_000;
 /// Entries in one page of a REST list. A request for more gets status 400.
 pub const PAGE_ENTRIES: usize = 1000;

@@ -33,8 +33,8 @@ fn hash_in_shard(key: u64) -> u64 {
     key.rotate_right(SHARDS.ilog2())
 }
 
-/// An entry takes 40 bytes. A hash table is 7/16 full just after it has grown, so a client needs
-/// less than 100 bytes.
+/// The entry of one client, which takes 40 bytes. Even just after a hash table has grown, it is
+/// 7/16 full, so a client needs less than 100 bytes.
 #[derive(Debug)]
 struct ClientUsage {
     key: u64,
@@ -157,7 +157,7 @@ mod tests {
                 table.take(table.key(&client.to_string()), 1);
             }
             let each = (table.bytes() - empty) as f64 / clients as f64;
-            assert!(each <= 100.0, "{each} bytes for each of {clients}");
+            assert!(each <= 100.0, "{each} bytes per client with {clients} clients");
         }
         tokio::time::advance(Duration::from_secs(61)).await;
         assert!(table.take(table.key("7"), 1));

@@ -30,7 +30,7 @@ pub struct RateWindow {
     pub unit: Unit,
 }
 
-/// One to [`WINDOWS_MAX`] windows. A message must be within all of them (LIM-1).
+/// One to [`WINDOWS_MAX`] windows. A message passes only if all of them allow it (LIM-1).
 #[derive(Clone, PartialEq, Eq)]
 pub struct RateWindows(Arc<[RateWindow]>);
 
@@ -221,8 +221,8 @@ mod tests {
         }
     }
 
-    /// LIM-1: no window is ever exceeded, and no message is refused that is within all windows,
-    /// except for rounding.
+    /// LIM-1: no window is ever exceeded. Except for rounding errors, every message that all
+    /// windows allow is accepted.
     #[test]
     fn random_traffic_matches_the_model() {
         let windows = RateWindows::parse("7:1,30:10,bytes:900:1").expect("valid windows");
@@ -260,7 +260,7 @@ mod tests {
                 refused += 1;
             }
         }
-        assert!(taken > 10_000 && refused > 10_000, "{taken} {refused}");
+        assert!(taken > 10_000 && refused > 10_000, "{taken} accepted, {refused} refused");
     }
 
     #[test]

@@ -66,7 +66,7 @@ pub(super) struct LoadConnection {
     wire: Option<Wire>,
     /// The start of a packet that has not arrived completely.
     partial: Vec<u8>,
-    /// Data that the socket did not accept at once. The first `sent_bytes` have been written since.
+    /// Data that the socket did not accept at once. Its first `sent_bytes` have already been sent.
     write_buffer: Vec<u8>,
     sent_bytes: usize,
 }
@@ -200,7 +200,8 @@ impl LoadConnection {
         self.partial.extend_from_slice(rest);
     }
 
-    /// Sends unsent bytes, and then `bytes`. Buffers whatever the socket does not accept.
+    /// Sends the data left from earlier writes, and then `bytes`. Buffers whatever the socket does
+    /// not accept.
     pub(super) fn write(&mut self, bytes: &[u8], now_ns: u64) -> io::Result<()> {
         if self.write_buffer.is_empty() {
             let taken = self.try_write(bytes, now_ns)?;

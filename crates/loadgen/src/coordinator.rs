@@ -1,5 +1,5 @@
 //! Coordinates the worker threads through the phases of a benchmark: connect, warm up, measure,
-//! drain, stop.
+//! drain (wait for outstanding messages), stop.
 
 use std::io::{self, IsTerminal, Write as _};
 use std::thread;

@@ -1,7 +1,7 @@
 //! Encodes and decodes packets on the hot path. The `mqttbytes` crate encodes each publisher's
 //! PUBLISH once, as a template. Sending a message means copying it and filling in the packet ID and
-//! the [`Stamp`]. Only the necessary fields of received packets are decoded. The tests compare all
-//! this with `mqttbytes`.
+//! the [`Stamp`]. Only the necessary fields of received packets are decoded. The tests check the
+//! encoding and decoding against `mqttbytes`.
 
 use super::plan::Version;
 

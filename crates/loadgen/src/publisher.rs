@@ -10,8 +10,8 @@ use super::tally::{Latencies, Tally, Timeline};
 
 /// Maximum total size of the PUBLISH packets in one write. A larger packet is written alone.
 const MAX_WRITE_BYTES: usize = 64 * 1024;
-/// Scheduled messages can still be sent for this long after the measurement has ended. Later ones
-/// are reported as not sent.
+/// Scheduled messages can still be sent for this long after the measurement has ended. Any that
+/// remain after that are reported as not sent.
 pub(super) const SEND_GRACE_NS: u64 = 100_000_000;
 
 /// The state of a packet ID.
@@ -91,7 +91,7 @@ impl LoadPublisher {
                 None => now_ns,
                 Some(_) if self.sent >= self.due => break,
                 Some(schedule) => {
-                    // The publishers take turns, as described at `Pacer`.
+                    // The schedule numbers the messages of all publishers in round-robin order.
                     let round_start = self.sent * u64::from(pace.publishers);
                     schedule.due_ns(round_start + u64::from(self.number))
                 }

@@ -12,8 +12,8 @@ pub(super) fn latency_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(LATENCY_NS_MIN, LATENCY_NS_MAX, 3).expect("the bounds are valid")
 }
 
-/// When the phases of a benchmark begin and end, in nanoseconds since its start. All zero until
-/// publishing starts.
+/// When the phases of a benchmark begin and end, in nanoseconds since its start. Before the
+/// warm-up, the workers use the default value, in which all times are 0.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Timeline {
     /// The start of the warm-up.

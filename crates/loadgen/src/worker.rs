@@ -173,7 +173,7 @@ impl<'a> LoadWorker<'a> {
         }
     }
 
-    /// Starts publishing, or connecting with the churn pattern, once the start time has come.
+    /// Starts publishing once the start time has come. With the churn pattern, starts connecting.
     fn start_load(&mut self, now_ns: u64) {
         let Some(&timeline) = self.run.timeline.get() else { return };
         if now_ns < timeline.start_ns {

@@ -11,8 +11,9 @@ use std::sync::Arc;
 pub struct ClientId(Arc<str>);
 
 impl ClientId {
-    /// Accepts any text. An empty identifier means "no client", so the caller must reject or
-    /// replace an empty one from a CONNECT.
+    /// Accepts any text. Sluice uses the empty identifier to mean "no client", for example as the
+    /// publisher of its own messages. So the caller must reject or replace an empty identifier
+    /// from a CONNECT.
     pub fn new(text: &str) -> Self {
         Self(Arc::from(text))
     }

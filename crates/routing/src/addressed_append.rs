@@ -28,8 +28,8 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    /// The backlog of a shared group. The dispatcher determines its incarnation when it reads the
-    /// record.
+    /// The backlog of a shared group. The incarnation is a placeholder: the dispatcher determines
+    /// the real one when it reads the record.
     pub(super) fn backlog(queue: QueueKey) -> Self {
         Self { queue, incarnation: 0 }
     }

@@ -215,8 +215,9 @@ impl Dispatcher {
         self.group_state.replaced_members.lock().contains(incarnation)
     }
 
-    /// Delivers addressed copies to a session. A member of a shared group may have no queue, or may
-    /// not be allowed to receive the message.
+    /// Delivers addressed copies to a session. A QoS 1 or 2 copy for a shared group goes back to
+    /// the group if the member is not allowed to receive it, or has no durable queue and cannot
+    /// take it now.
     fn deliver_addressed(
         &self,
         append: QueueAppend,
@@ -230,7 +231,7 @@ impl Dispatcher {
         let QueueAppend { queue, incarnation, entries } = append;
         let is_current = session.incarnation == incarnation;
         let outbox = session.outbox.filter(|_| is_current);
-        // The member may have been picked by another node, which does not know its permissions.
+        // Another node may have picked this member without knowing the member's permissions.
         let is_denied = |entry: &QueueEntry| {
             let topic = entry.message.view().topic;
             entry.delivery.qos.is_acknowledged()
@@ -242,8 +243,9 @@ impl Dispatcher {
             false => (Vec::new(), entries),
         };
         work.returned.extend(self.build_returns(&queue, incarnation, &denied, NOT_AUTHORIZED));
-        // Only persistent sessions queue copies, and only at QoS 1 and 2. If the copies are for
-        // an incarnation other than the one in the snapshot, assume that its session is persistent.
+        // Only persistent sessions queue copies, and only at QoS 1 and 2. If the copies are for an
+        // incarnation other than the one in the snapshot, assume that they are for a persistent
+        // session.
         let (queued, unqueued): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| {
             (session.persistent || !is_current) && entry.delivery.qos.is_acknowledged()
         });
@@ -271,7 +273,8 @@ impl Dispatcher {
         }
         let append = QueueAppend { queue, incarnation, entries: queued };
         if is_remote {
-            // This node may have to remove the entries from their old queues, but stores no copies.
+            // The node that owns the session stores the copies. This node may still have to remove
+            // moved entries from their old queues.
             let empty = QueueAppend { entries: Vec::new(), ..append.clone() };
             work.writes.extend(self.keep_for_other_node(append));
             if !removals.is_empty() {

@@ -113,8 +113,8 @@ impl QueueAdmission {
         }
     }
 
-    /// Creates the log records of the refused copies. They must be stored before any later copy is
-    /// stored in a queue (INV-2).
+    /// Creates the log records of the refused copies. These records must be in the log before any
+    /// later copy is stored in a queue (INV-2).
     pub(super) fn refusals(
         &self,
         batch: &LogBatch,
@@ -183,7 +183,7 @@ impl Dispatcher {
     }
 
     /// Processes a refusal that was read from the log. The refusal has no effect if the session
-    /// moved to another node first, because that node kept the copy and has stored it.
+    /// moved to another node first, because the new owner has then stored the copy in the queue.
     pub(super) fn copy_refused(
         &self,
         client_id: &str,

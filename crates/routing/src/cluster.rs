@@ -56,9 +56,9 @@ struct RemoteCopies {
     /// Messages of shared groups that have moved from these queues to other ones, each with the log
     /// offset of its move. Only moves that follow the queue's oldest kept copy are recorded.
     ///
-    /// If Redis has lost such a message, storing the kept copies puts it back into its old queue,
-    /// so it must then be removed again. This node cannot simply skip the message, because that
-    /// would change the sequence numbers of later entries.
+    /// If Redis has lost the append to the old queue, storing the kept copies puts the moved
+    /// message back into that queue, so the message must then be removed again. This node cannot
+    /// simply skip the message, because that would change the sequence numbers of later entries.
     removals: HashMap<QueueKey, Vec<(u64, Removal)>, ahash::RandomState>,
     memory: CopyMemory,
 }
@@ -167,8 +167,8 @@ impl ClusterRouting {
         handle.is_remote() && self.state.lock().joined
     }
 
-    /// Returns `true` if another node coordinates the group. A QoS 1 or 2 message is then kept in
-    /// case that node fails.
+    /// Returns `true` if another node coordinates the group, or this node has not joined the
+    /// cluster yet. A QoS 1 or 2 message is then kept in case the coordinator fails.
     pub(super) fn leave_to_coordinator(
         &self,
         decision: &GroupDecision,
@@ -299,7 +299,7 @@ impl ClusterRouting {
         session_handles: &SessionHandles,
         taken_over: &mut TakenOver,
     ) {
-        // Heartbeats also arrive here, but do not move sessions.
+        // This function also runs for heartbeats, which do not change the owner of any session.
         let membership_changed = state.members.last_change() != members.last_change();
         state.members = Arc::clone(members);
         state.joined |= members.is_active(self.peers.run());
@@ -504,7 +504,7 @@ mod tests {
     /// INV-2: node `a` committed a position past the message, but crashed before it could take over
     /// from `b`.
     #[test]
-    fn a_restarted_successor_picks_the_members_that_its_earlier_run_has_not() {
+    fn a_restarted_successor_makes_the_picks_that_its_earlier_run_missed() {
         let (old_run, new_run, committed) = (1, 3, 15);
         let mut nodes = TwoNodes::new();
         let peers = Peers::new("a", new_run, Members::default(), committed, 1000);
@@ -629,7 +629,7 @@ mod tests {
     /// Waiting for the coordinator's commit would take too long: by default, the commit comes at
     /// least five seconds after the pick, and there are no commits while Redis is unavailable.
     #[tokio::test(start_paused = true)]
-    async fn a_message_uses_no_memory_once_its_member_is_in_the_log() {
+    async fn a_message_uses_no_memory_once_its_pick_is_in_the_log() {
         let (nodes, message) = (TwoNodes::new(), batch(&"m".repeat(1 << 20)));
         (10..12).for_each(|offset| nodes.route(offset, &message));
         let TwoNodes { routing, members, group } = nodes;

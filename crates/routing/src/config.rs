@@ -18,7 +18,7 @@ pub struct Config {
     /// How often expired retained messages are removed.
     pub retained_expiry_period: Duration,
     /// Maximum number of retained messages, in total and per publisher. At either limit, a message
-    /// for a new topic is refused with 0x97.
+    /// for a new topic is refused with reason code 0x97 (Quota exceeded).
     pub retained_max_count: Option<DataLimit>,
     /// Maximum size of retained messages, in total and per publisher. A message that would exceed
     /// either limit is refused with 0x97.

@@ -124,7 +124,8 @@ impl Decisions {
         self.recovered.is_empty() && self.seen.is_empty()
     }
 
-    /// All messages below `position` have been routed. Their decisions are not needed any more.
+    /// Records that all messages below `position` have been routed, and forgets the recovered
+    /// decisions about them.
     pub(super) fn routed_below(&mut self, position: Position) {
         self.routed_offset = position.offset;
         while self.recovered.first().is_some_and(|first| first.position < position) {
@@ -132,9 +133,8 @@ impl Decisions {
         }
     }
 
-    /// Discards the decisions about messages below this log offset. No duplicates of them can
-    /// follow: all nodes have made their decisions about these messages, and this node has read
-    /// them.
+    /// Discards the decisions about messages below this log offset. No duplicate can follow,
+    /// because this node has read every decision that any node has made about these messages.
     pub(super) fn prune_seen_below(&mut self, offset: Option<u64>) {
         let Some(offset) = offset else { return };
         while self.seen.first().is_some_and(|first| first.position.offset < offset) {

@@ -1,5 +1,6 @@
 //! Delivers the copies of a batch: to queues, to connections, and through the log to members of
-//! shared groups.
+//! shared groups. A *copy* is one message for one recipient. A *batch* is a [`LogBatch`], which
+//! contains consecutive records of the log.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -103,8 +104,8 @@ impl Dispatcher {
         // sending.
         let in_parallel = self.limits.throughput.is_none()
             && parallel::is_large_fan_out(matches.iter().len(), matches.copies());
-        // Parallel jobs must not store copies in a cluster, where the queue writer does that, or if
-        // a rate limit may refuse copies, because the refusals must reach the log first.
+        // Parallel jobs must not store copies in two cases. In a cluster, the queue writer stores
+        // them. And if a rate limit may refuse copies, the refusals must reach the log first.
         let jobs_may_store = self.cluster.is_none() && admission.admits_all(decisions);
         let mut job_recipients = Vec::new();
         for (index, recipient) in matches.iter().enumerate() {
@@ -257,7 +258,8 @@ impl Dispatcher {
         }
         let in_cluster = self.cluster.is_some();
         let unqueued = copies.iter().filter(|copy| {
-            // In a cluster, QoS 1 and 2 group copies go through the log, even without a queue.
+            // In a cluster, shared-group copies at QoS 1 and 2 go through the log, even if the
+            // member has no durable queue.
             let is_stored = session.persistent || in_cluster && copy.group.is_some();
             !copy.is_queued() || !is_stored
         });
@@ -464,7 +466,7 @@ impl Dispatcher {
     }
 
     /// Returns an error if Redis has lost the backlog of a group, so that the append is retried.
-    /// Marks all lost backlogs as closed, so that a single retry recreates them.
+    /// Marks all lost backlogs as not open, so that a single retry recreates them.
     fn check_backlogs(
         &self,
         writes: &[QueueWrite],
@@ -530,7 +532,8 @@ impl Dispatcher {
             {
                 let new = &append.entries[skipped..];
                 if new.is_empty() {
-                    // The queue already contains them, for example from another node.
+                    // The queue already contains all these copies, for example because another node
+                    // has stored them.
                     outbox.queue_extended(append.incarnation, first_seq);
                     continue;
                 }

@@ -1,5 +1,9 @@
 //! The dispatcher: a task that reads the log, matches each message against the subscriptions,
 //! delivers the copies, and commits its position.
+//!
+//! A *copy* is one message for one recipient. The dispatcher reads the log in batches of
+//! consecutive records ([`LogBatch`]). Each record is an *item*, and contains a [`Batch`] of
+//! messages from one publisher.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,6 +39,8 @@ use super::subscriptions::Subscriptions;
 
 /// Delay before a failed operation is retried.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How long the dispatcher waits for the next record if it has other work to do.
+///
 /// The committed state lists the messages that group members without a queue have not acknowledged
 /// yet. While there are any, an idle dispatcher commits at this interval. A commit becomes durable
 /// with the next checkpoint; after a crash, messages acknowledged since the last checkpoint are
@@ -198,8 +204,9 @@ impl Dispatcher {
             metrics::SUBSCRIPTION_LOOKUP.observe(match_started.elapsed());
             self.deliver(batch, range, matches, decisions, picks).await;
         }
-        // Only the node that coordinates a group (see `cluster`) finds out when the backlog is
-        // empty, so the other nodes must not wait for that.
+        // A group's held messages (see `held_messages`) wait until its backlog is empty. Only the
+        // group's coordinator (see `cluster`) finds out when that happens, so the other nodes must
+        // not wait.
         let must_wait = |filter: &str| {
             self.group_state.backlogs.may_have_messages(filter) && self.coordinates(filter)
         };

@@ -182,7 +182,7 @@ async fn only_the_log_decides_whether_an_expired_retained_copy_is_queued() {
 
     let deletions = dispatcher.retained.next_expiry_rows();
     assert_eq!(deletions.len(), 1);
-    assert!(dispatcher.retained.next_expiry_rows().is_empty(), "the pass is complete");
+    assert!(dispatcher.retained.next_expiry_rows().is_empty(), "no other message has expired");
     assert!(is_queued(), "the dispatcher has not reached the deletion yet");
     assert!(
         dispatcher.retained.next_expiry_rows().is_empty(),
@@ -193,8 +193,8 @@ async fn only_the_log_decides_whether_an_expired_retained_copy_is_queued() {
 }
 
 /// Under load, addressed copies alternate with new messages in the log. If the dispatcher appended
-/// its picks and waited for the log whenever the kind of record changes, it would fall further and
-/// further behind.
+/// its picks (which group member gets each message) and waited for the log whenever the kind of
+/// record changed, it would fall further and further behind.
 #[tokio::test(start_paused = true)]
 async fn the_picks_of_a_batch_are_appended_together() {
     let memory = Memory::new(MemoryConfig::default());
@@ -359,7 +359,7 @@ async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(HandleId, Vec<Mes
     let log = Arc::new(LogBatch { items: (1..).zip(topics).map(item).collect(), ..log_batch("") });
     let (mut matches, decisions, all) =
         (MatchedCopies::default(), Decisions::default(), 0..topics.len());
-    // The dispatcher matches in parallel if the previous batch took long.
+    // The dispatcher matches in parallel if the previous batch took a long time.
     let last_duration = if in_parallel { Duration::MAX } else { Duration::ZERO };
     let mut state = MatchingState { last_duration, buffers: Vec::new() };
     let messages = dispatcher.match_batch(&log, all, &mut matches, &decisions, &mut state).await;

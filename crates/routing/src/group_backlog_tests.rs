@@ -76,7 +76,8 @@ impl Node {
         node
     }
 
-    /// A node with one group. [`MEMBER`] has got message 0, and the dispatcher holds message 1.
+    /// A node with one group. [`MEMBER`] has received message 0, and the dispatcher holds
+    /// message 1.
     async fn holding() -> Self {
         let node = Self::new(1, 1).await;
         // After this pass over the backlogs, the dispatcher holds new messages until another pass
@@ -199,7 +200,8 @@ async fn one_pass_uses_all_credit_of_a_member_without_a_queue() {
     assert_eq!(outbox.in_flight(), 600);
 }
 
-/// INV-5: backlogs that are delivered concurrently must not overfill a common member's queue.
+/// INV-5: backlogs that are delivered concurrently must not overfill the queue of a client that is
+/// a member of all their groups.
 #[tokio::test(start_paused = true)]
 async fn the_refill_limit_applies_to_all_groups_of_a_member_together() {
     let node = Node::new(30, 40).await;

@@ -97,7 +97,7 @@ impl GroupBacklogs {
         queue_key(filter, known.unwrap_or_else(application))
     }
 
-    /// A message for the backlog is about to be appended to the log.
+    /// Records that a message for the backlog is about to be appended to the log.
     pub(super) fn append_started(&self, filter: &Arc<str>) {
         let mut backlogs = self.backlogs.lock();
         let backlog = backlogs.entry(Arc::clone(filter)).or_default();
@@ -105,7 +105,7 @@ impl GroupBacklogs {
         self.set_may_have_messages(backlog, true);
     }
 
-    /// The messages for the backlog are in the log, below this offset.
+    /// Records that the messages for the backlog are now in the log, below the offset `end`.
     pub(super) fn append_finished(&self, filter: &str, end: u64) {
         if let Some(backlog) = self.backlogs.lock().get_mut(filter) {
             backlog.end = end;
@@ -113,7 +113,7 @@ impl GroupBacklogs {
     }
 
     /// Applies a log record for a group's backlog. Returns the queue and its incarnation. The first
-    /// record creates the backlog and determines its kind.
+    /// record creates the backlog and determines whether it is a DEVICE or an APPLICATION queue.
     pub(super) fn add_record(
         &self,
         filter: &Arc<str>,
@@ -283,7 +283,7 @@ mod tests {
         assert!(backlogs.may_have_messages("g") && !backlogs.may_have_messages("h"));
         let early = backlogs.nonempty().remove(0);
         backlogs.append_finished("g", 11);
-        assert!(!backlogs.mark_empty(&early, 0), "the message was not read from the log yet");
+        assert!(!backlogs.mark_empty(&early, 0), "the append finished after the snapshot");
         let to = queue_key(&g, false);
         assert_eq!(backlogs.add_record(&g, &to, at(10)), (to.clone(), 11));
         let seen = backlogs.nonempty().remove(0);

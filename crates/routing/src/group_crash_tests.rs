@@ -1,6 +1,6 @@
 //! SHR-5: on a single node, a member without a queue returns a message to its shared group, and
-//! then the node crashes. The group must get the message back exactly once, wherever the last
-//! commit is.
+//! then the node crashes. The group must get the message back exactly once, regardless of when the
+//! dispatcher last committed.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -31,8 +31,8 @@ use super::queue_fences::Fence;
 use super::subscriptions::{GroupMember, SubscriptionEntry};
 use super::{Eligible, Group, MemberState, Pick, Policy};
 
-/// How many messages and bytes are read and moved at a time. For a backlog, the number of messages
-/// varies (see [`Dispatcher::backlog_page_size`]).
+/// The size of a *page*: the messages that are read and moved at a time. For a backlog, the number
+/// of messages varies (see [`Dispatcher::backlog_page_size`]).
 const PAGE_MESSAGES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
 /// How many messages one *pass* (a call of [`GroupRedelivery::deliver_backlogs`]) moves out of all
@@ -164,9 +164,9 @@ impl GroupRedelivery {
         unacknowledged.forget_recovered();
     }
 
-    /// Must be called after all connections have ended. Waits until the committed state no longer
-    /// lists their unacknowledged messages, for at most `MAX_COMMIT_WAIT`. Otherwise, those
-    /// messages would return to the groups again after a restart.
+    /// Waits for at most `MAX_COMMIT_WAIT` until the dispatcher's committed state lists no
+    /// unacknowledged messages of members without a queue. Messages that are still listed would
+    /// return to their groups again after a restart. Call this after all connections have ended.
     pub async fn wait_for_commit(&self) {
         let unacknowledged = &self.dispatcher.group_state.unacknowledged_without_queue;
         let committed = async {
@@ -463,8 +463,8 @@ impl Dispatcher {
         pending.outcome().await;
     }
 
-    /// Delivers one page. See [`GroupRedelivery::deliver_backlogs`] for the result. It is also
-    /// `Some(true)` if other backlogs have used up the moves of this pass.
+    /// Delivers one page. See [`GroupRedelivery::deliver_backlogs`] for the result. The result is
+    /// also `Some(true)` if other backlogs have used up the moves of this pass.
     async fn deliver_backlog(
         &self,
         backlog: &BacklogSnapshot,
@@ -482,8 +482,9 @@ impl Dispatcher {
         let from = Arc::new(SourceQueue { queue, incarnation, epoch: None });
         let mut after = backlog.last_denied_seq;
         loop {
-            // Send both requests at once. Otherwise, a group with remote members would always plan
-            // last, after other groups have used up the capacity of the members that they share.
+            // Send both requests at once. Otherwise, a group with members on other nodes would
+            // always take longer than other groups, and these would use up the capacity of any
+            // common members first.
             let page = self.queues.read(&from.queue, incarnation, after, page_size, PAGE_BYTES);
             let (page, ()) = join(page, self.update_remote_depths(&backlog.filter)).await;
             let page = match page {
@@ -1112,7 +1113,8 @@ mod tests {
             (handle, outbox)
         };
         let (leaving, outbox) = connect(outbox_settings(&ClientId::new("leaving")));
-        // The first member disconnects while the second one is checked for the second message.
+        // `leaving` disconnects while `plan` checks whether `denied` may receive the second
+        // message.
         let deny = move |_: &str| {
             leaving.detach(&outbox);
             false

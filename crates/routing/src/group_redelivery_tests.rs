@@ -86,7 +86,7 @@ async fn an_unsent_message_is_returned_after_a_cancelled_return() {
 #[tokio::test(start_paused = true)]
 async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
     for connects_at_check in 0..2 {
-        // The test messages are old, and must not expire.
+        // The test messages have old timestamps, so disable expiry.
         let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
         let memory = Memory::new(config);
         let dispatcher = Dispatcher::for_test(&memory.stores());
@@ -131,7 +131,7 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
 /// one, and must recognize it as a duplicate.
 #[tokio::test(start_paused = true)]
 async fn a_move_repeated_after_the_commit_is_ignored_after_a_restart() {
-    // The test messages are old, and must not expire.
+    // The test messages have old timestamps, so disable expiry.
     let memory = Memory::new(MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() });
     let stores = memory.stores();
     let dispatcher = Dispatcher::for_test(&stores);

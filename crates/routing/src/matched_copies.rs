@@ -43,7 +43,8 @@ pub(super) struct RecipientCopies {
 /// Reused for all batches, so that routing does not allocate memory for each copy.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MatchedCopies {
-    /// For each handle ID, the index of its entry in `recipients` plus 1, or 0 if there is none.
+    /// Indexed by handle ID, the small number that identifies a session on this node. Holds the
+    /// index of the session's entry in `recipients` plus 1, or 0 if it has none.
     by_handle: Vec<u32>,
     recipients: Vec<RecipientCopies>,
     /// The number of entries in `recipients` that belong to this batch.

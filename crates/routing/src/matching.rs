@@ -38,8 +38,8 @@ pub(super) enum LatePick {
     /// The message was held (see `held_messages`). It goes to a member if possible, and otherwise
     /// to the backlog.
     Released,
-    /// The message was held, and the dispatcher has nothing more to read from the log. The message
-    /// goes to the backlog.
+    /// The message was held, but the dispatcher has abandoned the hold because the log is idle. The
+    /// message goes to the backlog.
     Abandoned,
 }
 
@@ -289,9 +289,9 @@ impl Dispatcher {
         entry: &SubscriptionEntry,
         client_id: &ClientId,
     ) -> bool {
-        // Only integrations set `queues_qos_0`, so such a subscription cannot belong to an ordinary
-        // client. Integrations always use No Local, so without this shortcut, each copy for an
-        // integration would need a lookup in `session_handles`, which takes a lock.
+        // A subscription with `queues_qos_0` belongs to an integration, so it cannot be that of an
+        // ordinary client. This shortcut avoids a lookup in `session_handles`, which takes a lock.
+        // Integrations always use No Local, so each of their copies would need that lookup.
         if entry.queues_qos_0 && !is_integration(client_id.as_str()) {
             return false;
         }

@@ -1,9 +1,10 @@
 //! Paces delivery to shared-group members on other nodes, whose capacity this node does not know.
 //!
 //! When a remote member without a durable queue is sent more messages than it can take, its node
-//! returns the excess to the group's backlog. Without a pause, these messages would go back and
-//! forth as fast as the log allows, until the client acknowledges earlier ones. A member that
-//! returns nothing gets more and more messages at a time, like a TCP connection during slow start.
+//! returns the excess to the group's backlog. This node then pauses delivery to that member.
+//! Otherwise, these messages would go back and forth as fast as the log allows, until the client
+//! acknowledges earlier ones. A member that returns nothing gets more and more messages at a time,
+//! like a TCP connection during slow start.
 
 use std::collections::HashMap;
 use std::time::Duration;

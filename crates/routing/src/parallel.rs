@@ -49,8 +49,8 @@ pub(super) fn split_recipients<T>(recipients: Vec<T>, copies: impl Fn(&T) -> usi
 
 /// Runs short jobs, and returns their results in the same order.
 ///
-/// The caller works through the jobs itself, and other threads join in as they become free. So it
-/// never waits for a thread that is busy with something else.
+/// The caller works through the jobs itself, and other threads join in as they become free. So the
+/// caller never waits for a thread that is busy with something else.
 pub(super) async fn run_all<J>(jobs: Vec<J>) -> Vec<J::Output>
 where
     J: Future<Output: Send> + Send + 'static,

@@ -21,9 +21,9 @@ const SLOW_MATCHING: Duration = Duration::from_millis(1);
 /// State carried over from one batch to the next.
 #[derive(Debug, Default)]
 pub(super) struct MatchingState {
-    /// The total time that all threads spent on the last batch, excluding parts that the dispatcher
-    /// task had to match itself. Time spent waiting for a thread is also excluded, or even cheap
-    /// batches would look slow on a busy machine.
+    /// The time spent matching the last batch, summed over all threads. If the batch was split,
+    /// this excludes the parts that the dispatcher task had to match itself. It also excludes time
+    /// spent waiting for a thread, or even cheap batches would look slow on a busy machine.
     pub(super) last_duration: Duration,
     /// One result buffer for each part, kept to reuse its memory.
     pub(super) buffers: Vec<MatchedCopies>,

@@ -150,6 +150,6 @@ mod tests {
         offset.set(9);
         far.await.unwrap();
         offset.set(3);
-        assert_eq!(offset.get(), 9, "it never decreases");
+        assert_eq!(offset.get(), 9, "the offset never decreases");
     }
 }

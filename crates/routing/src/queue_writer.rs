@@ -51,9 +51,9 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 
 static UNAVAILABLE: Throttle = Throttle::per_minute();
 
-/// Holds up to [`NORMAL_BUFFER_BYTES`], or [`QUEUE_WRITER_BYTES`] while a shard is unavailable,
-/// plus the writes of one call to `push`. Above that, the dispatcher waits, and eventually
-/// publishers are paused.
+/// Buffers writes until they are stored. The limit is [`NORMAL_BUFFER_BYTES`], or
+/// [`QUEUE_WRITER_BYTES`] while a shard is unavailable, and one call to `push` may exceed it. While
+/// the buffer is full, the dispatcher waits, and eventually publishers are paused.
 #[derive(Default)]
 pub struct QueueWriter {
     state: Mutex<WriterState>,
@@ -198,8 +198,8 @@ impl QueueWriter {
     async fn write_shard(&self, dispatcher: &Dispatcher, shard: usize) {
         loop {
             let Some(request) = self.state.lock().next_request(shard) else { return };
-            // Retry the steps separately: repeating the append after a failed removal would store
-            // the messages in Kafka twice.
+            // Append the messages, then remove the moved ones from their old queues. Retry these
+            // steps separately, because a repeated append would store the messages in Kafka twice.
             let stored = self.retry(|| dispatcher.append(&request.writes)).await;
             self.retry(|| dispatcher.remove_moved(&request.writes)).await;
             let ShardRequest { writes, batches, .. } = request;
@@ -384,7 +384,7 @@ fn split_large(writes: Vec<QueueWrite>) -> Vec<QueueWrite> {
     parts
 }
 
-/// The estimated size of these copies in a request. There, each copy includes its whole message.
+/// The estimated size of these copies in a request, where each copy includes its whole message.
 fn write_bytes(copies: &[QueueEntry]) -> usize {
     let message_bytes =
         |copy: &QueueEntry| copy.message.batch().message_bytes(copy.message.index());

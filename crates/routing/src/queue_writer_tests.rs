@@ -406,7 +406,8 @@ async fn a_storage_error_in_one_backlog_does_not_end_the_pass() {
     );
 }
 
-/// The whole shard waits while a request is retried, so one retry must recreate all lost backlogs.
+/// If the store has lost several backlogs, one retry must recreate them all, because the whole
+/// shard waits while a request is retried.
 #[tokio::test(start_paused = true)]
 async fn one_retry_recreates_all_lost_backlogs() {
     let memory = Memory::new(MemoryConfig::default());

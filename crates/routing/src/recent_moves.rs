@@ -23,11 +23,14 @@ pub(super) struct RecentMoves {
 }
 
 impl RecentMoves {
-    /// Whether this is the first move of the entry. Also records the move. `source_hash` is a hash
-    /// of the old queue, its incarnation, and the time at which the message was received. `seq` is
-    /// the entry's sequence number in that queue. Members without a durable queue are an exception
-    /// on a single node: `source_hash` is then a hash of the group and of the log record from which
-    /// the member got the message, and `seq` is the index in that record.
+    /// Records a move, and returns whether it is the first move of the entry.
+    ///
+    /// `source_hash` is a hash of the old queue, its incarnation, and the time at which the message
+    /// was received. `seq` is the entry's sequence number in that queue.
+    ///
+    /// On a single node, the arguments differ if a member without a durable queue returns a message
+    /// to its group. `source_hash` is then a hash of the group and of the log record from which the
+    /// member got the message, and `seq` is the message's index in that record.
     pub(super) fn is_first(&mut self, source_hash: u64, seq: u64) -> bool {
         let is_first = self.moved.insert((source_hash, seq));
         if is_first {

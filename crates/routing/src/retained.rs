@@ -48,8 +48,8 @@ struct Entry<V> {
 #[derive(Debug)]
 pub struct Retained<V> {
     by_key: BTreeMap<Arc<str>, Entry<V>>,
-    /// Expiry and key of the values that expire, earliest first, until [`Self::next_expired`] has
-    /// returned them.
+    /// The expiry time and key of each value that expires, earliest first. [`Self::next_expired`]
+    /// removes the entries that it returns.
     expiries: BTreeSet<(u64, Arc<str>)>,
     bytes: u64,
 }

@@ -222,7 +222,7 @@ impl RetainedTable {
         append()
     }
 
-    /// Adds the message in the value of a stored row.
+    /// Decodes the value of a stored row, and adds the message to the table.
     pub fn load(&self, value: &[u8]) -> Result<(), StorageError> {
         let value = EncodedMessage::from(value);
         let message = decode(&value)?;
@@ -283,7 +283,7 @@ impl RetainedTable {
             None => messages.page_of_all(from, PAGE, clock::wall_ms(), visit),
         };
         drop(messages);
-        // Decoding cannot fail, because `load` has decoded each message before.
+        // Decoding cannot fail, because each message was decoded before it was inserted.
         let page = values.iter().filter_map(|value| decode(value).ok()).collect();
         metrics::RETAINED_LOOKUP.observe(started.elapsed());
         (page, next)

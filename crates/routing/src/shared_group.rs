@@ -150,10 +150,10 @@ pub struct Group<K, E> {
     members: Vec<Option<Subscriber<K, E>>>,
     /// The index of each member in `members`.
     indexes: HashMap<K, u32, RandomState>,
-    /// The lowest join offset in the log among the members whose sessions have ended, or `u64::MAX`
-    /// if there is none. Such a member is removed at once, even if the dispatcher has yet to route
-    /// earlier messages. This offset tells the dispatcher whether the group had members when those
-    /// messages were stored.
+    /// The earliest log offset at which a member joined whose session has since ended, or
+    /// `u64::MAX` if there is no such member. These members are removed at once, even if the
+    /// dispatcher has yet to route earlier messages. This offset tells the dispatcher whether the
+    /// group had members when those messages were stored.
     pub(super) ended_members_since: u64,
     /// Where the next pick starts. Atomic, because matching holds only a read lock. If two tasks
     /// pick the same member at the same time, the distribution is slightly uneven, but no message

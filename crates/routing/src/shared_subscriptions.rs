@@ -100,7 +100,7 @@ pub struct SharedSubscriptions {
     default_policy: Policy,
     excludes_slow_applications: bool,
     entities: RwLock<Entities>,
-    /// Held during a change over REST, so that changes cannot overwrite each other.
+    /// Locked while the REST API changes an entity, so that changes cannot overwrite each other.
     pub writes: Mutex<()>,
 }
 

@@ -54,7 +54,8 @@ pub struct Subscriptions {
 pub(super) struct SubscriptionState {
     /// The subscriptions as the dispatcher sees them.
     pub(super) index: SubscriptionIndex<HandleId, SubscriptionEntry>,
-    /// The filters of each session, as the session sees them.
+    /// The filters of each session, as the session sees them. A [`HandleId`] identifies a session
+    /// on this node, and is reused after the session has ended.
     filters: HashMap<HandleId, SubscribedFilters, ahash::RandomState>,
     /// Estimated memory of all subscriptions.
     bytes: u64,

@@ -366,8 +366,8 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
             parent_node.multi_level_child = new;
         } else {
             parent_node.literal_xor ^= old ^ new;
-            // The edge is keyed by the first level of the upper node's label. After a split, this
-            // is the new node; before a merge, the old one.
+            // The edge is keyed by the first level of the upper node's label. The upper node is
+            // `new` after a split, and `old` before a merge.
             let upper = if self.nodes[new].parent == parent { new } else { old };
             let hash = self.hash_edge(parent, level_at(&self.nodes[upper].label, 0));
             self.edges.replace(hash, old, new);

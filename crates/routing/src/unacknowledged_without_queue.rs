@@ -1,10 +1,10 @@
 //! Tracks the unacknowledged messages of shared group members that have no durable queue.
 //!
-//! When such a member disconnects, its messages are *returned*: they go back to their groups. To
-//! make this also work after a crash, a broker in single-node mode stores them in the dispatcher's
-//! state, which is committed together with a log position. After a crash, messages beyond this
-//! position are routed again anyway. A cluster does not store the unacknowledged messages, because
-//! its dispatcher state is one Kafka record, which is too small for them.
+//! When such a member disconnects, its messages are *returned*: they go back to their groups. So
+//! that they can also be returned after a crash, a broker in single-node mode stores them in the
+//! dispatcher's state, which is committed together with a log position. After a crash, messages
+//! beyond this position are routed again anyway. A cluster does not store the unacknowledged
+//! messages, because its dispatcher state is one Kafka record, which is too small for them.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -39,8 +39,8 @@ impl UnacknowledgedWithoutQueue {
         self.0.lock().outboxes.entry(incarnation).or_insert_with(|| Arc::downgrade(outbox));
     }
 
-    /// Whether an acknowledgement may have changed the state since the last commit.
-    /// Acknowledgements are not reported here, so this is true as long as any member is tracked.
+    /// Whether an acknowledgement may have changed the state since the last commit. This type is
+    /// not told about acknowledgements, so the result is `true` as long as any member is tracked.
     pub(super) fn needs_commit(&self) -> bool {
         !self.0.lock().outboxes.is_empty()
     }

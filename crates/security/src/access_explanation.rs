@@ -17,7 +17,7 @@ const NEEDS_SYS_RULE: &str =
     "Client events need a rule that contains `$SYS`, and no such rule allows this topic.";
 const DEPENDS_ON_CERTIFICATE: &str = "The rules depend on the client's certificate.";
 
-/// The client, operation and topic to check. `operation` is not [`Operation::All`].
+/// The client, operation and topic to check. `operation` must not be [`Operation::All`].
 #[derive(Clone, Copy, Debug)]
 pub struct AccessQuery<'a> {
     pub client_id: &'a str,
@@ -51,8 +51,8 @@ impl Security {
                 return decide(false, "Topics that start with `$` are reserved for the broker.");
             }
         }
-        // Remove the `$share/{group}/` prefix of a shared subscription. A topic for publishing with
-        // this prefix is reserved, and was denied above.
+        // Remove the `$share/{group}/` prefix of a shared subscription. Publishing to a topic with
+        // this prefix was already denied above.
         let filter = TopicFilter::new(query.topic).map_err(invalid)?;
         let query = &AccessQuery { topic: filter.plain(), ..*query };
         let without_rules = |explanation: &str| match is_client_event(query.topic) {

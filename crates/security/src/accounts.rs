@@ -300,7 +300,8 @@ mod tests {
     }
 
     /// Anyone can send a token, and its header is parsed before its signature is verified. Nested
-    /// strings under this key could overflow the stack.
+    /// JSON strings under the key `$serde_json::private::RawValue` could overflow the stack (see
+    /// `raw_value_key.rs`).
     #[test]
     fn a_token_with_the_raw_value_key_is_rejected() {
         let config = config();

@@ -92,8 +92,9 @@ impl Security {
                 }
             }
         }
-        // The response time must not show whether a user name exists. The hash comes last, so that
-        // clients that another provider accepts do not wait for it.
+        // The response time must not show whether a user name exists. For an unknown user, check
+        // the password against a dummy hash. Do this after trying the providers, so that it does
+        // not delay clients that another provider accepts.
         if is_unknown_user
             && attempt.username.is_some()
             && let Some(password) = attempt.password

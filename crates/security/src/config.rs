@@ -26,7 +26,7 @@ pub struct Config {
     pub accounts: AccountsConfig,
     /// Whether refused clients are recorded for the administrator.
     pub record_unauthorized: bool,
-    /// How long expired blocks remain in the list.
+    /// How long an expired block remains in the list of blocked clients.
     pub expired_blocks_ttl: Duration,
 }
 

@@ -289,7 +289,7 @@ pub(super) fn anchored_regex(text: &str) -> Result<regex::Regex, String> {
 }
 
 /// Like [`anchored_regex`], but for the list of blocked clients. A dot also matches a line break,
-/// so that a client cannot evade a block by adding one to its name.
+/// so that a client cannot evade a block by adding a line break to its name.
 pub(super) fn blocklist_regex(text: &str) -> Result<regex::Regex, String> {
     compile_anchored(text, true)
 }
@@ -303,7 +303,7 @@ fn compile_anchored(text: &str, dot_matches_new_line: bool) -> Result<regex::Reg
             .dot_matches_new_line(dot_matches_new_line)
             .size_limit(limits::EXPRESSIONS_BYTES)
             .dfa_size_limit(limits::EXPRESSIONS_BYTES)
-            // The anchors and the group that are added below take two more levels.
+            // The anchors and the group that are added below need two more nesting levels.
             .nest_limit(limits::EXPRESSION_NESTING + 2)
             .build()
             .map_err(|error| unsupported_expression(text, &error))

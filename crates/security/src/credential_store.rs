@@ -191,7 +191,8 @@ impl CredentialStore {
     }
 
     /// Applies changed credentials to existing connections. This compiles regular expressions, so
-    /// it must not run on a network thread. Returns `true` if connections were affected.
+    /// it must not run on a Tokio worker that serves connections. Returns `true` if connections
+    /// were affected.
     pub(super) fn apply_changes(&self) -> bool {
         let _guard = self.applying.lock();
         let changed = std::mem::take(&mut *self.changed.lock());
@@ -215,8 +216,9 @@ impl CredentialStore {
         affects_connections
     }
 
-    /// Ends the connection if its credential was deleted, or differs from the grant's version in
-    /// anything but its name and rules. Otherwise, applies the current rules.
+    /// Revokes the grant, which ends its connection, if the credential was deleted, or if anything
+    /// other than the credential's name and rules has changed. Otherwise, applies the current
+    /// rules.
     fn update(&self, grant: &Grant) {
         // Hold the lock until the end, so that another thread cannot overwrite newer rules with
         // older ones.

@@ -8,7 +8,7 @@ use sluice_storage::{AppendOutcome, Durability, Row, TableStore, pending_append}
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stores the rows durably. Returns `true` once they are stored and every `TableObserver` on this
-/// node has received them. After `false`, they may still be stored.
+/// node has received them. If this returns `false`, the rows may or may not have been stored.
 pub(super) async fn put_durably(tables: &dyn TableStore, rows: Vec<Row>) -> bool {
     let (callback, mut pending) = pending_append();
     tables.put(rows, Durability::Durable, callback, 0);

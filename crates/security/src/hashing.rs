@@ -195,7 +195,7 @@ impl HashingPool {
         }
     }
 
-    /// Checks `password` against `hash`. A correct password is cached for a minute.
+    /// Checks `password` against `hash`. A successful check is cached for a minute.
     pub(super) async fn verify(
         &self,
         source: JobSource,
@@ -316,8 +316,8 @@ fn run_jobs(queue: &(Mutex<JobQueue>, Condvar)) {
                 }
             }
         };
-        // A panic in a job must not end the thread. The caller is notified because the job is
-        // dropped.
+        // A panic in a job must not end the thread. The panic drops the job's result sender, so the
+        // caller gets `Busy`.
         let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(job));
         if caught.is_err() {
             metrics::TASK_PANICS.inc();

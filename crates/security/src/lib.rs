@@ -1,13 +1,15 @@
 //! Authenticates clients and administrators, and decides which topics a client may use.
 //!
 //! At CONNECT and AUTH, a session passes in what is known about the client and its connection. It
-//! receives a [`Grant`] or an error with the reason code, and checks the grant for each published
-//! message and each subscription. Credentials, blocked clients and accounts are stored in tables,
-//! which administrators change through this crate. Administrators log in here and receive tokens.
+//! receives a [`Grant`] (the client's identity and permissions), or an error with the reason code.
+//! The session checks the grant for each published message and each subscription. Credentials,
+//! *blocks* (bans on clients) and administrator accounts are stored in tables, which administrators
+//! change through this crate. Administrators log in here and receive tokens.
 //!
 //! Passwords, tokens and keys never appear in log lines or metrics, and stored secrets are never
-//! sent in a response. Passwords are never hashed on a network thread (a Tokio worker that serves
-//! connections). The session, not this crate, exchanges packets with the client.
+//! sent in a response, except as part of a backup. Passwords are never hashed on a network thread
+//! (a Tokio worker that serves connections). The session, not this crate, exchanges packets with
+//! the client.
 //!
 //! Credential types and JSON formats follow those of TBMQ, another MQTT broker.
 

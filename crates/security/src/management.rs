@@ -134,7 +134,7 @@ impl Security {
             client_type,
             value,
         };
-        // The check compiles regular expressions, which would block a network thread. Every thread
+        // The check compiles regular expressions, which would block a Tokio worker. Every thread
         // that compiles them retains several megabytes, so use the few threads of the hashing pool
         // rather than `spawn_blocking`.
         let check = move || credential.invalid_reason().map_or(Ok(credential), Err);

@@ -297,7 +297,7 @@ impl DirectionRules {
         let expressions = RegexSetBuilder::new(filled)
             .size_limit(limits::EXPRESSIONS_BYTES)
             .dfa_size_limit(limits::EXPRESSIONS_BYTES)
-            // `^(?:…)$` adds two levels.
+            // `^(?:…)$` adds two nesting levels.
             .nest_limit(limits::EXPRESSION_NESTING + 2)
             .build()
             .map_err(|error| format!("the regular expressions are too large: {error}"))?;

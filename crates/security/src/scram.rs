@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(
             salt(&exchange),
             salt(&again),
-            "an unknown user cannot be distinguished from a known one"
+            "an unknown user must get the same salt on every attempt, like a known user"
         );
         let nonce = exchange.nonce.clone();
         for message in ["", ",p=", "c=biws,r=x,p=AAAA", &format!("c=eSws,r={nonce},p=AAAA")] {

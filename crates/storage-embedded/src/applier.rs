@@ -85,8 +85,8 @@ impl FrameApplier {
         Ok(())
     }
 
-    /// `unsynced` rows (see `Durability::Unsynced`) are passed to the `TableObserver`, but are not
-    /// stored in the database.
+    /// Applies table rows. `unsynced` rows (see `Durability::Unsynced`) are passed to the
+    /// `TableObserver`, but are not stored in the database.
     fn apply_rows(&mut self, offset: u64, rows: &Arc<[Row]>, unsynced: bool) {
         let mut has_retained = false;
         for row in rows.iter() {
@@ -135,8 +135,9 @@ impl Applier for FrameApplier {
 /// starting at its last commit.
 ///
 /// Rows that `checkpoint` covers are skipped too. They may include a retained Will that the
-/// `TableObserver` rejected because it came too late (see `tables`). The observer does not see
-/// these rows again, so replaying them would store that Will.
+/// `TableObserver` rejected because it reached the log after messages from the client's next
+/// connection (see `is_retained_will` in `tables`). The observer does not see these rows again, so
+/// replaying them would store that Will.
 pub(super) fn replay(
     tables: &Tables,
     queues: &Queues,

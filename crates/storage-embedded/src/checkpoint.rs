@@ -3,8 +3,8 @@
 //!
 //! A checkpoint consists of several atomic batches. A queue is never split across batches, and the
 //! last batch contains the [`Checkpoint`] record. The dispatcher's commit is read before the
-//! queues, so a stored queue is never older than the commit. It may be newer: after a crash, the
-//! queue skips the messages that it already contains.
+//! queues, so a stored queue is never older than the commit. A newer queue is harmless: when the
+//! dispatcher routes messages again after a crash, the queue skips those that it already contains.
 //!
 //! The module `queue` explains the terms *chunk* and *cold entry*.
 
@@ -390,8 +390,9 @@ impl Checkpointer {
             }
             if result.is_ok() && !changes.is_empty() {
                 wrote = true;
-                // The batch may overwrite the record of a replaced queue. Delete that queue first:
-                // without its record, nothing would delete its entries after a crash.
+                // A new queue in the batch may overwrite the record of a removed queue with the
+                // same key. Delete the removed queue first: without its record, nothing would
+                // delete its entries after a crash.
                 result = self
                     .delete_removed_queues(&written)
                     .and_then(|()| self.database.commit(std::mem::take(&mut changes)));
@@ -470,9 +471,9 @@ impl Checkpointer {
             changes.delete(Space::Entries, entry.to_vec());
             Ok(true)
         })?;
-        // Startup fails if a record remains without its list of chunks. So keep the record only if
-        // a new queue with the same key has already overwritten it. If the new queue was opened too
-        // late for this checkpoint, recovery opens it again from the log.
+        // Startup fails if a queue record remains without its list of chunks. So delete the record
+        // too, unless it already belongs to a new queue with the same key. If the new queue was
+        // opened too late for this checkpoint, recovery opens it again from the log.
         let record = self.database.get(Space::Queues, &key_bytes(key))?;
         let stored = record.as_deref().map(read_queue).transpose()?;
         if stored.is_some_and(|(meta, _)| meta.number == number) {

@@ -16,8 +16,9 @@ use sluice_storage::{FieldReader, StorageError, put_varint};
 use super::format::{put_difference, read_difference};
 use super::ranges::Ranges;
 
-/// A chunk with this many entries is closed. This limit and [`MIN_CLOSED_ENTRIES`] are raised to
-/// the number of chunks in the queue, so that even a very long queue has a short list of chunks.
+/// A chunk with this many entries is closed. If the queue has more chunks than this, the number of
+/// chunks is the limit instead, and likewise for [`MIN_CLOSED_ENTRIES`]. Chunks thus grow with the
+/// queue, so that even a very long queue has few of them.
 const FULL_ENTRIES: usize = 512;
 /// A checkpoint closes the open chunk if it has this many entries. Otherwise, the next checkpoint
 /// would write all of them again.
@@ -144,7 +145,7 @@ impl Chunks {
         }
     }
 
-    /// Records that all entries below `end` have been added or acknowledged.
+    /// Records that all entries below `end` are either in a chunk or acknowledged.
     pub(super) fn extend_to(&mut self, end: u64) {
         self.end = self.end.max(end);
     }

@@ -19,7 +19,7 @@ use super::wal::{FrameKind, Wal};
 /// outbox copies such small payloads itself, so a slow client cannot keep the batch in memory.
 const MAX_SHARED_BYTES: usize = 1024;
 
-/// Sessions that read a log frame of at least this size at the same time share one copy of it.
+/// If a log frame has at least this size, sessions that read it concurrently share one copy.
 const SHARED_FRAME_BYTES: usize = 64 << 10;
 
 /// The large frames that sessions are sending, by offset. The weak references point to a frame's
@@ -155,8 +155,8 @@ impl<'a> MessageReader<'a> {
             Ok(frame) => return Ok(frame),
             Err(error) => error,
         };
-        // The segment may have been removed, even while we were reading. Any messages still needed
-        // were copied out first.
+        // The segment may have been removed, even while we were reading. The messages that queues
+        // still need were copied into the database first.
         let (indices, batch) = read_relocated(self.database, offset)?.ok_or(log_error)?;
         Ok(StoredFrame { batch: Arc::new(batch), indices: Some(indices) })
     }

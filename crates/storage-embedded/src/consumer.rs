@@ -20,7 +20,8 @@ use super::wal::{FrameKind, Wal};
 /// While the dispatcher is caught up with the log, its state is encoded on every commit if it has
 /// at most this size. A larger state is encoded less often, to limit the time spent on it.
 const LARGE_STATE_BYTES: usize = 4096;
-/// The minimum time between two encodings of a large state, per [`STATE_PART_BYTES`] of its size.
+/// The minimum time between two encodings of a large state is this interval multiplied by the
+/// state's size in units of [`STATE_PART_BYTES`].
 const LARGE_STATE_INTERVAL: Duration = Duration::from_millis(20);
 const STATE_PART_BYTES: usize = 64 << 10;
 

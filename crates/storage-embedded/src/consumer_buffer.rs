@@ -53,7 +53,8 @@ struct BufferState {
     committed: u64,
     /// The dispatcher's encoded state at that commit.
     dispatcher_state: Arc<Vec<u8>>,
-    /// The next commit must not be skipped: it is the first one, or a checkpoint has asked for it.
+    /// Set if the next commit must not be skipped, because it is the first one or a checkpoint has
+    /// asked for it.
     state_wanted: bool,
     opened: bool,
 }
@@ -96,7 +97,8 @@ impl ConsumerBuffer {
         Self { state: Mutex::new(state), arrived: Notify::new(), settings, log_incarnation }
     }
 
-    /// Opens the consumer, and returns the last commit. Returns `None` if it is already open.
+    /// Opens the consumer, and returns the last commit. Returns `None` if the consumer is already
+    /// open.
     pub(super) fn open(&self) -> Option<(u64, Vec<u8>)> {
         let mut state = self.state.lock();
         let was_open = std::mem::replace(&mut state.opened, true);

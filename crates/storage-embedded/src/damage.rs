@@ -14,7 +14,7 @@ pub(super) struct Damage {
 }
 
 impl Damage {
-    /// Records and logs one case of damage. `what` says where it is, in a file or in a queue.
+    /// Records and logs one case of damage. `what` describes it, and names the file or the queue.
     pub(super) fn report(&self, what: &str) {
         let mut records = self.records.lock();
         if records.len() < RECORDS_MAX && records.insert(what.to_owned()) {

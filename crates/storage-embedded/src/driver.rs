@@ -76,8 +76,8 @@ impl LoopHandle {
                 // Hold the lock throughout: a second call returns only when the first one is done.
                 let mut thread = thread.lock();
                 let current = std::thread::current().id();
-                // A thread cannot join itself. It would try to if the loop drops the last `Wal`
-                // handle.
+                // A thread cannot join itself. This function runs on the loop's own thread if the
+                // loop drops the last `Wal` handle.
                 if let Some(thread) = thread.take().filter(|thread| thread.thread().id() != current)
                 {
                     // If the thread has panicked, the panic hook has already reported it.

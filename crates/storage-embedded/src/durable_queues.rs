@@ -26,11 +26,12 @@ use super::wal::{Frame, FrameKind, Wal};
 pub(super) const PAGE_READS: usize = 4;
 /// How many times a page is read again before missing entries count as lost.
 const REREADS: usize = 2;
-/// The size of the pages that are read to remove messages beyond an integration's age limit.
+/// The page size for finding the messages that are older than an integration's age limit.
 const AGE_PAGE_MESSAGES: usize = 4096;
 const AGE_PAGE_BYTES: usize = 1 << 20;
-/// The `sent_to` argument of [`EmbeddedQueues::page`] for a read that is not for a connection. Such
-/// a read must not count entries trimmed from a full queue as dropped: they may be in flight.
+/// The `sent_to` argument of [`EmbeddedQueues::page`] when the reader is not a client connection.
+/// The limit of a full queue may have removed entries that are still in flight, and such a read
+/// must not count them as dropped.
 const ALL_SENT: u64 = u64::MAX;
 
 #[derive(Debug)]

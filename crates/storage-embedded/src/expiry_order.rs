@@ -32,7 +32,7 @@ impl ExpiryOrder {
         Self { earliest_out_of_order_ms: 0, ..Self::new() }
     }
 
-    /// Adds the next entry of the queue.
+    /// Records the expiry time of the queue's next entry.
     pub(super) fn add(&mut self, expires_at_ms: Option<u64>) {
         let at_ms = expires_at_ms.unwrap_or(u64::MAX);
         if at_ms.saturating_add(TOLERANCE_MS) < self.latest_ms {

@@ -47,8 +47,8 @@ pub(super) fn space_of(keyspace: &str) -> Option<Space> {
 /// After this many bytes have been written, all keyspaces write their memtables to disk.
 ///
 /// fjall itself does this for each keyspace separately, when its memtable is full. It deletes a
-/// journal only after all keyspaces have written their part. Without this limit, a keyspace that
-/// rarely changes would keep all journals, and each start would read them.
+/// journal only after all keyspaces have flushed the changes in that journal. Without this limit, a
+/// keyspace that rarely changes would keep all journals, and each start would read them.
 const FLUSH_BYTES: u64 = 16 << 20;
 /// How long a clean shutdown or a restore waits for the memtables to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,7 +62,8 @@ pub(super) struct FjallDatabase {
     cache_bytes: u64,
     state: RwLock<DatabaseState>,
     /// fjall's next sequence number just before the last batch was committed, or `None` if that
-    /// batch is synced. If the highest number is lower after reopening, the batch was lost.
+    /// batch is synced. If the database's highest sequence number is below this value after
+    /// reopening, the batch was lost.
     unsynced: Mutex<Option<SeqNo>>,
 }
 
@@ -199,8 +200,8 @@ impl OpenDatabase {
         File::open(path.join("keyspaces"))
             .and_then(|folder| folder.sync_all())
             .map_err(|error| storage_error(error.into()))?;
-        // Start at the limit, so that the first write also flushes what fjall has recovered from
-        // its journals.
+        // Start `unflushed` at `FLUSH_BYTES`, so that the first write also flushes what fjall has
+        // recovered from its journals.
         Ok(Self { database, keyspaces, unflushed: AtomicU64::new(FLUSH_BYTES) })
     }
 

@@ -13,7 +13,7 @@ use sluice_storage::{
 };
 
 const VERSION: u8 = 1;
-/// The flag of a rows frame that was written with `Durability::Unsynced`.
+/// Marks a frame whose table rows were written with `Durability::Unsynced`.
 const UNSYNCED: u8 = 1;
 
 // A `Delivery` is one byte: the QoS, and the RETAIN flag above it.
@@ -29,7 +29,7 @@ const RETAINED: u8 = 0;
 const DECIDED: u8 = 1;
 /// Moved from the queue whose key is encoded next.
 const MOVED: u8 = 2;
-/// Moved from the same queue as the previous moved copy.
+/// Moved from the same queue as the previous moved copy in this frame.
 const MOVED_FROM_SAME_QUEUE: u8 = 3;
 
 /// Checks the version of a record, and returns a reader for its fields. Use it only for records

@@ -32,7 +32,8 @@ pub(super) struct EmbeddedLog {
     pub(super) driver: Driver,
     /// All frames below this log offset have been applied to the tables and queues in memory.
     pub(super) applied: Arc<AtomicU64>,
-    /// The decisions that recovery found in the log. The consumer takes them when it opens.
+    /// The decisions that recovery found in the log. They are passed to the dispatcher when it
+    /// opens its consumer.
     pub(super) decided: Mutex<GroupDecisions>,
     /// The error message of the last checkpoint, if it failed.
     pub(super) problem: Arc<Mutex<Option<String>>>,

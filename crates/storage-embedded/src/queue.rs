@@ -7,6 +7,9 @@
 //! written, unless it is already in a chunk that other entries still need.
 //!
 //! `meta.sent_below` is the *send position*: the entries below it have been sent.
+//!
+//! After a restart, the dispatcher routes the log again from its last commit. This module calls
+//! that the *log replay*.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,8 +27,9 @@ use super::queue_meta::{
     ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta,
 };
 
-/// The most entries that can be in flight, one per packet ID. Once `Queue::trimmed` has this many,
-/// each further entry that `trim_oldest` adds displaces the oldest, which is counted as dropped.
+/// The most entries that can be in flight, one per packet ID. If `trim_oldest` grows
+/// `Queue::trimmed` beyond this size, it removes the oldest entry from that set and counts it as
+/// dropped.
 const MAX_TRIMMED: usize = 65_535;
 /// Memory use of an entry without its message.
 const ENTRY_MEMORY_BYTES: usize = 96;
@@ -36,8 +40,8 @@ const OVERHEAD_BYTES: u64 = 32;
 #[derive(Debug)]
 pub(super) struct Queue {
     pub(super) meta: QueueMeta,
-    /// The entries in `hot_first..meta.next_seq`. Those that are not in `meta.unacked` only remain
-    /// so that the index of an entry follows from its sequence number.
+    /// The entries in `hot_first..meta.next_seq`. Removed entries (those not in `meta.unacked`)
+    /// stay in place, so that the index of an entry is always `seq - hot_first`.
     hot: VecDeque<QueueEntry>,
     hot_first: u64,
     /// The memory that the entries in `hot` use, including their messages.
@@ -46,7 +50,8 @@ pub(super) struct Queue {
     /// A previous checkpoint has stored all entries below this sequence number. The next regular
     /// one evicts their messages from memory.
     stored_below: u64,
-    /// The floor as of the latest write to the database, which may be unfinished or have failed.
+    /// The floor at the start of the latest write to the database. That write may still be running,
+    /// or may have failed.
     stored_floor: u64,
     /// Entries removed from a full queue (by the limit, or because they had expired) while they may
     /// have been in flight. They are counted as dropped only if the client never acknowledges them.
@@ -158,9 +163,9 @@ impl Queue {
         }
     }
 
-    /// The limit neither counts nor removes the entries below this sequence number. They were sent,
-    /// or the client may have acknowledged them before the last crash. Such entries must not push
-    /// out messages that the client has never received.
+    /// The queue's limit neither counts nor removes the entries below this sequence number. They
+    /// were sent, or the client may have acknowledged them before the last crash. Such entries must
+    /// not push out messages that the client has never received.
     fn exempt_below(&self) -> u64 {
         match self.first_seq_after_replay {
             Some(first) => self.meta.sent_below.max(self.maybe_sent_below.min(first)),
@@ -181,7 +186,8 @@ impl Queue {
         excess - self.recovered_pubrecs().take(excess as usize).count() as u64
     }
 
-    /// The entries from before the last restart that have a PUBREC, from [`Self::exempt_below`] on.
+    /// The entries at or above [`Self::exempt_below`] that were added before the last restart and
+    /// have a PUBREC.
     ///
     /// A crash resets `sent_below` to the last checkpoint but keeps all later PUBRECs, so these
     /// entries can fill the whole queue. The limit cannot remove them. If it counted them, it would
@@ -336,7 +342,7 @@ impl Queue {
         limit.saturating_mul(2)
     }
 
-    /// Removes the oldest entries above the limit.
+    /// Removes the oldest entries until the queue is within `limit`.
     fn trim_to(&mut self, limit: u64, delta: &mut CounterDelta) {
         let mut excess = self.excess(limit);
         while excess > 0 && self.trim_oldest(u64::MAX, delta) {
@@ -347,9 +353,10 @@ impl Queue {
     /// Removes the oldest unsent entries until the queue is within its size limit.
     fn trim_to_bytes(&mut self, max_bytes: u64, delta: &mut CounterDelta) {
         loop {
-            // Sizes are tracked per extent (see `queue_limits`). To split the oldest one, use the
-            // first unsent entry as its start. The floor can be far below it, because sent entries
-            // stay when their extent is removed.
+            // Sizes are tracked per *extent*, a range of sequence numbers (see `queue_limits`).
+            // When splitting the oldest extent, use the first unsent entry as its start. The floor
+            // can be far below that entry, because sent entries stay in the queue when their extent
+            // is removed.
             let unsent = self.meta.unacked.above(self.exempt_below().saturating_sub(1)).next();
             self.meta.extents.split_oldest(unsent.unwrap_or(self.meta.next_seq), max_bytes);
             let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) else { return };
@@ -397,7 +404,8 @@ impl Queue {
         true
     }
 
-    /// Removes the entries below `seq` from `hot`. Chunks must contain the unacknowledged ones.
+    /// Removes the entries below `seq` from `hot`. The unacknowledged ones among them must already
+    /// be in chunks.
     fn evict_below(&mut self, seq: u64, delta: &mut CounterDelta) {
         while self.hot_first < seq {
             let Some(entry) = self.hot.pop_front() else { break };
@@ -491,7 +499,8 @@ impl Queue {
         IntegrationProgress { first_seq, position, next_seq, unsent_bytes, lost: self.lost }
     }
 
-    /// Sets the size limit of an integration's queue, and removes the entries above it.
+    /// Sets the size limit of an integration's queue, and removes the oldest entries if the queue
+    /// exceeds it.
     pub(super) fn set_retention_bytes(&mut self, max_bytes: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         self.retention_bytes = Some(max_bytes);
@@ -720,8 +729,8 @@ impl Queue {
         std::mem::take(&mut self.scan_due)
     }
 
-    /// Removes expired entries, and then the oldest ones above the limit. `cold` describes the
-    /// entries that are not in memory.
+    /// Removes expired entries, and then the oldest entries until the queue is within `limit`.
+    /// `cold` describes the entries that are not in memory.
     pub(super) fn expire(&mut self, cold: &[Expiry], now_ms: u64, limit: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         let mut expired = Vec::new();
@@ -831,7 +840,8 @@ impl Queue {
             self.stored_below = self.stored_below.max(below);
             self.evict_below(keep_from, &mut delta);
         }
-        // No limit counts the unused part of the buffer, and there can be millions of queues.
+        // Release unused capacity: no memory limit accounts for it, and there can be millions of
+        // queues.
         if self.hot.capacity() > 8 * self.hot.len() {
             self.hot.shrink_to(IDLE_CAPACITY.max(2 * self.hot.len()));
         }

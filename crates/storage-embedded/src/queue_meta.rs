@@ -14,7 +14,7 @@ use super::ranges::Ranges;
 /// The stored state of a queue without its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct QueueMeta {
-    /// Identifies the queue: the log offset of the frame that opened it. The database keys of all
+    /// Identifies the queue: the offset of the log record that opened it. The database keys of all
     /// its chunks start with this number.
     pub(super) number: u64,
     /// Distinguishes the session from earlier ones of the same client.

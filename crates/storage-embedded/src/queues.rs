@@ -1,6 +1,7 @@
 //! All queues of this node, in shards with one lock each. Queues are opened and removed by
-//! *frames*, the records of the log. The dispatcher adds their entries, and checkpoints write these
-//! to the state database. A queue's *number* is the log offset of the frame that opened it.
+//! *frames*, the records of the log. The dispatcher adds entries to the queues, and checkpoints
+//! write the entries to the state database. A queue's *number* is the log offset of the frame that
+//! opened it.
 //!
 //! The `queue` module explains *hot* and *cold* entries, and *chunks*.
 
@@ -476,8 +477,8 @@ impl Queues {
         self.integrations.lock().iter().cloned().collect()
     }
 
-    /// The size of the largest integration queue, including its history: the messages that it keeps
-    /// after they have been sent.
+    /// The size of the largest integration queue, including the messages that it keeps after they
+    /// have been sent.
     pub(super) fn largest_integration_queue_bytes(&self) -> u64 {
         let keys = self.integration_keys();
         let bytes = |key| Some(self.shard(key).queues.get(key)?.meta.extents.bytes());
@@ -538,8 +539,9 @@ impl Queues {
         self.apply_delta(key, delta);
     }
 
-    /// Called when a removal is submitted to the log. From now on, [`Self::attach`] fails, so a
-    /// request to open the queue is also written to the log, and is applied after the removal.
+    /// Called when a removal is submitted to the log. From now on, [`Self::attach`] returns `None`.
+    /// A later request to open the queue must therefore go through the log, and is applied after
+    /// the removal.
     pub(super) fn mark_removal_pending(&self, key: &QueueKey, incarnation: u64) {
         if let Some(queue) = self.shard(key).find(key, incarnation) {
             queue.removal_pending = true;

@@ -20,8 +20,9 @@ pub(super) const CHECKPOINT_KEY: &[u8] = b"checkpoint";
 pub(super) struct Checkpoint {
     /// The incarnation of the log.
     pub(super) log: u64,
-    /// The database contains the changes to tables and queues from all frames below this offset.
-    /// For subscriptions and retained messages, it contains those below `committed` instead.
+    /// The database contains the changes to tables and queues from all log records below this
+    /// offset. For subscriptions and retained messages, it contains those below `committed`
+    /// instead.
     pub(super) applied: u64,
     /// The log offset of the dispatcher's last commit. `state` is the dispatcher's state at that
     /// offset. `committed` can be above `applied`, because the log and the dispatcher keep running

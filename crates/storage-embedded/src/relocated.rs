@@ -2,8 +2,8 @@
 //!
 //! If the log exceeds its size limit, the needed messages of the oldest segment are copied into the
 //! database. Each message is copied once, however many queues contain it. A database record
-//! contains the needed messages of one log frame. Its key is the frame's offset in the log, so
-//! queue entries that point to this offset stay valid.
+//! contains the needed messages of one *frame* (a record of the log). Its key is the frame's offset
+//! in the log, so queue entries that point to this offset stay valid.
 
 use std::sync::Arc;
 

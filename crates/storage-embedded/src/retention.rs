@@ -211,7 +211,8 @@ impl Checkpointer {
                 Ok(true)
             })?;
         }
-        // The queues count the loss when they read the entries.
+        // Only report the damaged chunks. A queue counts their entries as dropped when it tries to
+        // read them.
         damage.iter().for_each(|what| self.damage.report(what));
         let mut pointers: Vec<_> = pointers.into_iter().collect();
         pointers.sort_unstable();
@@ -235,7 +236,7 @@ impl Checkpointer {
             while let Some((_, index)) = remaining.pop_if(|pointer| pointer.0 == offset) {
                 match messages.at(offset, index) {
                     Ok(message) => frame.extend(message.map(|message| (index, message))),
-                    // The queues count the loss when they read the entry.
+                    // Each queue counts the message as dropped when it tries to read it.
                     Err(StorageError::Damaged(what)) => self.damage.report(&what),
                     Err(error) => return Err(error),
                 }

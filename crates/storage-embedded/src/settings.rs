@@ -22,9 +22,11 @@ pub struct EmbeddedSettings {
     /// Approximate limits for one batch that the dispatcher reads.
     pub batch_bytes: usize,
     pub batch_messages: usize,
-    /// `mqtt.persistent-session.device.persisted-messages.limit` (DEV-5).
+    /// The maximum number of messages in a DEVICE queue (DEV-5). Set by
+    /// `mqtt.persistent-session.device.persisted-messages.limit`.
     pub queue_limit: u64,
-    /// `mqtt.persistent-session.device.persisted-messages.ttl` (DEV-6).
+    /// How long a DEVICE queue keeps a message without its own expiry time (DEV-6). Set by
+    /// `mqtt.persistent-session.device.persisted-messages.ttl`.
     pub queue_ttl: Duration,
     /// The size limit of an APPLICATION client's queue (APP-3). Above it, the oldest messages are
     /// dropped and counted. `None`: unlimited.
@@ -46,12 +48,12 @@ pub struct EmbeddedSettings {
     /// oldest segments, which are then removed. Messages that have not been dispatched yet always
     /// stay (IN-8). The size of the largest integration queue is added to this limit.
     pub max_log_bytes: u64,
-    /// fjall's block cache. A small one is enough: only consecutive pages of a queue read the same
-    /// block twice.
+    /// The size of fjall's block cache. A small cache is enough, because only consecutive reads of
+    /// one queue need the same block twice.
     pub cache_bytes: u64,
     /// The limits of the throughput quota (QUO-1). Empty: no limit.
     pub bucket: Vec<Window>,
-    /// Rate limits for copies into DEVICE queues (DEV-7).
+    /// Rate limits for messages that are added to DEVICE queues (DEV-7).
     pub device_bucket: Vec<Window>,
 }
 

@@ -144,8 +144,9 @@ pub(super) fn build(
 }
 
 /// Integrations also queue QoS 0 messages, which are not synced. A power failure or a failed sync
-/// can lose such a message although a checkpoint stores its entry. This removes the entries that
-/// point into `lost`, because reading them would report damage.
+/// can lose such a message even though a checkpoint has stored its queue entry. This function
+/// removes the entries that point into the `lost` part of the log, because reading them would
+/// report damage.
 fn remove_lost_qos_0_entries(
     checkpointer: &Checkpointer,
     lost: &Range<u64>,

@@ -1,5 +1,5 @@
-//! Implements `TableStore`: rows are written to the log and then applied. They stay in memory until
-//! a checkpoint has stored them in the [`Database`].
+//! Implements `TableStore`: rows are first written to the log. They then stay in memory until a
+//! checkpoint has stored them in the [`Database`].
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt;
@@ -132,8 +132,9 @@ impl Tables {
     /// rejects one as a late Will, all of them are discarded.
     ///
     /// If a Will can be late, its frame must contain only the one or two rows from
-    /// [`sluice_storage::retained_rows_for_put`]. A restore writes many messages in one frame, but
-    /// resets their epochs, so they are never late.
+    /// [`sluice_storage::retained_rows_for_put`]. Restoring a backup of a cluster writes many
+    /// messages in one frame, but resets the epochs of their publishers, so these messages are
+    /// never late.
     pub(super) fn notify_retained(&self, offset: u64, rows: &[Row]) {
         if !rows.iter().all(|row| self.notify_observer(offset, row)) {
             rows.iter().for_each(|row| self.forget_row(offset, row));

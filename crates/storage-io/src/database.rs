@@ -9,8 +9,8 @@ use sluice_storage::{StorageError, Table};
 /// A separate key space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Space {
-    /// The record that describes the last checkpoint. Also the rows of other spaces whose keys are
-    /// too long for fjall.
+    /// The record that describes the last checkpoint. If a key in another space is too long for
+    /// fjall, its row is also stored here.
     Meta,
     /// The metadata of each queue, by queue key.
     Queues,

@@ -1,5 +1,5 @@
 //! Checks compatibility with the records of earlier releases, which are kept as files in the
-//! repository. The current code must read them in the same way as its own records.
+//! repository. An old record must decode to the same values as one that the current code encodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

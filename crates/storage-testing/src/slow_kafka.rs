@@ -9,8 +9,8 @@ pub const ROUND_TRIP: Duration = Duration::from_secs(1);
 /// A `linger.ms` that outlasts a test, so that a producer sends records only when it is flushed.
 pub const ENDLESS_LINGER_MS: &str = "290000";
 
-/// Asserts that the threads that talk to a broker have slept for most of a [`ROUND_TRIP`]. Tests
-/// that share a process must use different broker IDs.
+/// Asserts that each of librdkafka's threads for this Kafka broker has used less than a fifth of a
+/// [`ROUND_TRIP`] of CPU time. Tests that share a process must use different broker IDs.
 pub fn assert_no_busy_loop(broker_id: i32) {
     let name = format!("rdk:broker{broker_id}");
     let threads = fs::read_dir("/proc/self/task").expect("lists the threads");

@@ -23,9 +23,9 @@ pub struct GroupDecision {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SourceQueue {
     pub queue: QueueKey,
-    /// The incarnation of the queue. For a shared group's member that has no durable queue, this is
-    /// the epoch of its connection in a cluster, and a log offset on a single node (see
-    /// [`MovedFrom::returned`]).
+    /// The incarnation of the queue. If a member of a shared group has no durable queue, the field
+    /// has another meaning. In a cluster, it is the epoch of the member's connection. On a single
+    /// node, it is a log offset (see [`MovedFrom::returned`]).
     pub incarnation: u64,
     /// For the queue of a session in a cluster: the message is moved only if the connection with
     /// this epoch is still the session's latest.
@@ -37,8 +37,8 @@ pub struct SourceQueue {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MovedFrom {
     pub from: Arc<SourceQueue>,
-    /// The sequence number of the entry. If the copy was never queued, the highest bit is set, and
-    /// the other bits identify the copy and the reason for the move.
+    /// The sequence number of the entry. If the copy was never in a durable queue, the highest bit
+    /// is set, and the other bits identify the copy and the reason for the move.
     pub seq: u64,
     /// The hash of the filter of the message's shared group.
     pub group: u64,

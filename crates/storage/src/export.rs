@@ -14,8 +14,8 @@ use super::traits::{LogItem, QueueState, QueuedMessage, StorageError};
 /// A backup fails if its [`ReturnedMessages`] exceed this size.
 const MAX_RETURNED_BYTES: usize = 64 << 20;
 
-/// A callback for each message of a queue. It also gets the packet ID if the message may already
-/// have been sent to the client.
+/// A callback for each message of a queue. Its last argument is the message's packet ID, if the
+/// message may already have been sent to the client.
 pub type VisitQueued<'a> =
     dyn FnMut(&QueueKey, &QueuedMessage, Option<PacketId>) -> Result<(), StorageError> + 'a;
 
@@ -32,7 +32,8 @@ pub trait ClusterExport: Send + Sync {
 
     /// Visits the unacknowledged messages of each queue (given by key and incarnation) in order.
     /// Messages added after the queue's first page was read are omitted. A queue that does not
-    /// exist is empty. One page of each queue can be in memory at the same time. This call blocks.
+    /// exist is empty. The call may hold one page of every queue in memory at once. This call
+    /// blocks.
     fn read_queues(
         &self,
         queues: &[(QueueKey, u64)],

@@ -30,7 +30,7 @@ pub struct Peers {
     /// The offset of this node's last stored commit. The next heartbeat reports it.
     commit: AtomicU64,
     /// The compacted Kafka topics contain all table rows below this offset. The next heartbeat
-    /// reports it, if this node is the table writer.
+    /// reports the offset if this node writes those topics ([`Self::is_table_writer`]).
     tables_written_below: AtomicU64,
     earlier_run_commit: u64,
 }
@@ -86,8 +86,8 @@ impl Peers {
     }
 
     /// Whether this node owns the client's session. `claimed_by` is the node that wrote the
-    /// session's claim, and `claimed` is the claim's position. That node remains the owner until it
-    /// leaves the cluster, fails or restarts. Then the session is reassigned.
+    /// session's claim, and `claimed` is the claim's position. The node `claimed_by` remains the
+    /// owner until it leaves the cluster, fails or restarts. Then the session is reassigned.
     pub fn owns(&self, client: &str, claimed_by: &str, claimed: u64) -> bool {
         let members = self.members.borrow();
         members.owner(hash_name(client), claimed_by, claimed) == Some(&*self.node)

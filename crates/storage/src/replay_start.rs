@@ -8,8 +8,8 @@
 pub struct ReplayStart {
     pub seq: u64,
     /// Set if this node's writes contained only entries that the queue already had. Another node
-    /// may have stored more, so `seq` can be too high, and must be used only if the whole queue is
-    /// lost.
+    /// may have stored more, so `seq` can be too high. Use such an estimate only if Redis has lost
+    /// the whole queue.
     pub is_estimate: bool,
 }
 

@@ -19,10 +19,11 @@ pub fn retained_row(message: &MessageRef) -> Row {
     Row { table: Table::Retained, key: Bytes::copy_from_slice(view.topic.as_bytes()), value: None }
 }
 
-/// Like [`retained_row`], but the row contains the message even if its payload is empty. Such a row
-/// is a deletion that names its publisher, so the table's observer can ignore it if a later
-/// connection of that client has published the topic's current retained message. A storage engine
-/// must delete the key instead of storing the empty message: see [`stored_value`].
+/// Like [`retained_row`], but the row contains the message even if its payload is empty. A row with
+/// an empty payload is a deletion that names its publisher. The table's observer can then ignore
+/// the deletion if the topic's current retained message comes from a later connection of the same
+/// client. A storage engine must delete the key instead of storing the empty message: see
+/// [`stored_value`].
 pub fn retained_row_with_publisher(message: &MessageRef) -> Row {
     let key = Bytes::copy_from_slice(message.view().topic.as_bytes());
     let detached = message.detached();
@@ -47,9 +48,10 @@ pub fn stored_value(row: &Row) -> Option<&Bytes> {
 ///
 /// A retained Will without a payload gets two rows. The first names the publisher, because a Will
 /// can reach the log after a message from the client's next connection. If the table's observer
-/// rejects the first row, the engine discards both. The second row is a plain deletion, which
-/// embedded storage needs to delete the key. After a rollback, the previous Sluice release also
-/// needs the second row, because that release would store the first as an empty message.
+/// rejects the first row, the engine discards both. The second row is a plain deletion; without it,
+/// embedded storage would not delete the key. After an upgrade is rolled back, the previous Sluice
+/// release also needs the second row, because that release would store the first as an empty
+/// message.
 pub fn retained_rows_for_put(message: &MessageRef) -> Vec<Row> {
     let row = retained_row(message);
     if row.value.is_none() && message.view().kind == Kind::Will {

@@ -51,7 +51,7 @@ pub struct Position {
     pub offset: u64,
 }
 
-/// Identifies a message. A replay returns the same message with the same identity.
+/// Identifies a message by its location in the log. A replayed message has the same ID as before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SourceId {
     /// Identifies the log. Deleting and recreating the log changes its incarnation.
@@ -94,8 +94,8 @@ pub enum AppendOutcome {
 pub trait AppendCallback: Send + Sync {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome);
 
-    /// Whether the engine may run this callback at the same time as other callbacks that allow it.
-    /// The appends of each callback still complete in order.
+    /// Whether the engine may run this callback at the same time as other callbacks that return
+    /// `true` here. The appends of each callback still complete in order.
     fn may_run_in_parallel(&self) -> bool {
         false
     }
@@ -121,8 +121,8 @@ pub enum LogItem {
     /// messages of a shared group for the selected member. `incarnation` is that of the queue or
     /// session. Routing also uses such a record to note that a rate limit has refused a copy. If
     /// `copies` is empty and `to` is a group, the record deletes the group's backlog. If `copies`
-    /// is empty and `to` is a client, the record invalidates late writes to the client's queue
-    /// (docs/decisions/010).
+    /// is empty and `to` is a client, the record is a *fence*: it invalidates later records that
+    /// would move messages into or out of the client's queue (docs/decisions/010).
     Addressed { to: QueueKey, incarnation: u64, batch: Arc<Batch>, copies: Arc<[AddressedCopy]> },
 }
 
@@ -172,10 +172,10 @@ pub struct Committed {
     pub state: Vec<u8>,
     /// Which members of shared groups were picked for the messages after that position. The
     /// decisions are in log order, each with the position of the record that contains it. The same
-    /// messages will be routed again, and must go to the same members. An entry can occur twice if
-    /// its first append was in doubt. On a single node, this also lists the messages that members
-    /// [gave back](crate::MovedFrom::returned) to their groups after that position, even if the
-    /// messages were published before it.
+    /// messages will be routed again, and must go to the same members. A decision can occur twice
+    /// if its first append was in doubt. On a single node, this also lists the messages that
+    /// members [gave back](crate::MovedFrom::returned) to their groups after that position, even if
+    /// the messages were published before it.
     pub decided: Vec<(Position, GroupDecision)>,
 }
 
@@ -205,8 +205,8 @@ pub trait PublishLog: Send + Sync {
     );
 
     /// The maximum size of a message's topic, properties and payload. A message that a listener
-    /// accepts always fits. Others may not, such as a message from an administrator, or a retained
-    /// message from before the packet size limit was lowered.
+    /// accepts always fits. Other messages may be too large, such as a message from an
+    /// administrator, or a retained message from before the packet size limit was lowered.
     fn max_message_bytes(&self) -> usize {
         usize::MAX
     }
@@ -271,9 +271,9 @@ pub trait PublishLog: Send + Sync {
 }
 
 pub trait LogConsumer: Send {
-    /// Waits for the next batch. From this call on, the previous batch no longer counts as lag.
-    /// Each batch has a higher `end` than the previous one. Once the consumer has caught up, `end`
-    /// is the end of the log.
+    /// Waits for the next batch. From this call on, the previous batch no longer counts towards
+    /// [`PublishLog::lag`]. Each batch has a higher `end` than the previous one. Once the consumer
+    /// has caught up, `end` is the end of the log.
     ///
     /// Cancel safe: yes.
     fn next(&mut self) -> BoxFuture<'_, Result<LogBatch, StorageError>>;
@@ -283,10 +283,10 @@ pub trait LogConsumer: Send {
     /// [`PublishLog::lag`] from now on, because the commit may follow much later.
     fn routed(&mut self, _end: Position) {}
 
-    /// Commits everything below `position`. `state` encodes the dispatcher's state. The engine
-    /// calls it only when a commit is about to be stored, and stores position and state together:
-    /// after a crash, both are from the same commit. If the state changes between two batches, the
-    /// caller commits the same position again.
+    /// Commits everything below `position`. `state` is a function that encodes the dispatcher's
+    /// state. The engine calls `state` only when a commit is about to be stored, and stores
+    /// position and state together: after a crash, both are from the same commit. If the state
+    /// changes between two batches, the caller commits the same position again.
     fn commit(&mut self, position: Position, state: &mut dyn FnMut() -> Vec<u8>);
 }
 
@@ -372,8 +372,9 @@ pub type Resolve = dyn Fn(Position, Option<&[u8]>, Row) -> Option<ResolvedRow> +
 #[derive(Clone)]
 pub struct Resolver {
     pub resolve: Arc<Resolve>,
-    /// Whether `resolve` always needs the key's previous value. If not, it gets that value only
-    /// until the table has an observer, and must use the observer's state from then on.
+    /// Whether `resolve` always needs the key's previous value. If not, `resolve` gets that value
+    /// only until the table has an observer. From then on, it gets `None` and must consult the
+    /// observer's state.
     pub needs_previous: bool,
 }
 
@@ -383,8 +384,8 @@ pub struct Resolver {
 /// * For each key, puts complete in order, and positions only increase, even across restarts.
 /// * `Unsynced` rows are ordered with the durable rows of the same key and are applied without
 ///   waiting for the storage medium. A restart may lose them.
-/// * A retained message and its row are in the same record, or the row directly follows the
-///   message.
+/// * A retained message and its row are in the same record, or the row follows the message with no
+///   other record for that topic between them.
 /// * `load` visits the newest row of every key, with its position. Call it before `observe`, and
 ///   both before the first `put`.
 /// * For subscriptions and retained messages, `load` visits the rows that were valid at the
@@ -560,8 +561,8 @@ pub struct IntegrationProgress {
 /// * When a queue exceeds its limit, the oldest entries are removed and counted as
 ///   `Queue limit exceeded` (DEV-5). Entries that the connection has reported as sent are kept, and
 ///   do not count towards a limit on the number of messages. Entries whose PUBREC has arrived are
-///   also kept. A removed entry may have been sent but not yet reported; it counts as dropped only
-///   if it is never acknowledged.
+///   also kept. The connection may have sent a removed entry without reporting it yet; such an
+///   entry counts as dropped only if it is never acknowledged.
 /// * Entries without an expiry time get the configured time to live, counted from the time of
 ///   receipt (DEV-6).
 /// * `ack` removes entries and ignores unknown sequence numbers. A crash may undo it; then the
@@ -651,14 +652,14 @@ pub trait DurableQueues: Send + Sync {
     /// too large for the client.
     ///
     /// The connection has sent the messages below `sent_below`; a later connection resends them
-    /// with DUP=1. A connection's last call has an empty `seqs`, and guarantees that nothing from
-    /// `sent_below` on was sent. Without such a call, and after a crash or a Redis failover, every
-    /// message with a reserved packet ID counts as sent.
+    /// with DUP=1. When a connection ends, it calls `ack` with an empty `seqs`, which guarantees
+    /// that it sent nothing from `sent_below` on. Without such a call, and after a crash or a Redis
+    /// failover, every message with a reserved packet ID counts as sent.
     fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64);
 
-    /// Reports that the connection has sent the messages below `sent_below`, so that the limit does
-    /// not remove them (DEV-5). The connection stays open and may send more. A crash may undo the
-    /// call. Only needed for queues with a [`Self::message_limit`].
+    /// Reports that the connection has sent the messages below `sent_below`, so that the queue
+    /// limit does not remove them (DEV-5). The connection stays open and may send more. A crash may
+    /// undo the call. Only needed for queues with a [`Self::message_limit`].
     fn mark_sent(&self, queue: &QueueKey, incarnation: u64, sent_below: u64);
 
     /// How many unsent messages the queue keeps. `None` if their number is not limited.
@@ -698,7 +699,8 @@ pub trait DurableQueues: Send + Sync {
     /// calls to `open` see an empty queue, but the removal may take some time.
     fn remove(&self, queue: &QueueKey, incarnation: u64);
 
-    /// The number of unacknowledged entries. In a cluster, only known while the queue is open.
+    /// The number of unacknowledged entries. In a cluster, a node knows this number only while it
+    /// has the queue open.
     fn depth(&self, queue: &QueueKey) -> u64;
 
     /// Describes the unacknowledged entries for an administrator. Unlike [`Self::read`], this has

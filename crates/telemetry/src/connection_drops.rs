@@ -2,8 +2,9 @@
 //! it is dropped, and this must not slow down other clients.
 //!
 //! For the first drop with a topic and reason, the connection creates a counter and registers it
-//! with the statistics. Further drops only increment it, without a lock or an allocation. Once a
-//! second, the statistics task collects the counts and removes the counters of closed connections.
+//! with the statistics. Further drops only increment the counter, without a lock or an allocation.
+//! Once a second, the statistics task collects the counts and removes the counters of closed
+//! connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

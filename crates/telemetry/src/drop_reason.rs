@@ -19,8 +19,8 @@ named_values! {
         MessageExpired = "Message expired",
         SessionEnded = "Session ended",
         DeliveryFailed = "Delivery failed",
-        /// A message from an MQTT bridge has no valid topic. The label is misleading, but cannot
-        /// change because dashboards depend on it.
+        /// An MQTT integration (a bridge to another broker) could not map a received message to a
+        /// valid topic. The label is misleading, but cannot change because dashboards depend on it.
         InvalidBridgeTopic = "Processing give up",
         InternalError = "Internal error",
         /// The publisher or the subscriber is not authorized.

@@ -1,12 +1,12 @@
 //! Statistics of dropped messages (MET-2): how many messages were dropped, for which client, on
 //! which topic, why and when.
 //!
-//! Each drop is counted in one of several shards, or by the connection itself
-//! (`connection_drops`). Once a second, a task adds these counts to one table. Counting a drop
-//! therefore neither touches the table nor reads the clock. Drops without a row of their own
-//! (because they have no client and topic, a limit was reached, or they are too old) are
-//! *unattributed*: they are counted in rows with an empty client and topic. Unless [`clear`] was
-//! called, the sum of all rows is equal to the metric `droppedMsgs_total`.
+//! Each drop is first counted in one of several small hash tables (shards), or by the connection
+//! itself (`connection_drops`). Once a second, a task merges these counts into the main table.
+//! Counting a drop therefore neither touches the main table nor reads the clock. Drops without a
+//! row of their own (because they have no client and topic, a limit was reached, or they are too
+//! old) are *unattributed*: they are counted in rows with an empty client and topic. Unless
+//! [`clear`] was called, the sum of all rows is equal to the metric `droppedMsgs_total`.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

@@ -182,7 +182,8 @@ fn truncated(field: &Field, value: &str) -> String {
 }
 
 /// Whether an unquoted value could be mistaken for further fields, or for another client's value.
-/// Errors and reasons are phrases, so spaces alone do not cause them to be quoted.
+/// Whitespace counts only in [`CLIENT_FIELDS`], because other values, such as errors, normally
+/// contain spaces.
 fn needs_quotes(field: &str, value: &str) -> bool {
     let is_ambiguous = value.contains(['=', '"'])
         || (CLIENT_FIELDS.contains(&field) && value.contains(char::is_whitespace));
@@ -190,7 +191,7 @@ fn needs_quotes(field: &str, value: &str) -> bool {
 }
 
 /// Truncates the values of the text format, and quotes them if necessary. [`DefaultVisitor`] quotes
-/// all strings, but no values that are logged with `%` or `?`.
+/// all strings, but not the values that are logged with `%` or `?`.
 struct TextVisitor<'a>(DefaultVisitor<'a>);
 
 impl Visit for TextVisitor<'_> {
@@ -280,7 +281,8 @@ fn parse_filter(value: &str) -> Result<Targets, LoggingError> {
 }
 
 /// Whether a directive without `=` is neither a level nor a module of Sluice. [`Targets`] would
-/// read a word such as `warning` as a module name, and log nothing else, not even errors.
+/// read a word such as `warning` as a module name, and would then log only that module, which
+/// suppresses even errors.
 fn is_unknown_level(directive: &str) -> bool {
     !directive.contains('=')
         && !directive.starts_with("sluice")

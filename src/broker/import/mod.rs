@@ -35,7 +35,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stores the imported data. If some of it already exists and `overwrite` is not set, stores
-/// nothing. If the import is interrupted, no node starts until it is repeated.
+/// nothing. If the import is interrupted, no node can start until the import is repeated.
 ///
 /// Returns the names of the existing credentials that are not part of the import.
 pub fn import(config: Config, import: Import, overwrite: bool) -> Result<Vec<String>, BoxError> {
@@ -136,8 +136,8 @@ async fn store(
     let Import { credentials, other_credentials, blocks, sessions, retained, .. } = import;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
     // While `security` loads the settings table, `marker` looks for the row that an unfinished
-    // import or restore leaves behind. It passes all other rows to a `SharedSubscriptions`, which
-    // the import does not use.
+    // import or restore leaves behind. `marker` needs a receiver for the other rows, so it gets an
+    // empty `SharedSubscriptions` that the import never reads.
     let marker = IncompleteMarker::new(Arc::<SharedSubscriptions>::default());
     security.load(Arc::clone(&marker) as _)?;
     let is_repeated = match marker.incomplete() {
@@ -169,8 +169,8 @@ async fn store(
     }
     refuse_conflicts(&security, &other_credentials)?;
     let mut writer = ImportWriter::new(config, stores);
-    // This fails if the log still contains unrouted messages. It must run before the marker is
-    // stored, because the marker prevents the broker from starting and routing them.
+    // `process_log` fails if the log still contains unrouted messages. Call it before storing the
+    // marker, because the marker would prevent the broker from starting and routing them.
     writer.process_log().await?;
     writer.put(vec![IncompleteMarker::row(Incomplete::Import)]).await?;
     let names: Vec<String> =

@@ -73,8 +73,8 @@ impl RestoredQueues {
                     self.store.apply_retention(&key, incarnation, KEEP_EVERYTHING).await?;
                 }
                 if key.is_application() {
-                    // An empty acknowledgement means that the reader is done, so the store stops
-                    // fetching from the queue's Kafka topic.
+                    // Opening the queue made the store fetch from its Kafka topic. An `ack` without
+                    // sequence numbers tells the store that the reader is done, so it stops.
                     self.store.ack(&key, incarnation, &[], 0);
                 }
                 self.queues

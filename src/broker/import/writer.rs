@@ -52,7 +52,7 @@ pub(super) struct ImportWriter {
     unreleased: Vec<Arc<Batch>>,
 }
 
-/// Appends that are being stored.
+/// Appends that have been submitted, but whose outcome has not been checked yet.
 #[derive(Default)]
 pub(super) struct ImportAppends {
     appends: Vec<PendingAppend>,
@@ -97,7 +97,7 @@ impl ImportWriter {
             let appends = queue_appends(&batch)?;
             for appended in self.stores.queues.append(appends).await? {
                 if appended == Appended::NoQueue {
-                    return Err("a queue is missing".into());
+                    return Err("the log contains messages for a queue that does not exist".into());
                 }
             }
             self.commit(batch.end);
@@ -145,7 +145,7 @@ impl ImportWriter {
         let deadline = Instant::now() + DURABLE_TIMEOUT;
         while !is_done() {
             if Instant::now() > deadline {
-                return Err("Kafka or Redis has not confirmed the data".into());
+                return Err("timed out waiting for Kafka or Redis to confirm the writes".into());
             }
             if self.stores.peers.as_ref().is_some_and(|peers| peers.members().alive().count() > 1) {
                 return Err("another node of the cluster has started".into());
@@ -169,8 +169,8 @@ impl ImportWriter {
         Ok(())
     }
 
-    /// Appends an empty record, and processes it. This causes a commit, and raises
-    /// [`Self::next_incarnation`], which is the end of the log.
+    /// Appends an empty record, and processes it. This causes a commit. It also moves the end of
+    /// the log, which increases [`Self::next_incarnation`].
     pub(super) async fn advance_log(&mut self) -> Result<(), BoxError> {
         self.put_record(Vec::new()).await
     }
@@ -181,9 +181,9 @@ impl ImportWriter {
         self.stores.log.end(PARTITION).offset.max(1)
     }
 
-    /// Stores rows of sessions and subscriptions. Each session gets its own record, because the end
-    /// of the log must move past all their incarnations, and a Kafka offset increases only by one
-    /// per record.
+    /// Stores rows of sessions and subscriptions. Incarnations are log offsets, so the end of the
+    /// log must move past those of all these sessions. A Kafka offset increases only by one per
+    /// record, so each session gets its own record.
     pub(super) async fn put_sessions(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let (sessions, others): (Vec<Row>, _) =
             rows.into_iter().partition(|row| row.table == Table::Sessions);
@@ -385,8 +385,8 @@ pub(super) fn restore_packet_ids(
 }
 
 /// Resets the publisher's epoch in the row of a retained message from another cluster. Epochs start
-/// again in the new cluster, so with the old epoch, later messages from the same client could not
-/// replace this one.
+/// from the beginning in the new cluster. If the row kept its higher epoch, later messages from the
+/// same client would look older, and could not replace it.
 pub(super) fn retained_without_epoch(row: &Row) -> Result<Row, StorageError> {
     let Some(value) = &row.value else { return Ok(row.clone()) };
     let message = retained_message(value)?;
@@ -450,7 +450,7 @@ fn addressed_copy(queued: &ImportedQueuedMessage) -> AddressedCopy {
     AddressedCopy {
         delivery: Delivery { qos: queued.qos, retain: queued.retain },
         subscription_ids: queued.subscription_id.into_iter().collect(),
-        // Despite its name, this origin also stands for all imported messages.
+        // Imported messages use this origin even if they are not retained.
         origin: CopyOrigin::Retained,
     }
 }

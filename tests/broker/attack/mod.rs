@@ -1,7 +1,8 @@
 //! Attacks on all listeners at once, while a regular client sends messages to itself.
 //!
-//! No attack may gain access, cause a panic, leak memory or files, or disturb the regular client.
-//! The only MQTT credential that the attackers know is `guest`, which may use only `guest/#`.
+//! No attack may gain access, cause a panic, leak memory or file descriptors, or disturb the
+//! regular client. The only MQTT credential that the attackers know is `guest`, which may use only
+//! `guest/#`.
 //!
 //! `SLUICE_ATTACK_SECONDS=3600 tests/run broker attack::` runs for an hour, with pauses in between,
 //! and prints the latency of the regular client with and without attacks, and the memory of the

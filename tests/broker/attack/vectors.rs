@@ -254,8 +254,9 @@ fn packets(target: &Target, random: &mut Random) -> Breach {
     is_leaked.then(|| "a guest received a message on a private topic".to_owned())
 }
 
-/// Sends user names that would stall a backtracking matcher for the regular expressions that block
-/// clients. Also saves expensive regular expressions in a credential, as the administrator.
+/// [`Target::start`] blocks clients by regular expressions. This attack sends user names on which a
+/// backtracking matcher would stall. As the administrator, it also saves expensive regular
+/// expressions in a credential.
 fn expressions(target: &Target, random: &mut Random) -> Breach {
     let name = random.pick(&["a", "x", "ab"]).repeat(1 + random.below(2000));
     let mut client = connection(target, random);

@@ -267,7 +267,7 @@ impl Client {
         match self.recv_or_end(TIMEOUT) {
             Ok(Some(packet)) => packet,
             Ok(None) => panic!("no packet within {TIMEOUT:?}"),
-            Err(end) => panic!("the broker closed: {end}"),
+            Err(end) => panic!("the broker closed the connection: {end}"),
         }
     }
 
@@ -302,7 +302,7 @@ impl Client {
                 Ok(Some(packet)) if wanted(&packet) => return packet,
                 Ok(Some(packet)) => self.waiting.push_back(packet),
                 Ok(None) => panic!("no matching packet; received {:?}", self.waiting),
-                Err(end) => panic!("the broker closed: {end}; received {:?}", self.waiting),
+                Err(end) => panic!("the connection ended: {end}; received {:?}", self.waiting),
             }
         }
     }
@@ -374,7 +374,7 @@ impl Client {
         match self.read_packet(Instant::now() + time) {
             Ok(None) => {}
             Ok(Some(packet)) => panic!("expected silence, got {packet:?}"),
-            Err(end) => panic!("expected silence, but the broker closed: {end}"),
+            Err(end) => panic!("expected silence, but the connection ended: {end}"),
         }
     }
 
@@ -470,6 +470,7 @@ impl Client {
         }
     }
 
+    /// Fails if the connection ended in the middle of a packet. Otherwise returns `how`.
     fn end(&self, how: &str) -> String {
         assert!(self.unparsed.is_empty(), "the broker closed mid-packet: {:02x?}", self.unparsed);
         how.to_owned()

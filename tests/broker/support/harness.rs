@@ -119,7 +119,7 @@ impl Broker {
         }
     }
 
-    /// Tries again with other ports if another process has taken one of them.
+    /// Starts the broker. Retries with new ports if another process has taken one of its ports.
     fn try_launch(start: Start, folder: Arc<TempDir>) -> Result<Broker, (ExitStatus, String)> {
         let mut tries = 0;
         loop {
@@ -178,8 +178,8 @@ impl Broker {
         Broker { start, folder, mqtt, client_port, http, child, lines, readers }
     }
 
-    /// Returns `None` when the MQTT port accepts connections, or the exit status if the process
-    /// ends.
+    /// Waits until the MQTT port accepts connections. Returns the exit status if the process ends
+    /// first.
     fn await_listening(&mut self) -> Option<ExitStatus> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
@@ -247,7 +247,7 @@ impl Broker {
         Ok(())
     }
 
-    /// The settings of the storage, for commands that use it while the broker is stopped.
+    /// The storage settings, for commands that open the data while the broker is stopped.
     #[allow(dead_code, reason = "not every test binary uses it")]
     pub(crate) fn storage_settings(&self) -> Vec<(String, String)> {
         let mut settings = cluster_settings(&self.start, &self.folder);
@@ -298,7 +298,7 @@ impl Broker {
         };
         let deadline = Instant::now() + TIMEOUT;
         while !std::fs::read_dir(&tasks).unwrap().all(|task| is_stopped(&task.unwrap().path())) {
-            assert!(Instant::now() < deadline, "the process does not pause");
+            assert!(Instant::now() < deadline, "the process did not pause in time");
             std::thread::sleep(Duration::from_millis(1));
         }
     }

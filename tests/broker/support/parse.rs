@@ -113,7 +113,7 @@ fn packet(level: Level, first: u8, body: &mut Reader<'_>) -> Result<Packet, Stri
         13 => Ok(Packet::Pingresp),
         14 if level.is_v5() => disconnect(body),
         15 if level.is_v5() => auth(body),
-        _ => Err(format!("packet type {kind} from a server")),
+        _ => Err(format!("a server must not send packet type {kind}")),
     }
 }
 
@@ -251,7 +251,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn take(&mut self, length: usize) -> Result<&'a [u8], String> {
-        let (taken, rest) = self.rest.split_at_checked(length).ok_or("bytes are missing")?;
+        let (taken, rest) = self.rest.split_at_checked(length).ok_or("the packet is truncated")?;
         self.rest = rest;
         Ok(taken)
     }
@@ -296,7 +296,7 @@ impl<'a> Reader<'a> {
         self.take(length).map(<[u8]>::to_vec)
     }
 
-    /// Fails unless it is UTF-8 without U+0000 (MQTT-1.5.4-1, -2).
+    /// Reads a string, which must be UTF-8 without U+0000 (MQTT-1.5.4-1, -2).
     pub(crate) fn text(&mut self) -> Result<Vec<u8>, String> {
         let bytes = self.binary()?;
         match std::str::from_utf8(&bytes) {

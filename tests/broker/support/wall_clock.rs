@@ -1,4 +1,4 @@
-//! Sets the wall clock of a broker process.
+//! Shifts the wall clock of a broker process, with a small C library in `LD_PRELOAD`.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -50,7 +50,7 @@ impl WallClock {
         self.folder.path().join(name)
     }
 
-    /// Sets the clock to this many seconds after the correct time.
+    /// Sets the clock this many seconds ahead of the real time.
     pub(crate) fn set(&self, offset_s: i64) {
         std::fs::write(self.file("offset"), offset_s.to_string()).unwrap();
     }

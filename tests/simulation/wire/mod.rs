@@ -1,5 +1,5 @@
-//! Encodes and parses packets with the helpers of the black-box tests, which do not use the
-//! broker's codec.
+//! Encodes and parses packets with the helpers of the black-box tests in `tests/broker`. These
+//! helpers do not use the broker's codec.
 
 #[path = "../../broker/support/packets.rs"]
 #[allow(dead_code, reason = "the simulation does not need all of it")]

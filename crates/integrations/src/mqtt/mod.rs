@@ -53,10 +53,10 @@ pub(crate) struct MqttTarget {
 struct RemoteBroker {
     /// Identifies this bridge in the [`ORIGIN`] user property, which it adds to every message that
     /// it sends or receives. It is random, because bridges of different brokers can have the same
-    /// client ID. It changes whenever the integration restarts, so if another bridge or integration
-    /// brings back a message from before the restart, the message can cross this bridge one more
-    /// time. A two-way bridge also marks the messages that it sends with its client ID, so it
-    /// recognizes those even after a restart.
+    /// client ID. The ID changes whenever the integration restarts. A message from before the
+    /// restart can therefore cross this bridge once more, if another bridge or integration brings
+    /// it back. A two-way bridge also adds its client ID to outgoing messages, so it recognizes
+    /// those even after a restart.
     origin_id: String,
     endpoint: Endpoint,
     connect: Connect,
@@ -253,8 +253,9 @@ impl MqttTarget {
     }
 }
 
-/// Marks delivered messages to be sent again if they follow an unconfirmed message with the same
-/// topic. Otherwise, the other broker would receive the older message last.
+/// Clears the outcome of each delivered message that follows an unconfirmed message with the same
+/// topic, so that both are sent again. Otherwise, the other broker would receive the older message
+/// last.
 fn unconfirm_later_messages(messages: &[&Publication], outcomes: &mut [Option<Outcome>]) {
     let mut unconfirmed_topics = HashSet::new();
     for (message, outcome) in messages.iter().zip(outcomes) {

@@ -122,8 +122,9 @@ impl Receiver {
                     Err(error) => break Err(error),
                 }
             };
-            // Wait for every message even after an error. The other broker sends them again on the
-            // next connection, and those that were not stored must not count as duplicates then.
+            // Even after an error, wait to learn whether each message was stored. The other broker
+            // sends the unstored messages again on the next connection, and they must not count as
+            // duplicates then.
             let mut acks = Vec::new();
             let mut has_failed = false;
             for PendingAck { storing, ack } in pending {
@@ -178,8 +179,8 @@ impl Receiver {
     }
 
     /// Handles one packet. A PUBLISH goes to the inbox at once, so that messages are stored in the
-    /// order in which they arrive. A refusal is an error, so that no later message overtakes the
-    /// refused one.
+    /// order in which they arrive. If the inbox refuses a message, this returns an error that ends
+    /// the connection, so that no later message overtakes the refused one.
     fn handle(
         &self,
         packet: &Packet<'_>,

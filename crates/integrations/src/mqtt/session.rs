@@ -199,8 +199,8 @@ impl BridgeSession {
             };
             let Response::Ack(kind, ack) = response else { continue };
             let Some(index) = in_flight.get(&ack.packet_id).copied() else { continue };
-            // A PUBCOMP does not show that the broker still accepts messages: it checked the
-            // permissions earlier, before it sent PUBREC.
+            // A PUBCOMP does not show that the broker still accepts messages, because the broker
+            // checked the permissions earlier, before it sent PUBREC.
             if kind != AckKind::Pubcomp && !is_error(ack.reason) {
                 self.denials.record_accepted(&messages[index].topic);
             }

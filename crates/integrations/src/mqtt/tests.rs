@@ -85,7 +85,7 @@ async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
     assert!(matches!(&outcomes[2], Outcome::Rejected(_)), "{outcomes:?}");
     assert_eq!(outcomes.iter().filter(|outcome| **outcome == Outcome::Delivered).count(), 3);
     // The subscriber was offline, so it misses the QoS 0 message. The broker forwards the QoS 2
-    // message only after its PUBREL, so it may arrive second.
+    // message only after its PUBREL, so that message may arrive after the QoS 1 message.
     let mut received = subscriber.receive(2).await;
     received.sort_by_key(|message| message["qos"] != 2);
     assert_eq!((&received[0]["topic"], &received[0]["qos"]), (&"plant-1/a/b".into(), &2.into()));
@@ -338,7 +338,8 @@ async fn bridge_to_disconnecting_broker(
     bridge_to_fake_broker(client_id, version, last_packet, |body| !body.ends_with(b"!")).await
 }
 
-/// Like [`bridge_to_disconnecting_broker`], but `accepts` decides for the body of each PUBLISH.
+/// Like [`bridge_to_disconnecting_broker`], but the broker disconnects when `accepts` returns
+/// `false` for the body of a PUBLISH.
 async fn bridge_to_fake_broker(
     client_id: &str,
     version: u8,
@@ -454,7 +455,7 @@ async fn other_disconnects_are_retried_and_the_error_names_the_topic() {
 }
 
 /// When the broker disconnects, it has confirmed messages 2 and 3, but not message 1, which has
-/// QoS 0. Message 2 has the same topic as message 1, and must stay last.
+/// QoS 0. Message 2 has the same topic as message 1, so it must be sent again after message 1.
 #[tokio::test]
 async fn later_messages_of_a_topic_are_resent_after_a_reconnect() {
     const PAYLOAD_FORMAT_INVALID: &[u8] = &[0xe0, 1, 0x99];

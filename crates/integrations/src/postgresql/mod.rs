@@ -206,9 +206,10 @@ impl PostgresqlTarget {
         }
     }
 
-    /// Arrays and types such as `tsvector` and `ltree` report invalid values with codes that also
-    /// have other causes. The values are at fault if converting them is enough to cause the error,
-    /// while converting zero rows succeeds.
+    /// Whether the values in `rows` have caused `error`. For arrays and types such as `tsvector`
+    /// and `ltree`, PostgreSQL reports invalid values with error codes that can also have other
+    /// causes. So this converts the rows without inserting them. The values are at fault if that
+    /// fails with the same code, but converting zero rows succeeds.
     async fn is_conversion_error(&self, error: &tokio_postgres::Error, rows: &str) -> bool {
         let codes =
             [SqlState::SYNTAX_ERROR, SqlState::PROGRAM_LIMIT_EXCEEDED, SqlState::INTERNAL_ERROR];

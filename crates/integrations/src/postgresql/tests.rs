@@ -264,8 +264,8 @@ async fn eventually(client: &tokio_postgres::Client, query: &str) {
     }
 }
 
-/// Sluice stops waiting for an insert that a lock blocks. The column `timeouts` also shows that
-/// inserts run with server-side timeouts.
+/// Sluice abandons an insert while it is blocked by a table lock. The column `timeouts` also shows
+/// that inserts run with server-side timeouts.
 #[tokio::test]
 async fn an_abandoned_insert_is_not_committed() {
     let Some(server) = postgresql().await else { return };

@@ -52,7 +52,8 @@ impl Quota {
     fn should_draw(&self) -> bool {
         let mut state = self.state.lock();
         if state.back_off_until.is_some_and(|until| until > Instant::now()) {
-            // During the back-off, the waiting tasks are refused if the lease has too few tokens.
+            // A recent draw found the bucket empty, or probably emptied it. Until the back-off
+            // ends, waiting tasks are refused if the lease has too few tokens.
             state.wanted_tokens = 0;
             return false;
         }
@@ -111,8 +112,9 @@ impl Quota {
         }
     }
 
-    /// Gives unused tokens back to the bucket (QUO-7). If `has_drawn` is set, the node has drawn
-    /// tokens since the previous call, and keeps the unused ones unless they exceed half a block.
+    /// Gives unused tokens back to the bucket (QUO-7). `has_drawn` says whether the node has drawn
+    /// tokens since the previous call. If so, the unused tokens go back only if they exceed half a
+    /// block.
     async fn return_unused(&self, has_drawn: bool) {
         if self.is_unavailable() {
             return;

@@ -3,8 +3,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The token count in the upper 32 bits, and the lowest count in the lower 32 bits. The lowest
-/// count is the number of tokens that were not needed, and can go back to the bucket (QUO-7).
+/// The token count in the upper 32 bits, and in the lower 32 bits, the lowest count since the last
+/// call of [`Lease::take_unused`]. That many tokens were not needed, so they can go back to the
+/// bucket (QUO-7).
 #[derive(Debug, Default)]
 pub(super) struct Lease(AtomicU64);
 

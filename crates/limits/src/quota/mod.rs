@@ -41,7 +41,7 @@ pub use self::alert::ThroughputAlert;
 pub const GRACE: Duration = Duration::from_secs(30);
 /// Timeout for drawing tokens from the bucket or returning them.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often to try an unavailable bucket.
+/// How often to retry a draw while the bucket is unavailable.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The range of [`QuotaSettings::back_off`].
 const MIN_BACK_OFF: Duration = Duration::from_millis(50);

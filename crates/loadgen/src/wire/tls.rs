@@ -22,7 +22,7 @@ pub(super) struct TlsLayer {
     /// Bytes that were read from the socket, but not decrypted yet because the caller's buffer was
     /// full.
     encrypted: Vec<u8>,
-    /// The number of decrypted bytes that wait in `conn` for the same reason.
+    /// The number of decrypted bytes that remain in `conn` because the caller's buffer was full.
     plaintext_bytes: usize,
     /// The broker has closed the TLS session or the socket.
     ended: bool,

@@ -12,8 +12,8 @@ const OPCODE_PING: u8 = 9;
 const OPCODE_PONG: u8 = 10;
 /// A flag in the first byte of a frame, next to the opcode: this frame completes its message.
 const FIN: u8 = 0x80;
-/// A flag in the second byte. The other bits hold the payload length, or 126 or 127 if the length
-/// follows in 2 or 8 bytes.
+/// A flag in the second byte of a frame: the payload is masked. The other bits of that byte hold
+/// the payload length, or 126 or 127 if the length follows in 2 or 8 bytes.
 const MASKED: u8 = 0x80;
 /// A close frame with code 1000 (normal closure).
 pub(super) const CLOSE: [u8; 8] = [FIN | OPCODE_CLOSE, MASKED | 2, 0, 0, 0, 0, 0x03, 0xE8];

@@ -1,5 +1,5 @@
 //! Reads the output of `emqx ctl data export`: users, topic rules, banned clients, retained
-//! messages and settings of EMQX 5 and later. Its exports contain no sessions.
+//! messages and settings of EMQX 5 and later. EMQX does not export sessions.
 
 mod archive;
 mod hocon;

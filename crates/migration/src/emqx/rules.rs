@@ -75,7 +75,8 @@ impl Rules {
                     })?;
                     rules.iter().for_each(|rule| translation.add(&Principal::Everybody, rule));
                 }
-                // This source may deny any topic, so later rules and `no_match` must not allow it.
+                // This source cannot be imported, and may deny any topic. So later sources and
+                // `no_match` must not allow anything.
                 (other, _) => {
                     notes.push(format!(
                         "topic rules of type {other}, and those of all later sources: not \
@@ -143,7 +144,7 @@ impl Rules {
             return true;
         }
         let Some(rules) = self.for_client(None, None) else { return false };
-        // They are unrestricted if a rule allows everything before any rule denies something.
+        // The clients are unrestricted if a rule allows everything before any rule denies a topic.
         !rules
             .iter()
             .take_while(|rule| rule.action == Action::Allow || rule.filter.starts_with("$SYS/"))
@@ -300,7 +301,8 @@ fn translate(who: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
     };
     let who = match condition.as_tuple() {
         [] if condition.is_atom("all") => who.clone(),
-        // The export does not say which security profile is active. Assume the default, `legacy`.
+        // The rule applies only if EMQX runs with this security profile. The export does not say
+        // which profile is active, so assume the default, `legacy`.
         [kind, name] if kind.is_atom("security_profile") && name.is_atom("legacy") => who.clone(),
         [kind, name] if kind.is_atom("username") || kind.is_atom("user") => {
             Principal::Username(name.as_text()?)

@@ -80,7 +80,7 @@ pub(super) fn read(archive: &Archive, rules: &Rules, import: &mut Import) {
     let mut skipped = Vec::new();
     let mut unknown_rows = 0;
     for row in rows {
-        // Only count such a row, because any of its fields may be the password.
+        // A row in an unknown format is counted but not shown: any field may be the password.
         let Some([group, name]) = row.as_tuple().get(1).map(Term::as_tuple) else {
             unknown_rows += 1;
             continue;
@@ -253,7 +253,7 @@ mod tests {
     fn a_line_break_does_not_evade_a_ban() {
         let wrapped = regex(&Term::Binary(b"bad".to_vec())).expect("the term is text");
         // Sluice matches the expression of a block against the whole value.
-        let block = regex::Regex::new(&format!("^(?:{wrapped})$")).expect("it is valid");
+        let block = regex::Regex::new(&format!("^(?:{wrapped})$")).expect("a valid regex");
         for client_id in ["bad", "a-bad-one", "a\nbad", "bad\n"] {
             assert!(block.is_match(client_id), "{client_id:?}");
         }

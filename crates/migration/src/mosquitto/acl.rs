@@ -116,7 +116,8 @@ impl Acl {
         Self::rules(user_entries, patterns, username)
     }
 
-    /// The rules of a user who has no section in the file. `username` can be a placeholder.
+    /// The rules of a user who has no section in the file. `username` can be a placeholder such
+    /// as `${cn}`.
     pub(super) fn patterns_for(&self, username: &str) -> AuthRules {
         Self::rules(&[], &self.patterns, username)
     }

@@ -126,7 +126,7 @@ struct MosquittoDatabase {
     expired: HashSet<u64>,
     /// The store IDs of the retained messages.
     retained: Vec<u64>,
-    /// In the order of the file.
+    /// The sessions, in the order in which they appear in the file.
     sessions: Vec<ImportedSession>,
     /// Maps a client ID to an index into `sessions`.
     session_by_client: HashMap<String, usize>,

@@ -275,8 +275,8 @@ impl MosquittoListener {
     }
 
     /// Mosquitto completes its certificate chain from `cafile`. Sluice sends only `cert_file`. So
-    /// if that file contains a single certificate, this switches to the `fullchain.pem` next to it,
-    /// or else adds a note.
+    /// if `cert_file` contains a single certificate, this method replaces it with `fullchain.pem`
+    /// from the same folder. If that file is missing or has another certificate, it adds a note.
     fn complete_chain(&mut self, notes: &mut Vec<String>) {
         let (Some(file), Some(_)) = (self.setting(CERT_FILE), self.setting(CA_FILE)) else {
             return;
@@ -398,7 +398,8 @@ fn select(listeners: &mut [MosquittoListener], notes: &mut Vec<String>) {
             skip(listener, &reason);
         }
     }
-    // Imported users can connect to every listener, so skip listeners that were stricter.
+    // In Sluice, the imported users can connect to every listener. So skip each listener that may
+    // have refused them, or given them fewer permissions, in Mosquitto.
     let Some(users) = source_of_users(listeners).map(|listener| listener.access.clone()) else {
         return;
     };

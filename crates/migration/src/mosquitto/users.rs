@@ -11,8 +11,8 @@ use super::listeners::{self, Login, MosquittoListener};
 use super::{certificates, passwords};
 use crate::{Import, ImportError};
 
-/// The imported users and how they log in. This determines the owner of each imported session: the
-/// user or certificate that may resume it.
+/// The imported users and how they log in. Used to find the owner of each imported session: the
+/// user or certificate that may resume the session.
 #[derive(Default)]
 pub(super) struct Users {
     /// The imported users who log in with the user name in CONNECT, as opposed to a certificate.

@@ -167,7 +167,8 @@ impl TbmqCredential {
             publish: rules.publish,
             subscribe: rules.subscribe,
             // In TBMQ, an empty `publish` or `subscribe` list denies all topics. In an
-            // `ImportedCredential`, it does so only if `rules` is `Some`, so set an empty list.
+            // `ImportedCredential`, it does so only if `rules` is `Some`. So in that case, set
+            // `rules` to an empty list.
             rules: has_empty_list.then(Vec::new),
         }))
     }
@@ -261,7 +262,7 @@ fn translate_rules(rules: Option<AuthRules>) -> Result<AuthRules, String> {
 }
 
 /// Sluice treats a rule such as `cmd/#` both as a regular expression and as a topic filter. TBMQ
-/// treats it only as a regular expression. Wrapping the rule in `(?:…)` makes Sluice do the same.
+/// treats it only as a regular expression. Wrapping the rule in `(?:…)` gives TBMQ's behaviour.
 ///
 /// Most subscribe rules must still act as filters: in TBMQ, `cmd/#` and `cmd/\+` allow a wildcard
 /// subscription, and the client then receives all matching messages. So a subscribe rule is wrapped
@@ -322,7 +323,8 @@ mod tests {
 
     #[test]
     fn invalid_json_is_reported_without_its_password() {
-        // The value is encoded as JSON once too often, and then the whole row is.
+        // In the first file, `credentials_value` is JSON-encoded one time too many. In the second
+        // file, the same is true of the whole row.
         let value = json!({ "userName": "pump", "password": "secret" }).to_string();
         let row = json!({
             "name": "pump",

@@ -225,9 +225,9 @@ fn check_sender(
 /// its MQTT version.
 const BRIDGE_BIT: u8 = 0x80;
 
-/// Returns the protocol level of a rejected CONNECT, without the bridge bit. If it is 5 or
-/// more, the CONNACK must use the MQTT 5 format, and otherwise the v3.x format. `None` if `buf`
-/// does not contain the level.
+/// Returns the protocol level of a rejected CONNECT, without the high bit that Mosquitto bridges
+/// set. If the level is 5 or more, the CONNACK must use the MQTT 5 format, and otherwise the v3.x
+/// format. Returns `None` if `buf` does not contain the level.
 pub fn peek_protocol_level(buf: &[u8]) -> Option<u8> {
     let (&first, rest) = buf.split_first()?;
     if PacketType::of(first) != Some(PacketType::Connect) {

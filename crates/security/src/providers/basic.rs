@@ -67,6 +67,7 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
     if has_credential {
         return Ok(AuthOutcome::Failure("wrong password".into()));
     }
-    // If no other provider accepts the client, `admission.rs` spends the time of a password check.
+    // If no other provider accepts the client, `admission.rs` checks the password against a dummy
+    // hash, so that the response time does not show which users exist.
     Ok(AuthOutcome::Skipped("no credential for this client ID or user name".into()))
 }

@@ -147,8 +147,9 @@ pub fn read_providers(settings: &mut Reader<'_>) -> Vec<ConfiguredProvider> {
     configured.into_iter().map(|(_, provider)| provider).collect()
 }
 
-/// Reports an error in the settings of an enabled provider. For a disabled provider, the error is
-/// not reported, but the provider cannot be enabled while the broker runs.
+/// Returns the value of `result`, or `None` if it is an error. The error is reported under `key`
+/// only if the provider is enabled. A disabled provider with such an error cannot be enabled while
+/// the broker runs.
 fn checked<T>(
     settings: &mut Reader<'_>,
     enabled: bool,

@@ -68,7 +68,7 @@ async fn an_unknown_user_costs_a_password_hash_only_if_it_is_refused() {
             ("SECURITY_MQTT_TOKEN_ENABLED", token),
             ("SECURITY_MQTT_TOKEN_SECRET", "open sesame"),
         ]);
-        // Another test checks the counters of these providers.
+        // Use separate counters, because another test checks the global ones of these providers.
         for provider in &mut providers {
             provider.results = Authentications::of("UNCHECKED");
         }

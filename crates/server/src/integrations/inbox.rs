@@ -51,7 +51,7 @@ impl Inbox for SessionInbox {
         let mut message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
         let client_id = &self.publisher.client_id;
         if let Some(reason) = self.sessions.permanent_refusal(client_id, &message) {
-            // Acknowledge the message, or the remote broker would repeat it forever.
+            // Acknowledge the message, or the remote broker would resend it forever.
             record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
             return Ok(Box::pin(std::future::ready(Ok(()))));
         }
@@ -59,8 +59,7 @@ impl Inbox for SessionInbox {
         if matches!(appended, Err(PublishError::RetainedLimit)) {
             // A limit on retained messages is reached. Publish the message without retaining it, as
             // Sluice does with a Will, and count the retained copy as dropped. If the message were
-            // refused, the remote broker would repeat it forever, together with the messages behind
-            // it.
+            // refused, the remote broker would resend it and the following messages forever.
             message.retain = false;
             appended = self.sessions.append(Arc::clone(&self.publisher), &message);
             if appended.is_ok() {

@@ -92,7 +92,7 @@ fn invalid(field: &str, reason: impl Into<String>) -> IntegrationError {
     IntegrationError::Invalid(vec![error])
 }
 
-/// All integrations. Every node knows them, and each one runs on one node.
+/// All integrations. Every node has their settings, but each integration runs on only one node.
 pub struct Integrations {
     sessions: Sessions,
     restrictions: TargetRestrictions,
@@ -112,7 +112,7 @@ struct OpenTarget {
     target: Weak<dyn Target>,
 }
 
-/// How the status learns the age of the oldest unsent message.
+/// Where the status gets the *lag* from: the age of the oldest unsent message.
 #[derive(Clone, Copy)]
 enum LagSource {
     /// The worker reports it.
@@ -156,8 +156,8 @@ impl Running {
         Self { revision, stop, task }
     }
 
-    /// Tells the integration to stop, without waiting. The result ends when the integration has
-    /// stopped and `cleanup` has finished or exceeded [`STOP_TIMEOUT`].
+    /// Tells the integration to stop, without waiting. The task of the returned `Running` waits
+    /// until the integration has stopped, and then runs `cleanup` for at most [`STOP_TIMEOUT`].
     fn begin_stop(self, cleanup: impl Future<Output = ()> + Send + 'static) -> Self {
         self.stop.cancel();
         Self::start(self.revision, self.stop.clone(), Some(self), cleanup)
@@ -422,7 +422,7 @@ impl Integrations {
         status.set_progress(progress);
         if matches!(lag_source, LagSource::Queue) {
             let last_sent = progress.position.max(1) - 1;
-            // Read one message. A page contains at least one, even if it exceeds the byte limit.
+            // Read one message. `read` returns it even though it exceeds the limit of one byte.
             let oldest = queues.read(key, incarnation, last_sent, 1, 1).await?.messages.pop();
             status.set_oldest(oldest.map(|oldest| oldest.message.batch().received_at_ms()));
         }
@@ -811,7 +811,7 @@ mod tests {
         let third = Running::start(revision, CancellationToken::new(), Some(second), async move {
             assert_eq!(first_worker.try_recv(), Err(TryRecvError::Closed));
         });
-        third.task.await.expect("the first worker had ended");
+        third.task.await.expect("the first worker must end before the third starts");
     }
 
     /// Saves a paused integration, and returns it.

@@ -71,8 +71,8 @@ pub struct StatusView {
     pub lag_messages: u64,
     /// The age of the oldest unsent message.
     pub lag_ms: u64,
-    /// How close the unsent messages are to the queue's size limit or age limit, whichever is
-    /// closer.
+    /// The size or the age of the unsent messages as a percentage of the queue's retention limit,
+    /// whichever percentage is higher.
     pub limit_used_percent: u64,
 }
 

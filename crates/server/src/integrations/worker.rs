@@ -8,6 +8,9 @@
 //! The integration's *position* is the sequence number from which it resumes after a restart. It
 //! advances only past *completed* messages: those that were delivered, skipped, or stored as dead
 //! letters.
+//!
+//! Here, a *batch* is the messages of one request. A *publisher's batch* is the unit in which a
+//! message was written to the log. It stays in memory as long as any of its messages is referenced.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -62,7 +62,7 @@ impl Hibernation {
     async fn watch_sockets(self: Arc<Self>, mut poller: AsyncFd<mio::Poll>) {
         let mut events = Events::with_capacity(EVENTS_PER_POLL);
         while let Ok(mut readiness) = poller.readable_mut().await {
-            // This fails only if a signal interrupts it. The next iteration then tries again.
+            // `poll` fails only if a signal interrupts it. The next iteration then tries again.
             let polled = readiness.get_inner_mut().poll(&mut events, Some(Duration::ZERO));
             if polled.is_ok() && events.iter().count() < EVENTS_PER_POLL {
                 readiness.clear_ready();

@@ -272,11 +272,11 @@ mod tests {
         first.evicted().await;
         drop(second);
         let (_, fourth) = accept(&listener).await;
-        assert_eq!(start.elapsed(), GRACE, "a released permit is available immediately");
+        assert_eq!(start.elapsed(), GRACE, "a released permit must be available immediately");
         // The first connection was evicted, so dropping it releases nothing.
         drop(first);
         let fifth = tokio::time::timeout(GRACE / 2, accept(&listener)).await;
-        assert!(fifth.is_err(), "both permits are used");
+        assert!(fifth.is_err(), "a connection must wait while both permits are in use");
         drop((third, fourth));
     }
 
@@ -313,7 +313,8 @@ mod tests {
         assert!(check("192.0.2.7:3").is_ok());
     }
 
-    /// LISTEN-2: one host can use all addresses of its /64 network.
+    /// LISTEN-2: a host can use any address in its /64 network, so it could otherwise bypass the
+    /// limit per address.
     #[tokio::test]
     async fn an_ipv6_network_counts_as_one_address() {
         let config =

@@ -1,6 +1,6 @@
 //! Limits the rate of new connections, per node and per source (client address). The limit applies
-//! as soon as the client's address is known, which is before the TLS handshake unless an HTTP proxy
-//! reports it. A client that reconnects in a loop then costs only an accept and a close (QTA-2).
+//! before the TLS handshake, so a client that reconnects in a loop costs only an accept and a close
+//! (QTA-2). If an HTTP proxy reports the address, the limit applies after the WebSocket upgrade.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};

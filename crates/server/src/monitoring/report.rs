@@ -52,7 +52,7 @@ pub struct NodeReport {
 #[serde(rename_all = "camelCase")]
 pub struct Load {
     pub connections: u64,
-    /// New connections. Absent in reports of older versions.
+    /// The rate of accepted MQTT connections. Absent in reports of older versions.
     #[serde(default)]
     pub connects_per_second: f64,
     pub messages_in_per_second: f64,

@@ -73,8 +73,8 @@ impl Sessions {
         Ok(subscription_count > 0)
     }
 
-    /// Returns a reason if retrying the message cannot help: it is too large for the log, or it
-    /// needs more tokens than the throughput quota provides in a whole period.
+    /// Returns the reason why a message can never be published, if any: it is too large for the
+    /// log, or it needs more tokens than the throughput quota provides in a whole period.
     pub(crate) fn permanent_refusal(
         &self,
         publisher: &ClientId,

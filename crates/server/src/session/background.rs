@@ -79,7 +79,8 @@ async fn check_clock(context: Arc<Context>) {
             if last_jump.elapsed() > context.max_message_ttl {
                 // Message expiry ignores a forward jump at first, so that queued messages do not
                 // expire early. By now, the messages from before the last jump have expired, unless
-                // they have a longer Message Expiry Interval.
+                // they have a longer Message Expiry Interval, so expiry can follow the wall clock
+                // again.
                 clock::accept_forward_jump(offset_ms);
             }
             continue;
@@ -117,8 +118,8 @@ async fn check_connections(context: Arc<Context>) {
         let started = Instant::now();
         tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
         if started.elapsed() > 2 * CONNECTION_CHECK_INTERVAL {
-            // The process was suspended. Skip this check, so that sessions can first read what
-            // their clients have sent meanwhile.
+            // The process was suspended. Skip this round, so that session tasks can first read the
+            // packets that have arrived meanwhile.
             continue;
         }
         let now_ms = clock::wall_ms();
@@ -184,7 +185,7 @@ async fn monitor_log(context: Arc<Context>) {
         tokio::time::sleep(LOG_CHECK_INTERVAL).await;
         let (bytes, age_ms) = context.log.lag();
         // Include the delay of writes to the durable queues. While the queues are unavailable, the
-        // queue writer reports no lag, and only its memory limit applies.
+        // queue writer reports no lag, so publishers continue until it reaches its memory limit.
         let age_ms = age_ms.max(context.queue_writer.lag().as_millis() as u64);
         metrics::LOG_LAG_BYTES.set(bytes as i64);
         metrics::LOG_LAG_MS.set(age_ms as i64);

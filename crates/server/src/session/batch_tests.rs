@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::tests::{Client, Node, SUBSCRIBE, config};
 
-/// An upper bound on the time that a batch waits for further messages.
+/// An upper bound on the time that a burst of messages may take to reach the log.
 const MAX_DELAY: Duration = Duration::from_millis(20);
 const MESSAGES: usize = 5 * BATCH_MESSAGES;
 const MAX_MESSAGE_BYTES: usize = 2 * BATCH_BYTES;

@@ -100,7 +100,7 @@ impl Permits {
 /// The connection that has taken over a session.
 struct NewOwner {
     conn: Arc<Conn>,
-    /// The values for the session's handle, which the dispatcher reads.
+    /// The state that the dispatcher needs to deliver messages to the session.
     snapshot: SessionSnapshot,
     session_present: bool,
     end_on_panic: EndOnPanic,
@@ -270,9 +270,9 @@ fn session_permit(
     Ok(permit)
 }
 
-/// Like [`session_permit`], for `mqtt.application-clients-limit`. If the existing session has no
-/// such permit, returns `None` for a DEVICE client, and for any client that resumes this session: a
-/// resumed session keeps its type.
+/// Like [`session_permit`], for `mqtt.application-clients-limit`. Reuses the permit of the existing
+/// session, if it has one. Otherwise, returns `None` if the client is a DEVICE client or resumes
+/// the session, because a resumed session keeps its type.
 fn application_permit(
     context: &Arc<Context>,
     request: &ConnectRequest,
@@ -294,7 +294,7 @@ fn application_permit(
 /// finished its changes to the queue by now.
 ///
 /// The queue is opened only once: opening it again would treat all messages with reserved packet
-/// ids as already sent. Returns `None` if `queue` is `None`.
+/// IDs as already sent. Returns `None` if `queue` is `None`.
 async fn open_before_connack(
     context: &Context,
     queue: Option<&QueueKey>,

@@ -198,8 +198,9 @@ impl<'a> ClaimStore<'a> {
     }
 
     /// Appends the row of a claim, and waits until it is stored. If this fails, the row may still
-    /// be stored later. A single node then overwrites the claim with the session's current state.
-    /// In a cluster, the claim takes effect, and `ownership::finish_abandoned` completes it.
+    /// be stored later. If it is, a single node overwrites the claim with the session's current
+    /// state. In a cluster, the late claim takes effect, and `ownership::finish_abandoned`
+    /// completes it.
     async fn append(
         self,
         row: Row,
@@ -237,8 +238,8 @@ impl<'a> ClaimStore<'a> {
     ) -> ClaimError {
         let Self { context, client_id, .. } = self;
         // The session survives the failed claim, so it must return messages to its shared groups
-        // again when it ends. This also applies in a cluster: although the queue stays closed until
-        // the next claim, it still contains the messages of groups that had no other member.
+        // again when it ends. In a cluster, its queue stays closed until the next claim, but may
+        // still hold messages of groups that had no other member.
         if let Some(session) = locked.session() {
             session.group_messages_returned = false;
         }
@@ -256,8 +257,8 @@ impl<'a> ClaimStore<'a> {
     }
 
     /// Waits until the queue of a resumed session contains all messages that precede the claim, and
-    /// earlier owners can no longer move messages out of it. A single node has always been the
-    /// owner, so it does not wait.
+    /// the nodes that owned the session before can no longer move messages out of the queue. On a
+    /// single node, this returns at once.
     pub(super) async fn wait_for_queue(self, row: &SessionRow) {
         let Self { context, client_id, .. } = self;
         if let Mode::Cluster(_) = self.mode {

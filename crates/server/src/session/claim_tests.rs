@@ -101,7 +101,8 @@ async fn a_subscription_that_follows_a_clean_start_is_kept() {
     expect_subscribed(node, subscriber).await;
 }
 
-/// A new block is applied to the registered connections, which do not include this one yet.
+/// Blocking a client closes only registered connections. A connection that is still in its
+/// handshake is not registered yet, so it has to check for the block itself.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_is_blocked_during_its_handshake_is_disconnected() {
     let node = Node::new(1 << 20);

@@ -1,7 +1,7 @@
-//! Handles changes of session ownership that no CONNECT on this node waits for. This node gives up
-//! sessions that other nodes have claimed, takes over sessions of nodes that have left the cluster,
-//! and finishes its own claims that were stored after their callers stopped waiting. It also
-//! executes commands from other nodes.
+//! Handles changes of session ownership in the background, outside of any CONNECT on this node.
+//! This node gives up sessions that other nodes have claimed, takes over sessions of nodes that
+//! have left the cluster, and finishes its own claims that were stored after their callers stopped
+//! waiting. It also executes commands from other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -24,13 +24,14 @@ pub struct Config {
     pub read_ahead_messages: usize,
     /// The same limit in bytes. The last packet that is read may exceed it (IN-4).
     pub read_ahead_bytes: usize,
-    /// Bytes of all connections that may await storage (IN-4). While the limit is reached,
-    /// connections are read in turn. Buffers for large packets have a separate budget of this size.
+    /// Maximum number of bytes that may await storage, across all connections (IN-4). While the
+    /// limit is reached, connections are read in turn. Buffers for large packets have a separate
+    /// budget of this size.
     pub inbound_budget_bytes: usize,
     /// A publisher is disconnected if the log has not confirmed one of its appends within this time
-    /// (IN-7). In a cluster, the timeout stops once an append is stored and only waits for this
-    /// node to read it back from the log. The timeout also limits other waits for the log, such as
-    /// those of administrative requests.
+    /// (IN-7). In a cluster, the time that this node needs to read a stored append back from the
+    /// log does not count. The timeout also limits other waits for the log, such as those of
+    /// administrative requests.
     pub append_timeout: Duration,
     /// Publishers are paused while more bytes than this wait to be routed (IN-8).
     pub dispatch_lag_max_bytes: u64,
@@ -100,7 +101,7 @@ impl Config {
         self.max_topic_segments.is_some_and(|max| topic.split('/').count() > usize::from(max))
     }
 
-    /// Returns the restriction that keeps all clients from subscribing to this filter, if any.
+    /// Returns why the configuration forbids subscriptions to this filter, if it does.
     pub fn restriction_of(&self, filter: &TopicFilter) -> Option<TopicRestriction> {
         if self.has_too_many_levels(filter.plain()) {
             Some(TopicRestriction::TooManyLevels)

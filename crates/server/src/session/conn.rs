@@ -143,7 +143,7 @@ pub(super) struct Conn {
     /// How many times newer connections from the same client have asked this one to process the
     /// packets that it has received.
     read_requests: AtomicU32,
-    /// The newest of these requests that is complete.
+    /// The number of the newest read request that is complete.
     completed_read_requests: AtomicU32,
     /// The reason that was passed to [`Self::end`]. Only the first reason is kept.
     end_reason: Mutex<Option<Box<EndReason>>>,
@@ -175,10 +175,10 @@ impl ApplicationGauges {
 }
 
 impl Owner for Conn {
-    /// Ends the session task after the outbox was closed. The task could otherwise wait for a
-    /// client that keeps its side open. This is not called if the socket fails while the outbox is
-    /// open: the task then notices the failure after it has read the remaining packets, such as a
-    /// DISCONNECT.
+    /// Ends the session task after the outbox was closed. The task could otherwise keep waiting for
+    /// a client that does not close its socket. This is not called if the socket fails while the
+    /// outbox is open: the task then notices the failure after it has read the remaining packets,
+    /// such as a DISCONNECT.
     fn write_side_ended(&self) {
         self.end(EndReason::Closed);
     }
@@ -398,8 +398,9 @@ impl Conn {
     }
 }
 
-/// Starts to write the outbox to the client. With direct access to the socket, a writer task runs
-/// only while the socket is full.
+/// Starts to write the outbox to the client. If `socket` is given, the outbox writes to it
+/// directly, and starts a writer task only when it needs one, for example because the socket is
+/// full. Otherwise, a permanent writer task writes to `write`.
 pub(super) fn start_writing<W>(conn: &Arc<Conn>, write: W, socket: Option<Arc<dyn Socket>>)
 where
     W: AsyncWrite + Unpin + Send + 'static,

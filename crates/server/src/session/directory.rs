@@ -15,7 +15,7 @@ use super::registry::all_clients;
 use super::rows::{SessionCommand, SessionRow};
 use super::session_index::{SessionIndex, SessionLimit};
 
-/// The result of a successful claim by this node.
+/// The result of a claim by this node that has taken effect.
 #[derive(Debug)]
 pub(super) struct ClaimResult {
     /// The session's row before the claim.

@@ -1,5 +1,4 @@
-//! Finds connections whose node has failed before it could record their take-over in the client's
-//! history.
+//! Detects take-overs that are missing from a client's history because its old node has failed.
 //!
 //! When a client moves to another node, its old node ends the old connection and records why. If
 //! the old node has failed, the node that has claimed the session records the event instead.

@@ -44,7 +44,8 @@ fn slow_node(delay: Duration, is_slow: fn(&AddressedCopy) -> bool) -> Node {
     })
 }
 
-/// Whether the copy moves a message between queues, rather than assigning a new one to a member.
+/// Whether the copy moves a message between queues, rather than assigning a new message to a
+/// member.
 fn is_move(copy: &AddressedCopy) -> bool {
     !matches!(copy.origin, sluice_storage::CopyOrigin::Decided(_))
 }
@@ -260,8 +261,8 @@ async fn a_former_member_returns_a_message_that_was_moving_to_it() {
     leaving.expect(UNSUBACK).await;
     leaving.send(DISCONNECT, &[]).await;
     leaving.expect_end().await;
-    // If the task that returns messages started earlier, it would wait for the lock of the session
-    // that ends.
+    // Start `groups::run` only now. Otherwise, it would be blocked by the lock of the `ending`
+    // session.
     let _tasks = node.sessions.start();
     tokio::time::sleep(delay * 3).await;
     assert_eq!(node.connect(5, b'b').await.receive().await, b'm');

@@ -105,7 +105,8 @@ async fn deliver_waiting(context: &Context) -> Result<PassResult, StorageError> 
     let mut backlogs_due = now + BACKLOG_INTERVAL;
     for client_id in offline {
         if Instant::now() >= backlogs_due {
-            // The call at the end of this pass reports errors.
+            // Ignore errors: `deliver_backlogs` runs again at the end of this pass, and reports
+            // them.
             drop(context.groups.deliver_backlogs().await);
             backlogs_due = Instant::now() + BACKLOG_INTERVAL;
             group_states.clear();
@@ -161,8 +162,8 @@ async fn return_messages_of_offline_member(
     client_id: &ClientId,
     has_left: bool,
 ) -> Result<bool, StorageError> {
-    // Update `offline` and `left` while the session is locked. Otherwise, this could remove the
-    // entry that a later disconnect has added.
+    // Update `group_members` while the session is locked. Otherwise, this could remove the entry
+    // that a later disconnect has added.
     let mut locked = context.registry.lock(client_id).await;
     let members = &context.group_members;
     let mut is_done = true;
@@ -301,7 +302,8 @@ pub(super) async fn return_messages(
         finish_return(session).await;
         let context = Arc::clone(context);
         let returned = async move { return_all(&context, member).await };
-        // This task is essential: after a panic, the session would end with queued messages.
+        // A panic in this task must stop the process. Otherwise, the session would end and lose the
+        // messages that it has not returned.
         session.group_return = Some(task::spawn_essential("group return", returned));
         finish_return(session).await;
     }

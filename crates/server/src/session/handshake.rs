@@ -273,7 +273,7 @@ where
 fn connack_for_malformed(unread: &[u8], error: DecodeError) -> Option<ErrorConnack> {
     tracing::debug!(%error, "malformed CONNECT");
     let level = codec::peek_protocol_level(unread)?;
-    // 1 and 2 are the return codes of MQTT 3.x for these two reasons.
+    // Convert the MQTT 3.x return codes 1 and 2 into the equivalent reason codes.
     let reason = match error.connack_v3 {
         None if level < 5 => return None,
         Some(1) => ReasonCode::UnsupportedProtocolVersion,

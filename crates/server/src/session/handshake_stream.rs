@@ -1,4 +1,4 @@
-//! The stream of a connection during its handshake, when no writer task exists yet.
+//! The stream of a connection during its handshake, before the outbox takes over writing.
 
 use std::time::Duration;
 

@@ -10,9 +10,9 @@ use sluice_mqtt::PacketId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExchangeState {
     /// PUBLISH is in the log, or is being stored. A repeated PUBLISH gets PUBREC, and is stored
-    /// again only if it has the RETAIN flag, once per connection. This restores the retained
-    /// message, which the client may have just replaced with an older value by resending an earlier
-    /// QoS 1 message.
+    /// again only if it has the RETAIN flag, and only once per connection. The client may have just
+    /// resent an earlier QoS 1 message, which replaced the retained message with an older value.
+    /// Storing the PUBLISH again restores the newer value.
     Received,
     /// PUBREL is being stored. A repeated PUBREL gets its PUBCOMP once the first one is stored.
     Releasing,
@@ -27,11 +27,11 @@ pub(super) enum ExchangeState {
 }
 
 /// Only one connection of a session may append to the log. The older connection loses this
-/// permission before a new one appends its claim. No record from an earlier connection to this node
-/// can therefore follow the claim in the log, so a message cannot arrive late and an old retained
-/// value cannot overwrite a newer one. The earlier connection's appends also complete before the
-/// claim, so the new connection never acknowledges a repeated QoS 2 packet before the original is
-/// durable.
+/// permission before a new connection appends its claim. In the log, the claim therefore follows
+/// all records of earlier connections to this node. Their messages cannot arrive late, and an old
+/// retained value cannot overwrite a newer one. The earlier connection's appends also complete
+/// before the claim, so the new connection never acknowledges a repeated QoS 2 packet before the
+/// original is durable.
 #[derive(Debug, Default)]
 pub(super) struct InboundState {
     appending_epoch: Mutex<u64>,

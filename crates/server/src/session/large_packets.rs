@@ -1,6 +1,6 @@
 //! Limits the memory for packets that are larger than one socket read. Each connection can buffer
-//! one such packet. Before its buffer grows, it takes the memory from a node-wide budget. The
-//! memory is returned when the message has been appended to the log.
+//! one such packet. Before its buffer grows, the connection takes the memory from a node-wide
+//! budget. The memory is returned when the message has been appended to the log.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -177,8 +177,8 @@ mod tests {
     }
 
     /// IN-4: a client that would hold the memory for longer than 30 s is also disconnected when
-    /// others need it. This one exceeds [`LARGE_PACKET_PACE_BYTES`] in each period of 5 s, but
-    /// needs more than [`LARGE_PACKET_PERIODS`] periods.
+    /// others need the memory. The slow client sends more than [`LARGE_PACKET_PACE_BYTES`] in each
+    /// period of 5 s, but needs more than [`LARGE_PACKET_PERIODS`] periods.
     #[tokio::test(start_paused = true)]
     async fn a_slow_large_packet_is_abandoned_when_others_need_memory() {
         let node = Node::new(1 << 20);

@@ -34,7 +34,8 @@ const RESTORE_RETRY: Duration = Duration::from_millis(500);
 /// Updates the session after its connection has ended. If a newer connection owns the session, the
 /// session is left unchanged (TKO-2).
 pub(super) async fn disconnected(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
-    // Collect the shared groups' messages first, while the client is still a member.
+    // Collect the unacknowledged messages from shared groups first, while the client is still a
+    // member.
     let returned = groups::close_and_collect_unacknowledged(context, conn);
     go_offline(context, conn, end).await;
     // A newer CONNECT may be waiting for this connection to process its last packets.
@@ -200,8 +201,8 @@ fn return_messages_and_end(context: &Arc<Context>, client_id: &ClientId) {
     });
 }
 
-/// Keeps a session alive, but offline, if its connection was closed for a take-over and the new
-/// connection's claim then failed.
+/// Marks a session as offline after a failed take-over: the old connection was closed, and then the
+/// new connection's claim failed.
 pub(super) fn keep_session(context: &Arc<Context>, client_id: &ClientId, locked: &mut Locked<'_>) {
     let is_offline = |session: &&mut Session| session.conn.is_none();
     if let Some(session) = locked.session().as_mut().filter(is_offline) {
@@ -256,8 +257,9 @@ fn end_session(context: &Context, client_id: &ClientId, session: &Session) {
     }
 }
 
-/// On a single node, deletes the subscription rows of a session that a claim has ended. Rows that
-/// survive a failure are ignored because of their incarnation, and deleted at startup.
+/// On a single node, deletes the subscription rows of a session that a claim has ended. If this
+/// write fails, the rows are ignored because their incarnation is outdated, and they are deleted at
+/// the next startup.
 pub(super) fn delete_subscription_rows(context: &Context, client_id: &ClientId, session: &Session) {
     let rows = subscription_tombstones(context, client_id, session);
     if !rows.is_empty() {
@@ -323,8 +325,9 @@ pub(super) fn close_connection(context: &Context, client_id: &ClientId, session:
 }
 
 /// Cleans up the previous session `old` after a claim: cancels its timer, and closes its
-/// connection. Its Will is not published here, because the claim has already cancelled the Will or
-/// made it pending. Unless the claim `resumes` the session, the session's data is deleted.
+/// connection. The old session's Will is not published here, because the claim has already
+/// cancelled it or queued it in `pending_wills`. Unless the claim `resumes` the session, the
+/// session's data is deleted.
 pub(super) fn displace(
     context: &Context,
     client_id: &ClientId,

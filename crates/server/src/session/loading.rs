@@ -100,8 +100,8 @@ fn subscription_resolver(context: &Arc<Context>) -> Resolver {
 }
 
 /// Loads one session. If its client was connected when the process ended, the client counts as
-/// offline after `will_grace`, and this returns the updated row for the caller to store. A session
-/// that another node owns is not added to the registry, and its row is not updated.
+/// offline after `will_grace`. In that case, returns the updated row for the caller to store. A
+/// session that another node owns is not added to the registry, and its row is not updated.
 fn load_session(
     context: &Context,
     client_id: &ClientId,
@@ -116,11 +116,11 @@ fn load_session(
             return Ok(None);
         }
     } else {
-        // A session with an expiry interval of 0 can still have a queue: the client may have
-        // resumed it with that interval, or a DISCONNECT or a removal by an administrator may have
-        // set the interval to 0. `has_left_group` (the client has unsubscribed from a shared group)
-        // also implies a queue. Log replay must refill the queue, so that the session can return
-        // messages to its groups.
+        // A session with an expiry interval of 0 still has a queue if the interval used to be
+        // higher. A CONNECT that resumes the session, a DISCONNECT, or an administrator who removes
+        // the session can set the interval to 0. `has_left_group` (the client has unsubscribed from
+        // a shared group) also implies a queue. Log replay must refill the queue, so that the
+        // session can return messages to its groups.
         let may_have_queue =
             row.incarnation != row.epoch || row.offline_since_ms.is_some() || row.has_left_group();
         context.session_handles.ensure(client_id).set(SessionSnapshot {

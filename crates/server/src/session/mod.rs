@@ -6,8 +6,8 @@
 //! send an AUTH challenge or to refuse the client. The broker starts and stops this module.
 //!
 //! To follow a client through the code, read ARCHITECTURE.md, starting at "Life of a CONNECT". The
-//! table below lists only the main modules. Each imports only modules on the same or a lower line,
-//! and never in a cycle:
+//! table below lists only the main modules. A module imports only modules on its own line or below
+//! it, and there are no import cycles:
 //!
 //! ```text
 //! sessions, drain, overview, shares, orphan_topics,  the interface for other modules

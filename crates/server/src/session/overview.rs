@@ -45,8 +45,8 @@ pub struct SessionView {
     pub address: Option<String>,
     pub keep_alive_s: Option<u64>,
     pub subscriptions: usize,
-    /// A persistent session keeps the type with which it was created. For other sessions, this is
-    /// the type that the client got when it authenticated.
+    /// DEVICE or APPLICATION. A persistent session keeps the type with which it was created. For
+    /// other sessions, this is the type that the client got when it authenticated.
     pub client_type: ClientType,
     /// The number of waiting or unacknowledged messages, if this node knows it without querying the
     /// storage engine.
@@ -90,7 +90,8 @@ impl Sessions {
     /// Visits every session of the cluster, except those of integrations, in the order of the
     /// client IDs. Needs a thread that may block, like [`Self::view_blocking`].
     ///
-    /// `subscriptions` is 0 and `lag` is `None`, because looking them up for every session is slow.
+    /// In these views, `subscriptions` is 0 and `lag` is `None`, because looking them up for every
+    /// session is slow.
     pub fn each_summary(&self, visit: &mut dyn FnMut(SessionView)) {
         let summary = |client_id: ClientId| {
             let read = |session: &Session| self.summary_of(&client_id, session);
@@ -363,9 +364,9 @@ impl Sessions {
                 Some(session) if session.epoch == epoch => {}
                 Some(_) => return,
                 None => {
-                    // In the log, this row follows all rows that were written when the session
-                    // ended, so they are durable once it is. The lock ensures that it precedes any
-                    // later claim on this node.
+                    // Store the deletion again, durably. It follows all rows that were written when
+                    // the session ended, so it also makes those rows durable. The session's lock
+                    // ensures that the deletion precedes any later claim on this node.
                     let row = match self.context.directory {
                         Some(_) => rows::ended(client_id, epoch),
                         None => rows::tombstone(client_id),
@@ -398,7 +399,7 @@ impl Sessions {
         self.context.retained.get(topic)
     }
 
-    /// Returns one page of the retained messages that match a filter, and the start of the next
+    /// Returns one page of the retained messages that match a filter, and the cursor for the next
     /// page. Without a filter, all messages match.
     pub fn retained_page(
         &self,

@@ -17,8 +17,8 @@ use super::registry::{Deadlines, Locked, Session};
 use super::rows::SessionRow;
 use super::{groups, lifecycle, wills};
 
-/// No connection has this epoch. Setting it stops the session's older connection from appending to
-/// the log while a claim is being stored.
+/// No connection has this epoch. While a claim is being stored, this is the only epoch that may
+/// append to the log, which blocks the session's older connection.
 const NO_EPOCH: u64 = u64::MAX;
 
 /// A claim that has taken effect.
@@ -131,7 +131,8 @@ async fn store_claim(
             continue;
         }
 
-        // An earlier CONNECT may have timed out while it was returning messages.
+        // An earlier CONNECT may have timed out while it was returning messages to shared groups.
+        // Wait until they have been returned.
         if let Some(old) = locked.session() {
             timeout_at(deadline, groups::finish_return(old)).await?;
         }
@@ -195,8 +196,9 @@ async fn return_missed_group_messages(
     drop(timeout_at(deadline, returned).await);
 }
 
-/// Takes the session that the claim replaces out of the registry. If this node does not have the
-/// session at its newest epoch, the session is rebuilt from its row instead.
+/// Removes the replaced session from the registry, and returns it with the claim. If the registry
+/// does not have that session, or has it with an outdated epoch, the session is rebuilt from its
+/// row instead.
 fn take_previous(
     context: &Context,
     client_id: &ClientId,

@@ -39,8 +39,9 @@ pub(super) fn memory_of(client_id: &ClientId, will: Option<&WillRow>) -> u64 {
 /// previous connection. Only a client that keeps sending, or an overloaded node, needs that long.
 const READ_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a CONNECT still waits for the previous connection's packets to be processed if it has
-/// already spent [`READ_WAIT`] waiting behind earlier CONNECTs (see [`Deadlines::extended_read`]).
+/// A CONNECT can use up [`READ_WAIT`] while it waits behind earlier CONNECTs. It then still waits
+/// this long for the packets of the previous connection to be processed (see
+/// [`Deadlines::extended_read`]).
 const MIN_READ_WAIT: Duration = Duration::from_millis(250);
 
 /// The deadlines for a CONNECT that takes over a session.
@@ -253,8 +254,8 @@ pub(super) fn all_clients(
     std::iter::successors(Some(first), next).flatten()
 }
 
-/// This node's sessions and connections. Its size is bounded by the number of sessions
-/// (`mqtt.sessions-limit`, if set).
+/// This node's sessions and connections. The size of the registry is bounded by the number of
+/// sessions (`mqtt.sessions-limit`, if set).
 pub(super) struct Registry {
     entries: [Mutex<BTreeMap<ClientId, Arc<SessionEntry>>>; SHARDS],
     /// All connections, by their epochs.
@@ -302,10 +303,10 @@ impl Registry {
         (!state.is_removed).then(|| Locked { registry: self, client_id: client_id.clone(), state })
     }
 
-    /// Locks the session for a CONNECT of `identity`. First waits until the session's connection
-    /// has handled all received packets, or until the deadline. These packets may include a
-    /// DISCONNECT, which determines what happens to the Will and the session (MQTT-3.14.4-3).
-    /// Cancel safe: yes.
+    /// Locks the session for a CONNECT from a client that has authenticated as `identity`. First
+    /// waits until the session's connection has handled all received packets, or until the
+    /// deadline. These packets may include a DISCONNECT, which determines what happens to the Will
+    /// and the session (MQTT-3.14.4-3). Cancel safe: yes.
     pub(super) async fn lock_after_read(
         &self,
         client_id: &ClientId,

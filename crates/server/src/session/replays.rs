@@ -16,7 +16,7 @@ pub(super) fn replay_permits() -> Semaphore {
     Semaphore::new((processors / 2).max(1))
 }
 
-/// The replay requests of one connection. While the value is `None`, no request is waiting, and no
+/// The replay requests of one connection. The value is `None` while no request is waiting and no
 /// replay task runs for the connection.
 #[derive(Default)]
 pub(super) struct Replays(Mutex<Option<Box<PendingReplays>>>);

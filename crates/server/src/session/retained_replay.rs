@@ -2,7 +2,8 @@
 //!
 //! A connection has at most one task for this. It handles SUBSCRIBE packets in order, and sends as
 //! fast as the client reads. Messages for the queue of a persistent session go through the log. A
-//! replay fills the queue only up to a limit, so that it never displaces live messages.
+//! replay fills the queue only up to a limit, so that it never displaces *live* (newly published)
+//! messages.
 //!
 //! A long replay is split into short steps, and only a few such steps run at the same time, so that
 //! replays do not delay other connections.
@@ -55,7 +56,7 @@ pub(super) fn replay(
     let sender = Arc::new(sender);
     let request = |filter| ReplayRequest { filter, sender: Arc::clone(&sender), log_end };
     if conn.replays.add(filters.into_iter().map(request)) {
-        // A task is running, and sends these messages, too.
+        // A replay task is already running, and will also handle these filters.
         return;
     }
     let replay =
@@ -270,7 +271,7 @@ impl ReplayTask {
         let mut pause = POLL_INTERVAL;
         loop {
             let depth = self.context.queues.depth(&queue);
-            // Wait until at most half of `limit` is used, so that each refill is large.
+            // Wait until at most half of `limit` is used, so that many messages fit at once.
             if depth <= limit / 2 {
                 space.copies = (limit - depth) as usize;
                 space.bytes = MAX_IN_FLIGHT_BYTES;
@@ -282,7 +283,8 @@ impl ReplayTask {
     }
 
     /// Appends messages for the session's queue to the log (docs/decisions/017) while there is
-    /// space. Returns how many it has appended, or skipped because a newer one was sent live.
+    /// space. Skips a message if a newer one on its topic has been sent live. Returns the number of
+    /// appended and skipped messages.
     fn append(
         &self,
         request: &ReplayRequest,

@@ -84,7 +84,8 @@ pub(super) struct ClientDetails {
     pub(super) connected_ms: u64,
     pub(super) address: Option<IpAddr>,
     pub(super) keep_alive_s: u16,
-    /// The client authenticated as an APPLICATION client. Its session may have another type.
+    /// The client authenticated as an APPLICATION client. A session that it has resumed may still
+    /// be a DEVICE session.
     pub(super) application: bool,
     pub(super) username: Option<String>,
     pub(super) provider: Option<String>,
@@ -185,10 +186,11 @@ impl SessionRow {
 
     /// Returns the Wills that are to be published when another connection claims the session.
     ///
-    /// A Will is published if it has no delay and the claim displaces its connection, if its delay
-    /// is over, or if the session ends. It is cancelled if the client resumes the session before
-    /// the delay is over (MQTT-3.1.3-9). After a node restarts, its clients have a grace period in
-    /// which reconnecting cancels their Wills, even with a clean start.
+    /// A Will is published in three cases: the session ends, the Will's delay is over, or the Will
+    /// has no delay and the claim displaces its connection. The Will is cancelled if the client
+    /// resumes the session before the delay is over (MQTT-3.1.3-9). After a node restarts, its
+    /// clients have a grace period in which reconnecting cancels their Wills, even with a clean
+    /// start.
     pub(super) fn wills_after_claim(&self, resumes: bool, now_ms: u64) -> Vec<PendingWill> {
         let mut pending_wills = self.pending_wills.clone();
         let Some(will) = &self.will else { return pending_wills };
@@ -196,8 +198,8 @@ impl SessionRow {
             None => will.delay_s == 0 || !resumes,
             Some(since_ms) if self.has_grace_period() && now_ms < since_ms => false,
             Some(since_ms) => {
-                // The two times can come from different clocks, but the disconnect always precedes
-                // the claim.
+                // `now_ms` and `since_ms` can come from the clocks of different nodes, but the
+                // disconnect always precedes the claim.
                 let now_ms = now_ms.max(since_ms);
                 let delay_ms = u64::from(will.delay_s) * 1000;
                 let due_ms =
@@ -322,7 +324,8 @@ impl SessionRow {
     }
 
     /// In a cluster: whether the session has a durable queue. If incarnation and epoch differ, the
-    /// session was resumed. It then keeps its queue, even if it ends with this connection.
+    /// session was resumed. A resumed session keeps its queue, even if its expiry interval is now
+    /// 0.
     pub(super) fn has_queue(&self) -> bool {
         self.expiry_s > 0 || self.incarnation != self.epoch || self.version & KEEPS_QUEUE != 0
     }
@@ -364,8 +367,8 @@ pub(super) fn command(client_id: &ClientId, epoch: u64, command: SessionCommand)
     Row { table: Table::Sessions, key: key(client_id), value: Some(value) }
 }
 
-/// Adds a command to the row of its session. `value` follows the [`COMMAND`] byte (see
-/// [`command()`]). Returns `None` if it is malformed, or is meant for another epoch.
+/// Adds a command to the row of its session. `value` contains the bytes after the [`COMMAND`] byte
+/// (see [`command()`]). Returns `None` if the command is malformed, or is meant for another epoch.
 fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
     let (&code, epoch) = value.split_first()?;
     let epoch = u64::from_le_bytes(epoch.try_into().ok()?);
@@ -395,9 +398,10 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
     if new_row.claim.is_none() {
         let known = known.filter(|known| known.epoch == new_row.epoch)?;
         if known.offline_since_ms.is_some() && new_row.offline_since_ms.is_none() {
-            // Only a claim connects a client again, so this row is late: its append was in doubt.
-            // Keep only its `LEFT_GROUP` flag, because the UNSUBSCRIBE in the same record still
-            // takes effect.
+            // This row shows an offline client as connected, but only a claim can reconnect a
+            // client. The row is therefore outdated: its append was in doubt, and reached the log
+            // late. Keep only its `LEFT_GROUP` flag, because the UNSUBSCRIBE in the same record
+            // still takes effect.
             new_row = known.clone().with_left_group(new_row.has_left_group());
         }
         // The node that wrote this row may not yet have read the row that set `LEFT_GROUP`.
@@ -544,7 +548,7 @@ mod tests {
         assert_eq!(read(&next).incarnation, 40, "the session ended with its connection");
     }
 
-    /// SHR-5: only a new session forgets that the client has left a group.
+    /// SHR-5: the flag `LEFT_GROUP` stays set until the client starts a new session.
     #[test]
     fn a_session_remembers_that_it_has_left_a_group() {
         let first = resolved(None, 10, claim(false, "a", 60)).expect("the claim is valid");
@@ -700,7 +704,8 @@ mod tests {
         InGracePeriod,
     }
 
-    /// WIL-1: the claim's row contains the Will of the displaced connection until it is stored.
+    /// WIL-1: the claim's row keeps the Will of the displaced connection until that Will is stored
+    /// in the log.
     #[test]
     fn a_claim_keeps_the_will_of_the_displaced_connection() {
         use ClientState::{Connected, InGracePeriod, LongOffline};

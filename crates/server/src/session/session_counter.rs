@@ -60,7 +60,7 @@ impl SessionPermit {
     }
 
     pub(super) fn set_bytes(&self, bytes: u64) {
-        // Add first: the total must not fall below 0.
+        // Add before subtracting, so that the total cannot underflow.
         self.usage.bytes.fetch_add(bytes, Ordering::Relaxed);
         let before = self.bytes.swap(bytes, Ordering::Relaxed);
         self.usage.bytes.fetch_sub(before, Ordering::Relaxed);

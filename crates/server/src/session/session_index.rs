@@ -1,8 +1,9 @@
 //! Indexes all sessions of the cluster by client ID, and counts them.
 //!
 //! Claims are counted in the order of the log. All nodes therefore agree on which claims exceed
-//! `mqtt.sessions-limit` or `mqtt.application-clients-limit`, however many are in progress. A claim
-//! that exceeds a limit is not counted, and the claiming node then ends the session.
+//! `mqtt.sessions-limit` or `mqtt.application-clients-limit`, no matter how many claims are in
+//! progress. A claim that exceeds a limit is not counted, and the claiming node then ends the
+//! session.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -235,8 +236,8 @@ mod tests {
     }
 
     /// QTA-5: claims are accepted in the order of the log until the limit is reached. Rejected
-    /// claims are not counted, existing sessions can be claimed again, and the end of a session
-    /// allows one more.
+    /// claims are not counted, existing sessions can be claimed again, and a new claim is accepted
+    /// once a session has ended.
     #[test]
     fn the_first_claims_in_the_log_are_accepted() {
         let mut index = limited(2, 9);

@@ -245,7 +245,7 @@ impl SessionTask {
     fn handle_buffered(&mut self) -> Option<Box<DecodeStop>> {
         // Check each PUBLISH, and add it to the batch.
         let decoded = self.decode();
-        // Remove the messages that the client has acknowledged from its queue.
+        // Remove the acknowledged messages from the client's queue.
         let acknowledged = self.handle_acks();
         match acknowledged.and(decoded) {
             // All packets are decoded: append the batch to the log.
@@ -288,9 +288,10 @@ impl SessionTask {
         }
         match stop {
             DecodeStop::ReadMore | DecodeStop::Flush if self.must_pause() => {
-                // A client that does not read can prolong the pause forever, so it must not keep
-                // memory that other clients wait for. A large packet fills its buffer exactly, so
-                // `shrink` has freed that buffer, unless the packet is still undecoded.
+                // A client that does not read can prolong the pause forever, so release the memory
+                // for large packets, which other clients may be waiting for. The buffer of a large
+                // packet contains nothing else, so `shrink` has already freed it if the packet is
+                // decoded.
                 if !must_reserve_memory(self.packet_len, &self.buffer) {
                     self.packet_memory = None;
                 }
@@ -485,7 +486,7 @@ impl SessionTask {
         {
             log_too_large(&self.conn, self.buffer.unread(), self.max_packet_bytes);
         }
-        // The peer can delay the close, so release the unread input first.
+        // The peer can delay closing the connection, so free the read buffer first.
         self.buffer = ReadBuffer::default();
         self.packet_memory = None;
         let last_packet = end.reason().filter(|_| self.conn.version.is_v5()).map(|reason| {

@@ -64,7 +64,7 @@ impl Sessions {
             }
         }
         // On a single node, the remaining exchanges belong to sessions that have ended. In a
-        // cluster, every node keeps them for the node that resumes the session.
+        // cluster, every node keeps them, because the client may resume its session on any node.
         for (key, incarnation, _) in open {
             if !self.context.is_cluster() && !restored.contains(&incarnation) {
                 dedup.remove_session(&key, incarnation);

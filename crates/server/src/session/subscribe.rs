@@ -159,7 +159,8 @@ impl SubscribeHandler<'_> {
         allowance: &mut Allowance,
     ) -> Result<&'f TopicFilter, ReasonCode> {
         let filter = requested.filter.as_ref().map_err(|_| ReasonCode::TopicFilterInvalid)?;
-        // An anonymous client has no grant.
+        // An anonymous client has no grant (set of permissions). It may subscribe to anything
+        // except the connect and disconnect events under `$SYS`.
         let is_allowed = match &self.conn.grant {
             Some(grant) => grant.may_subscribe(filter.plain()),
             None => !is_client_event(filter.plain()),
@@ -306,8 +307,8 @@ impl SubscribeHandler<'_> {
             && self.durability() == Durability::Durable
             && let Some(session) = locked.session()
         {
-            // The flag records that the client may still hold messages of the group. One write
-            // stores the flag and the deletions, so a crash cannot separate them.
+            // `has_left_group` records that the client may still hold messages of the shared group.
+            // One write stores the flag and the deletions, so a crash cannot separate them.
             session.has_left_group = true;
             rows.insert(0, session.row(&self.context.node.0).row(self.client_id()));
             groups::track_former_member(self.context, self.client_id());

@@ -94,7 +94,7 @@ fn session_claimed(
             false => context.subscriptions.remove_all(handle.id()),
         }
     }
-    // A resumed session keeps its queue even if it ends with the new connection.
+    // A resumed session keeps its queue even if its expiry interval is now 0.
     let persistent = new_row.expiry_s > 0 || resumed;
     if handle.is_persistent() != persistent {
         context.subscriptions.increase_version();
@@ -118,8 +118,8 @@ fn session_claimed(
         directory.add_claim_result(client_id, result);
         return;
     }
-    // Close the session's connection to this node. The task in `cluster.rs` then removes the local
-    // state of the session.
+    // Another node has claimed the session, so close its connection to this node. The task in
+    // `cluster.rs` then removes the local state of the session.
     if let Some(conn) = before.and_then(|old| context.registry.connection(old.epoch)) {
         conn.end(EndReason::TakenOver);
     }

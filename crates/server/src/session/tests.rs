@@ -471,7 +471,7 @@ async fn a_stored_retained_message_is_not_rejected_when_it_is_repeated_at_the_li
 #[tokio::test(start_paused = true)]
 async fn rejecting_a_message_that_is_in_doubt_frees_its_packet_id() {
     let node = node_with_open_exchange_at_the_retained_limit().await;
-    // As after a restart, this marks the exchange as in doubt.
+    // Mark the exchange as in doubt, as a restart would.
     node.sessions.restore_qos2_exchanges().await;
     let mut subscriber = node.connect(5, b's').await;
     subscriber.subscribe().await;
@@ -479,7 +479,7 @@ async fn rejecting_a_message_that_is_in_doubt_frees_its_packet_id() {
     let mut client = node.connect(5, b'p').await;
     node.reject_appends();
     client.send(PUBLISH_QOS2 | RETAIN | DUP, &RETAINED_BODY).await;
-    // Freeing the packet ID needs an append. It fails, so the client must not get the rejection.
+    // Freeing the packet ID needs an append. That append fails, so no PUBREC may be sent.
     assert_eq!(client.recv().await.filter(|(first, _)| *first == PUBREC), None);
     node.clear_faults();
 
@@ -520,7 +520,7 @@ async fn a_repeated_pubrel_is_stored_if_the_first_one_was_not() {
 }
 
 /// TKO-2, TKO-4: a message was waiting for memory when its connection was taken over. The new
-/// connection repeats it, and it is delivered once.
+/// connection resends the message, which is delivered once.
 #[tokio::test(start_paused = true)]
 async fn a_message_interrupted_by_a_takeover_is_delivered_once() {
     const BUDGET_BYTES: usize = 1024;
@@ -790,8 +790,8 @@ async fn an_administrator_replaces_a_retained_message_from_another_node() {
     }
 }
 
-/// RET-11: a subscriber gets its retained messages once storage accepts their copies again, unless
-/// it has unsubscribed meanwhile.
+/// RET-11: a subscriber gets its retained messages once storage has recovered, unless the
+/// subscriber has unsubscribed meanwhile.
 #[tokio::test(start_paused = true)]
 async fn a_retained_replay_continues_after_a_storage_failure() {
     let node = Node::new(1 << 20);

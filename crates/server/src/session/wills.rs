@@ -1,9 +1,9 @@
 //! Publishes Wills. Messages from administrators and integrations are appended in the same way.
 //!
-//! From the decision to publish a Will until it is stored in the log, it is *pending*: the
-//! session's row contains it, and the session does not end. Therefore, neither a storage failure
-//! nor a crash can lose it (WIL-9). If it is published more than once, the dispatcher drops all
-//! copies but the first (WIL-1).
+//! A Will is *pending* from the decision to publish it until it is stored in the log. During that
+//! time, the session's row contains the Will, and the session does not end. Therefore, neither a
+//! storage failure nor a crash can lose it (WIL-9). If it is published more than once, the
+//! dispatcher drops all copies but the first (WIL-1).
 
 use std::convert::identity;
 use std::sync::Arc;
@@ -86,8 +86,9 @@ pub(super) fn inherit(session: &mut Session, old: &Session) -> bool {
 /// Retries the session's failed Wills at once, so that they precede the messages of a new
 /// connection (WIL-1).
 ///
-/// This replaces the retry of the Will's task instead of adding a copy. The dispatcher would drop
-/// the later copy, but it could still replace a newer retained message, or undo its deletion.
+/// The task that publishes the Will then skips its own retry, which would append a second copy. The
+/// dispatcher would not deliver that copy, but the copy could still replace a newer retained
+/// message, or undo a deletion.
 pub(super) fn retry_now(context: &Context, session: &Session) {
     for will in &session.wills_in_progress {
         let mut retry = will.retry.lock();

@@ -1,7 +1,7 @@
 //! Topics under `$SYS`: the state of the broker, and clients that connect or disconnect.
 //!
-//! Their messages are not in the log. They go directly to the subscribers that are connected to
-//! this node, at QoS 0. The newest state of the broker is kept in memory for new subscribers.
+//! Messages on these topics bypass the log. They go directly to the subscribers that are connected
+//! to this node, at QoS 0. The newest state of the broker is kept in memory for new subscribers.
 
 mod broker_state;
 mod client_events;

@@ -43,7 +43,7 @@ struct Inner<T> {
     last_sent: Option<Instant>,
     /// When the last request was answered, if no record had arrived by then.
     idle_since: Option<Instant>,
-    /// The sending thread knows that there are records to send.
+    /// The sending thread, which calls `wait`, already knows that there are records to send.
     is_notified: bool,
     is_closed: bool,
 }

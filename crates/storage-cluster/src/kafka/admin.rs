@@ -197,7 +197,8 @@ impl TopicAdmin {
         let name = settings.topic_name(config);
         let topic = [(name.clone(), RequiredTopic { config, kind })];
         let live_brokers = self.broker_count(settings)?;
-        // Metadata lists only live brokers. The replicas of the log show whether there are more.
+        // Metadata lists only live brokers. The publish log's replica count shows whether there are
+        // more brokers.
         let replicas = self.replica_count(&settings.topic_name(&settings.config.topics.log))?;
         create_with_fallback(&name, replicas, live_brokers, |brokers| {
             self.try_create(settings, &topic, brokers)
@@ -431,7 +432,7 @@ const COMPACTION_SETTINGS: [(&str, &str); 4] = [
     ("min.cleanable.dirty.ratio", "0.2"),
 ];
 
-/// The segment size of APPLICATION topics: 25 MiB. TBMQ uses the same value.
+/// The segment size of APPLICATION topics: 25 MiB, as in TBMQ (another MQTT broker).
 const APPLICATION_SEGMENT_BYTES: &str = "26214400";
 
 /// The replication factor of a new topic, unless it is configured or there are fewer brokers.
@@ -485,7 +486,7 @@ impl TopicSpec {
                 spec.set_default("segment.bytes", APPLICATION_SEGMENT_BYTES);
             }
         }
-        // Require a second copy only if writes can then still succeed with one broker down.
+        // Require two in-sync replicas only if writes can still succeed while one broker is down.
         let min_in_sync = if spec.replication >= 3 { "2" } else { "1" };
         spec.set_default("min.insync.replicas", min_in_sync);
         Ok(spec)
@@ -576,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_gets_fewer_replicas_only_if_kafka_refuses_brokers_that_are_down() {
+    fn a_topic_gets_fewer_replicas_only_if_kafka_cannot_use_a_broker_that_is_down() {
         // Returns the replica counts that were requested, and whether the topic was created.
         let create = |live_brokers: usize, max_replicas: usize, refusal: RDKafkaErrorCode| {
             let mut requests = Vec::new();

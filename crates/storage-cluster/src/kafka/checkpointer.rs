@@ -73,7 +73,8 @@ struct CheckpointerState {
     row_writer: Option<BlockingWriter>,
     /// The newest durable commit.
     committed: Commit,
-    /// Whether `committed` is still the *start commit*, from which this node has started.
+    /// Whether `committed` is still the *start commit*: the commit that this node resumed from at
+    /// startup.
     is_start_commit: bool,
     /// Positions below which no node needs the log, each with the time at which this became true.
     unneeded_below: VecDeque<(Instant, u64)>,
@@ -271,9 +272,9 @@ impl KafkaCheckpointer {
             return Ok(());
         }
         let Some(row_writer) = &mut state.row_writer else { return Ok(()) };
-        // Another node may have to start from an older commit. It needs the subscriptions and
-        // retained messages as they were then, so write their rows (`after_commit`) only up to the
-        // oldest commit.
+        // Another node may have to start from an older commit. That node needs the subscriptions
+        // and retained messages as they were at that commit, so write their rows (`after_commit`)
+        // only up to the oldest commit.
         let members = self.peers.members();
         let oldest_other = members.min_commit_except(self.peers.node()).unwrap_or(u64::MAX);
         let oldest_commit = state.committed.position.min(oldest_other);
@@ -375,7 +376,7 @@ impl KafkaCheckpointer {
     }
 
     /// Deletes the commits of nodes that have left, once other nodes have taken over their work.
-    /// The next start would otherwise read the log from their outdated positions.
+    /// Otherwise, the state topic would keep a commit for every node that was ever a member.
     fn delete_old_commits(&self, state: &mut CheckpointerState) {
         let members = self.peers.members();
         let current: BTreeSet<String> = members.names().map(str::to_owned).collect();

@@ -46,9 +46,9 @@ pub(super) enum RecordKind {
     /// Messages that were published.
     Publishes = 1,
     /// Copies of messages that a node has addressed to one queue: retained messages for a
-    /// new subscription, imported messages, or messages of a shared group. Such a record can also
-    /// note that a rate limit has refused a copy, or be a *fence*, which invalidates late writes to
-    /// a group member's queue (docs/decisions/010).
+    /// new subscription, imported messages, or messages of a shared group. A record of this kind is
+    /// also written when a rate limit has refused a copy, and as a *fence*, which invalidates late
+    /// writes to a group member's queue (docs/decisions/010).
     Addressed = 2,
     /// The rows of one `TableStore::put`, in the log.
     Rows = 3,
@@ -423,8 +423,8 @@ pub(super) struct Commit {
     pub(super) state: Vec<u8>,
 }
 
-/// Encodes a version byte and the fields. Besides the state topic, membership records and
-/// application logs also use this encoding.
+/// Encodes a version byte and the fields. This encoding is used for the state topic, for membership
+/// records and for application logs.
 pub(super) fn encode_state<T: Serialize>(state: &T) -> Vec<u8> {
     encode_state_with_capacity(state, 0)
 }

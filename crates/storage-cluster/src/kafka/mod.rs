@@ -112,8 +112,8 @@ impl Kafka {
         Arc::clone(&self.peers)
     }
 
-    /// Waits until all appends have completed, writes the last commit and leaves the cluster.
-    /// Blocks. If this fails, the next start recovers from the log, as after a crash.
+    /// Waits until the outcomes of all appends are known, writes the last commit and leaves the
+    /// cluster. Blocks. If this fails, the next start recovers from the log, as after a crash.
     pub fn stop(&self) -> Result<(), StorageError> {
         let timeout = self.settings.config.command_timeout;
         let is_drained = self.log.writer.drain(timeout);

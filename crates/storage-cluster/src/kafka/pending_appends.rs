@@ -1,8 +1,9 @@
 //! Appends whose callers do not know the outcome yet.
 //!
-//! The outcome comes from the producer's delivery report, or from the reader when it reads the
-//! record back. Callers are told in the order of their appends, except that an append which must
-//! wait for the reader does not hold up later ones.
+//! The outcome comes from the producer's delivery report, or from the *reader*, the thread that
+//! reads the log, when it reads the record back. Callbacks run in the order of the appends, with
+//! one exception: if a callback [waits for the reader](AppendCallback::waits_for_read_back), later
+//! callbacks may run before it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ pub(super) struct PendingAppends {
     /// Held while callbacks run, so that outcomes stay in order across threads. [`Self::push`] does
     /// not take this lock.
     callback_order: Mutex<()>,
-    /// One past the highest position that was reported to a caller.
+    /// One past the highest position of a stored append that has left `Inner::appends`.
     end: AtomicU64,
 }
 

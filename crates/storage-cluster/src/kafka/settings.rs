@@ -18,7 +18,7 @@ const LOG_LINGER_MS: &str = "3";
 /// The `linger.ms` of the other producers. The producer of application logs overrides this value,
 /// because that producer is [flushed](super::flush) explicitly.
 const LINGER_MS: &str = "1";
-/// The space that a Kafka message needs for its key and its header, in addition to the payload.
+/// The space that a Kafka record needs for its key and its header, in addition to the payload.
 const KEY_AND_HEADER_BYTES: usize = 3 * 65_536;
 
 /// Settings that operators cannot change: durability, ordering and fencing depend on them. The list
@@ -50,8 +50,8 @@ const FIXED_SETTINGS: &[&str] = &[
     "transactional.id",
 ];
 
-/// Settings that operators can change for all consumers except those of application logs. These
-/// fetch only a little ahead, because each client's log has a buffer of this size.
+/// The prefetch limits for consumers of application logs. They are small, because each client's log
+/// has its own buffer of this size. Operators can change these settings only for other consumers.
 const FIXED_APPLICATION_CONSUMER_SETTINGS: [(&str, &str); 2] =
     [("queued.max.messages.kbytes", "256"), ("queued.min.messages", "1000")];
 
@@ -269,7 +269,7 @@ impl KafkaSettings {
         consumer
     }
 
-    /// The largest message that a topic must accept: the payload, its key and its header.
+    /// The size of the largest Kafka record that a topic must accept, including key and header.
     pub(super) fn max_message_bytes(&self) -> usize {
         self.max_record_bytes + KEY_AND_HEADER_BYTES
     }
@@ -388,8 +388,8 @@ mod tests {
         }
     }
 
-    /// `apply` logs the settings that it skips. If Sluice overwrites a setting later, the operator
-    /// is not told.
+    /// `apply` must skip these settings, because it then logs that they are ignored. Otherwise,
+    /// Sluice would silently overwrite the operator's values.
     #[test]
     fn settings_that_sluice_overwrites_are_skipped() {
         for name in ["check.crcs", "isolation.level", "transaction.timeout.ms"] {

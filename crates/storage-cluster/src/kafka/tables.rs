@@ -1,8 +1,8 @@
 //! `TableStore` on Kafka.
 //!
-//! A put is one record of the log. The Kafka reader thread applies its rows. The checkpointer
-//! thread copies durable rows to the *table topic*, the compacted topic of their table, from which
-//! `load` reads.
+//! Each call of `put` appends one record to the log. The Kafka reader thread applies its rows. The
+//! checkpointer thread copies durable rows to the *table topic*, the compacted topic of their
+//! table, from which `load` reads.
 //!
 //! A table may have a [`Resolver`], which resolves conflicts between the rows of different nodes,
 //! and a [`TableObserver`], which receives each accepted row.
@@ -47,8 +47,8 @@ struct Observers {
     /// valid rows, so the rows that arrive meanwhile are kept as they are, and resolved after the
     /// load.
     waiting_resolvers: BTreeMap<Table, Resolver>,
-    /// The position and current value of each key of the table that has an active resolver but no
-    /// observer yet. Only one table at a time can be in that state.
+    /// While a table has an active resolver but no observer yet, this holds the position and
+    /// current value of each of its keys. Only one table at a time can be in that state.
     current_values: HashMap<Bytes, (u64, Bytes), ahash::RandomState>,
 }
 
@@ -169,8 +169,8 @@ fn update_newest(newest: &mut NewestRows, key: Bytes, position: u64, value: Opti
     }
 }
 
-/// Whether the current retained message was published by a later connection of the same client than
-/// the message in `row`.
+/// Whether the message in `row` and the current retained message are from the same client, and the
+/// message in `row` is from an earlier connection.
 fn is_outdated(newest: &NewestRows, row: &Row) -> bool {
     let message = |value: &Option<Bytes>| retained_message(value.as_ref()?).ok();
     let current = newest.get(&row.key).and_then(|(_, value)| message(value));

@@ -1,5 +1,5 @@
-//! Tests appends while Kafka fails, and recovery at startup, using librdkafka's mock cluster. The
-//! contract tests run on a real Kafka (`tests/cluster`).
+//! Tests for appends during Kafka failures and for recovery at startup. They use librdkafka's mock
+//! cluster. The contract tests run on a real Kafka (`tests/cluster`).
 
 use std::sync::Arc;
 use std::time::Duration;

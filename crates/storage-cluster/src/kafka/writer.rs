@@ -1,7 +1,8 @@
 //! Appends records to the log.
 //!
 //! Each node uses one idempotent producer for its messages and table rows. The producer never skips
-//! a record, and is replaced after a fatal error (docs/decisions/020).
+//! a record, and is replaced after a fatal error (docs/decisions/020). Records first wait in a
+//! [`RecordAccumulator`], which groups them into produce requests.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -22,8 +22,9 @@ use tokio::time::Instant;
 use super::script::SCRIPTS;
 use crate::redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
-/// With Sentinel, how long writes keep waiting for a replica after the last one has disappeared.
-/// That replica may have been promoted to master, which Sentinel announces within this time.
+/// With Sentinel, how long writes keep waiting for a replica after the last replica has
+/// disappeared. That replica may have been promoted to master, which Sentinel announces within this
+/// time.
 const PROMOTION_DELAY: Duration = Duration::from_secs(4);
 
 /// Identifies a *term*: the time during which one Redis process is the master without interruption.

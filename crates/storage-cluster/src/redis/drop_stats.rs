@@ -1,8 +1,8 @@
 //! Shares the statistics of dropped messages between the nodes.
 //!
-//! Each node writes its rows to its own Redis hash, and reads those of the others. The caller
-//! defines the content of the rows. The rows are not stored in the publish log, because message
-//! delivery does not depend on them.
+//! The statistics consist of *rows*: pairs of a key and a value, which the caller encodes. Each
+//! node writes its rows to its own Redis hash, and reads those of the others. The rows are not
+//! stored in the publish log, because message delivery does not depend on them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -141,7 +141,8 @@ impl Redis {
         self.restore_send_positions();
         let deadline = Instant::now() + timeout;
         let prefix = &self.shards.settings.prefix;
-        // Every call needs keys, but this one is only a PING that waits for all earlier calls.
+        // `BarrierAll` is only a PING that waits for all earlier calls, but every `Call` needs
+        // keys.
         let dummy_queue = QueueKey::Device(ClientId::new(""));
         let keys = Arc::new(RedisKeys::new(prefix, &dummy_queue));
         let incomplete =
@@ -166,8 +167,11 @@ impl Redis {
         Ok(())
     }
 
-    /// Marks the send position ([`SendPositionKind`]) as final again for each queue from which
-    /// nothing was sent since it was opened. A connection stores its final send position when it
+    /// Marks the send position as final again for each queue from which nothing was sent since it
+    /// was opened.
+    ///
+    /// The *send position* is the sequence number below which a queue's entries were sent to the
+    /// client (see [`SendPositionKind`]). An MQTT connection stores its final send position when it
     /// ends, and reopening the queue makes that position provisional. If it stayed provisional, the
     /// next connection would set DUP on messages that were never sent.
     fn restore_send_positions(&self) {

@@ -1,4 +1,6 @@
 //! Cached state of the queues that this node has opened or read.
+//!
+//! In this module, a *connection* is the MQTT connection of the client that owns a queue.
 
 use std::collections::HashMap;
 

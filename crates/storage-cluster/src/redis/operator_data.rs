@@ -12,7 +12,7 @@ const EVENTS_PER_PAGE: usize = 2000;
 /// An event's position is the ID of its stream entry (`<ms>-<sequence>`) packed into a `u64`, with
 /// this many bits for the sequence number.
 const SEQUENCE_BITS: u32 = 22;
-/// The reports of all nodes expire if no node renews them.
+/// The hash with all reports expires if no node updates its report for this long.
 const REPORT_EXPIRY_S: i64 = 3600;
 
 /// A hash with the report of each node.

@@ -1,13 +1,13 @@
-//! The calls from sessions to one Redis master.
+//! Sends the script calls of sessions to one Redis master.
 //!
 //! Waiting calls are sent in one pipeline. Calls that arrive meanwhile wait for the next one.
 //! A call that acknowledges messages, records a PUBREC, reserves packet IDs or removes a queue must
 //! not be lost, so it is retried until a master has executed it. Such calls are idempotent. If a
 //! task is waiting for the reply, however, the call fails at its deadline.
 //!
-//! The callers limit the number of waiting calls: a queue's acknowledgements are merged and cannot
-//! outnumber its messages in flight, and every other call has a caller waiting for it, except for
-//! the removal of a queue.
+//! The number of waiting calls needs no limit of its own. A queue's acknowledgements are merged,
+//! and cannot outnumber its messages in flight. Every other call, except the removal of a queue,
+//! has a caller that waits for it.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -101,7 +101,7 @@ pub(super) enum QueueOperation {
         range: PacketIdRange,
     },
     Remove,
-    /// Recreates the queue if it is lost, and raises its next sequence number to `next_seq`.
+    /// Recreates the queue if Redis has lost it, and raises its next sequence number to `next_seq`.
     Restore {
         next_seq: u64,
     },
@@ -156,7 +156,7 @@ impl WaitingCalls {
         self.calls.drain(..count).collect()
     }
 
-    /// Takes the calls for one pipeline, which ends before the read that would exceed `max_reads`.
+    /// Takes the calls for the next pipeline from the front, including at most `max_reads` reads.
     fn take_pipeline(&mut self, max_reads: usize) -> Vec<Call> {
         let calls = self.calls.iter().take(CALLS_PER_PIPELINE).enumerate();
         let excess_read = calls.filter(|(_, call)| call.is_read()).nth(max_reads);
@@ -200,7 +200,7 @@ impl Call {
         }
     }
 
-    /// Whether this call must not complete before one of these earlier calls.
+    /// Whether this call is a barrier that must wait for one of the `earlier` calls.
     fn waits_for_any(&self, earlier: &[Call]) -> bool {
         if matches!(self.operation, QueueOperation::Barrier) {
             return earlier.iter().any(|call| call.keys.tag == self.keys.tag);
@@ -233,7 +233,8 @@ impl Call {
         }
     }
 
-    /// `is_recovering`: other nodes may still have to replay their writes after a failover.
+    /// Builds the Redis command for this call. `is_recovering` is set if other nodes may still have
+    /// to replay their writes after a failover.
     fn encode(&mut self, term: MasterTerm, is_recovering: bool) -> Cmd {
         let script = match self.operation {
             QueueOperation::Open => Script::Open,
@@ -264,8 +265,8 @@ impl Call {
                 cmd.arg(&epoch).arg(*sent_below);
                 // `lua/ack.lua` stores the `MasterTerm` in which the position became final.
                 match kind {
-                    // Just after a failover, Redis may not know about a newer connection that has
-                    // sent more.
+                    // Just after a failover, no position is stored as final: Redis may not know yet
+                    // that a newer connection has sent more.
                     SendPositionKind::Final if !is_recovering => cmd.arg(&term.0),
                     SendPositionKind::Final | SendPositionKind::Provisional => {
                         cmd.arg(&MasterTerm::default().0)
@@ -384,7 +385,8 @@ const REFUSALS: [&str; 7] = [
     "OOM ",
     "MISCONF ",
     "NOREPLICAS ",
-    // An ACL denies the command: up to Redis 7.0, and in later versions and Valkey.
+    // An ACL denies the command. Redis up to 7.0 sends the first text; later versions and Valkey
+    // send the second.
     "The user executing the script can't",
     ACL_FAILURE,
     // Redis Cluster is moving the slot, or is down.
@@ -413,7 +415,8 @@ pub(super) enum Reply {
 impl Reply {
     pub(super) fn new(value: Value) -> Self {
         let Value::ServerError(error) = value else { return Self::Value(value) };
-        // The text as Redis sent it. `Display` quotes the code, so it would not match below.
+        // Rebuild the text that Redis sent. `Display` puts the error code in quotes, so its output
+        // would not match the patterns below.
         let reason = format!("{} {}", error.code(), error.details().unwrap_or_default());
         match error.kind() {
             Some(ServerErrorKind::NoScript) => Self::NoScript,
@@ -426,7 +429,7 @@ impl Reply {
             Some(ServerErrorKind::ClusterDown | ServerErrorKind::TryAgain) => {
                 Self::TryAgain { reason, must_reconnect: false }
             }
-            // A script has found damage, or has failed after a write (`lua/core.lua`).
+            // A script has found damaged data, or has failed after a write (`lua/core.lua`).
             _ if reason.contains("SLUICE ") => Self::Failed(StorageError::Damaged(reason)),
             // Redis 6 reports every error in a script with the code ERR.
             _ if reason.contains("-READONLY ") => Self::TryAgain { reason, must_reconnect: true },
@@ -718,7 +721,8 @@ async fn wait_for_replica(
 ) -> Result<(), StorageError> {
     while !connection.wait_for_replica(REPLICA_TIMEOUT).await? {
         metrics::REDIS_REPLICA_LATE.inc();
-        // No replica has confirmed. One may have been promoted to master, so ask the Sentinels.
+        // No replica has confirmed the writes. A replica may have been promoted to master, so ask
+        // the Sentinels.
         sentinel::poll(&shards.settings).await.confirm(&connection.address)?;
         // Or the replica may have disconnected. `role` also records whether the server still has
         // replicas. Without any, `wait_for_replica` returns `true`, which ends this loop.

@@ -119,9 +119,9 @@ impl RedisQueues {
             let no_replica = |_| unavailable("no Redis replica is responding");
             let replicated = timeout(self.shards.settings.read_timeout, receive(replicated)).await;
             if let Err(error) = replicated.map_err(no_replica).flatten() {
-                // Nothing was sent, so the final send position of the previous connection is still
-                // valid (see `SendPositionKind`). Store it again, because opening the queue has
-                // marked it as provisional.
+                // The new connection has sent nothing, so the final send position of the previous
+                // one is still valid (see `SendPositionKind`). Store it again, because opening the
+                // queue has marked it as provisional.
                 if has_final_position {
                     let sent_below = state.sent_below;
                     let kind = SendPositionKind::Final;
@@ -184,8 +184,8 @@ impl RedisQueues {
     }
 }
 
-/// Parses reserved packet IDs. Each range consists of its first sequence number, its first id
-/// (`u16`) and its length (`u16`).
+/// Parses reserved packet IDs. Each range consists of its first sequence number, its first packet
+/// ID (`u16`) and its length (`u16`).
 pub(super) fn parse_ranges(raw: &[u8]) -> Result<Vec<PacketIdRange>, StorageError> {
     let range = |raw: &[u8]| {
         let (seq, ids) = raw.split_at(SEQ_BYTES);
@@ -253,9 +253,9 @@ impl DurableQueues for RedisQueues {
         incarnation: u64,
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let keys = self.keys(queue);
-        // If the queue is not open here, another node may have it open. In that case, use the
-        // Unix time in milliseconds. Sequence numbers start at 1, so this time is far above them
-        // and is safe for every node.
+        // If the queue is not open here, another node may have it open. In that case, use the Unix
+        // time in milliseconds. Sequence numbers start at 1, so this value is far above any that a
+        // node has used.
         let next_seq = self.shards.open_queues.next_seq(keys.tag).unwrap_or_else(wall_ms);
         let restored = self.call(keys, incarnation, 0, QueueOperation::Restore { next_seq });
         Box::pin(async move { receive(restored).await.map(|_| ()) })

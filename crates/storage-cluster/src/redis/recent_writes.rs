@@ -113,8 +113,8 @@ impl RecentWrites {
     }
 
     /// Adds writes that the master has just executed, in order. Writes older than the window are
-    /// removed only here, when the master has just responded. A timer would also remove them during
-    /// an outage, when Redis cannot sync or replicate them.
+    /// removed only here, when the master has just responded. A timer would be wrong: it would also
+    /// remove them during an outage, when Redis cannot sync or replicate them.
     pub(super) fn add(&self, writes: impl IntoIterator<Item = RecentWrite>) {
         let now = Instant::now();
         let mut inner = self.inner.lock();
@@ -171,7 +171,8 @@ impl RecentWrites {
 ///
 /// Writes that open the backlog of a shared group are ignored. All nodes append the same entries to
 /// a backlog, so a lagging node may open it and then append entries that other nodes have already
-/// stored. Their sequence numbers are below the one that opening the backlog returned.
+/// stored. Those entries are below the next sequence number that Redis returned when the node
+/// opened the backlog.
 pub(super) fn first_seqs(
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> HashMap<(u128, u64), ReplayStart> {
@@ -223,8 +224,8 @@ mod tests {
         assert_eq!(sizes, [5]);
     }
 
-    /// A node that takes over a session repeats writes of its predecessor. After a failover, the
-    /// entries must get the same sequence numbers as before.
+    /// A node that takes over a session repeats writes of the session's previous owner. After a
+    /// failover, the entries must get the same sequence numbers as before.
     #[tokio::test]
     async fn repeated_entries_keep_their_sequence_numbers_in_a_replay() {
         let appended = |next_seq, repeated| {

@@ -1,5 +1,5 @@
-//! The Lua scripts. Each call is atomic, and accesses only one queue, token bucket or delivery
-//! state.
+//! The Lua scripts. Each call is atomic, and accesses only one queue, one token bucket, or the
+//! delivery state of one APPLICATION client.
 
 use std::sync::OnceLock;
 

@@ -50,8 +50,8 @@ pub(super) async fn find_master(settings: &RedisSettings) -> Result<RedisAddress
     addresses.into_iter().next().ok_or_else(|| unavailable("no Sentinel is configured"))
 }
 
-/// Asks for the master in order to detect a failover. The result is empty if no Sentinel is
-/// configured, or if none answers.
+/// Asks the Sentinels for the master's address, to detect a failover. The result is empty if no
+/// Sentinel is configured, or if none answers.
 pub(super) async fn poll(settings: &RedisSettings) -> MasterAddresses {
     let addresses = query_all(settings, POLL_TIMEOUT).await;
     if let Err(error) = &addresses

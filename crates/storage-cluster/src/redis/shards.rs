@@ -34,9 +34,10 @@ use crate::redis_settings::{RedisAddress, RedisKind, RedisSettings};
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often every master is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The slots of Redis Cluster are refreshed with every tenth check, and after each failed one.
+/// The slots of Redis Cluster are refreshed after this many checks, and after each failed check.
 const CHECKS_PER_REFRESH: u32 = 10;
-/// The maximum number of attempts to run a script: allows one retry each after MOVED and NOSCRIPT.
+/// The maximum number of attempts to run a script. It allows one retry after MOVED and one after
+/// NOSCRIPT.
 const SCRIPT_ATTEMPTS: usize = 3;
 /// The maximum number of writes per pipeline during a replay.
 const REPLAY_BATCH: usize = 256;
@@ -126,7 +127,8 @@ impl Shard {
         self.address.as_ref().map_or_else(|| "master".to_owned(), ToString::to_string)
     }
 
-    /// The pipeline for a purpose. Appends have no pipeline of their own.
+    /// The pipeline for a purpose. Appends do not use a [`CallPipeline`]; `Append` returns the
+    /// general one.
     pub(super) fn pipeline(&self, purpose: ConnectionPurpose) -> &CallPipeline {
         match purpose {
             ConnectionPurpose::Durable => &self.durable,
@@ -481,15 +483,16 @@ impl SlotTable {
     }
 }
 
-/// Sends recent writes to a new master. They are idempotent, so it may already have some of them.
+/// Sends recent writes to a new master. It may already have some of them, which is harmless because
+/// they are idempotent.
 async fn replay(
     connection: &MasterConnection,
     writes: &[(Instant, Arc<RecentWrite>)],
 ) -> Result<(), StorageError> {
     let mut first_seqs = first_seqs(writes);
     // After taking over a session, this node may have removed entries, and then repeated the append
-    // that had added them. The old master skipped them as duplicates, but the new one may store
-    // them. So run the removals once more at the end.
+    // that had added them. The old master skipped those entries as duplicates, but the new one may
+    // store them. So run the removals once more at the end.
     let removals = writes.iter().filter(|(_, write)| write.removes_entries);
     let writes: Vec<_> = writes.iter().chain(removals).collect();
     for batch in replay_batches(&writes) {

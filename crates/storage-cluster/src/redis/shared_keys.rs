@@ -1,5 +1,6 @@
-//! Redis keys for data that all nodes share and only operators need, such as the history. Message
-//! delivery does not depend on this data, so it is not in the log. All keys are in one hash slot.
+//! Redis keys for data that all nodes share and only operators need, such as the event history.
+//! Message delivery does not depend on this data, so it is not in the log. All keys are in one hash
+//! slot.
 
 use std::sync::Arc;
 

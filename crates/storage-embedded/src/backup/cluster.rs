@@ -61,8 +61,8 @@ impl<'a> ClusterBackupWriter<'a> {
         Ok(())
     }
 
-    /// Ends the backup. `written` is the result of writing its contents; if it is an error, it is
-    /// recorded in the file, and returned.
+    /// Ends the backup. `written` is the result of writing its contents; an error is recorded in
+    /// the file and then returned.
     pub fn finish(mut self, written: Result<(), BackupError>) -> Result<(), BackupError> {
         match written.and_then(|()| self.flush_block()) {
             Ok(()) => self.out.block(BlockKind::End, &[]),

@@ -24,7 +24,7 @@ const MAGIC: [u8; 8] = *b"SluiceBk";
 /// The version that single nodes write. Earlier builds also used it for cluster backups, which
 /// contained no sessions.
 pub(super) const FIRST_VERSION: u32 = 1;
-/// The version that clusters write. It adds their sessions and queues.
+/// The newest version, which only clusters write. It adds their sessions and queues.
 pub(super) const FORMAT_VERSION: u32 = 2;
 const FILE_HEADER_BYTES: usize = 12;
 const BLOCK_HEADER_BYTES: usize = 12;

@@ -7,6 +7,7 @@ use super::BackupError;
 /// A backup is cancelled if the log grows by more bytes than this before all segments are copied.
 const GROWTH_MAX: u64 = 8 << 30;
 
+/// The part of the log that a running backup has not copied yet, and that must not be deleted.
 #[derive(Debug)]
 pub(crate) struct LogHold {
     log_end_at_start: u64,

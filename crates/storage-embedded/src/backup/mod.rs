@@ -5,8 +5,8 @@
 //! restored folder as it would after a crash, by replaying the rest of the log.
 //!
 //! The broker keeps running during a backup. The database provides a snapshot, and the log keeps
-//! its segments until they are copied. If that takes too much disk space, the broker cancels the
-//! backup.
+//! its segments until they are copied. If these segments take too much disk space, the broker
+//! cancels the backup.
 
 mod cluster;
 mod file;
@@ -49,7 +49,7 @@ pub struct Backup {
     segments: Vec<SegmentInfo>,
     /// The restored broker replays the log from this offset.
     replay_from: u64,
-    /// A snapshot of each key space of the database.
+    /// A snapshot of each keyspace of the database.
     spaces: Vec<(Space, Rows)>,
     /// Keeps the segments from being removed until they are copied.
     hold: Arc<LogHold>,
@@ -138,8 +138,8 @@ impl Backup {
                 at += count as u64;
             }
             // The restored broker reads the segment that contains `replay_from` and all later ones
-            // in full, and refuses to start if one is damaged, so check them now. In older
-            // segments, it only skips the damaged messages.
+            // in full. It refuses to start if one is damaged, so check them now. Damage in older
+            // segments only loses the affected messages.
             if next.is_none_or(|next| next.base > self.replay_from) {
                 wal.check_segment(segment, next)?;
             }

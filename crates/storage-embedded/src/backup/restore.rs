@@ -89,9 +89,9 @@ impl<R: Read> BackupReader<R> {
     }
 }
 
-/// Fails if one of the [`PARTS`] is a symbolic link or a mount point. Replacing a link would move
-/// the data to the data folder's disk, and replacing a mount point would fail after its contents
-/// are deleted.
+/// Fails if one of the [`PARTS`] is a symbolic link or a mount point. Replacing a link would put
+/// the data on a different disk than the operator chose. Replacing a mount point would delete its
+/// contents and then fail.
 fn check_replaceable(folder: &Path) -> Result<(), BackupError> {
     for part in PARTS {
         let path = folder.join(part);
@@ -168,8 +168,8 @@ pub(crate) fn finish_restore(folder: &Path) -> io::Result<()> {
     if !restored.exists() {
         return Ok(());
     }
-    // The name `restored` must be durable before the old data is deleted. The restore may have
-    // stopped before it synced the name.
+    // The rename to `restored` must be durable before the old data is deleted. The restore may have
+    // been interrupted before it synced the data folder.
     sync_folder(folder)?;
     for part in PARTS {
         let new = restored.join(part);

@@ -34,7 +34,7 @@ impl<F: FnOnce()> Write for HookedWriter<F> {
 fn back_up(engine: &Harness, change: impl FnOnce()) -> Vec<u8> {
     let backups = engine.embedded.backups(std::path::Path::new("no-events"));
     let backup = backups.start().expect("starts").expect("no other one is running");
-    assert!(backups.start().expect("is available").is_none(), "only one runs at a time");
+    assert!(backups.start().expect("no error").is_none(), "only one backup runs at a time");
     let mut out = HookedWriter { bytes: Vec::new(), marker: b"", change: Some(change) };
     backup.write(&mut out).expect("writes");
     out.bytes
@@ -52,8 +52,8 @@ async fn restore_and_read(bytes: &[u8]) -> Vec<(u64, String)> {
     page.messages.iter().map(|one| (one.seq, text(&one.message))).collect()
 }
 
-/// Queued messages stay in a backup even if the subscriber acknowledges them while it is being
-/// written. Their log segments are not deleted until the backup has copied them.
+/// Queued messages stay in a backup even if the subscriber acknowledges them while the backup is
+/// being written. Their log segments are not deleted until the backup has copied them.
 #[tokio::test]
 async fn later_changes_are_not_part_of_a_backup() {
     let mut settings = settings();

@@ -1,5 +1,5 @@
-//! A checkpoint writes several batches to its database, and the engine keeps running in the
-//! meantime. These tests change the queues between two of these batches.
+//! A checkpoint writes to the database in several write batches, and the engine keeps running in
+//! the meantime. These tests change the queues between two of these batches.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};

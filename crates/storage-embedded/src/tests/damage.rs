@@ -37,7 +37,8 @@ fn open_error(path: &Path) -> String {
     }
 }
 
-/// A second process cannot open the data folder, and the first one continues.
+/// A data folder that is in use cannot be opened again. The attempt does not affect the running
+/// engine.
 #[tokio::test]
 async fn a_data_folder_can_be_opened_only_once() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -50,7 +51,7 @@ async fn a_data_folder_can_be_opened_only_once() {
     Embedded::open(folder.path(), EmbeddedSettings::default()).expect("opens again");
 }
 
-/// STO-3: a data folder without its log or state is an error, and not treated as empty.
+/// STO-3: a data folder without `log` or `state` fails to open. It is not treated as empty.
 #[tokio::test]
 async fn an_incomplete_data_folder_is_rejected() {
     for (part, expected) in [("state", "there is no state"), ("log", "segment files are missing")] {
@@ -153,7 +154,7 @@ async fn rows_are_rejected_while_too_many_are_unsaved() {
         if engine.outcomes.outcome(append_id).await == AppendOutcome::NotStored {
             break;
         }
-        assert!(append_id < 50, "the limit was exceeded");
+        assert!(append_id < 50, "rows are still accepted above the limit");
     }
     assert!(engine.embedded.checkpoint().is_err());
     put(100);
@@ -211,7 +212,7 @@ async fn appends_succeed_again_after_a_failed_sync() {
 }
 
 /// MQTT-3.3.1-1: after a crash, the stored send position (`sent_below`) may be stale, so all
-/// reserved packet IDs count as sent, and their messages have DUP=1.
+/// messages with a reserved packet ID count as sent, and have DUP=1.
 #[tokio::test]
 async fn the_send_position_is_ignored_after_a_crash() {
     let mut engine = Harness::new(settings());
@@ -222,7 +223,8 @@ async fn the_send_position_is_ignored_after_a_crash() {
     let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
     engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, 100);
     engine.outcomes.stored(100).await;
-    // An empty acknowledgement reports that the connection closed. Only message 1 was sent.
+    // An `ack` without sequence numbers reports that the connection closed. Only message 1 was
+    // sent.
     engine.stores.queues.ack(&engine.queue, 1, &[], 2);
     engine.checkpoint();
     let state = engine.stores.queues.open(&engine.queue, 1).await.expect("opens");
@@ -328,8 +330,8 @@ async fn a_damaged_chunk_blocks_neither_checkpoints_nor_its_queue() {
     assert_eq!(dropped_so_far(DropReason::StorageDamaged, Direction::Outbound) - before, 100);
 }
 
-/// INT-1: a power failure can lose QoS 0 messages that a checkpoint has already stored in the queue
-/// of an integration. This is not damage.
+/// INT-1: a power failure can lose QoS 0 messages after a checkpoint has stored their entries in an
+/// integration's queue. This is not damage.
 #[tokio::test]
 async fn qos_0_messages_lost_in_a_power_failure_are_not_damage() {
     let key = QueueKey::Application(ClientId::new("$integration/1"));

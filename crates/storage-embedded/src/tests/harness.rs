@@ -1,5 +1,5 @@
-//! An engine for tests, with a simulated disk and an in-memory database. It writes checkpoints only
-//! when a test requests them.
+//! An engine for tests, with a simulated disk and an in-memory database. Regular checkpoints are an
+//! hour apart, so tests request the checkpoints that they need.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -393,8 +393,9 @@ async fn entries_that_were_sent_before_a_crash_do_not_count_towards_the_limit() 
     assert_eq!(engine.read().await, [numbers(1..4), numbers(5..8)].concat());
 }
 
-/// INV-2, DEV-5: a crash restores QoS 2 entries with their PUBREC, but with an old send position.
-/// The limit cannot remove these entries, so they must not push out the undelivered ones.
+/// INV-2, DEV-5: a crash restores QoS 2 entries with their PUBREC, but with an outdated send
+/// position (`sent_below`). The limit cannot remove these entries, so they must not push out the
+/// undelivered ones.
 #[tokio::test]
 async fn pubrecs_from_before_a_crash_do_not_count_towards_the_limit() {
     let mut settings = settings();

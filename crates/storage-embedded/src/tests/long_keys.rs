@@ -14,7 +14,7 @@ use crate::fjall_database::FjallDatabase;
 use crate::format::key_bytes;
 use crate::{BackupReader, Embedded};
 
-/// Keys of these lengths are prefixes of each other.
+/// The lengths of the keys in the test. Each key is a prefix of the longer ones.
 const LENGTHS: [usize; 4] = [1, 65_535, 65_536, 131_072];
 
 /// The key length and the value of each subscription row.

@@ -48,7 +48,7 @@ fn pause(changes_queues: bool) {
     let Some(pauses) = PAUSES.with_borrow(Clone::clone) else { return };
     let (resume, resumed) = sync_channel(0);
     if pauses.send(Pause { changes_queues, _resume: resume }).is_ok() {
-        resumed.recv().expect_err("the sender is only dropped");
+        resumed.recv().expect_err("nothing is sent on this channel");
     }
 }
 
@@ -236,7 +236,8 @@ impl ModelQueue {
                 assert!(!is_required, "{key}: {seq} is lost");
                 continue;
             };
-            assert!(!matches!(entry.presence, Presence::RemovedAfter(_)), "{key}: {seq} is back");
+            let was_removed = matches!(entry.presence, Presence::RemovedAfter(_));
+            assert!(!was_removed, "{key}: the removed entry {seq} has reappeared");
             assert_eq!(text(&one.message), entry.payload.to_string(), "{key}: {seq}");
             assert_eq!(one.received, entry.received, "{key}: the PUBREC of {seq}");
         }
@@ -287,7 +288,8 @@ impl Scenario {
             2 if may_end => self.remove(index).await,
             3..7 => self.acknowledge(index),
             7 => self.trim(index),
-            // The DEVICE queue's limit skips entries with a PUBREC, which the model does not cover.
+            // The DEVICE queue's limit never removes entries with a PUBREC. The model does not
+            // implement this exception.
             8 | 9 if self.queues[index].key.is_application() => self.mark_received(index).await,
             10 => self.publish_with_outdated_log_range(index).await,
             _ => self.publish().await,
@@ -304,7 +306,8 @@ impl Scenario {
         let (key, incarnation) = (self.queues[index].key.clone(), self.queues[index].incarnation);
         self.node.stores.queues.remove(&key, incarnation);
         self.queues[index] = ModelQueue::new(key, incarnation, false);
-        // A removal reports no outcome. It is applied once a later frame is stored.
+        // A removal reports no outcome. Once a later append is stored, the removal has been
+        // applied.
         self.publish().await;
     }
 
@@ -461,7 +464,7 @@ impl Scenario {
             if queue.is_open {
                 queue.check(&found.expect("reads"));
             } else {
-                assert!(matches!(found, Err(StorageError::Fenced)), "{} is back", queue.key);
+                assert!(matches!(found, Err(StorageError::Fenced)), "{} still exists", queue.key);
             }
         }
         assert_eq!(self.node.stores.log.damage(), None);

@@ -86,7 +86,7 @@ impl CompletionRunner {
             return run_each(&completions);
         };
         let jobs = Arc::new(Jobs::new(completions, job_count));
-        // One helper fewer, because the calling thread also runs jobs and occupies a processor.
+        // Subtract one, because the calling thread also runs jobs and occupies a processor.
         let helpers = runtime.metrics().num_workers().min(job_count) - 1;
         for _ in 0..helpers {
             let jobs = Arc::clone(&jobs);

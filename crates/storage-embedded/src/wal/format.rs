@@ -64,8 +64,8 @@ pub(super) struct SegmentHeader {
     /// The base of the previous segment, or 0 for the first one.
     pub(super) previous: u64,
     /// If this is not 0, the previous segment is valid only below this offset, and all segments
-    /// between it and this one are invalid. If it is 0, the previous segment (if any) ends with a
-    /// seal.
+    /// between that segment and this one are invalid. If the field is 0, the previous segment (if
+    /// any) ends with a seal.
     pub(super) previous_end: u64,
     /// The log was durable up to this offset when the header was written.
     pub(super) synced: u64,

@@ -34,7 +34,8 @@ impl FolderLock {
         create(folder, FOLDER_MODE).map_err(|error| unavailable("cannot create folder", error))?;
         let mut options = File::options();
         options.create(true).truncate(false).read(true).write(true);
-        // Root also takes this lock, in a folder where the broker's user can create symbolic links.
+        // Do not follow symbolic links. `sluice import` and `sluice restore` may take this lock as
+        // root, and the broker's user could have replaced `LOCK` with a link.
         options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed());
         let file = options
             .open(folder.join("LOCK"))
@@ -117,8 +118,8 @@ fn create(folder: &Path, mode: u32) -> io::Result<()> {
         Err(error) if !folder.is_dir() => return Err(error),
         Ok(()) | Err(_) => {}
     }
-    // Also sync if the folder exists: another process may have created it without syncing. Skip
-    // the sync if this process may not read the parent: someone else has then created the folder.
+    // Also sync if the folder exists: another process may have created it without syncing. Skip the
+    // sync if this process may not read the parent: in that case, another user created the folder.
     match parent.map(File::open) {
         Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Some(parent) => parent?.sync_all(),

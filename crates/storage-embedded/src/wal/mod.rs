@@ -2,8 +2,8 @@
 //!
 //! Any thread can submit *frames*, the records of this log. The log writes them in a single
 //! sequence, makes them durable if requested, passes them to the [`Applier`], and then reports each
-//! frame's outcome exactly once to the [`AppendCallback`] that was submitted with it. It does not
-//! interpret the contents of frames.
+//! frame's outcome exactly once to the [`AppendCallback`] that was submitted with it. The log does
+//! not interpret the contents of frames.
 //!
 //! The log consists of files, its *segments*. A frame's *offset* is its byte position in the whole
 //! log. Offsets have gaps: each segment reserves a range of them, and may not use all of it. A

@@ -89,8 +89,9 @@ pub(super) fn recover(
     Ok(RecoveredLog { segments, prepared, damage, lost_tails })
 }
 
-/// Creates the segment that is written next. On a nearly full disk, a small segment lets the broker
-/// start, so that subscribers can receive their messages, which frees older segments.
+/// Creates the segment that is written next. On a nearly full disk, falls back to a small segment,
+/// so that the broker can start. Subscribers can then receive their messages, which frees older
+/// segments.
 fn create_segment(disk: &dyn Disk, header: SegmentHeader) -> Result<PreparedSegment, StorageError> {
     let is_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
     let mut created = next_segment::create(disk, header);

@@ -1,4 +1,4 @@
-//! Reads the frames (records) of one log segment. Recovery and the check for damage use this.
+//! Reads the frames (records) of one log segment, during recovery or to check it for damage.
 
 use std::cell::OnceCell;
 use std::io::{self, IoSlice};

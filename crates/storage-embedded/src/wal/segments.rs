@@ -138,8 +138,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Retires the segments for [`Self::remove_before`], and syncs the folder. Adds the names of
-    /// the kept files to `spares`, even if it fails later.
+    /// Deletes or renames the segment files for [`Self::remove_before`], and syncs the folder. Adds
+    /// the new names of the renamed files to `spares`, even if a later step fails.
     fn retire_before(&self, offset: u64, spares: &mut Vec<String>) -> Result<(), StorageError> {
         let mut removed = 0;
         loop {
@@ -168,7 +168,7 @@ impl Segments {
     /// reused file for the old segment, because a frame's checksum includes its offset in the log.
     ///
     /// Returns the new name if the file is kept. `pending_spares` counts the files that were kept,
-    /// but are not yet in `spares`.
+    /// but are not yet in `self.spares`.
     fn retire(&self, base: u64, pending_spares: usize) -> io::Result<Option<String>> {
         let name = format::file_name(base);
         let keep_file = self.spares.lock().len() + pending_spares < SPARES_MAX

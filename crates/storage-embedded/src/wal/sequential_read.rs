@@ -1,4 +1,4 @@
-//! Reads many frames in order, for a consumer that is behind. Reads the files in large blocks.
+//! Reads many frames (log records) in order and in large blocks, for a consumer that is behind.
 
 use sluice_storage::StorageError;
 

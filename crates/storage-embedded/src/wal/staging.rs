@@ -1,5 +1,5 @@
-//! Collects the frames of one write. Small parts are copied into one buffer. Large bodies are not
-//! copied.
+//! Collects the frames (log records) of one write. Headers, metadata and small bodies are copied
+//! into one buffer. Large bodies are not copied.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -13,7 +13,7 @@ use super::types::Frame;
 /// Bodies above this size are not copied. For smaller ones, an extra `iovec` costs about as much as
 /// the copy.
 const COPY_MAX: usize = 4096;
-/// The kernel's limit for one call (`IOV_MAX`).
+/// The kernel's limit on the number of slices per write system call (`IOV_MAX`).
 const PARTS_MAX: usize = 1024;
 /// The maximum number of bytes per write system call. The kernel locks the file during a call, so a
 /// long call would delay other access to it.

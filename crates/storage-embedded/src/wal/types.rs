@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sluice_storage::{Batch, LogItem, Row};
 
-/// The type of a frame. The numbers are part of the file format.
+/// The type of a [`Frame`] (a log record). The numbers are part of the file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
@@ -57,7 +57,7 @@ pub struct Frame {
 #[derive(Clone, Debug)]
 pub enum Decoded {
     Batch(Arc<Batch>),
-    /// The item that the dispatcher reads from the log.
+    /// The contents of a [`FrameKind::Addressed`] frame, as the dispatcher reads them.
     Addressed(LogItem),
     Rows(Arc<[Row]>),
 }

@@ -258,6 +258,7 @@ impl Writer {
         }
         metrics::LOG_SYNC.observe(started.elapsed());
         metrics::LOG_APPENDED_BYTES.add(end - start);
+        // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
         tracing::trace!(step = 6, position = start, end, frames = frames.len(), durable, "written");
         self.active.at = end;
         self.segments.set_end(end);
@@ -349,8 +350,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Updates the header of `prepared` if the next frame does not fit into that segment, or if the
-    /// current segment was abandoned. A successful write also proves that the disk works again.
+    /// Updates the header of `prepared` in two cases: to enlarge the segment if the next frame does
+    /// not fit, and to record where the valid data ends if the current segment was abandoned. A
+    /// successful update also proves that the disk works again.
     fn update_header(
         &self,
         prepared: &mut PreparedSegment,

@@ -1,4 +1,5 @@
-//! The queue of submitted frames, and the loop that passes them to the writer in groups.
+//! The queue of submitted frames (log records), and the loop that passes them to the writer. The
+//! loop takes all waiting frames at once, as a *group*.
 //!
 //! The queue is unbounded. Each submission belongs to a caller that waits for its outcome, and
 //! callers limit how many they have in flight.

@@ -29,9 +29,9 @@ enum UnroutedEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BatchBoundary {
     Never,
-    /// Only if the batch contains addressed copies (`LogItem::Addressed`). Such a record may move a
-    /// message out of a session's queue, so it must be checked against the connection that owned
-    /// the session at its position in the log.
+    /// Only if the batch contains addressed copies (`LogItem::Addressed`). Such a copy may move a
+    /// message out of a session's queue. The dispatcher must therefore know which connection owned
+    /// the session at the copy's position in the log.
     AfterAddressedCopies,
     Always,
 }
@@ -174,7 +174,7 @@ impl Unrouted {
 
 pub(super) struct NodeConsumer {
     node: Arc<NodeLog>,
-    /// Retained rows of the last batch, which take effect once it has been routed.
+    /// The last batch's rows of `Table::Retained`. They take effect once the batch has been routed.
     retained: Option<RetainedRows>,
 }
 

@@ -107,8 +107,8 @@ impl Cluster {
     }
 
     /// Starts the storage of a node. The caller must load the node's tables before it awaits
-    /// anything else. Otherwise, the `read` task could process rows before the tables have their
-    /// resolvers and observers.
+    /// anything else. Otherwise, the `read` task could process rows before the caller has called
+    /// `TableStore::set_resolver` and `TableStore::observe`.
     pub async fn start(&self, name: &str) -> ClusterNode {
         let rng = self.rng.lock().fork();
         let log = NodeLog::join(Arc::clone(&self.log), name, rng).await;

@@ -84,8 +84,9 @@ pub(super) struct NodeQueues {
     open: Mutex<BTreeMap<QueueKey, CachedQueue>>,
     master: Mutex<SimulatedMaster>,
     recent_writes: Mutex<VecDeque<UnreplicatedWrite>>,
-    /// As in the real cluster engine, there are three pipelines: for new messages, for calls from
-    /// sessions, and for those calls from sessions that must reach a replica.
+    /// A pipeline sends its calls in order. As in the real cluster engine, there are three:
+    /// `appends` for new messages, `durable` for writes that must reach a replica, and `sessions`
+    /// for all other calls.
     appends: Arc<Pipeline>,
     sessions: Arc<Pipeline>,
     durable: Arc<Pipeline>,
@@ -368,8 +369,8 @@ impl DurableQueues for NodeQueues {
         incarnation: u64,
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         // If the queue is not open here, another node may have it open. In that case, use the
-        // current time in milliseconds as the next sequence number. It exceeds all earlier ones, so
-        // it is safe for every node.
+        // current time in milliseconds as the next sequence number, because it exceeds every
+        // number that any node has used.
         let known = self.open.lock().get(queue).map(|open| open.next_seq);
         let restore = QueueChange::Restore(ReplayStart {
             seq: known.unwrap_or_else(wall_ms),

@@ -166,9 +166,10 @@ impl SharedLog {
         state.commits.entry(node.to_owned()).or_insert_with(|| commit.clone());
     }
 
-    /// Returns how far an earlier run of the node routed the log, and the commit to start from. The
-    /// newest commit lists the members. The node starts from the oldest of their commits, because
-    /// every member has routed everything below it.
+    /// Returns how far an earlier run of the node routed the log, and the commit to start from.
+    ///
+    /// The newest commit lists the cluster's members. The node starts from the oldest commit of any
+    /// of these members, because all of them have routed the log up to that position.
     pub(super) fn start_commit(&self, node: &str) -> (u64, SimulatedCommit) {
         let state = self.state.lock();
         let routed_below = state.commits.get(node).map_or(0, |commit| commit.position);

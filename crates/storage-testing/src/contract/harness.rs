@@ -20,7 +20,7 @@ use super::{Backend, Factory, Options};
 /// A test case fails if one of its operations takes longer than this.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Waits for the future, and names the operation if it times out.
+/// Waits for the future. If it times out, panics with a message that includes `what`.
 pub(super) async fn within_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(TIMEOUT, future).await {
         Ok(done) => done,

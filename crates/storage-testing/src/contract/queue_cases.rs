@@ -220,7 +220,8 @@ pub async fn the_summary_reports_size_and_age(factory: &dyn Factory) {
     assert!(queues.summary(&queue, 2).await.is_err(), "the queue has another incarnation");
 }
 
-/// DEV-5: a message whose PUBREC has arrived stays, because its exchange must finish.
+/// DEV-5: the queue limit never drops a message whose PUBREC has arrived, because its QoS 2
+/// exchange must finish.
 pub async fn messages_with_a_pubrec_are_never_dropped(factory: &dyn Factory) {
     let options = Options { queue_limit: 3, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
@@ -258,8 +259,9 @@ pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [6, 7, 8]);
 }
 
-/// DEV-5: an open connection can report messages as sent without acknowledging any. They stay, even
-/// if they fill the whole queue. The connection may send more messages after its report.
+/// DEV-5: an open connection can report messages as sent without acknowledging any. The queue limit
+/// never drops these messages, even if they fill the whole queue. The connection may send more
+/// messages after its report, so the next `open` must treat those as sent too.
 pub async fn messages_marked_as_sent_are_never_dropped(factory: &dyn Factory) {
     let options = Options { queue_limit: 2, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
@@ -324,8 +326,8 @@ pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory)
     assert_eq!(harness.open(&queue, 1).await.sent_below, 3);
 }
 
-/// SHR-5: entries keep the hash that identifies their shared group. Entries that were moved to
-/// another queue are removed from this one, and its `sent_below` does not change.
+/// SHR-5: entries keep the hash that identifies their shared group. `remove_entries` removes the
+/// entries that were moved to another queue, and does not change `sent_below`.
 pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
@@ -349,7 +351,7 @@ pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
     queues.remove_entries(&queue, 1, &[3, 4, 77]).await.expect("the entries can be removed");
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 2, 5]);
     assert_eq!(queues.depth(&queue), 3);
-    // A replay does not restore them.
+    // A replay does not restore the removed entries.
     harness.enqueue(&queue, 1, entries).await;
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 2, 5]);
     let state = harness.open(&queue, 1).await;

@@ -150,7 +150,7 @@ pub async fn queues_survive_random_crashes(factory: &dyn Factory) {
     for seed in 1..=factory.seeds() {
         let options = Options { seed, ..Options::default() };
         let mut harness = Harness::with(factory, options).await;
-        // With a small seed, the first numbers are not random enough, so spread it over 64 bits.
+        // Spread the seed over 64 bits. With a small seed, the first numbers are not random enough.
         let mut rng = Xorshift(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
         let (mut model, queue) = (Model::default(), client("c"));
         harness.open(&queue, 1).await;

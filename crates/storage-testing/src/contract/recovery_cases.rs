@@ -25,8 +25,8 @@ pub async fn commit_and_state_match_after_a_crash(factory: &dyn Factory) {
         harness.crash().await;
         let found = String::from_utf8_lossy(&harness.committed.state).into_owned();
         let index = commits.iter().position(|commit| commit.1 == found).expect("a committed state");
-        // The recovered position may be higher: an engine may skip records that it does not pass to
-        // the log consumer, such as table rows.
+        // The recovered position may be higher than the committed one: an engine may skip records
+        // that it does not pass to the log consumer, such as table rows.
         assert!(harness.committed.position >= commits[index].0);
         commits.truncate(index + 1);
         // The state is the number of the last committed message, or empty before the first commit.

@@ -17,8 +17,8 @@ fn observe(harness: &Harness, table: Table) -> Arc<RecordedRows> {
     seen
 }
 
-/// The table's observer receives a row before its put completes. Retained rows are an exception;
-/// see [`retained_rows_wait_for_the_consumer`].
+/// The table's observer receives a row before the `put` completes. Rows of `Table::Retained` are an
+/// exception; see [`retained_rows_wait_for_the_consumer`].
 pub async fn a_put_is_applied_before_it_completes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let seen = observe(&harness, Table::Sessions);
@@ -160,8 +160,8 @@ pub async fn unsynced_and_durable_rows_of_a_key_keep_their_order(factory: &dyn F
     assert!(completed.windows(2).all(|pair| pair[0].0 < pair[1].0), "puts complete in order");
 }
 
-/// Retained rows are applied when the consumer has processed everything before them, so that a
-/// new subscriber receives a message either live or as a retained message, but not twice.
+/// Rows of `Table::Retained` are applied when the log consumer has processed everything before
+/// them. A new subscriber then receives a message either live or as a retained message, never both.
 pub async fn retained_rows_wait_for_the_consumer(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let seen = observe(&harness, Table::Retained);

@@ -100,7 +100,8 @@ pub(super) struct EngineState {
     pub(super) log: VecDeque<LoggedRecord>,
     /// The offset of the next record.
     pub(super) end: u64,
-    /// The consumer sees records below this offset. Their appends have completed.
+    /// The log's consumer (the dispatcher) sees only the records below this offset. Their appends
+    /// have completed.
     pub(super) visible: u64,
     pub(super) consumer_opened: bool,
     /// The offset that the consumer reads next.

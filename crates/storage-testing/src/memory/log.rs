@@ -1,4 +1,4 @@
-//! Implements `PublishLog` and `LogConsumer`.
+//! The [`PublishLog`] and [`LogConsumer`] of the in-memory engine.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use sluice_telemetry::clock::wall_ms;
 use super::engine::{Engine, EngineState, LoggedRecord, MemoryRecord};
 
 const MAX_BATCH_ITEMS: u64 = 64;
-/// On average, one in this many commits creates a snapshot.
+/// On average, one in this many commits saves a snapshot, which a simulated crash can restore.
 const SNAPSHOT_EVERY: u64 = 3;
 
 #[derive(Debug)]

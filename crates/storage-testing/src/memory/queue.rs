@@ -26,7 +26,8 @@ pub(crate) struct MemoryQueue {
     trimmed: BTreeSet<u64>,
     /// The connection has reported that it has sent all entries below this sequence number.
     pub(crate) sent_below: u64,
-    /// Whether the connection reported `sent_below` as it ended, so that no later entry was sent.
+    /// Whether the connection reported `sent_below` when it ended. If so, no entry from
+    /// `sent_below` on was sent.
     sent_below_exact: bool,
     /// The end of the reserved ranges at the last crash or failover. Entries below it count as
     /// sent, unless `sent_below` is exact.
@@ -133,7 +134,7 @@ impl MemoryQueue {
             self.trimmed.remove(seq);
         }
         self.sent_below = self.sent_below.max(sent_below);
-        // Only a connection's last call has an empty `seqs`.
+        // Only the last `ack` of a connection has an empty `seqs`, so nothing is sent after it.
         self.sent_below_exact = seqs.is_empty();
         let lowest = self.lowest_unacked();
         self.id_ranges.retain(|_, range| end_seq(range) > lowest);
@@ -159,8 +160,8 @@ impl MemoryQueue {
         self.received.extend(unacked);
     }
 
-    /// Adds a range and removes those that it overlaps. Ignores a range that is empty, or that lies
-    /// entirely below the oldest unacknowledged entry.
+    /// Reserves a range of packet IDs, replacing all ranges whose sequence numbers overlap with it.
+    /// Ignores a range that is empty, or that lies entirely below the oldest unacknowledged entry.
     pub(crate) fn reserve(&mut self, range: PacketIdRange) {
         if range.count > 0 && end_seq(&range) > self.lowest_unacked() {
             self.id_ranges.retain(|_, known| {

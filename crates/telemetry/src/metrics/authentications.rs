@@ -11,7 +11,7 @@ pub(super) const FAMILY: &str = "authentications_total";
 
 static PROVIDERS: Mutex<Vec<&'static Authentications>> = Mutex::new(Vec::new());
 
-/// How many times a provider accepted, refused and skipped a client.
+/// How many times a provider accepted a client, refused it, or skipped it (made no decision).
 #[derive(Debug)]
 pub struct Authentications {
     provider: &'static str,

@@ -14,7 +14,7 @@ use super::integrations::{self, IntegrationMetrics};
 use super::values::{BOUNDS_US, Timer};
 use super::{CATALOGUE, MetricSource, Series, process};
 
-/// The name and the help text of a family that is not in the catalogue.
+/// The name and the help text of a metric family that is not in [`CATALOGUE`].
 pub(super) struct Description {
     pub(super) name: &'static str,
     pub(super) help: &'static str,

@@ -55,7 +55,7 @@ pub(super) fn subscribe(
     Ok(Subscribe { packet_id, user_properties, filters })
 }
 
-/// The options byte of section 3.8.3.1.
+/// Decodes and validates the Subscription Options byte (section 3.8.3.1).
 fn options(byte: u8, filter: &str, subscription_id: Option<u32>) -> Result<SubscriptionOptions> {
     if byte & 0b1100_0000 != 0 {
         return Err(DecodeError::malformed("reserved subscription options are set (MQTT-3.8.3-5)"));
@@ -111,7 +111,7 @@ fn topic_filter(
         TopicError::MultiLevel | TopicError::SingleLevel if version.is_v5() => {
             return Ok(Err(error));
         }
-        // Only v3.x reaches these two arms, so they cite the rule numbers of v3.1.1.
+        // Only v3.x reaches the next two arms, so they cite the rule numbers of v3.1.1.
         TopicError::MultiLevel => "invalid position of '#' in a topic filter (MQTT-4.7.1-2)",
         TopicError::SingleLevel => "invalid position of '+' in a topic filter (MQTT-4.7.1-3)",
         TopicError::Empty => "topic filter is empty (MQTT-4.7.3-1)",

@@ -310,7 +310,7 @@ fn protocol_level_and_size_can_be_read_from_an_incomplete_packet() {
     assert_eq!(peek_size_and_topic(&[]), (None, None));
 }
 
-/// CON-4, CON-12 and v3.1 section 3.1.
+/// v3.1 section 3.1: a CONNECT may end before the user name or password that its flags announce.
 #[test]
 fn v31_fields_can_be_missing_although_their_flag_is_set() {
     let connect = |flags: u8, rest: &[u8]| {
@@ -341,7 +341,7 @@ fn v3_publish(topic: &[u8]) -> Vec<u8> {
     [&[0x30, len + 2, 0, len], topic].concat()
 }
 
-/// TOP-6, PAR-9, MQTT-1.5.4-1, -2, -3.
+/// TOP-6, MQTT-1.5.4-1, -2, -3.
 #[test]
 fn the_same_rules_apply_to_all_strings() {
     // Some strings have eight or more bytes, because `skip_text` checks eight bytes at a time.

@@ -345,7 +345,8 @@ fn a_failed_encoding_does_not_change_the_buffer() {
     };
     assert_eq!(header.encode(&mut out), Err(EncodeError::SubscriptionId));
     header.subscription_ids = &[];
-    // The topic takes three bytes, and the property length one.
+    // The largest payload: the maximum Remaining Length, minus three bytes for the topic and one
+    // byte for the property length.
     header.payload_len = 268_435_455 - 4;
     header.encode(&mut out).unwrap();
     assert_eq!(out.len() - 3 + header.payload_len, MAX_PACKET_SIZE as usize);

@@ -16,7 +16,8 @@ pub(super) struct Vector {
     pub(super) frame: Vec<u8>,
     /// `ok`, `malformed` or `protocol-error`.
     pub(super) expected: &'static str,
-    /// A reason code, `close`, or empty.
+    /// For an invalid packet: the code in the response, or `close` if the connection is closed
+    /// without a response. For a valid packet, see `check_code_of_valid_packet`.
     code: &'static str,
 }
 

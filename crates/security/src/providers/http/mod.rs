@@ -234,7 +234,7 @@ impl HttpAuthenticator {
         let waiting_client = self.enqueue(attempt.peer.address).ok_or(Busy)?;
         let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);
         let permit = timeout(max_wait, self.permits.acquire()).await;
-        // The semaphore is never closed, so only the timeout can fail.
+        // The semaphore is never closed, so an error means that the wait timed out.
         let Ok(Ok(_permit)) = permit else { return Err(Busy) };
         let Ok(probe_permit) = self.pass_circuit_breaker() else {
             return Ok(AuthOutcome::Unavailable("the service is unavailable".into()));

@@ -242,7 +242,7 @@ impl TokenVerifier {
     }
 
     /// Verifies a token, and returns the identity of the client. This verifies signatures, so it
-    /// must not run on a network thread.
+    /// must not run on a Tokio worker that serves connections.
     fn verify(
         &self,
         set: &[JwksKey],
@@ -456,8 +456,9 @@ mod tests {
         }
     }
 
-    /// `serde_json` parses the string under this key with a new depth limit, so nested strings
-    /// could overflow the stack. The header is parsed before the signature is verified.
+    /// `serde_json` parses the string under the key `$serde_json::private::RawValue` with a new
+    /// depth limit, so nested strings could overflow the stack. The header is parsed before the
+    /// signature is verified.
     #[test]
     fn a_token_with_the_raw_value_key_is_rejected() {
         let verifier = verifier(JwtConfig::default());

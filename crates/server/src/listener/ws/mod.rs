@@ -1,5 +1,5 @@
-//! MQTT over WebSocket. The payloads of all binary frames from the client form one byte stream. The
-//! bytes that the broker writes are sent as binary frames in the same way.
+//! MQTT over WebSocket. The payloads of all binary frames from the client form one byte stream. In
+//! the other direction, the broker sends its byte stream as binary frames.
 //!
 //! A read half and a write half share each [`Ws`], under the lock of `tokio::io::split`. Control
 //! frames can be sent only between two data frames. The read half sends them if the write half is
@@ -21,8 +21,8 @@ use self::upgrade::Upgraded;
 use super::WsConfig;
 use super::networks::Networks;
 
-/// Maximum number of slices in one write: the frame header, and the up to 32 slices that an outbox
-/// writes at once.
+/// Maximum number of slices in one write: one for the frame header, and 32 for the payload, which
+/// is the most that an outbox writes at once.
 const MAX_SLICES: usize = 33;
 
 /// A data frame that is being sent.

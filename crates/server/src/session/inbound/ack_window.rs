@@ -3,7 +3,7 @@
 //! (INV-1).
 //!
 //! An *exchange* lasts from a QoS 1 or 2 PUBLISH to its final acknowledgement. The *retained rows*
-//! of a batch are the table rows that store its messages with the RETAIN flag.
+//! of a batch are the table rows that store its retained messages.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -94,7 +94,7 @@ pub(super) struct Append {
     pub(super) acks: Vec<OutgoingAck>,
     /// `acks` contains a PUBREC for a repeated message whose first copy is already in the log.
     pub(super) has_duplicates: bool,
-    /// Length of the batch, including PUBRELs. It counts towards `listener.read_ahead`.
+    /// Number of PUBLISH and PUBREL records in the batch. They count towards `listener.read_ahead`.
     pub(super) messages: usize,
     /// Number of PUBLISH packets in the batch, for the metrics.
     pub(super) publishes: u64,
@@ -325,9 +325,9 @@ impl AppendCallback for AckWindow {
     }
 
     /// Two connections of a client share their QoS 2 state, so their appends must not complete at
-    /// the same time. Returning `true` is still safe: the claim of the newer connection lies
-    /// between their appends in the log, and the claim's callback never runs in parallel with
-    /// others.
+    /// the same time. The log ensures this even though this method returns `true`: the claim of the
+    /// newer connection lies between their appends, and the claim's callback never runs in parallel
+    /// with other callbacks.
     fn may_run_in_parallel(&self) -> bool {
         true
     }

@@ -505,7 +505,7 @@ impl Inbound {
             if current.needs_sync { Durability::Durable } else { Durability::Unsynced };
         let retained = std::mem::take(&mut current.retained);
         let callback = self.callback_for(&current);
-        // The window holds back the acknowledgements, and sends them when this append completes.
+        // The `AckWindow` holds back the acknowledgements until this append completes.
         let append_id = self.hold_acks(&batch, current, &retained, bytes);
         if retained.is_empty() {
             self.context.log.append(batch, durability, callback, append_id);
@@ -536,7 +536,7 @@ impl Inbound {
         retained: &[usize],
         bytes: usize,
     ) -> u64 {
-        // Some engines store the table rows of retained messages separately from the batch.
+        // Some storage engines store the table rows of retained messages separately from the batch.
         let has_separate_rows =
             !retained.is_empty() && !self.context.log.supports_append_retaining();
         let append_id = self.window.push(Append {

@@ -37,10 +37,10 @@ impl OwnershipCheck {
 
 impl AppendCallback for OwnershipCheck {
     fn on_complete(&self, append_id: u64, outcome: AppendOutcome) {
-        // Reading a claim of another node ends the older connection. Two other records also
-        // change the newest epoch, and leave the connection open: a claim of this node that timed
-        // out and took effect later, and the row that ends the session. End the connection here in
-        // these cases. The window sends no acknowledgements once the connection has ended.
+        // Reading a claim of another node ends the older connection. Two other records also change
+        // the newest epoch, and leave the connection open: a claim of this node that timed out and
+        // took effect later, and the row that ends the session. End the connection here in these
+        // cases. The `AckWindow` sends no acknowledgements once the connection has ended.
         if self.newest_epoch() != Some(self.conn.epoch) {
             self.conn.end(EndReason::TakenOver);
         }

@@ -1,6 +1,6 @@
 //! Checks a PUBLISH against the rate limit of its client (LIM-1), then against the throughput
-//! quota, which charges one token for the message, and one for each durable queue and shared group
-//! that receives it (QUO-2).
+//! quota. The quota charges one token for the message, and one for each durable queue and shared
+//! group that receives the message (QUO-2).
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::OnceLock;

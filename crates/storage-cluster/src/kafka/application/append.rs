@@ -105,9 +105,9 @@ impl Inner {
         Ok(appended)
     }
 
-    /// In each round, sends one Kafka batch to every log and waits for the results. If a log had a
-    /// second batch, librdkafka would spin in a busy loop until it could send it (see
-    /// [`crate::kafka::flush`]).
+    /// In each round, sends one Kafka batch to every log and waits for the results. If a second
+    /// batch were enqueued for a log, librdkafka would spin in a busy loop until it could send that
+    /// batch (see [`crate::kafka::flush`]).
     async fn append_in_rounds(
         self: &Arc<Self>,
         mut appends: Vec<PartialAppend<'_>>,

@@ -30,8 +30,8 @@ pub(super) struct DeliveryState {
     /// The sequence number after the last record that was read. At least `acked_below`.
     read_below: u64,
     /// The records from `acked_below` to `read_below`, in order. Duplicates and offsets without a
-    /// record have no entry, because there can be millions of them in a row. Neither do the records
-    /// in `compacted`.
+    /// record have no entry, because there can be millions of them in a row. The records in
+    /// `compacted` have no entry either.
     window: VecDeque<ReadRecord>,
     /// The acknowledged records that [`Self::compact_window`] has removed from `window`.
     compacted: SeqSet,
@@ -133,8 +133,8 @@ impl DeliveryState {
         must_deliver.then_some(has_pubrec)
     }
 
-    /// Keeps only the last of each run of consecutive acknowledged records, because its source is
-    /// needed to recognize the duplicates that follow it. Unacknowledged records stay.
+    /// Shrinks each run of consecutive acknowledged records in `window` to its last record, whose
+    /// source is needed to recognize the duplicates that follow it. Unacknowledged records stay.
     fn compact_window(&mut self) {
         for record in std::mem::take(&mut self.window) {
             if let Some(previous) = self.window.back().copied()
@@ -267,7 +267,7 @@ impl DeliveryState {
         let sent_below = if self.is_send_position_final {
             self.sent_below
         } else {
-            // Without the connection's final report, all reserved ids may have been used.
+            // Without the connection's final report, all reserved packet IDs may have been used.
             let reserved_below = self.id_ranges.back().map_or(0, end_of).min(end);
             self.sent_below.max(reserved_below)
         };
@@ -517,7 +517,7 @@ mod tests {
         }
     }
 
-    /// Messages with a reserved id may have been sent, unless the connection has reported
+    /// Messages with a reserved packet ID may have been sent, unless the connection has reported
     /// otherwise.
     #[test]
     fn reserved_ids_count_as_sent_until_the_connection_ends() {

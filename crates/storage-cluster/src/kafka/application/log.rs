@@ -560,8 +560,8 @@ mod tests {
         producer.flush(PAGE_TIMEOUT).expect("the messages are stored");
     }
 
-    /// ACL-1: the first message of a backlog stays, because no connected member may receive it.
-    /// Each read therefore starts at the beginning, and must still reach the later messages.
+    /// ACL-1: the first message stays in a group's backlog, because no connected member may receive
+    /// it. Each read therefore starts at the beginning, and must still reach the later messages.
     #[tokio::test]
     async fn a_page_does_not_contain_messages_that_were_removed_after_an_earlier_read() {
         let mock = MockCluster::new(1).expect("creates a mock cluster");

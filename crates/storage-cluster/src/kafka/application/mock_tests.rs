@@ -73,7 +73,7 @@ impl Fixture {
         QueueAppend { queue: self.log.queue.clone(), incarnation: 1, entries }
     }
 
-    /// Repeats the appends until they succeed, as the queue writer does.
+    /// Repeats the appends until they succeed, as the task that writes to the queues does.
     async fn append_with_retry(&self, appends: &[QueueAppend]) {
         let queues = self.logs.queues();
         let retry = async {
@@ -178,7 +178,8 @@ async fn a_message_that_an_acl_denies_is_not_dropped() {
     assert_eq!(fixture.records(&fixture.log), 1);
 }
 
-/// Duplicates count towards the retention limit of a topic, so they would displace its messages.
+/// Duplicates count towards a topic's retention limit, so they could make Kafka delete unread
+/// messages.
 #[tokio::test]
 async fn retries_for_a_denied_topic_do_not_fill_other_topics_with_duplicates() {
     let fixture = Fixture::new(|settings| settings.config.command_timeout = Duration::from_secs(5));

@@ -524,8 +524,9 @@ impl DurableQueues for ApplicationQueues {
         Box::pin(async move {
             match tokio::time::timeout(SAVE_TIMEOUT, saved.outcome()).await {
                 // `NotStored` means that the session has ended, or that another node owns the
-                // state. When entries of a shared subscription move to another queue, every node
-                // makes this call, so the owner removes them. A retry here would never succeed.
+                // delivery state. A retry would never succeed, and is not needed: when entries of a
+                // shared subscription move to another queue, every node calls `remove_entries`,
+                // including the owner.
                 Ok(AppendOutcome::Stored(_) | AppendOutcome::NotStored) => Ok(()),
                 Ok(AppendOutcome::InDoubt) | Err(_) => {
                     Err(StorageError::Unavailable("Redis has not saved a removal yet".into()))

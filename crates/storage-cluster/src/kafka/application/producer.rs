@@ -23,7 +23,7 @@ use crate::kafka::health::{KafkaHealth, log_line, unavailable};
 
 /// How often `serve_reports` checks whether it must stop, and whether the producer has had a fatal
 /// error. `poll` sleeps for the remaining time rounded down to whole milliseconds, and busy-polls
-/// for the rest. Without the extra 0.1 ms, it would busy-poll for almost a millisecond.
+/// for the rest. With exactly 50 ms instead of 50.1, it would busy-poll for almost a millisecond.
 const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
 /// How long a replaced producer may take to report its last deliveries.
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);

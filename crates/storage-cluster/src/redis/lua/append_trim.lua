@@ -29,8 +29,8 @@ local function trimmed(seq)
   end
 end
 if m.depth > limit then
-  -- Entries that were sent stay, because their delivery resumes on the next connection. They are
-  -- parked, so that the list starts with an entry that may be removed.
+  -- Keep the entries that were already sent, because their delivery resumes on the next connection.
+  -- They are parked, so that the list starts with an entry that may be removed.
   local sent = math.min(m.sent_below, m.next) - m.base
   if sent > 0 then
     for at, entry in ipairs(call('LRANGE', KEYS[2], 0, sent - 1)) do
@@ -76,7 +76,8 @@ if m.depth > limit then
   if at > 0 then
     call('LTRIM', KEYS[2], at, -1)
     m.base = m.base + at
-    -- The parked entries stay. The next append need not check them again.
+    -- Move the send position past the remaining parked entries, so that the next append does not
+    -- check them again.
     m.sent_below = math.max(m.sent_below, m.base)
   end
   trim_start(m)

@@ -1,5 +1,6 @@
 -- A token bucket with one or more windows, each of which allows a number of tokens per period. For
--- each window, KEYS[1] contains: tokens I8, time of the last refill I8.
+-- each window, KEYS[1] contains: tokens I8, time of the last refill I8. Field types are
+-- `struct.pack` codes.
 -- ARGV: tokens to take, unused tokens to put back, and then the capacity and the period (in
 -- microseconds) of each window. Returns the number of tokens that were taken.
 local now = redis.call('TIME')

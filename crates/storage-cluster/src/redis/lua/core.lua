@@ -2,7 +2,9 @@
 -- queue's meta string, as decoded by `load`.
 --
 -- A queue consists of a meta string (KEYS[1]), a list of entries (KEYS[2]) and sometimes a hash of
--- parked entries (KEYS[3]).
+-- parked entries (KEYS[3]). Each entry is one message (see `entry.rs`). Unless stated otherwise, a
+-- connection is a client's MQTT connection. Its epoch is higher than those of the client's earlier
+-- connections. The incarnation identifies the session that owns the queue.
 --
 -- The list contains the entries with the sequence numbers `base` to `next - 1`. An entry that was
 -- acknowledged before an earlier one is replaced by an empty string until it reaches the head of
@@ -37,9 +39,9 @@ local pack, unpack_at, sub = struct.pack, struct.unpack, string.sub
 local FORM = '<Bc8c8c8I6I6I6I4I4HHHHH'
 local ZERO = '\0\0\0\0\0\0\0\0'
 
--- Redis does not undo the writes of a failed script, so repeating it could duplicate or remove
--- entries. To prevent this, such errors are marked with "SLUICE": Sluice never retries a call whose
--- error contains that word.
+-- Redis does not undo the writes of a failed script, so repeating the script could duplicate or
+-- remove entries. Errors that occur after a write are therefore marked with "SLUICE": Sluice never
+-- retries a call whose error contains that word.
 local has_written = false
 -- A script sets this if `save` is the only call that follows its first write. `call` then skips the
 -- ACL checks for all other commands.

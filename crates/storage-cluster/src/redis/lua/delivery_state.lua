@@ -1,8 +1,10 @@
--- The delivery state of an APPLICATION client. KEYS[1] contains: version B, incarnation c8, epoch
--- c8 (big endian), length H of the identity, identity, state. ARGV: identity, incarnation, epoch,
--- operation (read, claim, write or remove), state. Returns -1 if a newer connection or another
--- session has fenced the caller. Otherwise, read and claim return the state, or 0 if there is none;
--- write and remove return 0.
+-- Accesses the delivery state of an APPLICATION client: which messages it has received and
+-- acknowledged. `core.lua` explains the terms and the field types.
+-- KEYS[1] contains: version B, incarnation c8, epoch c8 (big endian), length H of the identity,
+-- identity, state.
+-- ARGV: identity, incarnation, epoch, operation (read, claim, write or remove), state. Returns -1
+-- if a newer connection or another session has fenced the caller. Otherwise, read and claim return
+-- the state, or 0 if there is none; write and remove return 0.
 local pack, unpack, sub, call = struct.pack, struct.unpack, string.sub, redis.call
 local identity, incarnation, epoch, operation = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local function newer(a, b)

@@ -1,9 +1,9 @@
 -- Removes expired entries from the list of a full queue, and returns how many it removed.
 -- `core.lua` explains the terms and the fields of `m`.
 --
--- The search continues where the last call stopped, so it normally reads only the new entries. It
--- starts again at the head when an entry that it has already checked expires. The next sequence
--- number to check (I6) and the time at which the next restart is due (I6) are stored in
+-- The search continues where the last call stopped, so it normally reads only the new entries. When
+-- an entry that was already checked expires, the list is rescanned from its head. The next sequence
+-- number to check (I6) and the time at which the next rescan is due (I6) are stored in
 -- `last_sources`, under a key that no real partition has. Earlier versions of Sluice keep this
 -- record unchanged, and the entries that they append are searched later.
 local function remove_expired(m, limit, now)
@@ -30,7 +30,7 @@ local function remove_expired(m, limit, now)
   end
 
   -- A script blocks all other Redis clients. So a call reads about 512 KiB at most, and the next
-  -- restart is delayed by 1 ms for each entry in the queue, even if entries expire all the time.
+  -- rescan is delayed by 1 ms for each entry in the queue, even if entries expire all the time.
   local budget, not_before, removed = 512 * 1024, now + m.depth, 0
   while budget > 0 do
     if seq >= m.next then

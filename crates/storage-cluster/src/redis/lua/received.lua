@@ -34,6 +34,7 @@ if #early > 0 then
   -- A client has at most 65 535 messages in flight.
   m.early_pubrecs = sub(table.concat(parts), 1, 6 * 65535)
 end
--- Write even if nothing has changed: WAIT covers only the writes of its own connection.
+-- Write even if nothing has changed: the caller's WAIT covers only the writes that were made on the
+-- same Redis connection.
 save(m)
 return 1

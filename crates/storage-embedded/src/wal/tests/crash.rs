@@ -1,4 +1,4 @@
-//! Simulates power failures at any moment.
+//! Simulates power failures at random moments, and checks which frames (log records) survive.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -34,8 +34,8 @@ async fn the_log_recovers_from_a_failed_write() {
     }
 }
 
-/// The first few segments are renamed for reuse. Then the deletion of the next one fails, or the
-/// sync of the folder.
+/// `remove_before` renames the first few segments for reuse. It then fails, either when it deletes
+/// the next segment or when it syncs the folder.
 #[tokio::test(start_paused = true)]
 async fn a_failed_removal_of_segments_leaves_no_unused_files() {
     let faults: [fn(&SimDisk, u64); 2] = [SimDisk::fail_removals, SimDisk::fail_folder_syncs];
@@ -145,7 +145,7 @@ async fn a_seal_that_is_replayed_after_a_failed_sync_survives_a_power_failure() 
         let disk = SimDisk::new(seed);
         let (wal, callback) = started(&disk).await;
         store(&wal, &callback, 0..1, 3000).await;
-        // When the log recovers from a full disk, it creates the next segment in advance.
+        // Fill the disk briefly. When the log recovers, it creates the next segment in advance.
         disk.limit(Some(0));
         store(&wal, &callback, 1..2, 3000).await;
         disk.limit(None);
@@ -239,7 +239,8 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
     assert!(open_at(&disk.disk(), small_segments(), 0).is_err());
 }
 
-/// If the segment size is not a multiple of 8, neither are the offsets of most frames.
+/// Recovery searches for frame headers at intervals of 8 bytes. This must also work if the segment
+/// size is not a multiple of 8, in which case most frame offsets are not either.
 #[tokio::test(start_paused = true)]
 async fn damage_is_reported_with_any_segment_size() {
     let disk = SimDisk::new(1);

@@ -1,4 +1,4 @@
-//! Tests the log on a real folder, with its own thread.
+//! Tests the log in a real folder, with the writer running on its own thread.
 
 use std::path::Path;
 

@@ -14,9 +14,9 @@ const OPCODE_BITS: u8 = 0x0F;
 // The second byte.
 const MASKED_BIT: u8 = 0x80;
 const LENGTH_BITS: u8 = 0x7F;
-/// In place of the length: the length follows in 16 bits.
+/// This value in the length bits means that the actual length follows as a 16-bit number.
 const LENGTH_16: u8 = 126;
-/// In place of the length: the length follows in 64 bits.
+/// This value in the length bits means that the actual length follows as a 64-bit number.
 const LENGTH_64: u8 = 127;
 
 /// Close codes (section 7.4.1).
