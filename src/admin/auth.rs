@@ -85,9 +85,9 @@ impl From<&Account> for AccountView {
     }
 }
 
-/// Returns tokens for a user name and password. Each address may have ten failed logins per user
-/// name in a minute, and 50 in total. Further logins are rejected with 429 until the minute is
-/// over.
+/// Returns tokens for a user name and password. In one minute, each IP address may have 10 failed
+/// logins per user name, and 50 across all user names. Further logins are rejected with 429 until
+/// the minute is over.
 #[utoipa::path(post, path = "/api/auth/login", tag = "auth", security(()),
     request_body = LoginBody,
     responses((status = 200, body = TokenBody), (status = 401, body = ErrorBody),

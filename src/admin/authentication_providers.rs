@@ -37,15 +37,16 @@ struct ProviderBody {
     #[serde(rename = "enabledBySettings")]
     enabled_by_settings: bool,
     /// The zero-based position in the list. Enabled providers come first, in the order in which
-    /// they are tried. If `SCRAM` is enabled, it is the last enabled provider. Only clients that
-    /// request it as their Authentication Method use it.
+    /// they are tried. If `SCRAM` is enabled, it is the last enabled provider. SCRAM applies only
+    /// to clients that name it as their Authentication Method.
     position: u64,
 }
 
 #[derive(Deserialize, ToSchema)]
 struct SelectionBody {
     /// The types of the providers to enable, in the order in which they are tried. The position of
-    /// `SCRAM` has no effect: it is used only by clients that select it.
+    /// `SCRAM` has no effect: it applies only to clients that name it as their Authentication
+    /// Method.
     enabled: Vec<String>,
 }
 

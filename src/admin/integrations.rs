@@ -131,14 +131,15 @@ struct StatusBody {
     rejected: u64,
     /// Requests that were retried.
     retries: u64,
-    /// Messages that were dropped before they were sent, because of the limits in `retention`.
+    /// Messages that were dropped before they were sent, because of the limits in
+    /// `configuration.retention`.
     lost: u64,
     /// Messages waiting to be sent.
     lag_messages: u64,
     /// The age of the oldest waiting message, in milliseconds.
     lag_ms: u64,
-    /// How close the waiting messages are to the limits in `retention`, in percent. At 100, the
-    /// oldest are dropped.
+    /// How close the waiting messages are to the limits in `configuration.retention`, in percent.
+    /// At 100, the oldest are dropped.
     limit_used_percent: u64,
 }
 

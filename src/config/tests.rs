@@ -286,9 +286,13 @@ fn a_setting_without_a_value_is_empty_in_every_section() {
 #[test]
 fn yaml_tags_are_errors() {
     let section = "security: !override\n  mqtt.basic.enabled: true\n";
-    assert_error(section, &[], &["security: expected no YAML tag"]);
-    assert_error("redis: !override\n  password: a\n", &[], &["redis: expected no YAML tag"]);
-    assert_error("redis:\n  password: !abc\n", &[], &["redis.password: expected no YAML tag"]);
+    assert_error(section, &[], &["security: YAML tags are not supported"]);
+    assert_error("redis: !override\n  password: a\n", &[], &["redis: YAML tags are not supported"]);
+    assert_error(
+        "redis:\n  password: !abc\n",
+        &[],
+        &["redis.password: YAML tags are not supported"],
+    );
 }
 
 #[test]

@@ -230,7 +230,7 @@ fn a_retained_message_expires() {
 
 /// RET-9: a retained message that replaces an expiring one is kept.
 #[test]
-fn a_replaced_retained_message_does_not_expire_with_the_old_one() {
+fn a_new_retained_message_does_not_expire_with_the_one_it_replaced() {
     let broker = Start::new().env("MQTT_RETAIN_MSG_EXPIRY_PROCESSING_PERIOD_MS", 100).start();
     let mut publisher = publisher(&broker);
     // Each message is replaced shortly before or after it expires.

@@ -192,7 +192,7 @@ fn a_full_disk_rejects_messages_and_recovers() {
 /// STO-1: the disk becomes full while messages are written, so some writes are incomplete.
 /// Acknowledged messages are still stored.
 #[test]
-fn a_disk_that_fills_up_keeps_what_was_acknowledged() {
+fn a_disk_that_fills_up_keeps_acknowledged_messages() {
     let Some(mut broker) = start() else { return };
     let disk = Disk::of(&broker);
     let sub = subscribe(&broker);

@@ -3,7 +3,7 @@
 
 use Action::{Cont, Kill, Start, StartOther, Stop, Term};
 use Step::{
-    AwaitListening, CutRedisJournal, Do, EmptyRedis, IdleClients, Load, ReconnectAll, Wait,
+    AwaitListening, Do, EmptyRedis, IdleClients, Load, ReconnectAll, TruncateRedisAof, Wait,
     WildcardOffline,
 };
 use Target::{Kafka, Node, Redis};
@@ -21,7 +21,7 @@ pub(crate) enum Step {
     /// Deletes the data of a killed Redis.
     EmptyRedis,
     /// Removes the last one to two seconds from the append-only file of a killed Redis.
-    CutRedisJournal,
+    TruncateRedisAof,
     /// All publishers and subscribers reconnect this many times, once per second, and each time to
     /// another node.
     ReconnectAll(usize),
@@ -117,7 +117,7 @@ pub(crate) const CASES: &[Case] = &[
     short(
         "redis_older",
         "Redis is killed, and restarted without its last 1 to 2 s of writes",
-        &[Do(Kill, Redis), Wait(1000), CutRedisJournal, Do(Start, Redis)],
+        &[Do(Kill, Redis), Wait(1000), TruncateRedisAof, Do(Start, Redis)],
     ),
     short(
         "redis_pause_5",
@@ -193,11 +193,11 @@ pub(crate) const CASES: &[Case] = &[
         "Redis is restarted without its latest data, and again 2 s later",
         &[
             Do(Kill, Redis),
-            CutRedisJournal,
+            TruncateRedisAof,
             Do(Start, Redis),
             Wait(2000),
             Do(Kill, Redis),
-            CutRedisJournal,
+            TruncateRedisAof,
             Do(Start, Redis),
         ],
     ),
@@ -210,7 +210,7 @@ pub(crate) const CASES: &[Case] = &[
             Do(Cont, Node(0)),
             Wait(700),
             Do(Kill, Redis),
-            CutRedisJournal,
+            TruncateRedisAof,
             Do(Start, Redis),
         ],
     ),
@@ -227,7 +227,7 @@ pub(crate) const CASES: &[Case] = &[
     case(
         "redis_older_moves",
         "Redis loses its last 1 to 2 s of writes after all clients have moved to other nodes",
-        &[ReconnectAll(2), Do(Kill, Redis), CutRedisJournal, Do(Start, Redis)],
+        &[ReconnectAll(2), Do(Kill, Redis), TruncateRedisAof, Do(Start, Redis)],
     ),
     case(
         "redis_older_and_node",
@@ -236,7 +236,7 @@ pub(crate) const CASES: &[Case] = &[
             Do(Kill, Redis),
             Do(Kill, Node(1)),
             Wait(1000),
-            CutRedisJournal,
+            TruncateRedisAof,
             Do(Start, Redis),
             Do(Start, Node(1)),
         ],
@@ -278,7 +278,7 @@ pub(crate) const CASES: &[Case] = &[
             Do(Kill, Node(2)),
             Do(Kill, Redis),
             Do(Kill, Kafka),
-            CutRedisJournal,
+            TruncateRedisAof,
             Do(Start, Kafka),
             Do(Start, Redis),
             Do(Start, Node(0)),

@@ -69,7 +69,7 @@ impl Cluster {
         // Kafka accepts a restarted broker only after the session of its predecessor has expired,
         // which takes two minutes with the defaults of `tests/services`.
         let session = "broker.session.timeout.ms=6000";
-        // `cut_redis_journal` needs timestamps in the journal.
+        // `truncate_redis_aof` needs timestamps in the journal.
         let time = "aof-timestamp-enabled=yes";
         let options =
             ["--kafka-jvm", "default", "--kafka-property", session, "--redis-option", time];
@@ -239,7 +239,7 @@ impl Cluster {
     }
 
     /// Removes the last one to two seconds from the journal of a killed Redis, as a power cut does.
-    pub(crate) fn cut_redis_journal(&self) {
+    pub(crate) fn truncate_redis_aof(&self) {
         let manifest = self.journal().join("appendonly.aof.manifest");
         loop {
             let mut command = Command::new("redis-check-aof");

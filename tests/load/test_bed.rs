@@ -222,7 +222,7 @@ impl TestBed {
                     }
                 }
                 Step::EmptyRedis => self.cluster.empty_redis(),
-                Step::CutRedisJournal => self.cluster.cut_redis_journal(),
+                Step::TruncateRedisAof => self.cluster.truncate_redis_aof(),
                 Step::Load(load, seconds) => {
                     fault.get_or_insert(self.shared.now());
                     let handle = self.runtimes.as_ref().unwrap()[1].handle().clone();

@@ -229,7 +229,7 @@ impl History {
             return if message.retain {
                 Ok(())
             } else {
-                Err(format!("{:?} is not retained", got.key))
+                Err(format!("{:?} was received with RETAIN, but published without it", got.key))
             };
         }
         // There is no order between messages to different members of a shared subscription

@@ -324,9 +324,9 @@ impl Dispatcher {
         let publisher = batch.publisher();
         match (view.kind, view.packet_id) {
             (Kind::Publish, Some(id)) if view.qos == QoS::ExactlyOnce => {
-                // A late PUBLISH is ignored, because a later connection may have repeated and
-                // finished this exchange. Otherwise, the client will repeat the PUBLISH,
-                // because it never got a PUBREC.
+                // Ignore a PUBLISH from a superseded connection: a later connection may already
+                // have repeated and finished this exchange. If it has not, nothing is lost: the
+                // client never got a PUBREC, so it will repeat the PUBLISH.
                 !self.is_superseded(publisher) && self.dedup.admit_publish(publisher, id)
             }
             (Kind::Publish, _) => true,

@@ -128,8 +128,8 @@ fn flatten(prefix: &str, section: Mapping, entries: &mut Vec<YamlEntry>) -> Resu
             // Do not show the tag: it may be a password that starts with `!`.
             Value::Tagged(_) => {
                 return Err(format!(
-                    "{key}: expected no YAML tag; remove the tag, or quote a value that starts \
-                     with `!`"
+                    "{key}: YAML tags are not supported; remove the tag, or quote a value that \
+                     starts with `!`"
                 ));
             }
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {

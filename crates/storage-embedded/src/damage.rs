@@ -27,6 +27,6 @@ impl Damage {
         let records = self.records.lock();
         let first = records.first()?;
         let count = records.len();
-        Some(format!("skipped unreadable data in {count} place(s); first: {first}"))
+        Some(format!("skipped unreadable data in {count} place(s); for example: {first}"))
     }
 }

@@ -92,7 +92,8 @@ fn subscription_resolver(context: &Arc<Context>) -> Resolver {
     };
     let resolve = move |position: Position, before: Option<&[u8]>, row: Row| {
         // In a cluster, an epoch is the log offset of its claim. Compare the offsets, because at
-        // startup the directory also contains claims that follow the row.
+        // startup the directory (this node's view of all sessions) also contains claims that follow
+        // the row.
         let is_late = newer_claim(&row).is_some_and(|claimed_at| claimed_at < position.offset);
         if is_late { None } else { resolve(position, before, row) }
     };

@@ -257,9 +257,9 @@ impl SessionRow {
         self.epoch == NO_SESSION || (1..known.epoch).contains(&self.epoch)
     }
 
-    /// Applies this claim to the previous row `before`, and returns the session's new row. Single
-    /// nodes and clusters both use this. Returns `None` if the claim has no effect: the session
-    /// belongs to another identity, or has a claim that the claiming node did not know of.
+    /// Applies this claim to the previous row `before`, and returns the session's new row. Used
+    /// both on a single node and in a cluster. Returns `None` if the claim has no effect: the
+    /// session belongs to another identity, or has a claim that the claiming node did not know of.
     ///
     /// This does not check whether the session has expired, because the clocks of the nodes may
     /// differ. The node that owns the session deletes it when it expires.

@@ -207,8 +207,8 @@ catalogue! {
      yet." =>
         UpDownCounter INFLIGHT;
     "flowControl_delayedQueueSize",
-    "QoS 1 and 2 messages held in memory because a client without a persistent session does \
-     not read, or has too many unacknowledged messages." =>
+    "QoS 1 and 2 messages held in memory because a client without a persistent session reads \
+     too slowly or has too many unacknowledged messages." =>
         UpDownCounter DELAYED;
 
     "sessionTakeovers_total",
