@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::operator::{self, Operator};
-use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
+use crate::support::{
+    AckKind, Broker, Client, Connect, Level, Packet, SetOnDrop, Start, prop, wire,
+};
 
 const QUIET: Duration = Duration::from_millis(200);
 
@@ -107,6 +109,7 @@ fn tcp_backpressure_slows_fast_publishers() {
     let before = broker.rss_kib();
     let done = AtomicBool::new(false);
     let peak = std::thread::scope(|scope| {
+        let stop_monitor = SetOnDrop(&done);
         let monitor = scope.spawn(|| {
             let mut peak = before;
             while !done.load(Ordering::Relaxed) {
@@ -129,7 +132,7 @@ fn tcp_backpressure_slows_fast_publishers() {
             })
             .collect();
         publishers.into_iter().for_each(|publisher| publisher.join().unwrap());
-        done.store(true, Ordering::Relaxed);
+        drop(stop_monitor);
         monitor.join().unwrap()
     });
     let grown = peak.saturating_sub(before);

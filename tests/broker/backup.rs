@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::migration::{NOBODY, assert_owned_by_nobody};
 use crate::operator::{self, Operator, PASSWORD};
-use crate::support::{AckKind, Broker, Client, Connect, Level, wire};
+use crate::support::{AckKind, Broker, Client, Connect, Level, SetOnDrop, wire};
 use crate::third_party_clients::text;
 
 const SESSIONS: usize = 20;
@@ -135,6 +135,7 @@ fn a_backup_under_load_contains_all_queued_messages() {
     let file = folder.path().join("backup");
     let is_complete = AtomicBool::new(false);
     let queued_before = std::thread::scope(|scope| {
+        let stop_load = SetOnDrop(&is_complete);
         let load = scope.spawn(|| {
             while !is_complete.load(Ordering::Relaxed) {
                 publish_to_all();
@@ -143,7 +144,7 @@ fn a_backup_under_load_contains_all_queued_messages() {
         let queued_before: Vec<usize> =
             published.iter().map(|one| one.load(Ordering::Relaxed)).collect();
         let made = back_up(&broker, &file);
-        is_complete.store(true, Ordering::Relaxed);
+        drop(stop_load);
         load.join().unwrap();
         succeeds(&made);
         queued_before

@@ -1,7 +1,7 @@
 //! The origin of a client: its address behind a proxy, the web page that it runs in, and whether
 //! its listener allows anonymous access.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 
@@ -14,6 +14,9 @@ use crate::support::{
 };
 
 const REMOTE: &str = "192.0.2.77";
+/// Longer than the read timeout of the sockets. With the default, the broker would close a silent
+/// connection first, and a test could mistake that for a rejection.
+const LONG_CONNECT_TIMEOUT_MS: u32 = 600_000;
 
 /// A PROXY protocol header with the client's real address.
 fn proxy_header(number: usize) -> Vec<u8> {
@@ -71,6 +74,7 @@ fn connack(stream: &mut TcpStream, connect: &Connect) -> u8 {
 fn the_address_from_the_proxy_protocol_is_used_everywhere() {
     let start = operator::start_basic()
         .env("MQTT_PROXY_PROTOCOL_ENABLED", true)
+        .env("MQTT_CONNECT_TIMEOUT_MS", LONG_CONNECT_TIMEOUT_MS)
         .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 1);
     let listeners = Listeners::start(start);
     let operator = Operator::login(&listeners.broker);
@@ -121,6 +125,7 @@ fn the_address_from_the_proxy_protocol_is_used_everywhere() {
 fn the_address_from_x_forwarded_for_is_used_everywhere() {
     let start = operator::start_basic()
         .env("LISTENER_WS_FORWARDED_ENABLED", true)
+        .env("MQTT_CONNECT_TIMEOUT_MS", LONG_CONNECT_TIMEOUT_MS)
         .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 1);
     let header = format!("X-Forwarded-For: 203.0.113.5, {REMOTE}, 10.1.2.3");
     let open = |listeners: &Listeners| {
@@ -143,10 +148,10 @@ fn the_address_from_x_forwarded_for_is_used_everywhere() {
         "the last address that is not a trusted proxy: {session}"
     );
     let (mut second, _) = open(&listeners);
-    assert_eq!(
-        second.read_to_end(&mut Vec::new()).unwrap_or(0),
-        0,
-        "a second connection from the same address is closed"
+    let ended = second.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+    assert!(
+        matches!(ended, Ok(0) | Err(ErrorKind::ConnectionReset)),
+        "a second connection from the same address is closed: {ended:?}"
     );
     let block = json!({ "type": "IP_ADDRESS", "value": REMOTE });
     operator.post("/api/blockedClient", &block).ok();

@@ -254,7 +254,8 @@ fn live_messages_are_shown_and_skipped_ones_counted() {
     }
     assert!(shown > 0 && skipped > 0, "{shown} shown, {skipped} skipped");
     broker.stop();
-    assert!(subscriber.events.recv_timeout(TIMEOUT).is_err(), "the stream has ended");
+    let next = subscriber.events.recv_timeout(TIMEOUT);
+    assert_eq!(next, Err(mpsc::RecvTimeoutError::Disconnected), "the stream has ended");
 }
 
 /// ADM-8: blocks, authentication providers and accounts can be managed without a browser.

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::operator::{self, Operator};
 use crate::support::{
-    AckKind, Broker, Client, Connect, Level, Publish, Random, TIMEOUT, prop, wire,
+    AckKind, Broker, Client, Connect, Level, Publish, Random, SetOnDrop, TIMEOUT, prop, wire,
 };
 
 /// Clients without a persistent session. They stay connected for a whole round, so any message that
@@ -234,15 +234,6 @@ impl Seen {
 
 /// The number of dropped messages of each client.
 type Losses = BTreeMap<&'static str, usize>;
-
-/// Sets a flag when it is dropped, even during a panic.
-struct SetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for SetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Release);
-    }
-}
 
 /// Runs one round, adds to `losses`, and returns the number of published QoS 1 messages.
 fn round(broker: &Broker, seed: u64, time: Duration, losses: &mut Losses) -> usize {

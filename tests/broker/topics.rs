@@ -55,24 +55,19 @@ fn assert_matrix(filters: &[&str], topics: &[&str]) {
 fn leading_wildcards_do_not_match_dollar_topics() {
     let broker = Broker::start();
     let mut wild = Client::connect(&broker, &Connect::v5("wild"));
-    let filters: [&[u8]; 6] = [b"#", b"+/#", b"+/x", b"+/+", b"$share/g/#", b"$share/g/+/x"];
+    let filters: [&[u8]; 6] =
+        [b"#", b"+/#", b"+/broker/#", b"+/+/+/+/+", b"$share/g/#", b"$share/g/+/broker/#"];
     for filter in filters {
         assert_eq!(wild.subscribe(filter, 1), 1);
     }
     let mut named = Client::connect(&broker, &Connect::v5("named"));
-    assert_eq!(
-        named.subscribe_with(&[(b"$SYS/#", 1), (b"$foo/#", 1), (b"$foo/x", 1)], &[]),
-        [1; 3]
-    );
+    assert_eq!(named.subscribe("$SYS/broker/connection/+/state", 1), 1);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
-    let code = publisher.retain("$foo/x", "dollar");
-    if code < 0x80 {
-        assert_eq!(
-            named.take().topic(),
-            "$foo/x",
-            "an accepted message matches the filters that begin with `$foo`"
-        );
-    }
+    assert_eq!(publisher.retain("$foo/x", "dollar"), 0x90);
+    // The state topic of a bridge is the only topic with `$` to which a client may publish.
+    let state_topic = "$SYS/broker/connection/bridge/state";
+    publisher.retain(state_topic, "1");
+    assert_eq!(named.take().topic(), state_topic);
     publisher.publish("plain", "plain", 1);
     assert_eq!(wild.take().topic(), "plain");
     let mut late = Client::connect(&broker, &Connect::v311("late"));

@@ -243,6 +243,7 @@ fn wait_for_long_retention(cluster: &Cluster) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while retention_ms() < Some(YEAR_MS) {
         assert!(Instant::now() < deadline, "retention.ms is {:?}", retention_ms());
+        std::thread::sleep(Duration::from_millis(100));
     }
 }
 

@@ -84,11 +84,11 @@ fn seed() -> u64 {
     seed
 }
 
-fn wait_until(what: &str, condition: impl Fn() -> bool) {
+fn wait_until(what: &str, condition: impl FnMut() -> bool) {
     wait_at_most(SYNC_TIMEOUT, what, condition);
 }
 
-fn wait_at_most(timeout: Duration, what: &str, condition: impl Fn() -> bool) {
+fn wait_at_most(timeout: Duration, what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + timeout;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for: {what}");
@@ -164,8 +164,12 @@ impl FaultyServices {
         let (kind, index) = if fault == Fault::KillKafka {
             ("kafka", random.below(3))
         } else {
-            wait_until("all Redis replicas are in sync", || self.redis_is_in_sync());
-            ("redis", *random.pick(&self.redis_masters()))
+            let mut masters = Vec::new();
+            wait_until("all Redis replicas are in sync", || {
+                masters = self.redis_masters();
+                !masters.is_empty()
+            });
+            ("redis", *random.pick(&masters))
         };
         let name = format!("{kind}{}", index + 1);
         eprintln!("{fault:?}: {name} for {pause:?}");

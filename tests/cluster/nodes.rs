@@ -1,6 +1,5 @@
 //! Several nodes behave like one broker (CLU, and TKO, SES, WIL, RET, QOS, SHR on several nodes).
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -346,6 +345,5 @@ fn sessions_move_when_a_node_shuts_down() {
     (0..20).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
     let mut new = Client::connect(&nodes[1], &connect);
     assert!(new.session_present);
-    let got: BTreeSet<String> = payloads(&mut new, 20).into_iter().collect();
-    assert_eq!(got, numbers(0..20).into_iter().collect());
+    assert_eq!(payloads(&mut new, 20), numbers(0..20));
 }

@@ -2,6 +2,7 @@
 //! it has not stored, responds in time, reports the problem in its health check, and recovers
 //! without a restart.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::lost_writes::{Disk, EIO, ENOSPC, Loss, Scope, on_lossy_disk};
@@ -82,16 +83,17 @@ fn await_health(broker: &Broker, status: u16) -> String {
 /// Publishes until a message is acknowledged, and returns the acknowledged message.
 #[track_caller]
 fn await_recovery(broker: &Broker) -> Vec<String> {
+    // Each payload is unique, so that a message from an earlier call cannot hide a lost one.
+    static ATTEMPTS: AtomicU32 = AtomicU32::new(0);
     let deadline = Instant::now() + TIMEOUT;
-    for number in 0.. {
-        let text = format!("recovered{number}");
+    loop {
+        let text = format!("recovered{}", ATTEMPTS.fetch_add(1, Ordering::Relaxed));
         if publish(broker, Level::V5, 1, &text) == PublishResult::Acknowledged {
             return vec![text];
         }
         assert!(Instant::now() < deadline, "no acknowledgement in {TIMEOUT:?} after recovery");
         std::thread::sleep(Duration::from_millis(50));
     }
-    unreachable!("the range is unbounded")
 }
 
 fn subscribe(broker: &Broker) -> Connect {

@@ -44,7 +44,7 @@ pub(crate) struct Disk {
 }
 
 /// The path of the built shim. If there is no C compiler, returns `None`, or panics if
-/// `SLUICE_TESTS_REQUIRE_ALL` is 1.
+/// `SLUICE_TESTS_REQUIRE_ALL` is set.
 fn library() -> Option<&'static Path> {
     static LIBRARY: OnceLock<Option<PathBuf>> = OnceLock::new();
     let built = LIBRARY.get_or_init(|| {
@@ -63,8 +63,8 @@ fn library() -> Option<&'static Path> {
                 Some(library)
             }
             Err(error) => {
-                let all = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some_and(|v| v == "1");
-                assert!(!all, "there is no C compiler: {error}");
+                let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some();
+                assert!(!required, "no C compiler, and SLUICE_TESTS_REQUIRE_ALL is set: {error}");
                 eprintln!("SKIPPED: there is no C compiler ({error})");
                 None
             }

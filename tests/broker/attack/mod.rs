@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::listeners::Listeners;
 use crate::operator::{self, Operator};
-use crate::support::{Client, Connect, Random, Transport, server_certificate};
+use crate::support::{Client, Connect, Random, SetOnDrop, Transport, server_certificate};
 
 /// The topic of the regular client. Nobody else may use it.
 const PRIVATE_TOPIC: &str = "regular/private";
@@ -136,7 +136,7 @@ fn simultaneous_attacks_gain_no_access() {
     let mut usage = Vec::new();
     let end = Instant::now() + duration;
     std::thread::scope(|scope| {
-        let _stop = StopOnDrop(&target.stopped);
+        let _stop = SetOnDrop(&target.stopped);
         for index in 0..vectors::ALL.len() {
             let target = &target;
             scope.spawn(move || target.attack(index, delay));
@@ -169,13 +169,4 @@ fn simultaneous_attacks_gain_no_access() {
     let (before, after) = (usage[(usage.len() - 1) / 2].0, usage[usage.len() - 1].0);
     let grown = after.saturating_sub(before);
     assert!(grown < before / 5 + 24 * 1024, "from {before} to {after} KiB");
-}
-
-/// Stops the attackers even if the test panics.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }

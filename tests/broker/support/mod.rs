@@ -10,6 +10,7 @@ mod parse;
 mod ports;
 mod properties;
 mod random;
+mod set_on_drop;
 mod transport;
 mod wall_clock;
 
@@ -20,6 +21,7 @@ pub(crate) use packets::{Connect, Level, Will, hex, prop, wire};
 pub(crate) use parse::{AckKind, Packet, Publish, parse};
 pub(crate) use ports::free_port;
 pub(crate) use random::Random;
+pub(crate) use set_on_drop::SetOnDrop;
 pub(crate) use transport::{
     ClientStream, Transport, encrypt, server_certificate, tls_config, tls_config_builder,
 };
