@@ -1,4 +1,4 @@
-//! The configuration of this node.
+//! The REST endpoint that lists this node's settings.
 
 use std::sync::Arc;
 

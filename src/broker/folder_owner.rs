@@ -76,8 +76,8 @@ impl FolderOwner {
     /// Makes this user the owner of a new data folder, or of the contents of a data folder that the
     /// user already owns.
     ///
-    /// Meanwhile, the user can replace any file or folder with a link. So each one is opened first,
-    /// and then checked and changed through its file descriptor, never through its path.
+    /// While this runs, the user can replace any file or folder with a link. So each one is opened
+    /// first, and then checked and changed through its file descriptor, never through its path.
     fn chown_folder(self, folder: &Path) -> io::Result<()> {
         // If the folder and `LOCK` both belong to root, `as_folder_owner` has just created them.
         if Self::of(folder).is_none() {

@@ -59,7 +59,7 @@ pub fn run(args: PlanArgs) -> ExitCode {
             sign_plan(&key, &Plan { name, throughput, sessions, expires_at_s })
         }
     };
-    // If standard error is closed, the exit code has to be enough.
+    // A failed write to standard error is ignored, because the exit code still reports the result.
     match output {
         Ok(CommandOutput { stdout, stderr }) => {
             let _written = writeln!(io::stderr(), "{stderr}");

@@ -1,6 +1,6 @@
 //! Rate limits on sending: QoS 0 messages per subscriber (OUT-5), and the throughput quota (QUO-4).
 //! They apply to each *copy*, that is, to one message for one client. The outbox checks them after
-//! its own limits, so that a copy consumes no tokens if it can be neither sent nor delayed.
+//! its own limits, so that a copy consumes no tokens if it can be neither sent nor held in memory.
 
 use sluice_limits::quota::TokenReservation;
 use sluice_limits::{RateKey, RateTable};

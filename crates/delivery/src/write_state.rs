@@ -24,7 +24,7 @@ use super::{DeliveryConfig, OutboxSettings, Outgoing, SendLimits};
 ///
 /// ```text
 /// writable ──above high-water mark──→ non-writable ──below low-water mark──→ writable
-/// non-writable, with a queue ──below low-water mark──→ paused ──nothing in flight──→ writable
+/// non-writable, with a queue ──below low-water mark──→ paused ──drained, or timeout──→ writable
 /// any ──close──→ closing: accepts nothing more, sends what is buffered ──→ closed
 /// ```
 ///
@@ -40,7 +40,7 @@ pub(super) struct WriteState {
     pub(super) credit: Credit,
     pub(super) ids: PacketIds,
     aliases: Option<Box<Aliases>>,
-    /// Messages of a session without a queue that cannot be sent yet.
+    /// Messages that cannot be sent yet and are not stored in a durable queue.
     pub(super) delayed: Option<Box<DelayedMessages>>,
     /// The position in the session's queue, if it has one.
     pub(super) queue: Option<Box<QueueCursor>>,
@@ -162,7 +162,7 @@ impl WriteState {
         }
     }
 
-    /// When to check a paused session again.
+    /// When to check again whether a paused session can resume.
     pub(super) fn next_pause_check(&self) -> Option<Instant> {
         self.queue.as_deref()?.pause.next_check()
     }
@@ -183,8 +183,8 @@ impl WriteState {
             && !self.next_id_is_in_flight()
     }
 
-    /// Two queued messages have the same packet ID if a crash has undone the acknowledgement of the
-    /// first. The second must wait until the client acknowledges the first again.
+    /// Two queued messages can have the same packet ID if a crash has undone the acknowledgement of
+    /// the first. The second must wait until the client acknowledges the first again.
     fn next_id_is_in_flight(&self) -> bool {
         let next_id = self.queue.as_deref().and_then(QueueCursor::next_packet_id);
         next_id.is_some_and(|id| self.ids.get(id).is_some())

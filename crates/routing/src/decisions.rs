@@ -1,7 +1,7 @@
-//! Decisions that must not be made twice: which member of a shared group gets a message, and which
-//! copies the DEVICE queue rate limit refuses. A decision that affects a durable queue is stored
-//! in the log before it takes effect. Otherwise, a replay could decide differently, and change the
-//! sequence numbers in the queue (INV-2).
+//! Decisions that must not be made twice: which member of a shared group gets a message, and
+//! whether the rate limit for DEVICE queues refuses a copy. A decision that affects a durable queue
+//! is stored in the log before it takes effect. Otherwise, a replay could decide differently, and
+//! change the sequence numbers in the queue (INV-2).
 //!
 //! A [`GroupDecision`] identifies a decision: the message, and the shared group. If the limit
 //! refuses a copy that belongs to no group, the decision contains the hash of the client ID in

@@ -48,7 +48,7 @@ struct PublisherExchanges {
 }
 
 /// The serialized form of the deduplicator, which is stored with each commit. If there are
-/// [`RecentResumptions`], they follow in a second row.
+/// [`RecentResumptions`], they are encoded separately and appended.
 #[derive(Serialize, Deserialize)]
 struct StoredDeduplicator<'a> {
     /// Client ID (or its hash, see [`session_key`]), incarnation, epoch and packet IDs.
@@ -318,7 +318,7 @@ mod tests {
         assert!(dedup.open_exchanges().is_empty());
     }
 
-    /// STO-14: a stored state can contain the long client ID of an exchange in full.
+    /// STO-14: an older stored state can contain the long client ID of an exchange in full.
     #[test]
     fn an_exchange_stored_with_a_long_client_id_is_recognized() {
         let id = "c".repeat(1000);
@@ -329,7 +329,7 @@ mod tests {
         assert!(!dedup.admit_publish(&Publisher { client_id, incarnation: 1, epoch: 2 }, ID));
     }
 
-    /// STO-14: a stored state can contain the long client ID of a Will in full.
+    /// STO-14: an older stored state can contain the long client ID of a Will in full.
     #[test]
     fn a_will_stored_with_a_long_client_id_is_recognized() {
         let id = "c".repeat(1000);

@@ -1,6 +1,7 @@
 //! Lets a shared group's backlog become empty while messages keep arriving (docs/decisions/010).
 //!
-//! New QoS 1 and 2 messages must wait behind a backlog. If they were all added to it, some would
+//! New QoS 1 and 2 messages must wait behind a backlog. To add a message to the backlog, Sluice
+//! writes it to the log again and reads it back. If all new messages were added, some would
 //! always be on their way through the log, and the backlog of a busy group would never be empty. So
 //! once a backlog is almost empty, the dispatcher holds the group's new messages in memory. This
 //! period is called a *hold*. When the backlog is empty, the dispatcher picks members for the held

@@ -4,8 +4,8 @@
 //! The dispatcher sends its messages to the writer and continues. Each shard of the store (a Redis
 //! master, or Kafka as a whole) has one task. While a request is in progress, new messages
 //! accumulate for the next one, so requests grow with the round-trip time. No shard waits for
-//! another, except when a message moves between queues: its write also waits until the message has
-//! been removed from the old queue.
+//! another, except when a shared group's message moves between queues, such as from the backlog to
+//! a member. That write also waits until the message has been removed from the old queue.
 //!
 //! Messages of one queue are written in log order. A client that resumes its session waits only for
 //! the pending writes to its own queue. The dispatcher's committed log position never passes a

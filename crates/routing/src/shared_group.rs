@@ -11,9 +11,9 @@
 //! * If no member is available, a member whose queue can store the message is picked, preferably a
 //!   connected one. The dispatcher then stores the message in the group's backlog, not in that
 //!   member's queue.
-//! * If there is no such member either, nobody is picked. The caller then keeps the message for
-//!   members that joined after it was published, gives it to a member that is not writable, or
-//!   drops it.
+//! * If there is no such member either, nobody is picked. The caller then stores the message in the
+//!   backlog (if members have joined since it was published), gives it to a member that is not
+//!   writable, or drops it.
 //!
 //! This module uses neither Tokio nor a clock, and takes no locks.
 
@@ -43,7 +43,8 @@ pub enum MemberState {
     /// Connected to this node and not writable, or known to be slow on another node.
     Congested { can_queue: bool },
     /// Not connected, or treated as such: the member is [`Self::EXCLUDED`], or it is a slow
-    /// APPLICATION client and a setting excludes those (SHR-4).
+    /// APPLICATION client and `mqtt.shared-subscriptions.app-leave-when-non-writable` is `true`
+    /// (SHR-4).
     Offline { can_queue: bool },
 }
 
@@ -74,7 +75,7 @@ pub enum Policy {
     HashClient,
     /// Messages with the same topic go to the same member.
     HashTopic,
-    /// The member with the fewest unacknowledged messages is next.
+    /// The member with the fewest unacknowledged and queued messages is next.
     LeastInflight,
 }
 
@@ -150,7 +151,7 @@ pub struct Group<K, E> {
     members: Vec<Option<Subscriber<K, E>>>,
     /// The index of each member in `members`.
     indexes: HashMap<K, u32, RandomState>,
-    /// The earliest log offset at which a member joined whose session has since ended, or
+    /// Among the members whose sessions have ended, the earliest log offset at which one joined, or
     /// `u64::MAX` if there is no such member. These members are removed at once, even if the
     /// dispatcher has yet to route earlier messages. This offset tells the dispatcher whether the
     /// group had members when those messages were stored.

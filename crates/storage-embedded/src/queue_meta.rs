@@ -28,8 +28,8 @@ pub(super) struct QueueMeta {
     /// the connection reported `sent_below` when it closed. Otherwise, any entry with a reserved
     /// packet ID may have been sent, too.
     pub(super) sent_below_exact: bool,
-    /// For each partition of the log, the position of the last message that was added to the queue.
-    /// `append` skips messages up to that position as duplicates.
+    /// The position of the last message that was added to the queue, per log partition (the
+    /// embedded log has only one). `append` skips messages up to that position as duplicates.
     pub(super) last_sources: Vec<SourceId>,
     /// The reserved packet IDs.
     pub(super) id_ranges: VecDeque<PacketIdRange>,
@@ -88,7 +88,7 @@ pub(super) enum MemoryPressure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Evict {
     Nothing,
-    /// Messages that the previous regular checkpoint has already stored.
+    /// Messages that the previous `CheckpointKind::Regular` checkpoint has already stored.
     Older,
     All,
 }

@@ -132,9 +132,8 @@ impl Tables {
     /// rejects one as a late Will, all of them are discarded.
     ///
     /// If a Will can be late, its frame must contain only the one or two rows from
-    /// [`sluice_storage::retained_rows_for_put`]. Restoring a backup of a cluster writes many
-    /// messages in one frame, but resets the epochs of their publishers, so these messages are
-    /// never late.
+    /// [`sluice_storage::retained_rows_for_put`]. `sluice import` writes many messages in one
+    /// frame, but none of them is a Will.
     pub(super) fn notify_retained(&self, offset: u64, rows: &[Row]) {
         if !rows.iter().all(|row| self.notify_observer(offset, row)) {
             rows.iter().for_each(|row| self.forget_row(offset, row));

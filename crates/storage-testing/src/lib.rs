@@ -4,7 +4,7 @@
 //! * [`memory`] and [`cluster`]: in-memory engines that can inject faults.
 //! * [`simulated`]: a disk and a database on which tests run the embedded engine.
 //! * [`compatibility`]: checks that the records of earlier releases can still be read.
-//! * [`slow_kafka`]: checks that producers sleep while they wait for Kafka.
+//! * [`slow_kafka`]: checks that producers do not busy-wait for a slow Kafka broker.
 
 pub mod cluster;
 pub mod compatibility;

@@ -201,7 +201,8 @@ impl Translation {
         }
     }
 
-    /// Keeps a client from gaining access by choosing a name that EMQX would have replaced.
+    /// EMQX can replace the client ID or user name in CONNECT, but Sluice cannot. Adapts or removes
+    /// the rules that rely on this, so that a client cannot gain access by choosing these values.
     fn adapt_to_name_sources(&mut self, archive: &Archive, notes: &mut Vec<String>) {
         let names = NameSources::read(&archive.config);
         if names.client_id_is_username {

@@ -238,8 +238,9 @@ impl<'a> ClaimStore<'a> {
     ) -> ClaimError {
         let Self { context, client_id, .. } = self;
         // The session survives the failed claim, so it must return messages to its shared groups
-        // again when it ends. In a cluster, its queue stays closed until the next claim, but may
-        // still hold messages of groups that had no other member.
+        // again when it ends. In a cluster, its queue stays closed to new group messages until the
+        // next claim (see "Fences" in docs/decisions/010), but may still hold messages of groups
+        // that had no other member.
         if let Some(session) = locked.session() {
             session.group_messages_returned = false;
         }

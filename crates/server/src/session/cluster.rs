@@ -75,7 +75,8 @@ pub(super) async fn run(context: Arc<Context>) {
 }
 
 /// Updates this node's state of a session to match the log. If the session is locked, adds it to
-/// `postponed` instead: the lock may be held until Redis recovers, and others must not wait for it.
+/// `postponed` instead: the lock may be held until Redis recovers, and other sessions must not
+/// wait for it.
 async fn reconcile(
     context: &Arc<Context>,
     directory: &Directory,

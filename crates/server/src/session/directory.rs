@@ -15,7 +15,8 @@ use super::registry::all_clients;
 use super::rows::{SessionCommand, SessionRow};
 use super::session_index::{SessionIndex, SessionLimit};
 
-/// The result of a claim by this node that has taken effect.
+/// The result of one of this node's claims, once the claim has taken effect. Also used on a single
+/// node.
 #[derive(Debug)]
 pub(super) struct ClaimResult {
     /// The session's row before the claim.

@@ -670,7 +670,7 @@ async fn an_unsubscribe_that_cannot_be_stored_disconnects_a_v3_client() {
 /// subscriptions, but other clients can.
 #[tokio::test(start_paused = true)]
 async fn one_client_cannot_use_all_memory_for_subscriptions() {
-    // Enough for two subscriptions. Each filter has one byte, which counts twice.
+    // Enough for two subscriptions. Each filter is one byte long, and is stored twice.
     let per_client = 2 * (sluice_limits::SUBSCRIPTION_BYTES + 2);
     let sessions_max_bytes = Some(DataLimit { total: 1 << 20, per_client });
     let node = Node::with(Config { sessions_max_bytes, ..config(1 << 20) });
@@ -725,7 +725,7 @@ async fn an_outdated_retained_message_is_not_delivered() {
     let mut locked = context.registry.lock(&client_id).await;
     let incarnation = locked.session().as_ref().expect("the client is connected").incarnation;
     drop(locked);
-    // Simulates a replay that read the first value before the second one was stored.
+    // Simulates a retained replay that read the first value before the second one was stored.
     for value in &values {
         let delivery = Delivery { qos: QoS::AtLeastOnce, retain: true };
         let subscription_ids = Arc::from([]);

@@ -196,7 +196,7 @@ impl KafkaSettings {
     }
 
     /// The producer of commits and membership records. [`Self::row_producer`] inherits this
-    /// configuration, so a Kafka record batch must also fit into the table topics.
+    /// configuration, so its `batch.size` must not exceed the size limit of the table topics.
     pub(super) fn state_producer(&self) -> ClientConfig {
         let max_bytes = self.max_message_bytes().max(STATE_BYTES);
         self.large_record_producer(&self.config.topics.state, max_bytes)

@@ -67,7 +67,8 @@ impl Factory for Sim {
     fn make(&self, options: Options) -> BoxFuture<'_, Box<dyn Backend>> {
         Box::pin(async move {
             let mut config = super::contract_real::config(options);
-            // Small sizes and intervals make short tests remove segments and relocate messages.
+            // Small sizes and intervals make even short tests remove log segments, and copy the
+            // messages that queues still need into the database.
             config.wal.segment_bytes = 2 << 10;
             config.checkpoint_every = Duration::from_millis(1);
             config.sync_every = Duration::from_millis(10);

@@ -1,4 +1,4 @@
-//! Implements `TableStore` for one node.
+//! Implements `TableStore` for one node of the simulated cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -106,9 +106,9 @@ fn certified_key(
     Ok(certified)
 }
 
-/// Keys exported from Java key stores lack the public key, which ring requires for elliptic curves.
-/// This function adds the public key from the certificate. Returns `None` unless `key` is an
-/// elliptic curve key in PKCS #8 format that lacks its public key.
+/// Keys exported from Java key stores lack the public key, which the `ring` crate requires for
+/// elliptic curves. This function adds the public key from the certificate. Returns `None` unless
+/// `key` is an elliptic curve key in PKCS #8 format that lacks its public key.
 fn add_public_key(
     key: &PrivateKeyDer<'_>,
     certificate: &CertificateDer<'_>,

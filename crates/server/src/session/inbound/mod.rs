@@ -162,8 +162,8 @@ impl Inbound {
         self.has_published = true;
         let resolved = self.resolve_alias(publish)?;
         if let Some(topic) = &resolved {
-            // The size of a read does not limit the work for these topics, and neither does the
-            // size of a batch if the messages are refused.
+            // A short alias can stand for a long topic, so the size of a read does not limit the
+            // work of checking topics. Neither does the size of a batch, if messages are refused.
             if self.resolved_bytes >= limits::BATCH_BYTES {
                 self.resolved_bytes = 0;
                 return Ok(PublishResult::Yield);
@@ -213,7 +213,8 @@ impl Inbound {
     }
 
     /// Whether a repeated QoS 2 message is acknowledged without being stored again. Rate limits do
-    /// not apply to such a message, so a connection stores it only once, unless it is in doubt.
+    /// not apply to repeats, so a connection stores at most one repeat of each message, unless the
+    /// message is in doubt.
     fn skips_duplicate(&mut self, id: PacketId, state: ExchangeState, retain: bool) -> bool {
         // If the first copy is in the log, a duplicate is stored only if it has the RETAIN flag. In
         // that case, the client may have just resent an earlier QoS 1 message, which replaced the

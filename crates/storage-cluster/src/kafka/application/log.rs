@@ -464,8 +464,9 @@ impl ApplicationLog {
     /// Commits the client's position to Kafka's consumer group. Lag monitoring tools can see it
     /// there, and the client resumes from it if Redis loses the delivery state.
     ///
-    /// `acked_below` must be the position that was saved in Redis, not a newer one. The next node
-    /// would skip the records in between unread, and could not recognize duplicates of them.
+    /// `acked_below` must be the position that was saved in Redis, not a newer one. Otherwise, the
+    /// next node to open this log would skip the records between the two positions without reading
+    /// them, and could not recognize duplicates of them.
     fn commit_to_consumer_group(&self, context: &LogContext, acked_below: u64, is_final: bool) {
         let mut pending = self.pending_save.lock();
         let is_recent =
