@@ -3,12 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_mqtt::ClientId;
+use sluice_mqtt::{ClientId, PacketId};
+use sluice_storage::Publisher;
 use sluice_storage_testing::cluster::{Cluster, ClusterNode};
 use tokio::time::sleep;
 
 use super::lifecycle;
 use super::tests::Node;
+
+const PUBLISH_QOS2: u8 = 0x34;
+const PUBREC: u8 = 0x50;
+const PUBREL: u8 = 0x62;
+const PUBCOMP: u8 = 0x70;
+const DUP: u8 = 0x08;
 
 /// Long enough for every node to read the log, and to act on it.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
@@ -75,14 +82,53 @@ async fn a_locked_session_does_not_delay_the_take_over_of_others() {
     assert!(has_session(&b, "c").await);
 }
 
+/// Opens packet ID 7 of client `p` in the dispatcher, as a PUBLISH from the session's first
+/// connection does if it reaches the log late.
+async fn admit_late_publish(node: &Node) {
+    let (context, client_id) = (&node.sessions.context, ClientId::new("p"));
+    let mut locked = context.registry.lock(&client_id).await;
+    let incarnation = locked.session().as_ref().expect("the session is persistent").incarnation;
+    let publisher = Publisher { client_id: client_id.clone(), incarnation, epoch: incarnation };
+    assert!(context.dedup.admit_publish(&publisher, PacketId::new(7).expect("not zero")));
+}
+
+/// QOS-1: the client considers packet ID 7 free, because its retransmission was rejected.
+#[tokio::test(start_paused = true)]
+async fn a_new_message_is_delivered_if_a_late_publish_has_left_its_id_in_doubt() {
+    let cluster = Cluster::new(1);
+    let (node, _storage) = load(&cluster, "a").await;
+    let mut subscriber = node.connect(5, b's').await;
+    subscriber.subscribe().await;
+    drop(node.connect(5, b'p').await);
+    sleep(QUIET_PERIOD).await;
+    admit_late_publish(&node).await;
+
+    let mut client = node.connect(5, b'p').await;
+    client.send(PUBLISH_QOS2, &[0, 1, b't', 0, 7, 0, b'2']).await;
+    assert_eq!(client.expect(PUBREC).await, [0, 7]);
+    assert_eq!(subscriber.receive().await, b'2');
+}
+
+/// QOS-1: the next message with this ID may arrive with DUP, if its first transmission is lost.
+#[tokio::test(start_paused = true)]
+async fn rejecting_a_retransmission_frees_the_id_of_a_late_publish() {
+    let cluster = Cluster::new(1);
+    let (node, _storage) = load(&cluster, "a").await;
+    drop(node.connect(5, b'p').await);
+    sleep(QUIET_PERIOD).await;
+    let mut client = node.connect(5, b'p').await;
+    admit_late_publish(&node).await;
+
+    client.send(PUBLISH_QOS2 | DUP, &[0, 6, b'$', b'S', b'Y', b'S', b'/', b't', 0, 7, 0]).await;
+    assert_eq!(client.expect(PUBREC).await, [0, 7, 0x90]);
+    sleep(QUIET_PERIOD).await;
+    assert!(node.sessions.context.dedup.open_exchanges().is_empty());
+}
+
 /// A node that takes over a session copies its open exchanges from the dispatcher, which may not
 /// have reached the PUBLISH yet. If the PUBREL were not stored, the packet ID would stay in use.
 #[tokio::test(start_paused = true)]
 async fn a_resumed_session_knows_the_exchanges_that_its_take_over_missed() {
-    const PUBLISH_QOS2: u8 = 0x34;
-    const PUBREC: u8 = 0x50;
-    const PUBREL: u8 = 0x62;
-    const PUBCOMP: u8 = 0x70;
     let cluster = Cluster::new(1);
     let (node, _storage) = load(&cluster, "a").await;
     let mut client = node.connect(5, b'p').await;

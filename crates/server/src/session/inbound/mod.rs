@@ -75,6 +75,9 @@ pub(super) struct Inbound {
     /// resumed sessions in a cluster, because another node may still store a PUBLISH with the same
     /// ID from an earlier connection.
     prepends_pubrel: bool,
+    /// For how many more rejected QoS 2 retransmissions a PUBREL is stored, for the same reason.
+    /// The number is limited, because any client can set DUP, and rate limits do not apply.
+    releases_left: u16,
     /// The packet IDs whose QoS 2 message has been repeated on this connection, and was not skipped
     /// as a duplicate. Allocated on first use.
     repeated_ids: Option<Box<PacketIds>>,
@@ -140,6 +143,7 @@ impl Inbound {
         Self {
             limiter: PublishLimiter::new(&context.limits, &conn.client_id, resends),
             prepends_pubrel: resumed && context.is_cluster(),
+            releases_left: if context.is_cluster() { resends } else { 0 },
             context: Arc::clone(context),
             conn: Arc::clone(conn),
             publisher: Arc::new(Publisher {
@@ -208,7 +212,7 @@ impl Inbound {
             return self.reject(topic, publish, ReasonCode::QuotaExceeded);
         }
         self.current().charge = self.current().charge.and(charge);
-        self.add_to_batch(topic, publish, exchange.is_some());
+        self.add_to_batch(topic, publish, exchange);
         Ok(PublishResult::Done)
     }
 
@@ -364,6 +368,10 @@ impl Inbound {
             // one on its behalf. If that append fails, the exchange stays in doubt, and the client
             // is disconnected.
             self.add_release_to_batch(id);
+        } else if qos2_id.is_some() && publish.dup && self.releases_left > 0 {
+            // Another node may have stored the first copy after the claim, or may still store it.
+            self.releases_left -= 1;
+            self.add_release_to_batch(id);
         }
         let kind = ack_of(publish.qos);
         self.current().acks.push(OutgoingAck { kind, id, reason });
@@ -375,12 +383,22 @@ impl Inbound {
         sluice_telemetry::record_dropped(reason, Direction::Inbound, client, topic, count);
     }
 
-    fn add_to_batch(&mut self, topic: &str, publish: &Publish<'_>, repeated: bool) {
+    fn add_to_batch(
+        &mut self,
+        topic: &str,
+        publish: &Publish<'_>,
+        exchange: Option<ExchangeState>,
+    ) {
+        let repeated = exchange.is_some();
         let current = self.current.get_or_insert_default();
         let batch = current.batch.get_or_insert_with(|| {
             BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms())
         });
-        let is_new = publish.qos == QoS::ExactlyOnce && !publish.dup && !repeated;
+        // An exchange that is in doubt may have ended for the client. A retransmission must have
+        // DUP (MQTT-3.3.1-1), so a message without it is new.
+        let is_new = publish.qos == QoS::ExactlyOnce
+            && !publish.dup
+            && matches!(exchange, None | Some(ExchangeState::InDoubt));
         if let Some(id) = publish.packet_id.filter(|_| self.prepends_pubrel && is_new) {
             // A PUBLISH of an earlier connection may have reached the log late and marked this ID
             // as in use. Release the ID, so that the new message is not dropped as a duplicate.
