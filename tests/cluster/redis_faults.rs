@@ -235,26 +235,35 @@ async fn a_pubrec_above_the_send_position_does_not_make_the_list_grow() {
     assert_eq!(queues.open(&queue, 1).await.unwrap().sent_below, 48, "the others are not resends");
 }
 
-/// Redis evicts the list of a queue while its messages are in flight. A PUBREC or an out-of-order
+/// Redis evicts the list of a queue while its messages are in flight. A PUBREC or an
 /// acknowledgement for one of them must succeed, and must not affect a newer message.
 #[tokio::test]
 async fn an_evicted_entry_can_be_acknowledged() {
-    for is_pubrec in [true, false] {
+    let cases: [(bool, &[u64]); 4] = [(true, &[1]), (true, &[2]), (false, &[1]), (false, &[1, 3])];
+    for ((is_pubrec, seqs), appends_first) in
+        cases.into_iter().flat_map(|c| [(c, true), (c, false)])
+    {
         let server = RedisServer::start();
         let redis = Redis::connect(server.settings()).await.unwrap();
         let (queue, queues) = (client("c"), redis.queues());
         fill(&redis, &queue, 3).await;
         let evict = "return redis.call('DEL', redis.call('KEYS', '*}l')[1])";
         assert_eq!(server.command(&["EVAL", evict, "0"]), "1");
-        queues.append(vec![copy(&queue, 3, "3")]).await.unwrap();
+        if appends_first {
+            queues.append(vec![copy(&queue, 3, "3")]).await.unwrap();
+        }
         if is_pubrec {
             let outcomes = Arc::new(AppendOutcomes::default());
-            queues.mark_received(&queue, 1, &[2], Arc::clone(&outcomes) as _, 1);
+            queues.mark_received(&queue, 1, seqs, Arc::clone(&outcomes) as _, 1);
             outcomes.stored(1).await;
         } else {
-            queues.remove_entries(&queue, 1, &[1, 3]).await.unwrap();
+            queues.remove_entries(&queue, 1, seqs).await.unwrap();
         }
-        assert_eq!(all(&*queues, &queue).await, [(4, "3".to_owned(), false)], "{is_pubrec}");
+        if !appends_first {
+            queues.append(vec![copy(&queue, 3, "3")]).await.unwrap();
+        }
+        let left = all(&*queues, &queue).await;
+        assert_eq!(left, [(4, "3".to_owned(), false)], "{is_pubrec} {seqs:?} {appends_first}");
     }
 }
 

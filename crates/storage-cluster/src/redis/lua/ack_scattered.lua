@@ -2,9 +2,9 @@
 -- out of order or have gaps, and queues that have empty strings, parked entries or trimmed entries.
 -- `core.lua` explains the terms and the fields of `m`.
 
--- Check for an eviction first. Otherwise, the number of a lost entry could remove a newer entry.
-if #seqs > 0 and m.next > m.base and not call('LINDEX', KEYS[2], m.next - m.base - 1) then
-  forget_evicted(m)
+-- If Redis has evicted the list, remove its entries from `m`. LSET would fail for them.
+if #seqs > 0 and m.next > m.base and not call('LINDEX', KEYS[2], 0) then
+  m.base, m.depth = m.next, m.parked
 end
 local head, has_gaps = 0, count_empty(m) > 0
 -- `missing` collects the acknowledged numbers that have no entry: they may have been trimmed.

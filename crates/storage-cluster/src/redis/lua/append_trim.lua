@@ -15,8 +15,8 @@ local stored
 for at = 7 + skipped, #ARGV, 1000 do
   stored = call('RPUSH', KEYS[2], unpack(ARGV, at, math.min(at + 999, #ARGV)))
 end
--- After an eviction, the code below would otherwise drop the new entries, or never finish.
-if stored < m.next - m.base then forget_evicted(m) end
+-- Handle an eviction as `append.lua` does.
+if stored < m.next - m.base then m.base, m.depth = m.next - stored, m.parked + stored end
 local dropped, expired = 0, 0
 -- An entry that may be in flight counts as dropped only if it is never acknowledged.
 local has_id, in_flight = id_lookup(m), {}

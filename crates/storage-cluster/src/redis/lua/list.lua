@@ -5,16 +5,6 @@ local function count_empty(m)
   return m.next - m.base - m.depth + m.parked
 end
 
--- If Redis has evicted the list, the new list contains only the entries appended since then. This
--- removes the lost entries from `m`. It reads the whole list.
-local function forget_evicted(m)
-  local entries = call('LRANGE', KEYS[2], 0, -1)
-  m.base, m.depth = m.next - #entries, m.parked
-  for _, entry in ipairs(entries) do
-    if entry ~= '' then m.depth = m.depth + 1 end
-  end
-end
-
 -- The sequence numbers of parked entries at or above `from`, in ascending order. Reads all field
 -- names of the hash.
 local function sorted_parked(m, from)

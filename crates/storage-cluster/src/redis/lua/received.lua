@@ -11,10 +11,7 @@ for at = 1, #seqs, 6 do
     early[#early + 1], is_new[seq] = seq, true
   elseif seq >= m.base then
     local entry = call('LINDEX', KEYS[2], seq - m.base)
-    if not entry then
-      forget_evicted(m)
-      entry = seq >= m.base and call('LINDEX', KEYS[2], seq - m.base)
-    end
+    -- The entry is missing if Redis has evicted the list.
     if entry and entry ~= '' and not is_received(entry) then
       call('LSET', KEYS[2], seq - m.base, with_received_bit(entry))
     end
