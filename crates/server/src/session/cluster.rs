@@ -3,30 +3,73 @@
 //! have left the cluster, and finishes its own claims that were stored after their callers stopped
 //! waiting. It also executes commands from other nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_limits::WILL_GRACE_MS;
 use sluice_mqtt::ClientId;
 use sluice_telemetry::clock;
+use tokio::time::{Instant, sleep_until};
 
 use super::context::Context;
-use super::directory::Directory;
+use super::directory::{Directory, PendingWork};
 use super::registry::Locked;
 use super::rows::{SessionCommand, SessionRow};
 use super::{groups, lifecycle, ownership};
 
 const MAX_ROWS_PER_WRITE: usize = 1000;
-/// The pause before sessions that were locked are reconciled again.
+/// The pause between attempts to do the [`Postponed`] work.
 const LOCKED_RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The work for sessions that were locked. A lock may be held until Redis recovers, and other
+/// sessions must not wait for it. The fields are those of [`PendingWork`], and hold each session
+/// only once.
+#[derive(Default)]
+struct Postponed {
+    clients: BTreeSet<ClientId>,
+    abandoned_claims: BTreeSet<ClientId>,
+    commands: Commands,
+}
+
+type Commands = BTreeMap<ClientId, (u64, SessionCommand)>;
+
+impl Postponed {
+    fn is_empty(&self) -> bool {
+        self.clients.is_empty() && self.abandoned_claims.is_empty() && self.commands.is_empty()
+    }
+
+    /// Whether postponed work may still add this session to the registry, or replace it.
+    fn may_change(&self, client_id: &ClientId) -> bool {
+        self.clients.contains(client_id) || self.abandoned_claims.contains(client_id)
+    }
+
+    fn move_to(&mut self, work: &mut PendingWork) {
+        work.clients.append(&mut self.clients);
+        work.abandoned_claims.append(&mut self.abandoned_claims);
+        for (client_id, command) in std::mem::take(&mut self.commands) {
+            add_command(&mut work.commands, client_id, command);
+        }
+    }
+}
+
+/// Keeps the command with the newest epoch. A removal also disconnects the client, so it takes
+/// precedence within an epoch.
+fn add_command(commands: &mut Commands, client_id: ClientId, new: (u64, SessionCommand)) {
+    let rank = |(epoch, command): (u64, SessionCommand)| (epoch, command == SessionCommand::Remove);
+    let kept = commands.entry(client_id).or_insert(new);
+    if rank(new) > rank(*kept) {
+        *kept = new;
+    }
+}
 
 /// Applies session and membership changes until the task is aborted.
 pub(super) async fn run(context: Arc<Context>) {
     let Some(directory) = &context.directory else { return };
     let mut member_updates = directory.peers.watch();
     let mut members = Arc::clone(&member_updates.borrow_and_update());
-    let mut postponed = BTreeSet::new();
+    let mut postponed = Postponed::default();
+    let mut retry_at = Instant::now();
     // Nodes may have joined, left or failed while this one was replaying the log.
     if members.last_change() != directory.last_change_at_load {
         for client_id in directory.clients() {
@@ -38,10 +81,13 @@ pub(super) async fn run(context: Arc<Context>) {
             biased;
             () = directory.work_added.notified() => {}
             changed = member_updates.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(LOCKED_RETRY_PAUSE), if !postponed.is_empty() => {}
+            () = sleep_until(retry_at), if !postponed.is_empty() => {}
         }
         let mut work = directory.take_work();
-        work.clients.append(&mut postponed);
+        let is_retry_due = Instant::now() >= retry_at;
+        if is_retry_due {
+            postponed.move_to(&mut work);
+        }
         for rows in work.subscription_deletions.chunks(MAX_ROWS_PER_WRITE) {
             context.put(rows.to_vec(), "subscriptions of a session that has ended");
         }
@@ -49,10 +95,10 @@ pub(super) async fn run(context: Arc<Context>) {
             reconcile(&context, directory, client_id, &mut postponed).await;
         }
         for client_id in &work.abandoned_claims {
-            ownership::finish_abandoned(&context, directory, client_id).await;
+            finish_abandoned(&context, directory, client_id, &mut postponed).await;
         }
         for (client_id, (epoch, command)) in &work.commands {
-            execute_command(&context, client_id, *epoch, *command).await;
+            execute_command(&context, client_id, *epoch, *command, &mut postponed).await;
         }
         let latest = Arc::clone(&member_updates.borrow_and_update());
         let previous = std::mem::replace(&mut members, latest);
@@ -71,22 +117,24 @@ pub(super) async fn run(context: Arc<Context>) {
                 reconcile(&context, directory, &client_id, &mut postponed).await;
             }
         }
+        if is_retry_due {
+            retry_at = Instant::now() + LOCKED_RETRY_PAUSE;
+        }
     }
 }
 
 /// Updates this node's state of a session to match the log. If the session is locked, adds it to
-/// `postponed` instead: the lock may be held until Redis recovers, and other sessions must not
-/// wait for it.
+/// `postponed` instead.
 async fn reconcile(
     context: &Arc<Context>,
     directory: &Directory,
     client_id: &ClientId,
-    postponed: &mut BTreeSet<ClientId>,
+    postponed: &mut Postponed,
 ) {
     // Let other tasks run during a pass over all sessions.
     tokio::task::coop::consume_budget().await;
     let Some(mut locked) = context.registry.try_lock(client_id) else {
-        postponed.insert(client_id.clone());
+        postponed.clients.insert(client_id.clone());
         return;
     };
     let row = directory.get(client_id);
@@ -143,14 +191,35 @@ fn take_over(
     groups::client_disconnected(context, client_id);
 }
 
-/// Executes a command from another node, unless the session has been claimed since.
+/// Finishes an abandoned claim. If the session is locked, adds it to `postponed` instead.
+async fn finish_abandoned(
+    context: &Arc<Context>,
+    directory: &Directory,
+    client_id: &ClientId,
+    postponed: &mut Postponed,
+) {
+    let Some(mut locked) = context.registry.try_lock(client_id) else {
+        postponed.abandoned_claims.insert(client_id.clone());
+        return;
+    };
+    ownership::finish_abandoned(context, directory, client_id, &mut locked).await;
+}
+
+/// Executes a command from another node, unless the session has been claimed since. If the session
+/// is locked, or earlier work for it is postponed, adds the command to `postponed` instead.
 async fn execute_command(
     context: &Arc<Context>,
     client_id: &ClientId,
     epoch: u64,
     command: SessionCommand,
+    postponed: &mut Postponed,
 ) {
-    let mut locked = context.registry.lock(client_id).await;
+    tokio::task::coop::consume_budget().await;
+    let locked = context.registry.try_lock(client_id);
+    let Some(mut locked) = locked.filter(|_| !postponed.may_change(client_id)) else {
+        add_command(&mut postponed.commands, client_id.clone(), (epoch, command));
+        return;
+    };
     let Some(session) = locked.session().as_ref().filter(|session| session.epoch == epoch) else {
         return;
     };

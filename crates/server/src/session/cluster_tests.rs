@@ -9,6 +9,7 @@ use sluice_storage_testing::cluster::{Cluster, ClusterNode};
 use tokio::time::sleep;
 
 use super::lifecycle;
+use super::rows::SessionCommand;
 use super::tests::Node;
 
 const PUBLISH_QOS2: u8 = 0x34;
@@ -80,6 +81,32 @@ async fn a_locked_session_does_not_delay_the_take_over_of_others() {
     drop(locked);
     sleep(QUIET_PERIOD).await;
     assert!(has_session(&b, "c").await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_and_abandoned_claims_of_a_locked_session_do_not_delay_others() {
+    let cluster = Cluster::new(1);
+    let (a, a_storage) = load(&cluster, "a").await;
+    let _client = a.connect(5, b'd').await;
+    let (b, _b_storage) = load(&cluster, "b").await;
+    let _tasks = b.sessions.start();
+    drop(b.connect(5, b'c').await);
+    sleep(QUIET_PERIOD).await;
+    let (context, client_id) = (&b.sessions.context, ClientId::new("c"));
+    let directory = context.directory.as_ref().expect("a cluster node");
+    let epoch = directory.epoch(&client_id).expect("the session is persistent");
+    let locked = context.registry.lock(&client_id).await;
+    directory.add_work(|work| work.abandoned_claims.insert(client_id.clone()));
+    for command in [SessionCommand::Remove, SessionCommand::Disconnect] {
+        directory.add_work(|work| work.commands.insert(client_id.clone(), (epoch, command)));
+        sleep(QUIET_PERIOD).await;
+    }
+    a_storage.stop().await;
+    sleep(QUIET_PERIOD).await;
+    assert!(has_session(&b, "d").await);
+    drop(locked);
+    sleep(QUIET_PERIOD).await;
+    assert!(!has_session(&b, "c").await, "the later command must not cancel the removal");
 }
 
 /// Opens packet ID 7 of client `p` in the dispatcher, as a PUBLISH from the session's first

@@ -169,12 +169,12 @@ pub(super) async fn finish_abandoned(
     context: &Arc<Context>,
     directory: &Directory,
     client_id: &ClientId,
+    locked: &mut Locked<'_>,
 ) {
-    let mut locked = context.registry.lock(client_id).await;
     let Some(result) = directory.take_abandoned_claim(client_id) else { return };
     let deadline = Instant::now() + context.config.claim_timeout;
-    return_missed_group_messages(context, client_id, &mut locked, &result, deadline).await;
-    complete_offline(context, client_id, &mut locked, result);
+    return_missed_group_messages(context, client_id, locked, &result, deadline).await;
+    complete_offline(context, client_id, locked, result);
 }
 
 /// In a cluster, a session can join a shared group too late for [`store_claim`] to notice. If the
