@@ -234,8 +234,9 @@ impl KafkaTarget {
         configure_producer(settings, &mut config, linger_ms);
         configure_security(settings, &mut config);
         let format = Format::read(settings);
+        let acks_setting_is_all = waits_for_all(&config);
         set_other_properties(settings, &mut config);
-        let is_idempotent = configure_idempotence(&mut config, linger_ms);
+        let is_idempotent = configure_idempotence(&mut config, acks_setting_is_all, linger_ms);
         match config.create_native_config() {
             _ if !cfg!(feature = "kafka-tls") && needs_openssl(&config) => settings.error(
                 "clientConfiguration",
@@ -486,14 +487,23 @@ fn is_true(value: &str) -> bool {
     matches!(value.to_ascii_lowercase().as_str(), "true" | "t" | "1")
 }
 
+fn waits_for_all(config: &ClientConfig) -> bool {
+    config.get("acks").is_some_and(|acks| acks == "-1" || acks.eq_ignore_ascii_case("all"))
+}
+
 /// Returns whether the producer is idempotent, and sets the properties that depend on this, unless
 /// `otherProperties` has set them.
-fn configure_idempotence(config: &mut ClientConfig, linger_ms: u64) -> bool {
+fn configure_idempotence(
+    config: &mut ClientConfig,
+    acks_setting_is_all: bool,
+    linger_ms: u64,
+) -> bool {
     if config.get("enable.idempotence").is_none() {
-        let acks = config.get("acks").unwrap_or_default();
-        let waits_for_all = acks == "-1" || acks.eq_ignore_ascii_case("all");
-        // Prevents duplicates and reordering when a request is retried.
-        config.set("enable.idempotence", waits_for_all.to_string());
+        // Idempotence prevents duplicates and reordering when a request is retried. If only
+        // `otherProperties` sets `acks` to `all`, it may also contain properties that librdkafka
+        // rejects for an idempotent producer, such as a `max.in.flight` above 5.
+        let is_enabled = acks_setting_is_all && waits_for_all(config);
+        config.set("enable.idempotence", is_enabled.to_string());
     }
     let is_idempotent = config.get("enable.idempotence").is_some_and(is_true);
     if config.get("linger.ms").is_none() {
@@ -707,7 +717,8 @@ mod tests {
         for (acks, properties, expected) in [
             ("all", json!({}), true),
             ("1", json!({ "acks": "all", "enable.idempotence": "TRUE" }), true),
-            ("1", json!({ "acks": "-1" }), true),
+            ("all", json!({ "acks": "-1" }), true),
+            ("1", json!({ "acks": "all", "max.in.flight": "10" }), false),
             ("all", json!({ "enable.idempotence": "false" }), false),
             ("all", json!({ "acks": "1" }), false),
             ("all", json!({ "request.required.acks": "1" }), false),
