@@ -68,12 +68,19 @@ pub(super) async fn accept(
     tls: LoadedTls,
     permits: &Semaphore,
 ) -> io::Result<CompletedHandshake> {
-    let accept = pin!(TlsAcceptor::from(tls.config).accept(PooledReader::new(stream)));
-    let stream = poll_with_permit(accept, permits).await?;
-    let session = stream.get_ref().1;
-    let sent = session.peer_certificates().unwrap_or_default();
-    let resumed = session.handshake_kind() == Some(HandshakeKind::Resumed);
-    match tls.anchors.verified_chain(sent, resumed) {
+    let acceptor = TlsAcceptor::from(tls.config);
+    let anchors = &tls.anchors;
+    let handshake = pin!(async move {
+        let stream = acceptor.accept(PooledReader::new(stream)).await?;
+        let session = stream.get_ref().1;
+        let sent = session.peer_certificates().unwrap_or_default();
+        let resumed = session.handshake_kind() == Some(HandshakeKind::Resumed);
+        // This verifies signatures, so it needs the permit too.
+        let verified = anchors.verified_chain(sent, resumed);
+        Ok::<_, io::Error>((stream, resumed, verified))
+    });
+    let (stream, resumed, verified) = poll_with_permit(handshake, permits).await?;
+    match verified {
         Ok(chain) => {
             Ok(CompletedHandshake { stream: Tls(stream), peer: TlsPeer { chain }, resumed })
         }
