@@ -41,22 +41,22 @@ struct SettingBody {
 #[utoipa::path(get, path = "/api/settings", tag = "settings",
     responses((status = 200, body = SettingsBody)))]
 async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<SettingsBody> {
-    let to_body = |comment: sluice_settings::SettingComment| {
-        let setting = api.settings.iter().find(|setting| setting.key == comment.key)?;
+    let to_body = |described: sluice_settings::SettingDescription| {
+        let setting = api.settings.iter().find(|setting| setting.key == described.key)?;
         Some(SettingBody {
-            environment: comment.variable,
+            environment: described.variable,
             value: setting.value.clone(),
-            default: redact(&comment.key, &comment.default).to_owned(),
+            default: redact(&described.key, &described.default).to_owned(),
             source: match setting.origin {
                 Origin::Default => "DEFAULT",
                 Origin::File(_) => "FILE",
                 Origin::Env(_) => "ENVIRONMENT",
             },
-            format: comment.format,
-            description: comment.effect,
-            key: comment.key,
+            format: described.format,
+            description: described.effect,
+            key: described.key,
         })
     };
-    let comments = Schema::with(sluice_security::provider_settings()).comments();
-    Json(SettingsBody { data: comments.into_iter().filter_map(to_body).collect() })
+    let descriptions = Schema::with(sluice_security::provider_settings()).descriptions();
+    Json(SettingsBody { data: descriptions.into_iter().filter_map(to_body).collect() })
 }

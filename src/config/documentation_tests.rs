@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use sluice_settings::{Env, Reader, SettingComment};
+use sluice_settings::{Env, Reader, SettingDescription};
 
 use super::{modules, schema};
 
@@ -129,8 +129,8 @@ fn every_comment_contains_the_actual_format_and_default() {
     let mut reader = Reader::new(&settings);
     modules::read(&mut reader);
     assert_eq!((reader.errors, reader.warnings), (vec![], vec![]), "the defaults must be valid");
-    let entries = schema().comments();
-    for SettingComment { key, format, default, .. } in &entries {
+    let entries = schema().descriptions();
+    for SettingDescription { key, format, default, .. } in &entries {
         assert_eq!(Some(format), reader.formats.get(key), "{key} (None: no code reads it)");
         assert_eq!(default, &settings[key].text, "{key}");
     }
@@ -140,7 +140,7 @@ fn every_comment_contains_the_actual_format_and_default() {
 #[test]
 fn every_setting_has_a_variable_of_its_own() {
     let mut variables = BTreeSet::new();
-    for SettingComment { key, variable, .. } in schema().comments() {
+    for SettingDescription { key, variable, .. } in schema().descriptions() {
         assert!(variables.insert(variable), "{key}: its variable belongs to another setting, too");
     }
 }
@@ -160,7 +160,7 @@ fn the_documentation_is_current() {
         }
     }
     let text = format!("{INTRODUCTION}{links}{RULES}{tables}");
-    for SettingComment { key, .. } in schema().comments() {
+    for SettingDescription { key, .. } in schema().descriptions() {
         assert!(text.contains(&format!("`{key}`")), "{key}: no section in GROUPS contains it");
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/configuration.md");
@@ -179,9 +179,10 @@ fn the_documentation_is_current() {
 fn table(prefixes: &[&str]) -> String {
     let mut rows: Vec<(String, String)> = Vec::new();
     for prefix in prefixes {
-        let comments = schema().comments();
-        for setting in comments.iter().filter(|setting| section_prefix(&setting.key) == *prefix) {
-            let SettingComment { key, variable, format, default, effect } = setting;
+        let descriptions = schema().descriptions();
+        for setting in descriptions.iter().filter(|setting| section_prefix(&setting.key) == *prefix)
+        {
+            let SettingDescription { key, variable, format, default, effect } = setting;
             let names = format!("`{key}`<br>`{variable}`");
             let text = format!("{}<br>{format} | {effect}", format_default(default));
             let names = match rows.iter().position(|(_, other)| *other == text) {

@@ -12,11 +12,11 @@ pub(crate) fn installed() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(target).join("third_party")
 }
 
-/// Prints that a test is skipped because a program is missing. With `SLUICE_TESTS_REQUIRE_ALL=1`,
-/// the test fails instead.
+/// Prints that a test is skipped because a program is missing. If `SLUICE_TESTS_REQUIRE_ALL` is
+/// set, the test fails instead.
 pub(crate) fn skipped(program: &str) {
-    let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some_and(|value| value == "1");
-    assert!(!required, "{program} is not installed, but SLUICE_TESTS_REQUIRE_ALL=1 is set");
+    let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some();
+    assert!(!required, "{program} is not installed, but SLUICE_TESTS_REQUIRE_ALL is set");
     eprintln!("skipped: {program} is not installed; tests/run installs it");
 }
 

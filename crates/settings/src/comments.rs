@@ -9,7 +9,7 @@ const SPACES_PER_LEVEL: usize = 2;
 
 /// One setting as its comment describes it: `# [format, default X] effect`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SettingComment {
+pub struct SettingDescription {
     pub key: String,
     /// The environment variable that sets it.
     pub variable: String,
@@ -20,13 +20,13 @@ pub struct SettingComment {
 
 impl Schema {
     /// Returns the descriptions of all settings.
-    pub fn comments(&self) -> Vec<SettingComment> {
-        self.documents.iter().flat_map(|yaml| comments(yaml)).collect()
+    pub fn descriptions(&self) -> Vec<SettingDescription> {
+        self.documents.iter().flat_map(|yaml| descriptions(yaml)).collect()
     }
 }
 
-fn comments(yaml: &str) -> Vec<SettingComment> {
-    let mut comments = Vec::new();
+fn descriptions(yaml: &str) -> Vec<SettingDescription> {
+    let mut descriptions = Vec::new();
     let mut path: Vec<String> = Vec::new();
     let mut comment: Vec<&str> = Vec::new();
     for line in yaml.lines() {
@@ -44,13 +44,13 @@ fn comments(yaml: &str) -> Vec<SettingComment> {
         path.push(name.to_owned());
         let comment = std::mem::take(&mut comment).join(" ");
         if !value.is_empty() {
-            comments.push(parse(path.join("."), value, &comment));
+            descriptions.push(parse(path.join("."), value, &comment));
         }
     }
-    comments
+    descriptions
 }
 
-fn parse(key: String, value: &str, comment: &str) -> SettingComment {
+fn parse(key: String, value: &str, comment: &str) -> SettingDescription {
     let parts = comment.strip_prefix('[').and_then(|comment| comment.split_once("] "));
     let parts =
         parts.and_then(|(bracket, effect)| Some((bracket.rsplit_once(", default ")?, effect)));
@@ -61,5 +61,5 @@ fn parse(key: String, value: &str, comment: &str) -> SettingComment {
     let variable = variables(value).next().unwrap_or_else(|| panic!("{key}: no variable"));
     let [variable, format, default, effect] =
         [variable, format, default, effect].map(str::to_owned);
-    SettingComment { key, variable, format, default, effect }
+    SettingDescription { key, variable, format, default, effect }
 }

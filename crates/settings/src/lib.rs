@@ -14,7 +14,7 @@ mod setting;
 mod tbmq_compat;
 mod yaml;
 
-pub use comments::SettingComment;
+pub use comments::SettingDescription;
 pub use environment::{Env, process_env};
 pub use load::{ConfigErrors, EffectiveSetting, Schema, Settings};
 pub use reader::{Reader, host_and_port, items, number};

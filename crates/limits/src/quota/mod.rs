@@ -70,9 +70,8 @@ pub struct QuotaSettings {
     pub pauses_while_scarce: bool,
     /// How often to return unused tokens to the bucket; `None`: never (QUO-7).
     pub lease_return: Option<Duration>,
-    /// The most tokens that a draw deducts for messages that were admitted without tokens: the
-    /// capacity of the smallest window. All other messages are refused until the deficit is
-    /// covered, so any excess is not charged.
+    /// The largest deficit that is carried over. Other messages are refused while there is a
+    /// deficit, so it must stay small.
     pub max_deficit: u64,
 }
 

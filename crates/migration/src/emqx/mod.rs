@@ -15,7 +15,7 @@ use std::path::Path;
 
 use super::{Import, ImportError};
 use archive::Archive;
-use names::NameSources;
+use names::NameOverrides;
 use rules::Rules;
 
 /// Tables that are not imported, each with a description.
@@ -43,7 +43,7 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     retained::read(&archive, now_s, &mut import).map_err(file_error)?;
     note_differences(&archive, &rules, &mut import);
 
-    let names = NameSources::read(&archive.config);
+    let names = NameOverrides::read(&archive.config);
     if names.client_id_is_username {
         import.notes.push(
             "mqtt.use_username_as_clientid: users, rules and bans for client IDs now apply to user \
@@ -56,9 +56,9 @@ pub fn read(path: &Path, now_s: u64) -> Result<Import, ImportError> {
     restrictions.extend(names.username_settings);
     if !restrictions.is_empty() {
         import.notes.push(format!(
-            "listener restrictions, not translated: {}; the settings above refuse anonymous \
-             clients, but users have more access than before until you replace these restrictions \
-             (docs/migration.md)",
+            "settings that restrict clients, not translated: {}; the settings above refuse \
+             anonymous clients, but users have more access than before until you replace these \
+             restrictions (docs/migration.md)",
             restrictions.join(", ")
         ));
     }

@@ -5,8 +5,8 @@ use serde_json::Value;
 
 const USERNAME_AS_CLIENT_ID: &str = "use_username_as_clientid";
 
-/// Where the client IDs and user names of EMQX's clients come from.
-pub(super) struct NameSources {
+/// The settings with which EMQX overrides the client IDs and user names of its clients.
+pub(super) struct NameOverrides {
     /// Whether the user name replaces the client ID on all listeners.
     pub(super) client_id_is_username: bool,
     /// The keys of the settings that replace the client ID, and are not translated.
@@ -15,7 +15,7 @@ pub(super) struct NameSources {
     pub(super) username_settings: Vec<String>,
 }
 
-impl NameSources {
+impl NameOverrides {
     pub(super) fn read(config: &Value) -> Self {
         // A zone overrides the settings under `mqtt` for some listeners.
         let zones = config["zones"].as_object().into_iter().flatten();

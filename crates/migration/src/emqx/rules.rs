@@ -13,7 +13,7 @@ use sluice_mqtt::TopicFilter;
 use sluice_security::{Action, Operation, Rule};
 
 use super::archive::Archive;
-use super::names::NameSources;
+use super::names::NameOverrides;
 use super::term::{self, Term};
 use super::users;
 
@@ -104,7 +104,7 @@ impl Rules {
                 translation.unsupported.join("; ")
             ));
         }
-        translation.adapt_to_name_sources(archive, notes);
+        translation.adapt_to_name_overrides(archive, notes);
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         for (position, (who, rule)) in translation.rules.into_iter().enumerate() {
             rules.entry(who).or_default().push((position, rule));
@@ -203,8 +203,8 @@ impl Translation {
 
     /// EMQX can replace the client ID or user name in CONNECT, but Sluice cannot. Adapts or removes
     /// the rules that rely on this, so that a client cannot gain access by choosing these values.
-    fn adapt_to_name_sources(&mut self, archive: &Archive, notes: &mut Vec<String>) {
-        let names = NameSources::read(&archive.config);
+    fn adapt_to_name_overrides(&mut self, archive: &Archive, notes: &mut Vec<String>) {
+        let names = NameOverrides::read(&archive.config);
         if names.client_id_is_username {
             for (who, rule) in &mut self.rules {
                 if let Principal::ClientId(id) = who {

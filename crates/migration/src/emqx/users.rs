@@ -8,7 +8,7 @@ use sluice_security::{
 };
 
 use super::archive::Archive;
-use super::names::NameSources;
+use super::names::NameOverrides;
 use super::rules::{Rules, is_enabled};
 use super::term::Term;
 use crate::Import;
@@ -48,7 +48,7 @@ fn is_built_in(config: &Value) -> bool {
 pub(super) fn are_client_ids(archive: &Archive) -> bool {
     let authenticator = enabled_authenticators(archive).find(|config| is_built_in(config));
     authenticator.is_some_and(|config| config["user_id_type"] == "clientid")
-        && !NameSources::read(&archive.config).client_id_is_username
+        && !NameOverrides::read(&archive.config).client_id_is_username
 }
 
 /// Adds a credential for each user that Sluice can authenticate, and notes for the others.
@@ -173,7 +173,7 @@ impl PasswordSettings<'_> {
 /// Adds the banned clients, skipping bans that have expired by `now_s`.
 pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
     let rows = ["emqx_banned", "emqx_banned_rules"].into_iter().flat_map(|name| archive.rows(name));
-    let client_id_is_username = NameSources::read(&archive.config).client_id_is_username;
+    let client_id_is_username = NameOverrides::read(&archive.config).client_id_is_username;
     for row in rows {
         // `Until` is the last field of the row; see `block`.
         let until = row.as_tuple().get(5).and_then(Term::as_integer);

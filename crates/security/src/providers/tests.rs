@@ -30,7 +30,7 @@ async fn adding_a_provider_needs_only_a_new_module() {
     ]);
     assert_eq!((errors, warnings), (vec![], vec![]));
     assert_eq!(format!("{providers:?}"), "[MQTT_BASIC, X_509, FIXED_TOKEN]");
-    let documented = Schema::with(provider_settings()).comments();
+    let documented = Schema::with(provider_settings()).descriptions();
     assert!(documented.iter().any(|setting| setting.key == "security.mqtt.token.secret"));
 
     let config = Config { providers, ..Config::default() };

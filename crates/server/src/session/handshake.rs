@@ -261,7 +261,7 @@ where
     };
     stream.buffer.consume(length);
     // Release unused memory: thousands of clients can be waiting for authentication or storage at
-    // the same time. Decoded user properties can be ten times as large as the packet.
+    // the same time.
     connect.properties.user_properties = Vec::new();
     stream.buffer.shrink();
     Ok(connect)

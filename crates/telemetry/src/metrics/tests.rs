@@ -286,7 +286,8 @@ fn meaning(reason: DropReason) -> &'static str {
              integration deleted its oldest dead letter to make space for a new one."
         }
         DropReason::InvalidBridgeTopic => {
-            "An MQTT integration could not map a received message to a valid topic (TBMQ's label)."
+            "An MQTT integration could not map a received message to a valid topic. The name of \
+             this reason comes from TBMQ."
         }
         DropReason::InternalError => {
             "A QoS 0 message could not be stored, or no packet ID was free."

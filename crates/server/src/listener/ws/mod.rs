@@ -124,8 +124,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
     /// Sends control frames if the write half is idle. Otherwise, the write half sends them after
     /// its current data frame. Ignores socket errors, because the next write reports them.
     fn try_send_control(&mut self, cx: &mut Context<'_>) {
-        let is_writing = self.writer_waits || self.close_is_queued || !self.frame.is_complete();
-        if !self.control.is_empty() && !is_writing && self.poll_send_control(cx).is_ready() {
+        let leaves_to_writer =
+            self.writer_waits || self.close_is_queued || !self.frame.is_complete();
+        if !self.control.is_empty() && !leaves_to_writer && self.poll_send_control(cx).is_ready() {
             drop(Pin::new(&mut self.io).poll_flush(cx));
         }
     }

@@ -94,6 +94,14 @@ pub(super) enum PublishResult {
     Yield,
 }
 
+/// What happens to a repeated QoS 2 message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Repeat {
+    Store,
+    /// The message is acknowledged without being stored again.
+    Skip,
+}
+
 /// The messages from the current socket read and their acknowledgements, until the messages are
 /// appended to the log.
 #[derive(Debug, Default)]
@@ -180,7 +188,9 @@ impl Inbound {
             Some(_) | None => None,
         };
         if let Some(id) = publish.packet_id {
-            if exchange.is_some_and(|state| self.skips_duplicate(id, state, publish.retain)) {
+            if let Some(state) = exchange
+                && self.record_repeat(id, state, publish.retain) == Repeat::Skip
+            {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
                 self.acknowledge_duplicate(id);
@@ -216,19 +226,23 @@ impl Inbound {
         Ok(PublishResult::Done)
     }
 
-    /// Whether a repeated QoS 2 message is acknowledged without being stored again. Rate limits do
-    /// not apply to repeats, so a connection stores at most one repeat of each message, unless the
-    /// message is in doubt.
-    fn skips_duplicate(&mut self, id: PacketId, state: ExchangeState, retain: bool) -> bool {
+    /// Records that a QoS 2 message was repeated, and decides whether to store it again. Rate
+    /// limits do not apply to repeats, so a connection stores at most one repeat of each message,
+    /// unless the message is in doubt.
+    fn record_repeat(&mut self, id: PacketId, state: ExchangeState, retain: bool) -> Repeat {
         // If the first copy is in the log, a duplicate is stored only if it has the RETAIN flag. In
         // that case, the client may have just resent an earlier QoS 1 message, which replaced the
         // retained message with an older value. Storing the duplicate restores the newer value.
         let is_stored = matches!(state, ExchangeState::Received | ExchangeState::Releasing);
         if is_stored && !retain {
-            return true;
+            return Repeat::Skip;
         }
         let is_first_repeat = self.repeated_ids.get_or_insert_default().insert(id);
-        !is_first_repeat && state != ExchangeState::InDoubt
+        if is_first_repeat || state == ExchangeState::InDoubt {
+            Repeat::Store
+        } else {
+            Repeat::Skip
+        }
     }
 
     fn acknowledge_duplicate(&mut self, id: PacketId) {
