@@ -152,7 +152,7 @@ impl Broker {
             engine.stop(config.service.shutdown_timeout, |_| {}).await?;
             return Err(incomplete.into());
         }
-        let node = loaded.start().await;
+        let node = engine.unless_fenced(loaded.start()).await?;
 
         let mut background = Vec::new();
         if let Some(period) = config.telemetry.stats_period {
@@ -211,7 +211,7 @@ impl Broker {
             settings: Arc::clone(&config.settings),
             stop: stop_admin.clone(),
         };
-        access::prepare(&node, &config, peers.as_deref()).await?;
+        engine.unless_fenced(access::prepare(&node, &config, peers.as_deref())).await??;
         startup.finish().await?;
         let admin = Admin::new(&http, &config.admin, info, Arc::new(health.clone()), Some(api))?;
         let listeners = Listeners::bind(&config.listener, certificates)?;

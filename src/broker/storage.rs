@@ -4,7 +4,7 @@
     allow(unused_variables, reason = "only the cluster engine uses all parameters")
 )]
 
-use std::future::pending;
+use std::future::{Future, pending};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use sluice_storage_embedded::{Embedded, EmbeddedSettings, EventFiles, STATE_FILE
 #[cfg(feature = "cluster")]
 use super::cluster::ClusterStorage;
 use super::startup::WaitingFor;
-use super::{BoxError, Node};
+use super::{BoxError, Node, fenced_error};
 use crate::admin::BackupSource;
 use crate::config::{Config, EngineKind};
 
@@ -74,6 +74,19 @@ impl StorageEngine {
             StorageEngine::Embedded(_) => pending().await,
             #[cfg(feature = "cluster")]
             StorageEngine::Cluster(cluster) => cluster.fenced().await,
+        }
+    }
+
+    /// Runs a step of startup, but fails as soon as this node is fenced. A fenced node may no
+    /// longer read the log, so a step that waits for the log would never finish.
+    pub(super) async fn unless_fenced<T>(
+        &self,
+        step: impl Future<Output = T>,
+    ) -> Result<T, BoxError> {
+        tokio::select! {
+            biased;
+            reason = self.fenced() => Err(fenced_error(&reason)),
+            output = step => Ok(output),
         }
     }
 

@@ -5,10 +5,12 @@ use std::time::Duration;
 use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
+use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::application_nodes::application_topics;
+use crate::nodes::nodes_with;
 use crate::operator::{Operator, PASSWORD};
 use crate::services::{Services, services};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wire};
@@ -202,6 +204,36 @@ fn a_shutdown_fails_if_the_node_cannot_leave_the_cluster() {
     let log = broker.log();
     let error = log.lines().find(|line| line.contains("stopped after a fatal error"));
     assert!(error.is_some_and(|line| line.contains("this node has left")), "{error:?}");
+}
+
+/// CLU-7: a node is suspended for so long that the record which declares it failed is deleted.
+#[test]
+fn a_node_exits_if_its_unread_log_records_were_deleted() {
+    let Some(services) = services() else { return };
+    let prefix = services.prefix();
+    let settings = [("TB_KAFKA_PREFIX", prefix.as_str()), ("CACHE_PREFIX", prefix.as_str())];
+    let Some(mut nodes) = nodes_with(2, &settings, &["WARN", "excluded this node"]) else { return };
+    nodes[0].pause();
+    nodes[1].eventually("the node is fenced", |node| node.log().contains("was declared failed"));
+
+    let admin: AdminClient<DefaultClientContext> =
+        ClientConfig::new().set("bootstrap.servers", services.kafka()).create().unwrap();
+    let topic = format!("{prefix}tbmq.msg.all");
+    let (_, end) = admin.inner().fetch_watermarks(&topic, 0, Duration::from_secs(20)).unwrap();
+    // The CONNACK shows that the other node has read the log up to `end`.
+    let mut client = Client::connect(&nodes[1], &Connect::v5("c"));
+    let mut below = TopicPartitionList::new();
+    below.add_partition_offset(&topic, 0, Offset::Offset(end)).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let done = runtime.block_on(admin.delete_records(&below, &AdminOptions::new())).unwrap();
+    assert!(done.elements().iter().all(|partition| partition.error().is_ok()), "{done:?}");
+
+    nodes[0].resume();
+    let status = nodes[0].await_exit();
+    let log = nodes[0].log();
+    assert_eq!(status.code(), Some(1), "{log}");
+    assert!(log.contains("no longer contains the next record"), "{log}");
+    client.ping();
 }
 
 /// Changes the maximum record size of a topic.

@@ -2,6 +2,13 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
+
+use rdkafka::config::ClientConfig;
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::message::Message;
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 
 use crate::redis_server::{RedisServer, eventually};
 use crate::services::{Services, services};
@@ -87,6 +94,47 @@ fn expect_rejection(start: Start, reason: &[&str]) {
     assert_eq!(status.code(), Some(1), "{log}");
     let error = log.lines().find(|line| line.contains("stopped after a fatal error"));
     assert!(error.is_some_and(|line| reason.iter().all(|part| line.contains(part))), "{log}");
+}
+
+/// Finds the record that contains `text`, and appends a copy whose payload cannot be decoded.
+fn append_damaged_copy(servers: &str, topic: &str, text: &str) {
+    const TIMEOUT: Duration = Duration::from_secs(20);
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", servers);
+    let producer: BaseProducer = config.create().unwrap();
+    let consumer: BaseConsumer = config.set("group.id", "test").create().unwrap();
+    let mut all = TopicPartitionList::new();
+    all.add_partition_offset(topic, 0, Offset::Beginning).unwrap();
+    consumer.assign(&all).unwrap();
+    let headers = loop {
+        let message = consumer.poll(TIMEOUT).unwrap().unwrap();
+        if String::from_utf8_lossy(message.payload().unwrap_or_default()).contains(text) {
+            break message.headers().unwrap().detach();
+        }
+    };
+    let record = BaseRecord::<str, str>::to(topic).payload("x").headers(headers);
+    assert!(producer.send(record).is_ok());
+    producer.flush(TIMEOUT).unwrap();
+}
+
+/// A node cannot read past a damaged record. It exits, whether it is running or starting.
+#[test]
+fn a_damaged_log_record_stops_a_node_and_aborts_its_startup() {
+    let Some(services) = services() else { return };
+    let prefix = services.prefix();
+    let start = || {
+        Start::new()
+            .env("TB_KAFKA_PREFIX", &prefix)
+            .env("CACHE_PREFIX", &prefix)
+            .allow_log("WARN")
+            .allow_log("excluded this node")
+    };
+    let mut node = start().start();
+    Client::connect(&node, &Connect::v5("p")).publish("t", "original", 1);
+    append_damaged_copy(services.kafka(), &format!("{prefix}tbmq.msg.all"), "original");
+    let status = node.await_exit();
+    assert_eq!(status.code(), Some(1), "{}", node.log());
+    expect_rejection(start(), &["cannot decode the record at offset"]);
 }
 
 /// CLU-1: the node does not wait for a Kafka that has rejected its password.

@@ -133,7 +133,8 @@ impl Peers {
         self.members.send_replace(Arc::new(members));
     }
 
-    fn fence(&self, why: &str) {
+    /// Excludes this run from the cluster, so that the process exits. Keeps the first reason.
+    pub fn fence(&self, why: &str) {
         if !self.is_fenced() {
             self.fenced.send_replace(Some(why.to_owned()));
         }

@@ -104,7 +104,7 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
     // Starting a node routes the remaining messages.
     let node_config = config.clone();
     let loaded = tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
-    loaded.start().await.stop(STOP_TIMEOUT).await;
+    engine.unless_fenced(loaded.start()).await?.stop(STOP_TIMEOUT).await;
     engine.stop(STOP_TIMEOUT, |_| {}).await?;
     open_storage().await
 }

@@ -22,7 +22,7 @@ use super::consumer_queue::{ConsumerQueue, NewBatch};
 use super::format::{RecordKind, decode_messages, decode_rows, decode_state, retained_rows};
 use super::health::{HealthCallbacks, KafkaHealth};
 use super::position;
-use super::scan::{StoredRecord, is_missing, is_permanent, parse, unreadable};
+use super::scan::{StoredRecord, is_missing, is_out_of_range, is_permanent, parse, unreadable};
 use super::tables::KafkaTableStore;
 use super::writer::LogWriter;
 
@@ -48,7 +48,8 @@ pub(super) struct LogReader {
 }
 
 impl LogReader {
-    /// Reads until `stopped` returns true, or until it finds a damaged record.
+    /// Reads until `stopped` returns true. If the next record is damaged or gone, fences this node
+    /// and returns. The node would otherwise keep its clients without delivering anything to them.
     pub(super) fn run(&self, stopped: &dyn Fn() -> bool) {
         while !stopped() {
             if !self.queue.wait_for_space(POLL_TIMEOUT) {
@@ -57,12 +58,24 @@ impl LogReader {
             match self.consumer.poll(POLL_TIMEOUT) {
                 Some(Ok(message)) => {
                     if let Err(error) = self.read(&message) {
-                        tracing::error!(%error, "the log is damaged, cannot continue to read it");
-                        self.queue.fail(error);
+                        self.peers.fence(&format!(
+                            "this node cannot decode the record at offset {} of topic {} ({error})",
+                            message.offset(),
+                            self.topic,
+                        ));
                         return;
                     }
                 }
                 Some(Err(KafkaError::PartitionEOF(_))) | None => {}
+                // The deleted records may include the one that declared this node failed.
+                Some(Err(error)) if is_out_of_range(&error) => {
+                    self.peers.fence(&format!(
+                        "topic {} no longer contains the next record that this node must read, \
+                         probably because the node was suspended or cut off from Kafka ({error})",
+                        self.topic,
+                    ));
+                    return;
+                }
                 Some(Err(error)) => self.handle_error(&error),
             }
         }

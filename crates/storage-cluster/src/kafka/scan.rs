@@ -158,14 +158,22 @@ pub(super) fn watermarks(
 
 /// Whether an error persists until an operator fixes its cause.
 pub(super) fn is_permanent(error: &KafkaError) -> bool {
+    is_out_of_range(error)
+        || matches!(
+            error.rdkafka_error_code(),
+            Some(
+                RDKafkaErrorCode::TopicAuthorizationFailed
+                    | RDKafkaErrorCode::GroupAuthorizationFailed
+            )
+        )
+}
+
+/// Whether the partition does not contain the consumer's next offset. librdkafka reports this once,
+/// and then stops fetching.
+pub(super) fn is_out_of_range(error: &KafkaError) -> bool {
     matches!(
         error.rdkafka_error_code(),
-        Some(
-            RDKafkaErrorCode::TopicAuthorizationFailed
-                | RDKafkaErrorCode::GroupAuthorizationFailed
-                | RDKafkaErrorCode::AutoOffsetReset
-                | RDKafkaErrorCode::OffsetOutOfRange
-        )
+        Some(RDKafkaErrorCode::AutoOffsetReset | RDKafkaErrorCode::OffsetOutOfRange)
     )
 }
 
