@@ -162,6 +162,11 @@ impl ClusterRouting {
         node == &**self.peers.node()
     }
 
+    /// Whether the dispatcher has read the record with which this process joined the cluster.
+    pub(super) fn has_joined(&self) -> bool {
+        self.state.lock().joined
+    }
+
     /// Whether another node delivers messages to this session.
     pub(super) fn is_remote(&self, handle: &SessionHandle) -> bool {
         handle.is_remote() && self.state.lock().joined
@@ -612,8 +617,8 @@ mod tests {
         assert_eq!((writes[0].append.entries.len(), &writes[0].removals), (1, &removals));
     }
 
-    /// A log that consists of these batches.
-    struct FixedLog(std::vec::IntoIter<LogBatch>);
+    /// A log that consists of these batches. It records the offsets of all commits.
+    struct FixedLog(std::vec::IntoIter<LogBatch>, Arc<Mutex<Vec<u64>>>);
 
     impl LogConsumer for FixedLog {
         fn next(&mut self) -> BoxFuture<'_, Result<LogBatch, StorageError>> {
@@ -623,7 +628,35 @@ mod tests {
             }
         }
 
-        fn commit(&mut self, _position: Position, _state: &mut dyn FnMut() -> Vec<u8>) {}
+        fn commit(&mut self, position: Position, _state: &mut dyn FnMut() -> Vec<u8>) {
+            self.1.lock().push(position.offset);
+        }
+    }
+
+    /// INV-2: a restarted coordinator picks no members until it has read its `Joined` record. After
+    /// an earlier commit and another crash, no node would pick members for the replayed messages.
+    #[tokio::test(start_paused = true)]
+    async fn a_restarted_node_commits_only_after_it_has_joined() {
+        let (old_run, new_run) = (1, 2);
+        let peers = Peers::new("a", new_run, Members::default(), 0, 1000);
+        let cluster = Some(Arc::new(ClusterRouting::new(Arc::new(peers))));
+        let memory = Memory::new(MemoryConfig::default());
+        let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&memory.stores()) };
+        let at = |offset| Position { partition: 0, offset };
+        let mut members = Members::default();
+        let mut joined = |offset: u64, run: u64| {
+            members.apply(offset, run, &MembershipRecord::Joined { node: "a".into(), commit: 0 });
+            let changes = vec![(at(offset), ClusterChange::Nodes(Arc::new(members.clone())))];
+            LogBatch { incarnation: 1, changes, items: Vec::new(), end: at(offset + 1) }
+        };
+        let log = vec![joined(10, old_run), joined(20, new_run)];
+        let commits = Arc::new(Mutex::new(Vec::new()));
+        let log = FixedLog(log.into_iter(), Arc::clone(&commits));
+        let progress = Arc::clone(&dispatcher.progress);
+        let task = dispatcher.start(Box::new(log), Vec::new());
+        progress.wait_routed(21).await;
+        task.abort();
+        assert_eq!(*commits.lock(), [21]);
     }
 
     /// Waiting for the coordinator's commit would take too long: by default, the commit comes at
@@ -652,7 +685,8 @@ mod tests {
             LogBatch { incarnation: 1, changes: heartbeat, items: Vec::new(), end: at(15) },
         ];
         let progress = Arc::clone(&dispatcher.progress);
-        let task = dispatcher.start(Box::new(FixedLog(log.into_iter())), Vec::new());
+        let task =
+            dispatcher.start(Box::new(FixedLog(log.into_iter(), Arc::default())), Vec::new());
         progress.wait_routed(15).await;
         task.abort();
         assert_eq!(routing.pending_pick_bytes(), 0);

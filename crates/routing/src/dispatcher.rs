@@ -253,7 +253,10 @@ impl Dispatcher {
             || encode_dispatcher_state(&self.dedup, &self.group_state, decisions);
         // After a crash, only a replay of the log can bring back held messages.
         let is_holding = self.group_state.held.lock().has_messages();
-        let may_commit_end = !is_holding && !decisions.expects_duplicate();
+        // A commit says that this node has picked members for all groups that it coordinates. Until
+        // it has joined the cluster, it only collects their messages.
+        let has_joined = self.cluster.as_ref().is_none_or(|cluster| cluster.has_joined());
+        let may_commit_end = has_joined && !is_holding && !decisions.expects_duplicate();
         let Some(pending) = pending else {
             if may_commit_end {
                 consumer.commit(end, &mut encode_state);
