@@ -13,7 +13,7 @@ use sluice_storage::cluster::Members;
 use sluice_storage::{
     BoxFuture, ClusterChange, LogBatch, LogConsumer, LogItem, Position, Row, StorageError,
 };
-use sluice_telemetry::clock::wall_ms;
+use sluice_telemetry::clock::{steady_ms, wall_ms};
 use tokio::sync::Notify;
 
 use super::checkpointer::KafkaCheckpointer;
@@ -56,7 +56,8 @@ pub(super) enum NewBatch {
 struct UnroutedRecord {
     offset: u64,
     bytes: u64,
-    received_at_ms: u64,
+    /// When the record began to wait, by [`steady_ms`].
+    since_ms: u64,
 }
 
 #[derive(Default)]
@@ -72,6 +73,8 @@ struct Inner {
     delivered_to: u64,
     unrouted: VecDeque<UnroutedRecord>,
     unrouted_bytes: u64,
+    /// See [`ConsumerQueue::set_stored_after`].
+    stored_after_ms: u64,
     /// Why the log cannot be read any further.
     error: Option<StorageError>,
     is_closed: bool,
@@ -90,17 +93,29 @@ impl ConsumerQueue {
         Self { inner: Mutex::new(inner), has_entries: Notify::new(), has_space: Condvar::new() }
     }
 
+    /// Records that Kafka has stored all unread records after this time, by [`steady_ms`].
+    pub(super) fn set_stored_after(&self, time_ms: u64) {
+        self.inner.lock().stored_after_ms = time_ms;
+    }
+
     /// Counts a record of messages towards [`Self::lag`]. Returns the total size of all unrouted
     /// records.
+    ///
+    /// The lag must include the time that the record has waited in Kafka, for example while this
+    /// queue was full. The record's timestamp shows that time, but comes from another node's clock.
+    /// So it counts only within the bounds that this node has measured itself: the record was
+    /// stored after [`Self::set_stored_after`], and before now.
     pub(super) fn add_lag(&self, offset: u64, item: &LogItem) -> u64 {
         let bytes = item.batch().body().len() as u64;
-        let received_at_ms = match item {
-            LogItem::Publishes(batch) => batch.received_at_ms(),
+        let age_ms = match item {
+            LogItem::Publishes(batch) => wall_ms().saturating_sub(batch.received_at_ms()),
             // Addressed copies may contain old messages, so their age is measured from now.
-            LogItem::Addressed { .. } => wall_ms(),
+            LogItem::Addressed { .. } => 0,
         };
+        let received_at_ms = steady_ms().saturating_sub(age_ms);
         let mut inner = self.inner.lock();
-        inner.unrouted.push_back(UnroutedRecord { offset, bytes, received_at_ms });
+        let since_ms = received_at_ms.max(inner.stored_after_ms);
+        inner.unrouted.push_back(UnroutedRecord { offset, bytes, since_ms });
         inner.unrouted_bytes += bytes;
         inner.unrouted_bytes
     }
@@ -186,10 +201,8 @@ impl ConsumerQueue {
     /// milliseconds.
     pub(super) fn lag(&self) -> (u64, u64) {
         let inner = self.inner.lock();
-        let age_ms = inner
-            .unrouted
-            .front()
-            .map_or(0, |oldest| wall_ms().saturating_sub(oldest.received_at_ms));
+        let age_ms =
+            inner.unrouted.front().map_or(0, |oldest| steady_ms().saturating_sub(oldest.since_ms));
         (inner.unrouted_bytes, age_ms)
     }
 
@@ -380,6 +393,17 @@ mod tests {
         assert!(queue.lag().0 > 0);
         queue.mark_routed(4);
         assert_eq!(queue.lag(), (0, 0));
+    }
+
+    /// IN-8.
+    #[test]
+    fn the_lag_includes_the_time_that_a_record_has_waited_in_kafka() {
+        const HOUR_MS: u64 = 3_600_000;
+        let queue = ConsumerQueue::new(1);
+        queue.set_stored_after(steady_ms() - HOUR_MS);
+        // The message claims to be from 1970.
+        queue.add_lag(1, &item());
+        assert_eq!(queue.lag().1 / HOUR_MS, 1);
     }
 
     /// A retained message takes effect after it is routed, and before the next one is.

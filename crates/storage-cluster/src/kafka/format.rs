@@ -18,7 +18,7 @@
 //! UnsyncedRows as above                                              as above
 //! TableRow     version u8 · value; no payload if deleted             position in the log
 //! State        version u8 · fields                                   a commit's position, or 0
-//! Membership   version u8 · fields                                   0
+//! Membership   version u8 · fields                                   writer's steady clock, or 0
 //! ```
 
 use std::sync::Arc;

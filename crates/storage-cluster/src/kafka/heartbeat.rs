@@ -7,6 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::cluster::MembershipRecord;
 use sluice_storage::{Peers, StorageError};
+use sluice_telemetry::clock::steady_ms;
 use tokio::time::Instant;
 
 use super::KafkaSettings;
@@ -69,7 +70,8 @@ impl Heartbeat {
     }
 }
 
-/// Writes a membership record into the log, and waits until it is durable.
+/// Writes a membership record into the log, and waits until it is durable. The header's `number` is
+/// the time of the write, by [`steady_ms`]. Only this run uses it, to measure its lag.
 pub(super) fn announce(
     writer: &mut BlockingWriter,
     log_topic: &str,
@@ -82,7 +84,7 @@ pub(super) fn announce(
         partition: 0,
         key: Bytes::new(),
         payload: Some(encode_state(membership)),
-        header: RecordHeader { kind: RecordKind::Membership, writer: run, number: 0 },
+        header: RecordHeader { kind: RecordKind::Membership, writer: run, number: steady_ms() },
     };
     writer.write(&[record], cancelled)
 }

@@ -210,6 +210,9 @@ impl LogReader {
     fn read_membership(&self, at: Position, record: &StoredRecord<'_>) -> Result<(), StorageError> {
         let membership: MembershipRecord = decode_state(record.payload.unwrap_or_default())?;
         let run = record.header.writer;
+        if run == self.writer.run {
+            self.queue.set_stored_after(record.header.number);
+        }
         if at.offset >= self.applied_at_start {
             self.peers.apply(at.offset, run, &membership);
         }

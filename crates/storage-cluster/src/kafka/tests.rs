@@ -211,6 +211,20 @@ async fn only_the_record_that_is_too_large_is_rejected() {
     fixture.stop().await;
 }
 
+/// IN-8: a message carries the time of the node that received it. If that node's clock is behind,
+/// the other nodes must not conclude that they are lagging.
+#[tokio::test]
+async fn the_lag_does_not_include_the_clock_error_of_another_node() {
+    const DAY_MS: u64 = 86_400_000;
+    let mut fixture = Fixture::new().await;
+    // The fixture's messages claim to be from 1970.
+    let append_id = fixture.append("text");
+    fixture.outcomes.stored(append_id).await;
+    let (bytes, age_ms) = fixture.log.lag();
+    assert!(bytes > 0 && age_ms < DAY_MS, "{bytes} bytes, {age_ms} ms");
+    fixture.stop().await;
+}
+
 /// A starting node must end up with the same retained messages as the nodes that are running.
 #[tokio::test]
 async fn a_starting_node_ignores_the_retained_will_of_a_dead_node() {
