@@ -121,6 +121,38 @@ async fn log_records_are_deleted_when_no_node_needs_them() {
     stop(open(&settings).await.unwrap()).await;
 }
 
+/// CLU: a node joins with an old start commit while a deletion is waiting for the retention time.
+#[tokio::test]
+async fn log_records_are_kept_for_a_node_that_joins_before_their_deletion() {
+    let Some(mut settings) = settings() else { return };
+    settings.log_retention = Duration::from_secs(12);
+    let kafka = open(&settings).await.unwrap();
+    let (_, mut consumer) = kafka.log().consumer(0);
+    let mut members = kafka.peers().watch();
+    // Each round waits for a heartbeat, so the node has time to schedule a deletion.
+    for _ in 0..3 {
+        let end = consumer.next().await.unwrap().end;
+        consumer.commit(end, &mut Vec::new);
+        let reported =
+            members.wait_for(|members| members.get("node").unwrap().commit >= end.offset);
+        assert!(tokio::time::timeout(TIMEOUT, reported).await.is_ok());
+    }
+    // With a consumer name of its own, a node starts at the first record.
+    let from_start = |name: &str| KafkaSettings {
+        node: name.into(),
+        consumer_name: name.into(),
+        ..settings.clone()
+    };
+    let other = open(&from_start("other")).await.unwrap();
+    // No event shows that a deletion was skipped.
+    tokio::time::sleep(settings.log_retention + Duration::from_secs(1)).await;
+    let third = open(&from_start("third")).await.expect("the first record still exists");
+    drop(consumer);
+    for node in [third, other, kafka] {
+        stop(node).await;
+    }
+}
+
 /// STO-7: the error says that no Kafka broker is responding.
 #[tokio::test]
 async fn opening_storage_without_kafka_fails_with_a_clear_error() {

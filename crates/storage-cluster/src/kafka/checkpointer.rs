@@ -79,7 +79,8 @@ struct CheckpointerState {
     /// Positions below which no node needs the log, each with the time at which this became true.
     unneeded_below: VecDeque<(Instant, u64)>,
     last_maintenance: Instant,
-    /// The cluster members at the last maintenance, to detect nodes that have left since.
+    /// The cluster members at the last maintenance, to detect nodes that have left since. Also
+    /// contains the former members whose commits could not be deleted.
     previous_members: BTreeSet<String>,
     /// The last error, kept so that it is not logged repeatedly.
     last_error: Option<String>,
@@ -380,6 +381,7 @@ impl KafkaCheckpointer {
     fn delete_old_commits(&self, state: &mut CheckpointerState) {
         let members = self.peers.members();
         let current: BTreeSet<String> = members.names().map(str::to_owned).collect();
+        let mut to_retry = Vec::new();
         if self.peers.is_table_writer() {
             for node in state.previous_members.difference(&current) {
                 let record = OutgoingRecord {
@@ -393,11 +395,13 @@ impl KafkaCheckpointer {
                 let is_timed_out = || Instant::now() > deadline;
                 let deleted = state.commit_writer.write(&[record], &is_timed_out);
                 if let Err(error) = deleted {
-                    tracing::debug!(node, %error, "cannot delete the commit of a former node");
+                    tracing::debug!(node, %error, "cannot delete an old commit, will retry");
+                    to_retry.push(node.clone());
                 }
             }
         }
         state.previous_members = current;
+        state.previous_members.extend(to_retry);
     }
 
     /// Deletes the log records that no node has needed for the configured time.
@@ -405,6 +409,10 @@ impl KafkaCheckpointer {
         let mut unneeded_below = state.committed.position.min(state.committed.tables_written_below);
         if let Some(needed) = self.peers.members().min_commit_except(self.peers.node()) {
             unneeded_below = unneeded_below.min(needed);
+        }
+        // A node may have joined with an older start commit since these positions were recorded.
+        for (_, position) in &mut state.unneeded_below {
+            *position = unneeded_below.min(*position);
         }
         if state.unneeded_below.back().is_none_or(|(_, newest)| *newest < unneeded_below) {
             state.unneeded_below.push_back((Instant::now(), unneeded_below));
