@@ -486,10 +486,23 @@ impl TopicSpec {
                 spec.set_default("segment.bytes", APPLICATION_SEGMENT_BYTES);
             }
         }
+        spec.fit_largest_message_into_segment();
         // Require two in-sync replicas only if writes can still succeed while one broker is down.
         let min_in_sync = if spec.replication >= 3 { "2" } else { "1" };
         spec.set_default("min.insync.replicas", min_in_sync);
         Ok(spec)
+    }
+
+    /// Raises `segment.bytes` to the message size limit, even if the operator has configured a
+    /// lower value. Kafka rejects a batch that is larger than a segment.
+    fn fit_largest_message_into_segment(&mut self) {
+        let number = |key: &str| self.settings.get(key).and_then(|text| text.parse::<u64>().ok());
+        if let (Some(segment), Some(message)) =
+            (number("segment.bytes"), number(MAX_MESSAGE_BYTES_KEY))
+            && segment < message
+        {
+            self.settings.insert("segment.bytes".to_owned(), message.to_string());
+        }
     }
 
     fn set_default(&mut self, key: &str, value: &str) {
@@ -558,7 +571,7 @@ mod tests {
     #[test]
     fn topics_are_created_with_their_configured_properties() {
         let settings = KafkaSettings::new(KafkaConfig::default());
-        let properties = [("partitions", "4"), ("segment.bytes", "1048576"), ("retention.ms", "5")];
+        let properties = [("partitions", "4"), ("segment.bytes", "2097152"), ("retention.ms", "5")];
         let properties = properties.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let config = TopicConfig { properties: properties.to_vec(), ..TopicConfig::default() };
         let spec = |config, kind, brokers| {
@@ -567,13 +580,35 @@ mod tests {
         let table = spec(&config, TopicKind::Table, 3);
         assert_eq!((table.partitions, table.replication), (4, 3));
         assert_eq!(table.settings["min.insync.replicas"], "2");
-        assert_eq!(table.settings["segment.bytes"], "1048576");
+        assert_eq!(table.settings["segment.bytes"], "2097152");
         let log = spec(&config, TopicKind::Log, 3);
         assert_eq!((log.partitions, &*log.settings["retention.ms"]), (1, "-1"));
         let default = spec(&TopicConfig::default(), TopicKind::Table, 1);
         assert_eq!((default.partitions, default.replication), (1, 1));
         assert_eq!(default.settings["cleanup.policy"], "compact");
         assert_eq!(default.settings["min.insync.replicas"], "1");
+    }
+
+    /// Kafka rejects a batch that is larger than a segment.
+    #[test]
+    fn the_largest_message_fits_into_a_segment() {
+        let mut settings = KafkaSettings::new(KafkaConfig::default());
+        settings.max_record_bytes = 100 << 20;
+        let properties = vec![("segment.bytes".to_owned(), "1048576".to_owned())];
+        let configured = TopicConfig { properties, ..TopicConfig::default() };
+        let default = TopicConfig::default();
+        for (config, kind) in [
+            (&default, TopicKind::Application),
+            (&default, TopicKind::Table),
+            (&configured, TopicKind::Application),
+            (&configured, TopicKind::Log),
+            (&configured, TopicKind::State),
+        ] {
+            let topic = RequiredTopic { config, kind };
+            let spec = TopicSpec::new(&settings, &topic, 1).expect("is valid");
+            let max_message_bytes = &spec.settings[MAX_MESSAGE_BYTES_KEY];
+            assert_eq!(&spec.settings["segment.bytes"], max_message_bytes, "{kind:?}");
+        }
     }
 
     #[test]

@@ -148,8 +148,11 @@ impl ProducerContext for ApplicationDeliveryReports {
 }
 
 /// Errors that mean a topic will never accept the record.
-const REJECTIONS: [RDKafkaErrorCode; 2] =
-    [RDKafkaErrorCode::MessageSizeTooLarge, RDKafkaErrorCode::InvalidRecord];
+const REJECTIONS: [RDKafkaErrorCode; 3] = [
+    RDKafkaErrorCode::MessageSizeTooLarge,
+    RDKafkaErrorCode::MessageBatchTooLarge,
+    RDKafkaErrorCode::InvalidRecord,
+];
 
 /// Whether the reason for a fatal error contains one of [`REJECTIONS`]. librdkafka reports the
 /// reason only as a string.
@@ -337,6 +340,10 @@ mod tests {
         assert!(is_rejection(
             "ProduceRequest for t [0] with 1 message(s) failed: Broker: Message size too large \
              (broker 1): unable to satisfy gap-less guarantee"
+        ));
+        assert!(is_rejection(
+            "ProduceRequest for t [0] with 1 message(s) failed: Broker: Message batch larger than \
+             configured server segment size (broker 1): unable to satisfy gap-less guarantee"
         ));
         assert!(!is_rejection(
             "failed: Local: Timed out (broker 1): unable to satisfy gap-less guarantee"
