@@ -217,6 +217,44 @@ async fn the_final_send_position_of_an_application_log_is_used_only_once() {
     assert_eq!(state.sent_below, 11, "all messages may have been sent");
 }
 
+/// Only the coordinator reads the backlog of a group. Other nodes remove the same entries, but
+/// cannot see that the records between them are duplicates. They must not track these gaps forever.
+#[tokio::test]
+async fn a_node_that_does_not_read_a_backlog_follows_the_position_of_the_coordinator() {
+    let Some(services) = services() else { return };
+    let server = RedisServer::start();
+    let kafka_settings = KafkaSettings::new(KafkaConfig {
+        servers: services.kafka().to_owned(),
+        prefix: services.prefix(),
+        ..KafkaConfig::default()
+    });
+    // This creates the topic of the publish log, from which new topics take their replica count.
+    let settings = kafka_settings.clone();
+    let _kafka = tokio::task::spawn_blocking(move || Kafka::open(settings)).await.unwrap().unwrap();
+    let redis = Redis::connect(server.settings()).await.unwrap();
+    let runtime = tokio::runtime::Handle::current();
+    let start_node = || {
+        let (states, devices) = (redis.delivery_states(), redis.queues());
+        ApplicationLogs::open(kafka_settings.clone(), states, devices, runtime.clone()).unwrap()
+    };
+    let nodes = [start_node(), start_node()];
+    let (coordinator, other) = (nodes[0].queues(), nodes[1].queues());
+    let queue = QueueKey::ApplicationGroup("$share/g/t".into());
+    coordinator.open_with_epoch(&queue, 1, 1).await.unwrap();
+    // Each message is followed by its duplicate.
+    let entries = (0..400_u64).flat_map(|n| copy(&queue, n / 2, &(n / 2).to_string()).entries);
+    let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries: entries.collect() };
+    coordinator.append(vec![append]).await.unwrap();
+    other.open_with_epoch(&queue, 1, 1).await.unwrap();
+    assert_eq!(texts(&*coordinator, &queue).await.len(), 200);
+
+    let all_but_last: Vec<u64> = (1..399).step_by(2).collect();
+    coordinator.remove_entries(&queue, 1, &all_but_last).await.unwrap();
+    other.remove_entries(&queue, 1, &all_but_last).await.unwrap();
+    assert_eq!(other.depth(&queue), 2, "the last message and its duplicate");
+    assert_eq!(texts(&*other, &queue).await, ["199"], "after a take-over");
+}
+
 /// APP-2: any node can remove entries from an application log, but only the node that reads the log
 /// knows the client's position. No other node may commit an offset to Kafka, because the client
 /// resumes at that offset if Redis loses its data.

@@ -20,6 +20,8 @@ use crate::kafka::format::{damaged, decode_state, encode_state};
 
 /// [`DeliveryState::window`] is not compacted while it has fewer records than this.
 const MIN_RECORDS_TO_COMPACT: usize = 1024;
+/// With more acknowledged ranges than this, a state [is fragmented](DeliveryState::is_fragmented).
+const MAX_COMPACT_RANGES: usize = 64;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DeliveryState {
@@ -163,6 +165,21 @@ impl DeliveryState {
         discarded
     }
 
+    /// Whether the acknowledged records form many separate ranges. This happens on a node that
+    /// removes records without reading them, because each duplicate leaves a gap.
+    pub(super) fn is_fragmented(&self) -> bool {
+        self.acked.range_count() > MAX_COMPACT_RANGES
+    }
+
+    /// Advances to the position in another node's state of the same log, if that is further ahead.
+    pub(super) fn advance_to(&mut self, other: &Self) {
+        let skips_unread = other.acked_below > self.read_below;
+        self.discard_below(other.acked_below);
+        if skips_unread {
+            self.last_source = other.last_source;
+        }
+    }
+
     /// Skips the unread records below `seq`. Returns how many of them were not acknowledged.
     fn skip_unread(&mut self, seq: u64) -> u64 {
         let from = self.read_below;
@@ -188,7 +205,7 @@ impl DeliveryState {
     /// The first record from `seq` on that is not acknowledged, or was never read. A reader must
     /// not skip unread records, because it needs their sources to recognize duplicates.
     pub(super) fn next_to_read(&self, seq: u64) -> u64 {
-        self.acked.next_missing(seq).min(self.read_below).max(seq)
+        self.acked.next_missing(seq.max(self.acked_below)).min(self.read_below).max(seq)
     }
 
     /// Sets the position of an integration: everything below `seq` was sent. The position may move
@@ -453,6 +470,26 @@ mod tests {
         assert_eq!(loaded.depth(10_001), 1);
         // The debug output lists everything that the state keeps in memory.
         assert!(format!("{loaded:?}").len() < 1000);
+    }
+
+    /// Every even record is a duplicate of the one before it.
+    #[test]
+    fn the_position_of_another_node_replaces_the_gaps_below_it() {
+        let (mut reader, mut state) = (DeliveryState::new(), DeliveryState::new());
+        for seq in 1..1000_u64 {
+            if reader.register_record(seq, source(seq.div_ceil(2))).is_some() {
+                reader.remove_entries(&[seq]);
+                state.remove_entries(&[seq]);
+            }
+        }
+        state.remove_entries(&[1003]);
+        assert!(state.is_fragmented());
+        state.advance_to(&reader);
+        state.advance_to(&DeliveryState::new());
+        assert_eq!(state.acked.to_ranges(), [(1003, 1004)]);
+        assert_eq!(state.next_to_read(1), 1000);
+        assert_eq!(state.register_record(1000, source(500)), None, "a duplicate");
+        assert_eq!(state.register_record(1001, source(501)), Some(false));
     }
 
     #[test]

@@ -412,6 +412,7 @@ impl ApplicationLog {
         // After a panic, `is_running` would stay set, so the state would never be saved again.
         let _essential = task::ExitOnPanic("application log");
         loop {
+            self.follow_stored_position(&context).await;
             let (waiters, value, acked_below, is_final) = {
                 let mut pending = self.pending_save.lock();
                 if !pending.is_changed {
@@ -458,6 +459,22 @@ impl ApplicationLog {
             if self.pending_save.lock().waiters.is_empty() {
                 drop(tokio::time::timeout(SAVE_INTERVAL, self.save_now.notified()).await);
             }
+        }
+    }
+
+    /// Keeps the state of a group's backlog small. All nodes remove entries and save their state
+    /// under the same key, but only the coordinator reads the log and can move its position past
+    /// duplicates. The other nodes take over that position before they overwrite it.
+    async fn follow_stored_position(&self, context: &LogContext) {
+        let is_needed = matches!(self.queue, QueueKey::ApplicationGroup(_))
+            && self.state.lock().is_fragmented()
+            && self.pending_save.lock().is_changed;
+        // After an error, the next save tries again.
+        if is_needed
+            && let Ok(Some(stored)) = context.states.read(&self.session()).await
+            && let Ok(stored) = DeliveryState::decode(&stored)
+        {
+            self.state.lock().advance_to(&stored);
         }
     }
 

@@ -24,6 +24,10 @@ impl SeqSet {
         self.count_in(0..u64::MAX)
     }
 
+    pub(super) fn range_count(&self) -> usize {
+        self.ranges.len()
+    }
+
     pub(super) fn count_in(&self, seqs: Range<u64>) -> u64 {
         let overlap =
             |&(first, end): &(u64, u64)| end.min(seqs.end).saturating_sub(first.max(seqs.start));
