@@ -189,6 +189,33 @@ async fn a_removal_from_an_application_log_returns_only_after_it_is_saved() {
     assert_eq!(texts(&*queues, &queue).await, ["0", "2"]);
 }
 
+/// APP-1: with Clean Start, the new session can open its log before the old log is removed.
+#[tokio::test]
+async fn the_topic_of_a_replaced_session_is_deleted() {
+    let Some(services) = services() else { return };
+    let server = RedisServer::start();
+    let prefix = services.prefix();
+    let kafka_settings = KafkaSettings::new(KafkaConfig {
+        servers: services.kafka().to_owned(),
+        prefix: prefix.clone(),
+        ..KafkaConfig::default()
+    });
+    let redis_settings = server.settings();
+    let mut backend = ClusterBackend { kafka_settings, redis_settings, open: None };
+    backend.reopen(true).await;
+    let queues = backend.stores().queues;
+    let queue = QueueKey::Application(ClientId::new("a"));
+    queues.open_with_epoch(&queue, 1, 7).await.unwrap();
+    queues.open_with_epoch(&queue, 2, 8).await.unwrap();
+    let topics = || application_topics(services.kafka(), &prefix);
+    wait_until("both topics", async || topics().len() == 2).await;
+
+    queues.remove(&queue, 1);
+    let new_topic = [format!("{prefix}tbmq.msg.app.a.2")];
+    wait_until("the deletion of the old topic", async || topics() == new_topic).await;
+    assert!(queues.summary(&queue, 2).await.is_ok(), "the new log is still in use");
+}
+
 /// APP-2: a connection that uses packet IDs reserved by the previous connection saves nothing when
 /// it sends messages. If its node crashes, these messages must still be resent with DUP, so the
 /// final send position (`sent_below`) that the previous connection saved must no longer apply.

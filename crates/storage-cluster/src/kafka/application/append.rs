@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sluice_storage::{Appended, QueueAppend, QueueEntry, QueueKey, StorageError};
 
+use super::consumer_pool::LogBounds;
 use super::delivery_state::DeliveryState;
 use super::log::{ApplicationLog, blocking};
 use super::producer::{AppendResult, LogRecord, PendingDelivery};
@@ -48,6 +49,45 @@ impl Inner {
         if let Some(log) = self.log(queue, incarnation) {
             return Ok(Some(log));
         }
+        let Some((bounds, stored)) = self.load(queue, incarnation).await? else { return Ok(None) };
+        let Some(log) = self.get_or_register_log(queue, incarnation) else { return Ok(None) };
+        log.extend_to(bounds.end);
+        // Unless a connection has opened the log here meanwhile, load the stored delivery state. It
+        // is needed to count the unacknowledged messages.
+        if let Some(stored) = stored
+            && log.epoch.load(Ordering::Acquire) == 0
+        {
+            *log.state.lock() = stored;
+        }
+        Ok(Some(log))
+    }
+
+    /// Loads the log of an ended session without registering it, because a newer session may have
+    /// taken its place. Returns `None` if its topic no longer exists.
+    pub(super) async fn load_ended_log(
+        self: &Arc<Self>,
+        queue: &QueueKey,
+        incarnation: u64,
+    ) -> Result<Option<Arc<ApplicationLog>>, StorageError> {
+        let Some((bounds, stored)) = self.load(queue, incarnation).await? else { return Ok(None) };
+        // The newer session may have overwritten the state in Redis.
+        let mut state = stored.unwrap_or_else(DeliveryState::new);
+        if !queue.is_integration() {
+            state.discard_below(bounds.committed.min(bounds.end));
+        }
+        let topic = self.settings.topic_name(&self.topic_config(queue, incarnation));
+        let log = ApplicationLog::new(queue.clone(), incarnation, topic);
+        log.extend_to(bounds.end);
+        *log.state.lock() = state;
+        Ok(Some(Arc::new(log)))
+    }
+
+    /// Returns the bounds of a log and its stored state, or `None` if its topic does not exist.
+    async fn load(
+        self: &Arc<Self>,
+        queue: &QueueKey,
+        incarnation: u64,
+    ) -> Result<Option<(LogBounds, Option<DeliveryState>)>, StorageError> {
         let topic = self.settings.topic_name(&self.topic_config(queue, incarnation));
         let inner = Arc::clone(self);
         let bounds = blocking(move || {
@@ -62,16 +102,7 @@ impl Inner {
         // Reading ignores the epoch.
         let session = SessionRef { queue: queue.clone(), incarnation, epoch: 0 };
         let stored = self.context.states.read(&session).await?;
-        let Some(log) = self.get_or_register_log(queue, incarnation) else { return Ok(None) };
-        log.extend_to(bounds.end);
-        // Unless a connection has opened the log here meanwhile, load the stored delivery state. It
-        // is needed to count the unacknowledged messages.
-        if let Some(stored) = stored
-            && log.epoch.load(Ordering::Acquire) == 0
-        {
-            *log.state.lock() = DeliveryState::decode(&stored)?;
-        }
-        Ok(Some(log))
+        Ok(Some((bounds, stored.as_deref().map(DeliveryState::decode).transpose()?)))
     }
 
     /// Appends to all logs concurrently. Each log receives its messages in order.

@@ -339,9 +339,19 @@ impl Inner {
     }
 
     /// Deletes the topic and the delivery state of an ended session. Messages that were not
-    /// acknowledged are counted as dropped (DEV-8).
-    async fn remove(self: Arc<Self>, queue: QueueKey, incarnation: u64) {
-        let existing = match self.get_or_load_log(&queue, incarnation).await {
+    /// acknowledged are counted as dropped (DEV-8). `known` is the log that this node was using
+    /// when the session ended.
+    async fn remove(
+        self: Arc<Self>,
+        queue: QueueKey,
+        incarnation: u64,
+        known: Option<Arc<ApplicationLog>>,
+    ) {
+        let loaded = match known {
+            Some(log) => Ok(Some(log)),
+            None => self.load_ended_log(&queue, incarnation).await,
+        };
+        let existing = match loaded {
             Ok(log) => log,
             Err(error) => {
                 tracing::warn!(%queue, %error, "cannot count the messages of an ended session");
@@ -579,7 +589,9 @@ impl DurableQueues for ApplicationQueues {
         if !queue.is_application() {
             return self.0.other_queues.remove(queue, incarnation);
         }
-        let removal = Arc::clone(&self.0).remove(queue.clone(), incarnation);
+        // Get the log now: a new session may have replaced it by the time the task runs.
+        let known = self.0.log(queue, incarnation);
+        let removal = Arc::clone(&self.0).remove(queue.clone(), incarnation, known);
         task::spawn_on(&self.0.context.runtime, "removal of an application log", removal);
     }
 
