@@ -138,6 +138,18 @@ pub(super) fn watermarks(
     partition: i32,
     timeout: Duration,
 ) -> Result<(u64, u64), StorageError> {
+    watermarks_or_give_up(client, topic, partition, timeout, &mut || false)
+}
+
+/// Like [`watermarks`], but calls `give_up` whenever Kafka reports the topic as unknown, and fails
+/// at once if it returns `true`.
+pub(super) fn watermarks_or_give_up(
+    client: &Client<HealthCallbacks>,
+    topic: &str,
+    partition: i32,
+    timeout: Duration,
+    give_up: &mut dyn FnMut() -> bool,
+) -> Result<(u64, u64), StorageError> {
     let deadline = Instant::now() + timeout;
     loop {
         match client.fetch_watermarks(topic, partition, METADATA_TIMEOUT) {
@@ -147,6 +159,7 @@ pub(super) fn watermarks(
             Err(error) if is_permanent(&error) || Instant::now() > deadline => {
                 return Err(unreadable(topic, &error));
             }
+            Err(error) if is_missing(&error) && give_up() => return Err(unreadable(topic, &error)),
             // librdkafka remembers a topic as missing until its metadata is requested again.
             Err(_) => {
                 drop(client.fetch_metadata(Some(topic), METADATA_TIMEOUT));

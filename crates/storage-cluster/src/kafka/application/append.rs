@@ -95,7 +95,9 @@ impl Inner {
             if !consumers.topic_exists(&topic)? && !inner.admin.topic_exists(&topic)? {
                 return Ok(None);
             }
-            consumers.bounds(&topic).map(Some)
+            // The topic can be deleted at any time. Only Kafka's controller can confirm that.
+            let is_deleted = || matches!(inner.admin.topic_exists(&topic), Ok(false));
+            consumers.bounds_unless_deleted(&topic, is_deleted)
         })
         .await?;
         let Some(bounds) = bounds else { return Ok(None) };

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use super::record;
 use crate::kafka::KafkaSettings;
 use crate::kafka::health::{HealthCallbacks, KafkaHealth, unavailable};
-use crate::kafka::scan::{unreadable, watermarks};
+use crate::kafka::scan::{unreadable, watermarks, watermarks_or_give_up};
 
 /// The number of consumers that read logs.
 const CONSUMERS: usize = 4;
@@ -104,7 +104,33 @@ impl ConsumerPool {
     /// Returns the bounds of a topic. Blocks until the topic can be read, or until a timeout.
     pub(super) fn bounds(&self, topic: &str) -> Result<LogBounds, StorageError> {
         let (low, end) = watermarks(self.control.client(), topic, 0, self.command_timeout)?;
-        Ok(LogBounds { low: low + 1, end: end + 1, committed: self.committed(topic) })
+        Ok(self.to_bounds(topic, low, end))
+    }
+
+    /// Like [`Self::bounds`], but returns `None` if the topic is deleted. A new topic can look like
+    /// a deleted one for some seconds, so `is_deleted` must confirm the deletion.
+    pub(super) fn bounds_unless_deleted(
+        &self,
+        topic: &str,
+        is_deleted: impl Fn() -> bool,
+    ) -> Result<Option<LogBounds>, StorageError> {
+        let mut is_confirmed = false;
+        let mut confirm = || {
+            is_confirmed = is_deleted();
+            is_confirmed
+        };
+        let client = self.control.client();
+        let offsets = watermarks_or_give_up(client, topic, 0, self.command_timeout, &mut confirm);
+        if is_confirmed {
+            return Ok(None);
+        }
+        let (low, end) = offsets?;
+        Ok(Some(self.to_bounds(topic, low, end)))
+    }
+
+    /// Converts Kafka offsets to sequence numbers, and adds the committed position. Blocks.
+    fn to_bounds(&self, topic: &str, low: u64, end: u64) -> LogBounds {
+        LogBounds { low: low + 1, end: end + 1, committed: self.committed(topic) }
     }
 
     /// The sequence number of the first record whose timestamp is `time_ms` or later, or the end of
@@ -321,6 +347,23 @@ mod tests {
         });
         let expected = LogBounds { low: 1, end: 1, committed: 1 };
         assert_eq!(bounds.expect("can be read"), expected);
+    }
+
+    #[test]
+    fn a_missing_topic_counts_as_deleted_only_if_that_is_confirmed() {
+        let mock = MockCluster::new(1).expect("creates a mock cluster");
+        let servers = mock.bootstrap_servers();
+        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
+        let pool = ConsumerPool::new(&settings, &Arc::default()).expect("creates its clients");
+        assert_eq!(pool.bounds_unless_deleted("deleted", || true).expect("does not wait"), None);
+
+        let created = std::sync::Once::new();
+        let bounds = pool.bounds_unless_deleted("new", || {
+            created.call_once(|| mock.create_topic("new", 1, 1).expect("creates a topic"));
+            false
+        });
+        let expected = LogBounds { low: 1, end: 1, committed: 1 };
+        assert_eq!(bounds.expect("can be read"), Some(expected));
     }
 
     /// APP-3: after `Removed`, the reader asks Kafka for the first remaining record. If that
