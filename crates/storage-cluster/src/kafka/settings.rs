@@ -18,6 +18,12 @@ const LOG_LINGER_MS: &str = "3";
 /// The `linger.ms` of the other producers. The producer of application logs overrides this value,
 /// because that producer is [flushed](super::flush) explicitly.
 const LINGER_MS: &str = "1";
+/// The consumers' `fetch.wait.max.ms`: how long Kafka holds a fetch request that finds no records.
+const FETCH_WAIT_MS: &str = "500";
+/// The same for consumers of application logs. librdkafka omits a log whose buffer is full from the
+/// next fetch request, which then waits for the consumer's idle logs. A log with a backlog thus
+/// gets only one fetch of 1 MB per wait. A shorter wait costs more CPU time while logs are idle.
+const APPLICATION_FETCH_WAIT_MS: &str = "100";
 /// The space that a Kafka record needs for its key and its header, in addition to the payload.
 const KEY_AND_HEADER_BYTES: usize = 3 * 65_536;
 
@@ -227,9 +233,13 @@ impl KafkaSettings {
     }
 
     pub(super) fn consumer(&self, topic: &TopicConfig) -> ClientConfig {
+        self.consumer_with_wait(FETCH_WAIT_MS, topic)
+    }
+
+    fn consumer_with_wait(&self, fetch_wait_ms: &str, topic: &TopicConfig) -> ClientConfig {
         let mut consumer = self.base();
         consumer
-            .set("fetch.wait.max.ms", "500")
+            .set("fetch.wait.max.ms", fetch_wait_ms)
             .set("fetch.error.backoff.ms", "100")
             .set("fetch.queue.backoff.ms", "10")
             .set("queued.min.messages", "10000")
@@ -252,7 +262,7 @@ impl KafkaSettings {
     /// A consumer of application logs. All these logs share a few such consumers
     /// (docs/decisions/009).
     pub(super) fn application_consumer(&self, topic: &TopicConfig) -> ClientConfig {
-        let mut consumer = self.consumer(topic);
+        let mut consumer = self.consumer_with_wait(APPLICATION_FETCH_WAIT_MS, topic);
         let group = format!("{}application-persisted-msg-consumer-group", self.config.prefix);
         consumer.set("group.id", group);
         for (setting, value) in FIXED_APPLICATION_CONSUMER_SETTINGS {
