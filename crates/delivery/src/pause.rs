@@ -29,8 +29,9 @@ const JITTER_MAX_MS: u64 = 1000;
 ///   └──── nothing in flight (after an ack, or at a check), or after the last check ────┘
 /// ```
 ///
-/// If the connection is non-writable when draining ends, the next state is `Congested`. Becoming
-/// non-writable while draining does not restart the checks, so draining always ends.
+/// If the connection is non-writable when draining ends, the next state is `Congested`, or
+/// `Overdue` if messages are still in flight. Becoming non-writable while draining does not restart
+/// the checks, so draining always ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Pause {
     /// The session may send.
@@ -44,6 +45,8 @@ pub(super) enum Pause {
         checks: usize,
         next_check: Instant,
     },
+    /// The last check has passed. Sending resumes as soon as the connection is writable.
+    Overdue,
 }
 
 impl Pause {
@@ -53,7 +56,7 @@ impl Pause {
 
     pub(super) fn next_check(self) -> Option<Instant> {
         match self {
-            Pause::Sending | Pause::Congested => None,
+            Pause::Sending | Pause::Congested | Pause::Overdue => None,
             Pause::Draining { next_check, .. } => Some(next_check),
         }
     }
@@ -67,7 +70,9 @@ impl Pause {
 
     /// The connection has become writable again.
     pub(super) fn writable(&mut self, in_flight: usize, now: Instant, jitter: u64) {
-        if *self == Pause::Congested {
+        if *self == Pause::Overdue {
+            *self = Pause::Sending;
+        } else if *self == Pause::Congested {
             *self = match in_flight {
                 0 => Pause::Sending,
                 _ => Pause::Draining { checks: 0, next_check: now + interval(0, jitter) },
@@ -78,7 +83,7 @@ impl Pause {
     /// No message is in flight any more.
     pub(super) fn drained(&mut self, writable: bool) {
         match *self {
-            Pause::Sending | Pause::Congested => {}
+            Pause::Sending | Pause::Congested | Pause::Overdue => {}
             Pause::Draining { .. } => *self = Self::after_draining(writable),
         }
     }
@@ -90,8 +95,10 @@ impl Pause {
             return;
         }
         let checks = checks + 1;
-        *self = if in_flight == 0 || checks == CHECK_INTERVALS.len() {
+        *self = if in_flight == 0 {
             Self::after_draining(writable)
+        } else if checks == CHECK_INTERVALS.len() {
+            if writable { Pause::Sending } else { Pause::Overdue }
         } else {
             Pause::Draining { checks, next_check: now + interval(checks, jitter) }
         };

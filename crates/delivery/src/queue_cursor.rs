@@ -45,6 +45,11 @@ pub(super) struct QueueCursor {
     reserving: Option<PacketIdRange>,
     /// A page of the queue is being read.
     pub reading: bool,
+    /// The writer task has read a page, and has not begun to write it yet.
+    pub page_is_buffered: bool,
+    /// The cursor was behind when the connection became writable again, and has not reached the end
+    /// of the queue since. QoS 0 messages must leave buffer space for the queue.
+    pub has_priority: bool,
     /// After congestion, sending is paused for a while (DEV-2, DEV-3).
     pub pause: Pause,
     pub ack_timer: AckTimer,
@@ -70,6 +75,8 @@ impl QueueCursor {
             id_ranges: state.id_ranges.iter().copied().collect(),
             reserving: None,
             reading: false,
+            page_is_buffered: false,
+            has_priority: false,
             pause: Pause::default(),
             must_read: true,
         }
@@ -94,6 +101,7 @@ impl QueueCursor {
     /// All messages below `end`, the end of the queue, have been read and sent.
     pub(super) fn reached_end(&mut self, end: u64) {
         self.must_read = false;
+        self.has_priority = false;
         self.next_seq = self.next_seq.max(end);
         self.extended_to(end);
     }

@@ -129,10 +129,8 @@ impl Outbox {
         self.queues.reserve_ids(&queue, incarnation, range, this, RESERVATION_APPEND_ID);
     }
 
-    // === called by the writer task ===
-
-    pub(super) fn next_work(&self) -> Work {
-        let mut state = self.state.lock();
+    /// Gives free buffer space to delayed messages.
+    pub(super) fn send_delayed_if_possible(&self, state: &mut WriteState) {
         if state.can_send_delayed() {
             state.send_delayed(&self.config);
             state.update_metrics();
@@ -142,17 +140,31 @@ impl Outbox {
                 self.changed.notify_waiters();
             }
         }
-        let out = state.out.take().filter(|out| !out.is_empty());
+    }
+
+    // === called by the writer task ===
+
+    pub(super) fn next_work(&self) -> Work {
+        let mut state = self.state.lock();
+        self.send_delayed_if_possible(&mut state);
+        // When a connection becomes writable again, delivery from the queue stays paused for a
+        // while, so that the client can catch up (DEV-3).
+        state.check_pause();
+        let out = if state.should_read_before_writing() {
+            None
+        } else {
+            state.out.take().filter(|out| !out.is_empty())
+        };
         state.writing = out.is_some();
         if let Some(out) = out {
+            if let Some(cursor) = state.queue.as_deref_mut() {
+                cursor.page_is_buffered = false;
+            }
             return Work::Write(out);
         }
         if state.closing {
             return Work::Close;
         }
-        // When a connection becomes writable again, delivery from the queue stays paused for a
-        // while, so that the client can catch up (DEV-3).
-        state.check_pause();
         if !state.should_read_queue() {
             let next_check = state.next_pause_check();
             let reading = state.queue.as_deref().is_some_and(|cursor| cursor.reading);
@@ -178,6 +190,8 @@ impl Outbox {
     pub(super) fn bytes_written(&self, released: Released) {
         let mut state = self.state.lock();
         let writable_again = state.bytes_released(released.memory);
+        // On a slow link, writing one buffer can take longer than the interval between two checks.
+        state.check_pause();
         let drained = state.watermark.buffered() == 0;
         metrics::SENT_BYTES.add(released.sent as u64);
         if writable_again || drained {
@@ -217,6 +231,7 @@ impl Outbox {
             }
         }
         if let Some(cursor) = state.queue.as_deref_mut() {
+            cursor.page_is_buffered = true;
             cursor.extended_to(page.next_seq);
             if all_sent && page_end >= page.next_seq {
                 cursor.reached_end(page.next_seq);

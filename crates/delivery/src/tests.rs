@@ -97,6 +97,12 @@ struct Fixture {
 
 impl Fixture {
     async fn new(receive_maximum: u16) -> Self {
+        let persistent = true;
+        Self::with_session(receive_maximum, persistent).await
+    }
+
+    /// The outbox uses the queue only if the session is `persistent`.
+    async fn with_session(receive_maximum: u16, persistent: bool) -> Self {
         let memory = Memory::new(MemoryConfig::default());
         let queues = memory.stores().queues;
         let queue = QueueKey::Device(ClientId::new("c"));
@@ -106,7 +112,9 @@ impl Fixture {
         let (broker_end, socket) = tokio::io::duplex(PAYLOAD_BYTES);
         let writing = Arc::clone(&outbox);
         task::spawn("writer", super::write(writing, broker_end, Weak::<NoOwner>::new()));
-        outbox.attach_queue(queue.clone(), &state);
+        if persistent {
+            outbox.attach_queue(queue.clone(), &state);
+        }
         Self { outbox, queues, queue, socket, undecoded: Vec::new(), last_offset: 0, memory }
     }
 
@@ -136,6 +144,50 @@ impl Fixture {
         };
         let (incarnation, live) = (1, true);
         self.outbox.offer_queued(incarnation, first_seq, &entries, live);
+    }
+
+    /// Offers messages that are not stored in the queue.
+    fn offer(&self, qos: QoS, count: usize) {
+        let batch = batch(count, qos, false);
+        let copy = |index| Outgoing {
+            batch: &batch,
+            index,
+            delivery: Delivery { qos, retain: false },
+            subscription_ids: &[],
+            charged: false,
+            group: None,
+        };
+        let mut tokens = TokenReservation::UNLIMITED;
+        let mut limits = SendLimits { subscriber: None, tokens: &mut tokens };
+        self.outbox.offer((0..count).map(copy), &mut limits);
+    }
+
+    /// Offers more QoS 0 messages than the write buffer holds.
+    fn flood(&self) {
+        self.offer(QoS::AtMostOnce, HIGH_WATER_MARK / PAYLOAD_BYTES + 1);
+    }
+
+    /// Reads slowly, with a flood before each read, until `count` QoS 1 messages have arrived.
+    /// Returns their numbers. Gives up after 500 simulated seconds.
+    async fn read_during_flood(&mut self, count: usize, acknowledges: bool) -> Vec<u32> {
+        let mut received = Vec::new();
+        for _ in 0..5000 {
+            self.flood();
+            let mut chunk = [0; PAYLOAD_BYTES / 2];
+            let read = self.socket.read(&mut chunk).await.expect("the connection is open");
+            self.undecoded.extend_from_slice(&chunk[..read]);
+            let messages = self.decode();
+            if acknowledges && !messages.is_empty() {
+                self.acknowledge(&messages);
+            }
+            received.extend(numbers(&messages));
+            assert!(self.outbox.buffered() <= HIGH_WATER_MARK + 2 * PAYLOAD_BYTES, "OUT-4");
+            if received.len() >= count {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        received
     }
 
     /// Ends the connection, and resumes the session on a new one.
@@ -170,6 +222,11 @@ impl Fixture {
     /// receive now.
     async fn read(&mut self) -> Vec<(u32, PacketId)> {
         self.read_bytes().await;
+        self.decode()
+    }
+
+    /// Removes the complete packets from `undecoded`, and returns the QoS 1 and 2 messages.
+    fn decode(&mut self) -> Vec<(u32, PacketId)> {
         let mut messages = Vec::new();
         let version = Some(ProtocolVersion::V311);
         while let Some(frame) =
@@ -178,9 +235,10 @@ impl Fixture {
             && self.undecoded.len() >= frame.total
         {
             let packet = codec::decode(&self.undecoded[..frame.total], version, Peer::Server);
-            if let Packet::Publish(publish) = packet.expect("a valid packet") {
+            if let Packet::Publish(publish) = packet.expect("a valid packet")
+                && let Some(id) = publish.packet_id
+            {
                 let number = publish.payload[..4].try_into().map(u32::from_be_bytes);
-                let id = publish.packet_id.expect("QoS 1 or 2");
                 messages.push((number.expect("four bytes"), id));
             }
             self.undecoded.drain(..frame.total);
@@ -272,6 +330,38 @@ async fn a_slow_client_gets_all_messages_in_order() {
     let expected: Vec<u32> = (0..10).flat_map(|_| 0..30).collect();
     assert_eq!(all, expected);
     assert_eq!(fixture.outbox.in_flight(), 0);
+}
+
+/// DEV-3: the queue is delivered even if QoS 0 messages alone exceed the capacity of the link.
+#[tokio::test(start_paused = true)]
+async fn a_qos0_flood_does_not_starve_the_queue() {
+    let mut fixture = Fixture::new(1000).await;
+    fixture.flood();
+    fixture.publish(40).await;
+    let acknowledges = true;
+    assert_eq!(fixture.read_during_flood(40, acknowledges).await, (0..40).collect::<Vec<u32>>());
+}
+
+/// DEV-3: a pause ends after its last check, even if the connection is not writable at that moment.
+#[tokio::test(start_paused = true)]
+async fn a_qos0_flood_does_not_prolong_a_pause() {
+    let mut fixture = Fixture::new(1000).await;
+    fixture.flood();
+    fixture.publish(12).await;
+    let acknowledges = false;
+    assert_eq!(fixture.read_during_flood(12, acknowledges).await, (0..12).collect::<Vec<u32>>());
+}
+
+/// RM-2: delayed messages get buffer space before new QoS 0 messages do.
+#[tokio::test(start_paused = true)]
+async fn a_qos0_flood_does_not_starve_delayed_messages() {
+    let persistent = false;
+    let mut fixture = Fixture::with_session(1000, persistent).await;
+    fixture.flood();
+    fixture.offer(QoS::AtLeastOnce, 10);
+    assert_eq!(fixture.outbox.status().delayed, 10);
+    let acknowledges = true;
+    assert_eq!(fixture.read_during_flood(10, acknowledges).await, (0..10).collect::<Vec<u32>>());
 }
 
 /// RM-2: when no credit is left, delivery continues with the next acknowledgement, without a pause.

@@ -146,6 +146,7 @@ impl WriteState {
             self.non_writable = None;
             if let Some(cursor) = &mut self.queue {
                 cursor.pause.writable(self.ids.len(), Instant::now(), jitter());
+                cursor.has_priority = cursor.has_more();
             }
         }
         writable_again
@@ -197,6 +198,30 @@ impl WriteState {
             && !cursor.reading
             && self.can_send_queued()
             && cursor.is_ready_to_read()
+    }
+
+    /// Whether the writer task should start to read a page even if there is output. Under a steady
+    /// flow of QoS 0 messages, there always is. But the previous page is written first: two pages
+    /// could exceed the high-water mark, which would pause a client that keeps up.
+    pub(super) fn should_read_before_writing(&self) -> bool {
+        self.queue.as_deref().is_some_and(|cursor| !cursor.page_is_buffered)
+            && self.should_read_queue()
+    }
+
+    /// Whether a QoS 0 copy would take buffer space that is reserved for the queue. Reading a page
+    /// takes time, in which QoS 0 messages could make the connection non-writable again. So while
+    /// the queue catches up after congestion, they may fill the buffer only halfway. Nothing is
+    /// reserved while the queue waits for acknowledgements (RM-2, DEV-3).
+    fn needs_reserved_space(&self, copy: &Outgoing<'_>, config: &DeliveryConfig) -> bool {
+        let has_priority = |cursor: &QueueCursor| cursor.has_priority && cursor.has_more();
+        if !self.queue.as_deref().is_some_and(has_priority) || !self.can_send_queued() {
+            return false;
+        }
+        let mut bytes = copy.batch.message_bytes(copy.index);
+        if copy.batch.view(copy.index).payload.len() > MAX_COPIED_PAYLOAD_BYTES {
+            bytes = bytes.max(copy.batch.payload_memory(copy.index));
+        }
+        self.watermark.buffered() + bytes > config.write_buffer_high_bytes / 2
     }
 
     /// Whether there is work for the writer task.
@@ -255,7 +280,8 @@ impl WriteState {
             || (group.is_some() && self.unacked_group_messages.is_full());
         // Permission to delay the copy in memory. `None` if a limit on delayed messages is reached.
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
-        let writable = self.watermark.is_writable();
+        let writable =
+            self.watermark.is_writable() && (needs_ack || !self.needs_reserved_space(copy, config));
         let is_full = (must_wait && permit.is_none()) || !writable;
         if is_full && group.is_some_and(|group| group.from_backlog) {
             return false;

@@ -84,18 +84,20 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
             }
             Work::Close => return Ok(WriterExit::Closed),
             Work::Stop => return Ok(WriterExit::Idle),
-            Work::Wait(until) if reading.is_none() => wait_for_work(outbox, until).await,
-            Work::Wait(_) => {}
-        }
-        if let Some(read_page) = reading.as_mut() {
-            let page = tokio::select! {
-                biased;
-                page = read_page => page,
-                // There is something to write while the page is being read.
-                () = outbox.writer.notified() => continue,
-            };
-            reading = None;
-            outbox.page_read(page);
+            Work::Wait(until) => {
+                let Some(read_page) = reading.as_mut() else {
+                    wait_for_work(outbox, until).await;
+                    continue;
+                };
+                let page = tokio::select! {
+                    biased;
+                    page = read_page => page,
+                    // There is something to write while the page is being read.
+                    () = outbox.writer.notified() => continue,
+                };
+                reading = None;
+                outbox.page_read(page);
+            }
         }
     }
 }
@@ -111,8 +113,9 @@ async fn read_during(
     if let Some(read_page) = reading.as_mut() {
         let page = tokio::select! {
             biased;
-            written = &mut write => return written,
+            // The read comes first, so that it advances even if every write completes at once.
             page = read_page => page,
+            written = &mut write => return written,
         };
         *reading = None;
         page_read(page);
