@@ -189,17 +189,32 @@ impl GroupBacklogs {
         backlogs.iter().map(|(filter, backlog)| backlog.snapshot(filter)).collect()
     }
 
+    /// Records that no connected member is allowed to receive the messages above `after`, up to
+    /// `last_seq`, so that later reads skip them. Does nothing and returns `false` if reads no
+    /// longer begin at `after`, because of [`Self::retry_denied`], or if the backlog was removed.
+    pub(super) fn skip_denied(&self, seen: &BacklogSnapshot, after: u64, last_seq: u64) -> bool {
+        let mut backlogs = self.backlogs.lock();
+        let Some(backlog) = backlogs.get_mut(&seen.filter) else { return false };
+        let is_current =
+            backlog.incarnation == seen.incarnation && backlog.last_denied_seq == after;
+        if is_current {
+            backlog.last_denied_seq = last_seq;
+            self.has_denied.store(true, Ordering::Release);
+        }
+        is_current
+    }
+
     /// Records that the backlog is empty, except for the messages up to `last_denied_seq`, which no
     /// connected member is allowed to receive. Does nothing and returns `false` if the backlog has
-    /// changed since the snapshot `seen`.
+    /// changed since the snapshot `seen`, or if the denied messages must be retried.
     pub(super) fn mark_empty(&self, seen: &BacklogSnapshot, last_denied_seq: u64) -> bool {
         let mut backlogs = self.backlogs.lock();
         let Some(backlog) = backlogs.get_mut(&seen.filter) else { return true };
-        let is_unchanged = backlog.end == seen.end && backlog.incarnation == seen.incarnation;
+        let is_unchanged = backlog.end == seen.end
+            && backlog.incarnation == seen.incarnation
+            && backlog.last_denied_seq == last_denied_seq;
         if is_unchanged {
             self.set_may_have_messages(backlog, false);
-            backlog.last_denied_seq = last_denied_seq;
-            self.has_denied.fetch_or(last_denied_seq > 0, Ordering::AcqRel);
         }
         is_unchanged
     }
@@ -301,12 +316,16 @@ mod tests {
         let (backlogs, g) = (GroupBacklogs::default(), filter("g"));
         let to = queue_key(&g, false);
         backlogs.add_record(&g, &to, at(10));
-        assert!(backlogs.mark_empty(&backlogs.nonempty().remove(0), 7));
+        let seen = backlogs.nonempty().remove(0);
+        assert!(backlogs.skip_denied(&seen, 0, 7) && backlogs.mark_empty(&seen, 7));
         assert!(!backlogs.may_have_messages("g") && backlogs.has_denied());
         backlogs.add_record(&g, &to, at(20));
         assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 7, "the next read begins here");
-        assert!(backlogs.mark_empty(&backlogs.nonempty().remove(0), 8));
+        let seen = backlogs.nonempty().remove(0);
+        assert!(backlogs.skip_denied(&seen, 7, 8) && backlogs.mark_empty(&seen, 8));
         backlogs.retry_denied();
+        assert!(!backlogs.skip_denied(&seen, 8, 9), "an earlier pass must not undo the retry");
+        assert!(!backlogs.mark_empty(&seen, 8));
         assert!(backlogs.may_have_messages("g") && !backlogs.has_denied());
         assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 0);
     }

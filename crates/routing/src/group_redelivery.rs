@@ -516,6 +516,9 @@ impl Dispatcher {
                 return self.execute(&from, plan).await.map(Some);
             }
             // No connected member is allowed to receive any of these messages.
+            if !self.group_state.backlogs.skip_denied(backlog, after, last.seq) {
+                return Ok(Some(false));
+            }
             after = last.seq;
         }
     }

@@ -126,6 +126,42 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
     }
 }
 
+/// SHR-1: while messages keep arriving, no pass finds the backlog empty. The next pass must still
+/// skip the denied messages, because reading them again would delay all groups.
+#[tokio::test(start_paused = true)]
+async fn denied_messages_are_skipped_while_new_ones_arrive() {
+    // The test messages have old timestamps, so disable expiry.
+    let memory = Memory::new(MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() });
+    let dispatcher = Dispatcher::for_test(&memory.stores());
+    let [_offline, denied] = ["offline", "denied"].map(|name| {
+        let client_id = ClientId::new(name);
+        let handle = dispatcher.session_handles.ensure(&client_id);
+        let session =
+            SessionSnapshot { incarnation: 1, persistent: true, ..SessionSnapshot::default() };
+        handle.set(session);
+        subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+        handle
+    });
+    dispatcher.subscriptions.advance(1);
+    let mut settings = outbox_settings(denied.client_id());
+    settings.permissions = Some(Arc::new(|_: &str| false));
+    let outbox = Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&dispatcher.queues));
+    denied.attach(1, outbox);
+
+    let filter: Arc<str> = Arc::from(FILTER);
+    let backlog = QueueKey::DeviceGroup(Arc::clone(&filter));
+    let backlogs = &dispatcher.group_state.backlogs;
+    backlogs.add_record(&filter, &backlog, Position::default());
+    queue_unsent_message(&dispatcher, &backlog).await;
+    backlogs.append_started(&filter);
+    let groups = GroupRedelivery::new(dispatcher.clone());
+    groups.deliver_backlogs().await.expect("the queues are available");
+    assert_eq!(dispatcher.queues.depth(&backlog), 1, "the message waits for the offline member");
+    assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 1, "the next read begins here");
+    groups.retry_denied();
+    assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 0);
+}
+
 /// SHR-3: if an append is retried, two log records can move the same message from a backlog to a
 /// member. If a single node commits between the two records and restarts, it reads only the second
 /// one, and must recognize it as a duplicate.
