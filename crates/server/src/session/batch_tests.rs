@@ -252,6 +252,23 @@ async fn a_retained_replay_limits_the_size_of_its_batches() {
     assert!(largest < BATCH_BYTES + PAYLOAD_BYTES + 100, "{largest} bytes");
 }
 
+/// OUT-2: the queue of a busy client may never drain to half of the refill limit, because messages
+/// in flight count too. The client must still get its retained messages.
+#[tokio::test(start_paused = true)]
+async fn a_retained_replay_uses_a_queue_that_stays_more_than_half_full() {
+    let node = Node::new(1 << 20);
+    let mut client = node.connect(5, b's').await;
+    client.subscribe().await;
+    let mut publisher = node.connect(5, b'p').await;
+    for _ in 0..node.sessions.context.refill_limit * 3 / 5 {
+        publisher.send(PUBLISH_QOS1, &[0, 1, b't', 0, 1, 0, b'm']).await;
+        publisher.expect(PUBACK).await;
+        client.expect(PUBLISH_QOS1).await;
+    }
+    load_retained(&node, &[("0", 1)]);
+    expect_replay(&mut client, &["0"]).await;
+}
+
 /// RET-11: a retained message is too large for the log if the packet limit has been lowered since
 /// it was published. The subscriber still gets the other messages.
 #[tokio::test(start_paused = true)]

@@ -271,8 +271,9 @@ impl ReplayTask {
         let mut pause = POLL_INTERVAL;
         loop {
             let depth = self.context.queues.depth(&queue);
-            // Wait until at most half of `limit` is used, so that many messages fit at once.
-            if depth <= limit / 2 {
+            // Prefer to wait until at most half of `limit` is used, so that many messages fit at
+            // once. The queue of a busy client may never get that short, so later take any space.
+            if depth <= limit / 2 || (depth < limit && pause == MAX_POLL_INTERVAL) {
                 space.copies = (limit - depth) as usize;
                 space.bytes = MAX_IN_FLIGHT_BYTES;
                 return;
