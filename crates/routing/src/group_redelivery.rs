@@ -423,6 +423,10 @@ impl GroupRedelivery {
         let mut after = 0;
         let mut all_returned = true;
         let returning = ReturningMember { member, sent_below };
+        // The end of the queue when the first page was read. The member's other subscriptions may
+        // keep adding messages, but its groups do not: they choose only connected members, and the
+        // caller has waited for the messages that they assigned earlier.
+        let mut first_end = None;
         loop {
             let page = queues.read(queue, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
             let Some(last) = page.messages.last() else { return Ok(all_returned) };
@@ -435,6 +439,9 @@ impl GroupRedelivery {
                 self.fence_as_owner(member).await?;
             }
             self.dispatcher.execute(&from, plan).await?;
+            if after + 1 >= *first_end.get_or_insert(page.next_seq) {
+                return Ok(all_returned);
+            }
         }
     }
 }

@@ -81,6 +81,48 @@ async fn an_unsent_message_is_returned_after_a_cancelled_return() {
     task.abort();
 }
 
+/// SHR-5: a member's session is locked while it returns messages. The return must therefore end
+/// even if the member's other subscriptions keep adding messages to its queue.
+#[tokio::test(start_paused = true)]
+async fn a_return_ends_while_messages_keep_arriving() {
+    let memory = Memory::new(MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() });
+    let dispatcher = Dispatcher::for_test(&memory.stores());
+    let queue = QueueKey::Device(ClientId::new("offline"));
+    dispatcher.queues.open(&queue, 1).await.expect("the queue opens");
+    let append = |offset| {
+        let position = Position { partition: 0, offset };
+        let entry = QueueEntry {
+            source: SourceId { incarnation: 1, position, index: 0 },
+            message: MessageRef::new(batch("not shared"), 0),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: None,
+        };
+        let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] };
+        dispatcher.queues.append(vec![append])
+    };
+    append(1).await.expect("the message is stored");
+    let publish = async {
+        for offset in 2..100 {
+            // The return takes this fair lock for each page, so a message arrives after each read.
+            let _planned = dispatcher.group_state.planned_moves.write().await;
+            tokio::task::yield_now().await;
+            append(offset).await.expect("the message is stored");
+        }
+    };
+    let member =
+        MemberQueue { queue: queue.clone(), incarnation: 1, epoch: 1, session_ended: false };
+    let groups = GroupRedelivery::new(dispatcher.clone());
+    tokio::select! {
+        biased;
+        () = publish => panic!("the return lasts as long as messages arrive"),
+        returned = groups.return_messages(&member) => {
+            assert!(returned.expect("the queue is available"));
+        }
+    }
+}
+
 /// SHR-1: a message waits for the only member that is allowed to receive it. It must not be dropped
 /// if that member connects while the permissions of another member are being checked.
 #[tokio::test(start_paused = true)]
