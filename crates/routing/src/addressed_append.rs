@@ -18,6 +18,9 @@ use super::queue_fences::Fence;
 
 /// Delay before a failed append is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How many bytes of records [`append_all`] builds before it waits for the log. The last record may
+/// exceed this limit.
+const MAX_BUILT_BYTES: usize = 16 << 20;
 
 /// The queue that the copies are addressed to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,11 +38,37 @@ impl Destination {
     }
 }
 
+/// The messages of a record.
+#[derive(Clone, Debug)]
+enum Messages {
+    Built(Arc<Batch>),
+    /// The messages at `indices` in `source`. A message can match thousands of groups, so it is
+    /// copied only when its record is appended.
+    Selected {
+        source: Arc<Batch>,
+        indices: Vec<usize>,
+    },
+}
+
+impl Messages {
+    fn to_batch(&self) -> Arc<Batch> {
+        match self {
+            Self::Built(batch) => Arc::clone(batch),
+            Self::Selected { source, indices } => {
+                let publisher = Arc::clone(source.publisher());
+                let mut builder = BatchBuilder::new(publisher, source.received_at_ms());
+                indices.iter().for_each(|index| builder.push(&source.view(*index)));
+                builder.finish()
+            }
+        }
+    }
+}
+
 /// A log record to append: copies of messages from one publisher, addressed to one queue.
 #[derive(Clone, Debug)]
 pub(super) struct AddressedAppend {
     to: Destination,
-    batch: Arc<Batch>,
+    messages: Messages,
     copies: Arc<[AddressedCopy]>,
 }
 
@@ -47,14 +76,12 @@ impl AddressedAppend {
     /// `copies[i]` describes the copy of message `indices[i]` in `source`.
     pub(super) fn new(
         to: Destination,
-        source: &Batch,
-        indices: &[usize],
+        source: &Arc<Batch>,
+        indices: Vec<usize>,
         copies: Vec<AddressedCopy>,
     ) -> Self {
-        let publisher = Arc::clone(source.publisher());
-        let mut builder = BatchBuilder::new(publisher, source.received_at_ms());
-        indices.iter().for_each(|index| builder.push(&source.view(*index)));
-        Self { to, batch: builder.finish(), copies: copies.into() }
+        let messages = Messages::Selected { source: Arc::clone(source), indices };
+        Self { to, messages, copies: copies.into() }
     }
 
     /// Creates a record of refused copies. `refused` yields the index of each message in `source`,
@@ -77,7 +104,7 @@ impl AddressedAppend {
             });
         }
         let to = Destination { queue: refusals_key(), incarnation: 0 };
-        Self { to, batch: builder.finish(), copies: copies.into() }
+        Self { to, messages: Messages::Built(builder.finish()), copies: copies.into() }
     }
 
     /// Creates a record that moves copies from other queues. All messages must have the same
@@ -90,17 +117,30 @@ impl AddressedAppend {
         let first = messages.first()?.batch();
         let mut builder = BatchBuilder::new(Arc::clone(first.publisher()), first.received_at_ms());
         messages.iter().for_each(|message| builder.push(&message.view()));
-        Some(Self { to, batch: builder.finish(), copies: copies.into() })
+        Some(Self { to, messages: Messages::Built(builder.finish()), copies: copies.into() })
     }
 
     /// Creates a record that fences a member's queue (see `queue_fences`).
     pub(super) fn fence(to: Destination, fence: Fence) -> Self {
-        Self { to, batch: fence.encode(), copies: Arc::from([]) }
+        Self { to, messages: Messages::Built(fence.encode()), copies: Arc::from([]) }
+    }
+
+    /// The approximate size of the record, or 0 if it is already built.
+    fn bytes_to_build(&self) -> usize {
+        match &self.messages {
+            Messages::Built(_) => 0,
+            Messages::Selected { source, indices } => {
+                // A client can make each of these names 64 KiB long.
+                let names =
+                    self.to.queue.name().len() + source.publisher().client_id.as_str().len();
+                names + indices.iter().map(|index| source.message_bytes(*index)).sum::<usize>()
+            }
+        }
     }
 
     fn start(&self, log: &dyn PublishLog) -> PendingAppend {
         let (callback, pending) = pending_append();
-        let batch = Arc::clone(&self.batch);
+        let batch = self.messages.to_batch();
         let copies = Arc::clone(&self.copies);
         let Destination { queue, incarnation } = self.to.clone();
         // The callback serves only this append, so any ID will do.
@@ -123,6 +163,32 @@ struct AppendAttempt<'a> {
 /// returns, the dispatcher must not commit a position past the original messages. Decisions that a
 /// retry may have stored twice are recorded in `decisions`.
 pub(super) async fn append_all(
+    log: &dyn PublishLog,
+    mut appends: &[AddressedAppend],
+    mut decisions: Option<&mut Decisions>,
+) -> Position {
+    let mut last = Position::default();
+    while !appends.is_empty() {
+        let (first, rest) = appends.split_at(count_within_limit(appends));
+        last = last.max(append_together(log, first, decisions.as_deref_mut()).await);
+        appends = rest;
+    }
+    last
+}
+
+/// How many of the first records may be appended together. See [`MAX_BUILT_BYTES`].
+fn count_within_limit(appends: &[AddressedAppend]) -> usize {
+    let mut bytes = 0;
+    let last = appends.iter().position(|append| {
+        bytes += append.bytes_to_build();
+        bytes >= MAX_BUILT_BYTES
+    });
+    last.map_or(appends.len(), |last| last + 1)
+}
+
+/// Like [`append_all`], but starts all appends at once, so that they share a disk sync or a round
+/// trip to Kafka.
+async fn append_together(
     log: &dyn PublishLog,
     appends: &[AddressedAppend],
     mut decisions: Option<&mut Decisions>,

@@ -353,7 +353,7 @@ impl Dispatcher {
                 .by_id(member.key)
                 .is_some_and(|handle| handle.snapshot().application)
         };
-        let filter = Arc::from(group.filter().as_str());
+        let filter = group.filter().to_arc_str();
         self.group_state.backlogs.queue(&filter, || group.members().any(is_application))
     }
 

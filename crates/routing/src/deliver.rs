@@ -617,7 +617,7 @@ impl Dispatcher {
             });
             let backlog = &messages[0].backlog;
             let to = Destination::backlog(backlog.clone());
-            picks.appends.push(AddressedAppend::new(to, publishes, &indices, copies.collect()));
+            picks.appends.push(AddressedAppend::new(to, publishes, indices, copies.collect()));
             picks.backlogs.push(backlog.clone());
         }
     }
@@ -669,7 +669,7 @@ impl Dispatcher {
                     queue: queue_of(handle, session),
                     incarnation: session.incarnation,
                 };
-                AddressedAppend::new(to, publishes, &indices, addressed.collect())
+                AddressedAppend::new(to, publishes, indices, addressed.collect())
             })
             .collect()
     }

@@ -168,6 +168,52 @@ async fn backlogs_share_a_round_trip_through_the_log() {
     assert_eq!(node.received(MEMBER).await, [0; GROUPS]);
 }
 
+/// INV-5: each group gets a log record with its own copy of a message. The dispatcher must not
+/// build all these records at once.
+#[test]
+fn large_messages_for_many_groups_need_little_memory() {
+    const GROUPS: usize = 32;
+    const PAYLOAD_BYTES: usize = 1 << 20;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("the runtime starts");
+    let node = runtime.block_on(async {
+        // The test messages are old, and must not expire.
+        let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
+        let memory = Memory::new(config);
+        let stores = memory.stores();
+        // The subscriptions do not match the first record of the log.
+        append(&stores, "0");
+        for number in 1..=2 {
+            append(&stores, &format!("{}{number}", "0".repeat(PAYLOAD_BYTES)));
+        }
+        settle().await;
+        // The log keeps the records that it accepts in memory, which would spoil the measurement.
+        memory.set_faults(Faults { reject_messages: true, ..Faults::default() });
+        Node::start(memory, GROUPS).await
+    });
+    let peak = allocation_counter::measure(|| runtime.block_on(settle())).bytes_max;
+    assert!((1 << 20..24 << 20).contains(&peak), "routing used {peak} bytes");
+
+    node.memory.set_faults(Faults::default());
+    runtime.block_on(async {
+        sleep(Duration::from_secs(5)).await;
+        let backlogs = node.dispatcher.group_state.backlogs.queues();
+        assert_eq!(backlogs.len(), GROUPS);
+        for (backlog, incarnation) in backlogs {
+            let page = node.stores.queues.read(&backlog, incarnation, 0, 10, usize::MAX).await;
+            let messages = page.expect("the backlog exists").messages;
+            let last_bytes: Vec<u8> = messages
+                .iter()
+                .filter_map(|entry| entry.message.view().payload.get(PAYLOAD_BYTES).copied())
+                .collect();
+            assert_eq!(last_bytes, b"12");
+        }
+    });
+}
+
 /// The incarnations of sessions and of backlogs are both log offsets. So a backlog can have the
 /// same incarnation as a member that a new connection has replaced. If the dispatcher confused the
 /// two, it would return each message to the backlog again and again.
