@@ -209,6 +209,10 @@ pub const REMOTE_MESSAGES_BYTES: usize = 256 << 20;
 /// Bytes of messages that this node keeps until another node has picked a member of their shared
 /// group. Above this, publishers are paused.
 pub const PENDING_PICKS_BYTES: usize = 256 << 20;
+/// In a cluster, bytes of the filters of all shared groups. One client may use half of this. Above
+/// it, a subscription that would create a group is refused with 0x97 (v3: 0x80). The filters must
+/// fit into the dispatcher's commit, which is a Kafka record of at most 16 MiB.
+pub const GROUP_FILTERS_BYTES: usize = 4 << 20;
 
 // === security ===
 

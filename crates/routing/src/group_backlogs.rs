@@ -14,6 +14,8 @@ use parking_lot::Mutex;
 use sluice_storage::{Position, QueueKey};
 use tokio::sync::Notify;
 
+use super::group_quota::group_bytes;
+
 /// The value of [`BacklogState::end`] while an append is in progress.
 const APPENDING: u64 = u64::MAX;
 
@@ -26,6 +28,8 @@ pub struct GroupBacklogs {
     /// The number of backlogs that may contain messages. It is usually 0, and then no lock is
     /// needed.
     nonempty: AtomicUsize,
+    /// The sum of [`group_bytes`] over all backlogs.
+    filter_bytes: AtomicUsize,
     /// Some backlogs contain messages that no connected member is allowed to receive.
     has_denied: AtomicBool,
     /// Notified when a backlog has received a message, or when a member may have capacity for one.
@@ -69,6 +73,16 @@ fn queue_key(filter: &Arc<str>, application: bool) -> QueueKey {
 }
 
 impl GroupBacklogs {
+    /// Counts a backlog that the caller is adding, and returns its initial state.
+    fn new_backlog(&self, filter: &str) -> BacklogState {
+        self.filter_bytes.fetch_add(group_bytes(filter), Ordering::AcqRel);
+        BacklogState::default()
+    }
+
+    pub(super) fn filter_bytes(&self) -> usize {
+        self.filter_bytes.load(Ordering::Acquire)
+    }
+
     fn set_may_have_messages(&self, backlog: &mut BacklogState, value: bool) {
         match (backlog.may_have_messages, value) {
             (false, true) => _ = self.nonempty.fetch_add(1, Ordering::AcqRel),
@@ -100,7 +114,8 @@ impl GroupBacklogs {
     /// Records that a message for the backlog is about to be appended to the log.
     pub(super) fn append_started(&self, filter: &Arc<str>) {
         let mut backlogs = self.backlogs.lock();
-        let backlog = backlogs.entry(Arc::clone(filter)).or_default();
+        let backlog =
+            backlogs.entry(Arc::clone(filter)).or_insert_with(|| self.new_backlog(filter));
         backlog.end = APPENDING;
         self.set_may_have_messages(backlog, true);
     }
@@ -121,7 +136,8 @@ impl GroupBacklogs {
         position: Position,
     ) -> (QueueKey, u64) {
         let mut backlogs = self.backlogs.lock();
-        let backlog = backlogs.entry(Arc::clone(filter)).or_default();
+        let backlog =
+            backlogs.entry(Arc::clone(filter)).or_insert_with(|| self.new_backlog(filter));
         if backlog.incarnation.is_none() {
             backlog.application = to.is_application();
         }
@@ -152,6 +168,7 @@ impl GroupBacklogs {
         }
         self.set_may_have_messages(backlog, false);
         backlogs.remove(filter);
+        self.filter_bytes.fetch_sub(group_bytes(filter), Ordering::AcqRel);
         Some(queue)
     }
 
@@ -251,7 +268,7 @@ impl GroupBacklogs {
             application,
             incarnation: Some(incarnation),
             end: log_end,
-            ..BacklogState::default()
+            ..self.new_backlog(filter)
         };
         // `may_have_messages` is not stored, so assume there are messages until the first read.
         self.set_may_have_messages(&mut backlog, true);
@@ -354,6 +371,7 @@ mod tests {
         assert_eq!(restored.remove(&filter("g"), 5), Some(QueueKey::DeviceGroup(filter("g"))));
         assert_eq!(restored.remove(&filter("g"), 5), None);
         assert!(!restored.may_have_messages("g") && restored.may_have_messages("app"));
+        assert_eq!(restored.filter_bytes(), group_bytes("app"));
         let old = Committed { state: Deduplicator::default().encode(), ..Committed::default() };
         let (_, none) =
             decode_dispatcher_state(&old, 30).expect("decodes an earlier version's state");

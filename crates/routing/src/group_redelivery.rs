@@ -27,6 +27,7 @@ use super::addressed_append::{AddressedAppend, Destination, append_all};
 use super::addressed_copies::{NO_QUEUE, NOT_DELIVERED};
 use super::dispatcher::Dispatcher;
 use super::group_backlogs::BacklogSnapshot;
+use super::group_quota::GroupReservation;
 use super::queue_fences::Fence;
 use super::subscriptions::{GroupMember, SubscriptionEntry};
 use super::{Eligible, Group, MemberState, Pick, Policy};
@@ -114,6 +115,11 @@ struct BacklogPass {
 impl GroupRedelivery {
     pub fn new(dispatcher: Dispatcher) -> Self {
         Self { dispatcher, passes: Arc::default() }
+    }
+
+    /// Returns an empty reservation for the groups that this session is about to create.
+    pub fn reservation(&self, handle: HandleId) -> GroupReservation<'_> {
+        GroupReservation::new(&self.dispatcher, handle)
     }
 
     /// Prepares to return the messages of a client without a queue. Drops those whose groups have

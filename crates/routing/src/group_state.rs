@@ -1,6 +1,7 @@
 //! The state of shared groups, except for their members (docs/decisions/010).
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use parking_lot::Mutex;
 use tokio::sync::RwLock;
@@ -35,4 +36,6 @@ pub struct GroupState {
     pub(super) member_pacing: MemberPacing,
     pub(super) denied_topics: DeniedTopics,
     pub(super) unacknowledged_without_queue: UnacknowledgedWithoutQueue,
+    /// The total of all [`GroupReservation`](super::GroupReservation)s on this node.
+    pub(super) reserved_filter_bytes: AtomicUsize,
 }

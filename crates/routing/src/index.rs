@@ -6,6 +6,7 @@ use std::hash::Hash;
 
 use sluice_mqtt::TopicFilter;
 
+use super::group_quota::group_bytes;
 use super::shared_group::{Group, GroupId, Groups};
 use super::subscribers::Subscriber;
 use super::trie::Trie;
@@ -18,11 +19,19 @@ pub struct SubscriptionIndex<K, E> {
     groups: Groups<K, E>,
     /// The number of members of all groups.
     member_count: usize,
+    /// The sum of [`group_bytes`] over all groups.
+    group_bytes: usize,
 }
 
 impl<K: Copy + Eq + Hash, E> Default for SubscriptionIndex<K, E> {
     fn default() -> Self {
-        Self { plain: Trie::new(), shared: Trie::new(), groups: Groups::new(), member_count: 0 }
+        Self {
+            plain: Trie::new(),
+            shared: Trie::new(),
+            groups: Groups::new(),
+            member_count: 0,
+            group_bytes: 0,
+        }
     }
 }
 
@@ -43,6 +52,10 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         self.plain.nodes() + self.shared.nodes() + self.groups.len()
     }
 
+    pub(super) fn group_bytes(&self) -> usize {
+        self.group_bytes
+    }
+
     pub fn groups(&self) -> &Groups<K, E> {
         &self.groups
     }
@@ -55,6 +68,7 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         let joined = self.groups.join(filter, key, entry);
         if joined.created {
             self.shared.insert(filter.plain(), joined.group, ());
+            self.group_bytes += group_bytes(filter.as_str());
         }
         self.member_count += usize::from(joined.replaced.is_none());
         joined.replaced
@@ -68,6 +82,7 @@ impl<K: Copy + Eq + Hash, E> SubscriptionIndex<K, E> {
         let left = self.groups.leave(filter.as_str(), key)?;
         if left.removed {
             self.shared.remove(filter.plain(), &left.group);
+            self.group_bytes -= group_bytes(filter.as_str());
         }
         self.member_count -= 1;
         Some(left.entry)

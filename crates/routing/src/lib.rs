@@ -36,6 +36,7 @@ mod fan_out;
 mod group_backlogs;
 #[cfg(test)]
 mod group_crash_tests;
+mod group_quota;
 mod group_redelivery;
 mod group_state;
 mod held_messages;
@@ -73,6 +74,7 @@ pub use config::Config;
 pub use dedup::Deduplicator;
 pub use dispatcher::Dispatcher;
 pub use group_backlogs::GroupBacklogs;
+pub use group_quota::GroupReservation;
 pub use group_redelivery::{GroupRedelivery, MemberQueue, ReturnedCopies};
 pub use group_state::GroupState;
 pub use index::SubscriptionIndex;

@@ -21,6 +21,7 @@ use sluice_storage::{
 use sluice_telemetry::metrics;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::group_quota::group_bytes;
 use super::rows::SubscriptionRow;
 use super::subscribers::Subscribers;
 use super::{SharedSubscriptions, SubscriptionIndex};
@@ -66,6 +67,8 @@ pub(super) struct SubscriptionState {
     pending_by_handle: HashMap<HandleId, SessionChanges, ahash::RandomState>,
     /// The most recently assigned [`SessionChanges::generation`].
     last_generation: u64,
+    /// The sum of [`PendingChange::group_bytes`].
+    pending_group_bytes: usize,
 }
 
 /// A member of a shared group.
@@ -79,6 +82,8 @@ struct SubscribedFilters {
     all: Subscribers<TopicFilter, ()>,
     /// The number of filters that are shared subscriptions.
     shared: usize,
+    /// The sum of [`group_bytes`] over these filters.
+    group_bytes: usize,
     /// The number of filters that contain `+`.
     with_plus: usize,
     bytes: u64,
@@ -109,6 +114,13 @@ struct PendingChange {
     filter: TopicFilter,
     /// The new entry, or `None` if the subscription is removed.
     entry: Option<SubscriptionEntry>,
+    /// The size of the group that this change may create again after a pending removal, or 0.
+    group_bytes: usize,
+}
+
+/// Like [`group_bytes`], but 0 if the filter is not shared.
+fn group_bytes_if_shared(filter: &TopicFilter) -> usize {
+    if filter.is_shared() { group_bytes(filter.as_str()) } else { 0 }
 }
 
 impl Subscriptions {
@@ -148,6 +160,7 @@ impl Subscriptions {
         let mut state = self.state.write();
         while state.is_behind(offset) {
             let Some(change) = state.pending.pop_front() else { break };
+            state.pending_group_bytes -= change.group_bytes;
             if state.remove_pending(&change) {
                 state.apply(change.handle, &change.filter, change.entry);
             }
@@ -335,7 +348,7 @@ impl Subscriptions {
 
 impl Default for SubscribedFilters {
     fn default() -> Self {
-        Self { all: Subscribers::None, shared: 0, with_plus: 0, bytes: 0 }
+        Self { all: Subscribers::None, shared: 0, group_bytes: 0, with_plus: 0, bytes: 0 }
     }
 }
 
@@ -345,10 +358,12 @@ impl SubscribedFilters {
         let is_shared = filter.is_shared();
         let has_plus = filter.plain().contains('+');
         let bytes = subscription_bytes(&filter);
+        let group_bytes = group_bytes_if_shared(&filter);
         if self.all.insert(filter, ()).is_some() {
             return 0;
         }
         self.shared += usize::from(is_shared);
+        self.group_bytes += group_bytes;
         self.with_plus += usize::from(has_plus);
         self.bytes += bytes;
         bytes
@@ -361,6 +376,7 @@ impl SubscribedFilters {
         }
         let bytes = subscription_bytes(filter);
         self.shared -= usize::from(filter.is_shared());
+        self.group_bytes -= group_bytes_if_shared(filter);
         self.with_plus -= usize::from(filter.plain().contains('+'));
         self.bytes -= bytes;
         bytes
@@ -371,6 +387,16 @@ impl SubscriptionState {
     /// Whether there are pending changes that precede a message at this log offset.
     pub(super) fn is_behind(&self, offset: u64) -> bool {
         self.pending.front().is_some_and(|change| change.offset < offset)
+    }
+
+    /// The size of all groups (see `group_quota`), including those that pending changes may create.
+    pub(super) fn group_bytes(&self) -> usize {
+        self.index.group_bytes() + self.pending_group_bytes
+    }
+
+    /// The size of the groups in which the session is a member.
+    pub(super) fn group_bytes_of(&self, handle: HandleId) -> usize {
+        self.filters.get(&handle).map_or(0, |filters| filters.group_bytes)
     }
 
     /// The subscription as the session sees it.
@@ -427,11 +453,15 @@ impl SubscriptionState {
             });
             let FilterChanges { count, newest } =
                 changes.by_filter.entry(filter.clone()).or_default();
+            let follows_removal = is_pending && newest.is_none();
+            let group_bytes = if follows_removal { group_bytes_if_shared(&filter) } else { 0 };
+            self.pending_group_bytes += group_bytes;
             *count += 1;
             *newest = entry;
             let offset = position.offset;
             let generation = changes.generation;
-            self.pending.push_back(PendingChange { offset, handle, generation, filter, entry });
+            let change = PendingChange { offset, handle, generation, filter, entry, group_bytes };
+            self.pending.push_back(change);
         }
         self.update_metrics();
     }

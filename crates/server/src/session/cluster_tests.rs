@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_mqtt::{ClientId, PacketId};
+use sluice_mqtt::{ClientId, PacketId, ReasonCode};
 use sluice_storage::Publisher;
 use sluice_storage_testing::cluster::{Cluster, ClusterNode};
 use tokio::time::sleep;
 
 use super::lifecycle;
 use super::rows::SessionCommand;
-use super::tests::Node;
+use super::tests::{Client, Node, SUBSCRIBE};
 
 const PUBLISH_QOS2: u8 = 0x34;
 const PUBREC: u8 = 0x50;
@@ -64,6 +64,43 @@ async fn a_late_timer_does_not_publish_a_will_that_was_cancelled_on_another_node
     lifecycle::timer_due(&a.sessions.context, &ClientId::new("w")).await;
     sleep(QUIET_PERIOD).await;
     subscriber.expect_silence().await;
+}
+
+/// Subscribes at QoS 1 to a group with a name of 60 KB. Returns `false` if a quota prevents this.
+async fn join_long_group(client: &mut Client, number: usize) -> bool {
+    const SUBACK: u8 = 0x90;
+    let filter = format!("$share/{number:03}{}/t", "g".repeat(60_000));
+    let length = (filter.len() as u16).to_be_bytes();
+    client.send(SUBSCRIBE, &[&[0, 1, 0][..], &length, filter.as_bytes(), &[1]].concat()).await;
+    let code = *client.expect(SUBACK).await.last().expect("a reason code");
+    assert!(code == ReasonCode::GrantedQoS1 as u8 || code == ReasonCode::QuotaExceeded as u8);
+    code == ReasonCode::GrantedQoS1 as u8
+}
+
+/// The dispatcher commits the filters of all backlogs in one Kafka record of limited size.
+#[tokio::test(start_paused = true)]
+async fn the_filters_of_all_shared_groups_have_a_size_limit() {
+    let cluster = Cluster::new(1);
+    let (node, _storage) = load(&cluster, "a").await;
+    let mut number = 0;
+    // 69 of these filters fit into 4 MiB, and one client may use half of that.
+    for (id, expected) in [(b'a', 34), (b'b', 34), (b'c', 1)] {
+        let mut client = node.connect(5, id).await;
+        let mut created = 0;
+        for _ in 0..=expected {
+            created += usize::from(join_long_group(&mut client, number).await);
+            number += 1;
+        }
+        assert_eq!(created, expected);
+    }
+    let mut client = node.connect(5, b'd').await;
+    assert!(join_long_group(&mut client, 0).await, "an existing group accepts members");
+    assert!(!join_long_group(&mut client, number).await);
+
+    let clean_start = [0, 4, b'M', b'Q', b'T', b'T', 5, 0x02, 0, 0, 0, 0, 1, b'b'];
+    let _new_session = node.connect_with(5, &clean_start).await;
+    sleep(QUIET_PERIOD).await;
+    assert!(join_long_group(&mut client, number).await, "groups that have ended do not count");
 }
 
 /// A session stays locked while it waits for Redis to return its messages to a shared group.

@@ -12,7 +12,7 @@ use sluice_mqtt::codec::{
 use sluice_mqtt::{
     ClientId, ProtocolVersion, QoS, ReasonCode, RetainHandling, TopicFilter, is_client_event,
 };
-use sluice_routing::{SubscriptionRow, subscription_bytes};
+use sluice_routing::{GroupReservation, SubscriptionRow, subscription_bytes};
 use sluice_storage::{AppendOutcome, Durability, Row, Table, pending_append};
 use sluice_telemetry::metrics;
 
@@ -97,8 +97,11 @@ impl SubscribeHandler<'_> {
         let mut retained_filters = Vec::new();
         let mut new_filters = HashSet::default();
         let mut allowance = self.allowance(&handle);
+        let mut new_groups = self.context.groups.reservation(handle.id());
         for requested in &packet.filters {
-            codes.push(match self.check(requested, &handle, &mut new_filters, &mut allowance) {
+            let checked =
+                self.check(requested, &handle, &mut new_filters, &mut allowance, &mut new_groups);
+            codes.push(match checked {
                 Ok(filter) => {
                     rows.push(self.row(requested, filter, &handle));
                     retained_filters.extend(self.retained_filter(requested, filter, &handle));
@@ -115,6 +118,7 @@ impl SubscribeHandler<'_> {
                 *code = ReasonCode::UnspecifiedError;
             }
         }
+        drop(new_groups);
         self.context.update_group_gauge(self.conn);
         let packet_id = packet.packet_id;
         if !is_v5 {
@@ -150,13 +154,14 @@ impl SubscribeHandler<'_> {
     }
 
     /// Returns the filter if the client may subscribe to it, or else the reason code for SUBACK.
-    /// Deducts a new subscription from `allowance`.
+    /// Deducts a new subscription from `allowance`, and adds a new shared group to `new_groups`.
     fn check<'f>(
         &self,
         requested: &'f SubscribeFilter,
         handle: &SessionHandle,
         new_filters: &mut HandledFilters<'f>,
         allowance: &mut Allowance,
+        new_groups: &mut GroupReservation<'_>,
     ) -> Result<&'f TopicFilter, ReasonCode> {
         let filter = requested.filter.as_ref().map_err(|_| ReasonCode::TopicFilterInvalid)?;
         // An anonymous client has no grant (set of permissions). It may subscribe to anything
@@ -190,6 +195,9 @@ impl SubscribeHandler<'_> {
         // A filter that occurs twice in one packet is one subscription.
         let is_new = self.context.subscriptions.get(handle.id(), filter).is_none();
         if is_new && !new_filters.contains(filter) {
+            if !new_groups.try_add(filter) {
+                return Err(ReasonCode::QuotaExceeded);
+            }
             allowance.take(filter).ok_or(ReasonCode::QuotaExceeded)?;
             new_filters.insert(filter);
         }
