@@ -756,9 +756,13 @@ mqtt:
       # [min, 0 to 5256000, default 10080] How long an expired block stays in the list of blocked
       # clients.
       ttl: "${BLOCKED_CLIENT_CLEANUP_TTL_MINUTES:10080}"
+  # [bytes, 37 to 65535, default 1024] Longest client ID. Longer ones are refused with 0x85 (MQTT
+  # 3.x: return code 2). A higher value lets clients use more memory than the other limits count
+  # (docs/limits.md).
+  max-client-id-bytes: "${MQTT_MAX_CLIENT_ID_BYTES:1024}"
   version-3-1:
     # [characters, 23 to 65535, default 1024] Longest client ID of an MQTT 3.1 client. Longer ones
-    # are refused with return code 2.
+    # are refused with return code 2. `mqtt.max-client-id-bytes` also applies to these clients.
     max-client-id-length: "${MQTT_3_1_MAX_CLIENT_ID_LENGTH:1024}"
   persistent-session:
     device:

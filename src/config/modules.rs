@@ -116,6 +116,8 @@ fn session(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> session::Config {
             u32::MAX - 1,
         ),
         v3_session_ttl_secs: r.limit("mqtt.client-session-expiry.ttl", "s", u32::MAX - 1),
+        // A client must be able to reconnect with an assigned ID, which has 37 bytes.
+        max_client_id_bytes: r.number("mqtt.max-client-id-bytes", "bytes", 37..=65_535),
         v31_max_client_id_chars: r.number(
             "mqtt.version-3-1.max-client-id-length",
             "characters",

@@ -49,7 +49,10 @@ fn v5_clients_without_an_id_are_assigned_one() {
 /// longest possible ID is either accepted or rejected, but never truncated.
 #[test]
 fn long_client_ids_are_never_truncated() {
-    let broker = Start::new().env("TCP_NETTY_MAX_PAYLOAD_SIZE", 200_000).start();
+    let broker = Start::new()
+        .env("TCP_NETTY_MAX_PAYLOAD_SIZE", 200_000)
+        .env("MQTT_MAX_CLIENT_ID_BYTES", 65_535)
+        .start();
     for level in Level::ALL {
         for length in [1, 23, 24, 256] {
             let id = "i".repeat(length);
@@ -65,6 +68,49 @@ fn long_client_ids_are_never_truncated() {
             }
             other => panic!("{other:?}"),
         }
+    }
+}
+
+/// CON-3: every stored message and subscription contains a copy of its client's ID, so the size of
+/// an ID is limited. The limit counts bytes, not characters.
+#[test]
+fn client_ids_above_the_size_limit_are_refused() {
+    let broker = Broker::start();
+    let longest = "é".repeat(512);
+    for level in Level::ALL {
+        Client::connect(&broker, &Connect::new(level, &longest)).disconnect();
+        let expected = if level.is_v5() { 0x85 } else { 2 };
+        assert_eq!(connack_code(&broker, level, &format!("{longest}i")), expected, "{level:?}");
+    }
+    broker.eventually("the log names the setting", |broker| {
+        broker.log().contains("MQTT_MAX_CLIENT_ID_BYTES")
+    });
+}
+
+/// CON-3: an MQTT 3.1 client must also stay within the limit for its protocol version.
+#[test]
+fn the_size_limit_of_client_ids_can_be_raised() {
+    let broker = Start::new()
+        .env("TCP_NETTY_MAX_PAYLOAD_SIZE", 200_000)
+        .env("MQTT_MAX_CLIENT_ID_BYTES", 65_535)
+        .env("MQTT_3_1_MAX_CLIENT_ID_LENGTH", 2000)
+        .start();
+    for (level, length, expected) in [
+        (Level::V5, 65_535, 0),
+        (Level::V311, 65_535, 0),
+        (Level::V31, 2000, 0),
+        (Level::V31, 2001, 2),
+    ] {
+        assert_eq!(connack_code(&broker, level, &"i".repeat(length)), expected, "{level:?}");
+    }
+}
+
+fn connack_code(broker: &Broker, level: Level, client_id: &str) -> u8 {
+    let mut client = Client::open(broker, level);
+    client.send(&Connect::new(level, client_id).bytes());
+    match client.recv() {
+        Packet::Connack { code, .. } => code,
+        other => panic!("{other:?}"),
     }
 }
 

@@ -78,7 +78,10 @@ fn server_packets_from_a_client_are_a_protocol_error() {
 /// or 60,000 filters in one SUBSCRIBE.
 #[test]
 fn crafted_input_does_not_inflate_memory() {
-    let broker = Start::new().env("TCP_NETTY_MAX_PAYLOAD_SIZE", 1_048_576).start();
+    let broker = Start::new()
+        .env("TCP_NETTY_MAX_PAYLOAD_SIZE", 1_048_576)
+        .env("MQTT_MAX_CLIENT_ID_BYTES", 65_535)
+        .start();
     let mut healthy = Client::connect(&broker, &Connect::v5("healthy"));
     healthy.subscribe("healthy", 1);
     let before = broker.rss_kib();

@@ -296,6 +296,22 @@ fn the_session_of_a_connected_client_is_imported() {
     }
 }
 
+/// The client could never connect to receive its messages.
+#[test]
+fn a_session_whose_client_id_is_above_the_limit_stops_the_import() {
+    let Some(mut mosquitto) = start_persistent("") else { return skipped("mosquitto") };
+    let mut client = mosquitto.connect(&Connect::v311("i".repeat(1025)).persistent());
+    client.subscribe("t", 1);
+    client.disconnect();
+    mosquitto.stop();
+
+    let mut broker = Broker::start();
+    broker.stop();
+    let output = import(&broker, &mosquitto, &[]);
+    assert!(!output.status.success(), "{}", text(&output));
+    assert!(text(&output).contains("mqtt.max-client-id-bytes"), "{}", text(&output));
+}
+
 /// If the broker started after an interrupted import, clients would find their sessions without
 /// their messages.
 #[test]

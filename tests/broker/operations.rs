@@ -120,7 +120,8 @@ fn the_log_can_be_json() {
 
 /// Connects and disconnects a client, and returns the log line about it.
 fn disconnect_line(format: &str, client_id: &str) -> String {
-    let broker = Start::new().env("LOGGING_FORMAT", format).start();
+    let broker =
+        Start::new().env("LOGGING_FORMAT", format).env("MQTT_MAX_CLIENT_ID_BYTES", 65_535).start();
     Client::connect(&broker, &Connect::v5(client_id)).disconnect();
     broker.eventually("the disconnect is logged", |broker| {
         broker.log().contains("client disconnected")

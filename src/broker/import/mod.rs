@@ -43,6 +43,7 @@ pub fn import(config: Config, import: Import, overwrite: bool) -> Result<Vec<Str
         let queue = QueueKey::Device(longest.client_id.clone());
         check_queue_length(&config, &queue, longest.queue.len())?;
     }
+    check_client_ids(&config, &import)?;
     with_stores(config, async |config, stores| store(config, stores, import, overwrite).await)
 }
 
@@ -81,6 +82,20 @@ fn check_queue_length(config: &Config, queue: &QueueKey, length: usize) -> Resul
         "{length} messages are waiting for {queue}, but \
          mqtt.persistent-session.device.persisted-messages.limit is {limit}: increase it, so that \
          no message is lost"
+    )
+    .into())
+}
+
+/// Fails if the client of an imported session could not connect, because its ID is too long.
+fn check_client_ids(config: &Config, import: &Import) -> Result<(), BoxError> {
+    let sizes = import.sessions.iter().map(|session| session.client_id.as_str().len());
+    let (longest, limit) = (sizes.max().unwrap_or(0), config.session.max_client_id_bytes);
+    if longest <= limit {
+        return Ok(());
+    }
+    Err(format!(
+        "a session has a client ID of {longest} bytes, but mqtt.max-client-id-bytes is {limit}: \
+         increase it, so that the client can connect"
     )
     .into())
 }

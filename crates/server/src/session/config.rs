@@ -74,6 +74,9 @@ pub struct Config {
     /// Time after which the persistent session of an offline v3 client expires. With `None`, it
     /// never expires.
     pub v3_session_ttl_secs: Option<u32>,
+    /// Maximum size of a client ID in any protocol version. A longer ID is refused with 0x85 (v3:
+    /// 2).
+    pub max_client_id_bytes: usize,
     /// Maximum length of the client ID of an MQTT 3.1 client, in characters. A longer ID is refused
     /// with return code 2.
     pub v31_max_client_id_chars: usize,

@@ -27,6 +27,7 @@ use super::request::ConnectRequest;
 use super::rows::{NEVER, WillRow};
 use crate::history::{ClientEvent, ClientEventKind};
 
+static LONG_CLIENT_ID_LOG: Throttle = Throttle::per_minute();
 static REFUSED_WILL_LOG: Throttle = Throttle::per_minute();
 
 /// Accepts a client. When this returns a connection, CONNACK is in its outbox. Returns `None` if
@@ -100,6 +101,7 @@ where
 {
     // Step 5: check the limits of this node. From here on, a shutdown waits for this connection.
     let tracker_token = context.connections.token();
+    check_client_id_size(context, &connect, &peer)?;
     check_early_packets(context, &stream.buffer, &connect, stream.max_packet_bytes)?;
     check_limits(context, &connect)?;
 
@@ -282,6 +284,32 @@ fn connack_for_malformed(unread: &[u8], error: DecodeError) -> Option<ErrorConna
     };
     let version = if level >= 5 { ProtocolVersion::V5 } else { ProtocolVersion::V311 };
     Some(ErrorConnack { version, reason, maximum_packet_size: None })
+}
+
+/// Every stored message and subscription contains a copy of its client's ID, and most limits do not
+/// count these copies.
+fn check_client_id_size(
+    context: &Context,
+    connect: &Connect,
+    peer: &PeerInfo,
+) -> Result<(), Refusal> {
+    let (bytes, limit) = (connect.client_id.len(), context.config.max_client_id_bytes);
+    if bytes <= limit {
+        return Ok(());
+    }
+    if let Some(suppressed) = LONG_CLIENT_ID_LOG.ready() {
+        tracing::warn!(
+            %peer,
+            bytes,
+            limit,
+            suppressed,
+            "refusing a client because its client ID is too long; shorten the ID or increase \
+             MQTT_MAX_CLIENT_ID_BYTES"
+        );
+    }
+    let detail =
+        format!("the client ID has {bytes} bytes, but MQTT_MAX_CLIENT_ID_BYTES is {limit}");
+    Err(Refusal { reason: ReasonCode::ClientIdentifierNotValid, detail: Some(detail) })
 }
 
 /// Rejects a client that sent too many packets without waiting for CONNACK (MET-3).

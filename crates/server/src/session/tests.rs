@@ -70,6 +70,7 @@ pub(super) fn config(inbound_budget_bytes: usize) -> Config {
         application_clients_limit: None,
         max_session_expiry_secs: None,
         v3_session_ttl_secs: None,
+        max_client_id_bytes: 1024,
         v31_max_client_id_chars: 23,
         response_info: None,
         incoming_rate: None,
