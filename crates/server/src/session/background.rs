@@ -235,7 +235,7 @@ async fn expire_retained(context: Arc<Context>) {
                 let rows = context.retained.next_expiry_rows();
                 let has_expired = !rows.is_empty();
                 if has_expired {
-                    context.put(rows, "the expiry of retained messages");
+                    context.put_in_parts(rows, "the expiry of retained messages");
                 }
                 has_expired
             });

@@ -18,7 +18,6 @@ use super::registry::Locked;
 use super::rows::{SessionCommand, SessionRow};
 use super::{groups, lifecycle, ownership};
 
-const MAX_ROWS_PER_WRITE: usize = 1000;
 /// The pause between attempts to do the [`Postponed`] work.
 const LOCKED_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -88,9 +87,8 @@ pub(super) async fn run(context: Arc<Context>) {
         if is_retry_due {
             postponed.move_to(&mut work);
         }
-        for rows in work.subscription_deletions.chunks(MAX_ROWS_PER_WRITE) {
-            context.put(rows.to_vec(), "subscriptions of a session that has ended");
-        }
+        let deletions = std::mem::take(&mut work.subscription_deletions);
+        context.put_in_parts(deletions, "subscriptions of a session that has ended");
         for client_id in &work.clients {
             reconcile(&context, directory, client_id, &mut postponed).await;
         }

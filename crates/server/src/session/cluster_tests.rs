@@ -3,14 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use sluice_limits::BATCH_BYTES;
 use sluice_mqtt::{ClientId, PacketId, ReasonCode};
-use sluice_storage::Publisher;
+use sluice_storage::{
+    AppendCallback, Durability, Position, Publisher, Resolver, Row, StorageError, Table,
+    TableObserver, TableStore,
+};
 use sluice_storage_testing::cluster::{Cluster, ClusterNode};
 use tokio::time::sleep;
 
 use super::lifecycle;
 use super::rows::SessionCommand;
-use super::tests::{Client, Node, SUBSCRIBE};
+use super::tests::{Client, Node, SUBACK, SUBSCRIBE};
 
 const PUBLISH_QOS2: u8 = 0x34;
 const PUBREC: u8 = 0x50;
@@ -46,6 +51,73 @@ async fn a_node_takes_over_from_a_node_that_left_while_it_was_starting() {
     assert!(has_session(&b, "c").await);
 }
 
+/// Records the key sizes of the subscription rows in each write.
+struct SubscriptionWrites {
+    tables: Arc<dyn TableStore>,
+    key_sizes: Mutex<Vec<Vec<usize>>>,
+}
+
+impl TableStore for SubscriptionWrites {
+    fn put(
+        &self,
+        rows: Vec<Row>,
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        let subscriptions = rows.iter().filter(|row| row.table == Table::Subscriptions);
+        self.key_sizes.lock().push(subscriptions.map(|row| row.key.len()).collect());
+        self.tables.put(rows, durability, callback, append_id);
+    }
+
+    fn load(
+        &self,
+        table: Table,
+        visit: &mut dyn FnMut(Position, &[u8], &[u8]),
+    ) -> Result<(), StorageError> {
+        self.tables.load(table, visit)
+    }
+
+    fn set_resolver(&self, table: Table, resolver: Resolver) {
+        self.tables.set_resolver(table, resolver);
+    }
+
+    fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
+        self.tables.observe(table, observer);
+    }
+}
+
+/// Kafka would reject a write that does not fit into one record, and the rows would stay.
+#[tokio::test(start_paused = true)]
+async fn long_subscriptions_are_deleted_in_writes_that_fit_into_a_record() {
+    const FILTERS: u8 = 20;
+    const FILTER_BYTES: u16 = 60_000;
+    let cluster = Cluster::new(1);
+    let storage = cluster.start("a").await;
+    let mut stores = storage.stores();
+    let tables = Arc::clone(&stores.tables);
+    let writes = Arc::new(SubscriptionWrites { tables, key_sizes: Mutex::default() });
+    stores.tables = Arc::clone(&writes) as _;
+    let node = Node::in_cluster(&stores);
+    let _tasks = node.sessions.start();
+    let mut client = node.connect(4, b'c').await;
+    for number in 0..FILTERS {
+        let filter = vec![b'a' + number; usize::from(FILTER_BYTES)];
+        let body = [&[0, 1][..], &FILTER_BYTES.to_be_bytes(), &filter, &[1]].concat();
+        client.send(SUBSCRIBE, &body).await;
+        assert_eq!(client.expect(SUBACK).await, [0, 1, 1]);
+    }
+    writes.key_sizes.lock().clear();
+
+    let clean_session = [0, 4, b'M', b'Q', b'T', b'T', 4, 0x02, 0, 0, 0, 1, b'c'];
+    let _replacement = node.connect_with(4, &clean_session).await;
+    sleep(QUIET_PERIOD).await;
+    let key_sizes = writes.key_sizes.lock();
+    assert_eq!(key_sizes.iter().flatten().count(), usize::from(FILTERS));
+    let fits = |write: &Vec<usize>| write.iter().sum::<usize>() <= BATCH_BYTES;
+    assert!(key_sizes.iter().all(fits), "{key_sizes:?}");
+}
+
 /// WIL-2: the timer fires before the previous node has given up the session.
 #[tokio::test(start_paused = true)]
 async fn a_late_timer_does_not_publish_a_will_that_was_cancelled_on_another_node() {
@@ -68,7 +140,6 @@ async fn a_late_timer_does_not_publish_a_will_that_was_cancelled_on_another_node
 
 /// Subscribes at QoS 1 to a group with a name of 60 KB. Returns `false` if a quota prevents this.
 async fn join_long_group(client: &mut Client, number: usize) -> bool {
-    const SUBACK: u8 = 0x90;
     let filter = format!("$share/{number:03}{}/t", "g".repeat(60_000));
     let length = (filter.len() as u16).to_be_bytes();
     client.send(SUBSCRIBE, &[&[0, 1, 0][..], &length, filter.as_bytes(), &[1]].concat()).await;

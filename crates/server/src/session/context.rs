@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_delivery::{self as delivery, SessionHandles};
+use sluice_limits::BATCH_BYTES;
 use sluice_mqtt::ClientId;
 use sluice_routing::{
     Deduplicator, GroupRedelivery, LiveMessages, Progress, QueueWriter, RateLimits, RetainedTable,
@@ -36,6 +38,9 @@ use super::timers::Timers;
 use super::unstored_sessions::{SessionRowCallback, UnstoredRow, UnstoredSessions};
 use crate::history::{ClientEvent, ClientEventKind, History};
 use crate::system_topics::SystemTopics;
+
+/// The maximum number of rows in one write of [`Context::put_in_parts`].
+const MAX_ROWS_PER_WRITE: usize = 1000;
 
 /// The components of the broker that sessions use.
 pub struct Dependencies {
@@ -214,6 +219,26 @@ impl Context {
     /// stored.
     pub(super) fn put(&self, rows: Vec<Row>, what: &'static str) {
         self.tables.put(rows, Durability::Durable, Arc::new(WarnOnFailure(what)), 0);
+    }
+
+    /// Like [`Self::put`], for rows that need not be stored together. In a cluster, each write must
+    /// fit into one Kafka record, so only a write of a single row may exceed [`BATCH_BYTES`].
+    pub(super) fn put_in_parts(&self, rows: Vec<Row>, what: &'static str) {
+        let mut part = Vec::new();
+        let mut bytes = 0;
+        for row in rows {
+            let row_bytes = row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
+            let is_full = part.len() == MAX_ROWS_PER_WRITE || bytes + row_bytes > BATCH_BYTES;
+            if is_full && !part.is_empty() {
+                self.put(std::mem::take(&mut part), what);
+                bytes = 0;
+            }
+            bytes += row_bytes;
+            part.push(row);
+        }
+        if !part.is_empty() {
+            self.put(part, what);
+        }
     }
 
     /// Stores the row of a session without waiting for the result. If that fails in a cluster, the

@@ -16,9 +16,6 @@ use super::groups;
 use super::rows::{self, SessionRow};
 use super::table_observer::{self, SessionsObserver};
 
-/// The maximum number of rows per write when [`load`] stores the rows that it has corrected.
-const ROWS_PER_WRITE: usize = 1000;
-
 /// The maximum number of rows per [`RowPage`].
 const ROWS_PER_PAGE: usize = 1024;
 /// Reading pauses while this many pages are waiting to be applied.
@@ -73,9 +70,7 @@ pub(super) fn load(context: &Arc<Context>, will_grace: Duration) -> Result<(), S
     let may_be_written = |row: &Row| row.table != Table::Subscriptions || is_only_node;
     // Also keep a subscription that has been created again since its stale row was loaded.
     corrections.retain(|row| may_be_written(row) && !context.subscriptions.contains_row(row));
-    for rows in corrections.chunks(ROWS_PER_WRITE) {
-        context.put(rows.to_vec(), "sessions and subscriptions updated at startup");
-    }
+    context.put_in_parts(corrections, "sessions and subscriptions updated at startup");
     context.tables.observe(Table::Retained, Arc::clone(&context.retained) as _);
     Ok(())
 }
