@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::Outgoing;
 use super::config::DeliveryConfig;
-use super::unacked_group_messages::{GroupCopy, ReturnedMessage, message_ref};
+use super::unacked_group_messages::{GroupCopy, ReturnedMessage, held_bytes, message_ref};
 use super::write_state::WriteState;
 
 /// A memory budget for delayed messages, shared by all connections of a node. A connection's
@@ -153,7 +153,7 @@ impl WriteState {
         {
             return None;
         }
-        let bytes = copy.batch.message_bytes(copy.index) + OVERHEAD_BYTES;
+        let bytes = held_bytes(copy.batch, copy.index) + OVERHEAD_BYTES;
         let total = self.watermark.buffered() + delayed_bytes + bytes;
         let above_high_water_mark = total.saturating_sub(config.write_buffer_high_bytes).min(bytes);
         Some(DelayPermit { bytes, memory: config.delayed_memory.reserve(above_high_water_mark)? })

@@ -375,6 +375,41 @@ async fn delivery_continues_with_new_credit() {
     assert_eq!(numbers(&fixture.read().await), [2], "one message per credit");
 }
 
+/// Each message that stays in memory can have its own copy of the publisher's client ID.
+#[tokio::test(start_paused = true)]
+async fn the_byte_limits_of_unacknowledged_and_delayed_messages_count_the_client_id() {
+    let memory = Memory::new(MemoryConfig::default());
+    let mut config = Arc::into_inner(config()).expect("not shared");
+    config.delayed_messages = 1000;
+    let outbox = Outbox::new(settings(1000), Arc::new(config), memory.stores().queues);
+    let client_id = ClientId::new(&"p".repeat(65_535));
+    let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
+    let mut builder = BatchBuilder::new(Arc::new(publisher), sluice_telemetry::clock::wall_ms());
+    builder.push(&batch_with_payload(1, QoS::AtLeastOnce, false, 4).view(0));
+    let batch = builder.finish();
+    let source =
+        GroupDecision { position: Position { partition: 0, offset: 1 }, index: 0, group: 1 };
+    for _ in 0..600 {
+        let copy = Outgoing {
+            batch: &batch,
+            index: 0,
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: &[],
+            charged: false,
+            group: Some(GroupCopy { source, from_backlog: false }),
+        };
+        let mut tokens = TokenReservation::UNLIMITED;
+        let mut limits = SendLimits { subscriber: None, tokens: &mut tokens };
+        drop(outbox.offer([copy].into_iter(), &mut limits));
+        while let super::queue_delivery::Work::Write(mut buffer) = outbox.next_work() {
+            let written = buffer.len();
+            outbox.bytes_written(buffer.advance(written));
+        }
+    }
+    // The limits are 32 MiB and 1 MiB, and each message counts as about 64 KiB.
+    assert_eq!((outbox.in_flight(), outbox.status().delayed), (512, 16));
+}
+
 /// SHR-5: if a shared group member has no queue, its unacknowledged messages stay in memory, so
 /// they are limited to 32 MiB. Acknowledgements let delivery continue.
 #[tokio::test(start_paused = true)]

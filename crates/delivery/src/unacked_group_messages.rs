@@ -36,7 +36,7 @@ struct Unacked {
     /// Each message with its position in the send order: clients may acknowledge in any order.
     by_id: HashMap<PacketId, (u64, ReturnedMessage), ahash::RandomState>,
     next_position: u64,
-    /// The size of the messages' topics, properties and payloads.
+    /// The sum of [`held_bytes`] for all messages.
     bytes: usize,
 }
 
@@ -51,7 +51,7 @@ impl UnackedGroupMessages {
         let unacked = self.0.get_or_insert_default();
         unacked.by_id.insert(id, (unacked.next_position, (message, group.source)));
         unacked.next_position += 1;
-        unacked.bytes += copy.batch.message_bytes(copy.index);
+        unacked.bytes += held_bytes(copy.batch, copy.index);
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -61,7 +61,7 @@ impl UnackedGroupMessages {
     pub(super) fn acknowledged(&mut self, id: PacketId) {
         let Some(unacked) = &mut self.0 else { return };
         let Some((_, (message, _))) = unacked.by_id.remove(&id) else { return };
-        unacked.bytes -= message.batch().message_bytes(message.index());
+        unacked.bytes -= held_bytes(message.batch(), message.index());
         if unacked.by_id.is_empty() {
             self.0 = None;
         }
@@ -74,6 +74,12 @@ impl UnackedGroupMessages {
         messages.sort_unstable_by_key(|(position, _)| *position);
         messages.into_iter().map(|(_, message)| message)
     }
+}
+
+/// The size to count for a message from [`message_ref`]. It includes the publisher's client ID,
+/// because each message may be in a batch of its own.
+pub(super) fn held_bytes(batch: &Batch, index: usize) -> usize {
+    batch.message_bytes(index) + batch.publisher().client_id.as_str().len()
 }
 
 /// Returns a reference that can be held for a long time. A reference keeps its whole batch in

@@ -171,9 +171,11 @@ impl Batch {
 
     /// Whether messages of this total size are less than a quarter of the batch. A reference to a
     /// message keeps the whole batch in memory, so code that holds such messages for a long time
-    /// copies them with [`MessageRef::detached`].
+    /// copies them with [`MessageRef::detached`]. The header with the client ID does not count,
+    /// because each copy repeats it.
     pub fn is_much_larger_than(&self, message_bytes: usize) -> bool {
-        message_bytes * 4 < self.body.len()
+        let header_bytes = HEADER_BYTES + self.publisher.client_id.as_str().len();
+        message_bytes * 4 + header_bytes < self.body.len()
     }
 
     /// The payload as a slice of the batch, without a copy.
@@ -467,6 +469,21 @@ mod tests {
         assert_eq!(parsed.view(1).kind, Kind::Release);
         let message = MessageRef::new(Arc::new(parsed), 0);
         assert_eq!(message.detached().view(), message.view());
+    }
+
+    /// A detached copy repeats the header, so it would use more memory instead of less.
+    #[test]
+    fn a_long_client_id_does_not_make_a_batch_much_larger_than_its_messages() {
+        let client_id = ClientId::new(&"i".repeat(1024));
+        let publisher = Arc::new(Publisher { client_id, incarnation: 7, epoch: 9 });
+        for (count, expected) in [(2, false), (4, true)] {
+            let mut builder = BatchBuilder::new(Arc::clone(&publisher), 1_000);
+            for _ in 0..count {
+                builder.push(&MessageView { payload: &[0; 100], ..sample().finish().view(0) });
+            }
+            let batch = builder.finish();
+            assert_eq!(batch.is_much_larger_than(batch.message_bytes(0)), expected, "{count}");
+        }
     }
 
     /// OUT-1: the memory counted for payloads matches what they really use.
