@@ -135,7 +135,11 @@ async fn reconcile(
         postponed.clients.insert(client_id.clone());
         return;
     };
-    let row = directory.get(client_id);
+    // A session that this node has ended must not be restored from its last row.
+    let row = {
+        let index = directory.index.lock();
+        index.get(client_id).filter(|_| !index.is_ending(client_id))
+    };
     let epoch = row.as_ref().map(|row| row.epoch);
     if locked.session().as_ref().is_some_and(|session| Some(session.epoch) != epoch) {
         lifecycle::leave_to_other_node(context, client_id, &mut locked);

@@ -10,7 +10,7 @@ use sluice_storage::{
     AppendCallback, Durability, Position, Publisher, Resolver, Row, StorageError, Table,
     TableObserver, TableStore,
 };
-use sluice_storage_testing::cluster::{Cluster, ClusterNode};
+use sluice_storage_testing::cluster::{Cluster, ClusterNode, LinkFaults, Traffic};
 use tokio::time::sleep;
 
 use super::lifecycle;
@@ -172,6 +172,24 @@ async fn the_filters_of_all_shared_groups_have_a_size_limit() {
     let _new_session = node.connect_with(5, &clean_start).await;
     sleep(QUIET_PERIOD).await;
     assert!(join_long_group(&mut client, number).await, "groups that have ended do not count");
+}
+
+/// A session that has ended stays in the directory until the node reads that from the log.
+#[tokio::test(start_paused = true)]
+async fn a_node_does_not_take_over_a_session_that_it_has_just_ended() {
+    let cluster = Cluster::new(1);
+    let (node, storage) = load(&cluster, "a").await;
+    let _tasks = node.sessions.start();
+    drop(node.connect(5, b'c').await);
+    sleep(QUIET_PERIOD).await;
+    storage.set_faults(LinkFaults { blocked: &[Traffic::LogWrites], ..LinkFaults::default() });
+    let (context, client_id) = (&node.sessions.context, ClientId::new("c"));
+    let directory = context.directory.as_ref().expect("a cluster node");
+    lifecycle::remove(context, &client_id, &mut context.registry.lock(&client_id).await);
+    directory.add_work(|work| work.clients.insert(client_id.clone()));
+    sleep(Duration::from_millis(100)).await;
+    assert!(directory.epoch(&client_id).is_some(), "the node has not read the end yet");
+    assert!(!has_session(&node, "c").await);
 }
 
 /// A session stays locked while it waits for Redis to return its messages to a shared group.

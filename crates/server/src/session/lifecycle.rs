@@ -237,7 +237,8 @@ pub(super) fn remove(context: &Arc<Context>, client_id: &ClientId, locked: &mut 
 
 /// Deletes everything that belongs to a session: subscriptions, queue, QoS 2 exchanges, row.
 fn end_session(context: &Context, client_id: &ClientId, session: &Session) {
-    if context.is_cluster() {
+    if let Some(directory) = &context.directory {
+        directory.index.lock().set_ending(client_id, session.epoch);
         // In a cluster, every node deletes its local state for the session when it reads this row,
         // unless a newer claim precedes the row in the log.
         store_end(context, client_id, session.epoch);

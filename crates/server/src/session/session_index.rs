@@ -46,6 +46,8 @@ struct IndexEntry {
     application: bool,
     /// `false` if the session exceeds a limit and is about to be removed.
     is_counted: bool,
+    /// This node has ended the session, but has not read that from the log yet.
+    is_ending: bool,
 }
 
 impl IndexEntry {
@@ -172,8 +174,23 @@ impl SessionIndex {
 
     /// Applies an update to a session's row that is not a new claim.
     pub(super) fn update(&mut self, client_id: &ClientId, session: &SessionRow, row: (u64, Bytes)) {
-        let is_counted = self.take(client_id).is_none_or(|before| before.is_counted);
-        self.put(client_id, session, row, is_counted);
+        let before = self.take(client_id);
+        self.put(client_id, session, row, before.as_ref().is_none_or(|before| before.is_counted));
+        if let Some(before) = before.filter(|before| before.is_ending) {
+            self.set_ending(client_id, before.epoch);
+        }
+    }
+
+    /// Records that this node has ended the session with this epoch. A new claim resets this.
+    pub(super) fn set_ending(&mut self, client_id: &ClientId, epoch: u64) {
+        if let Some(mut entry) = self.entries.take(client_id.as_str()) {
+            entry.0.is_ending |= entry.0.epoch == epoch;
+            self.entries.insert(entry);
+        }
+    }
+
+    pub(super) fn is_ending(&self, client_id: &ClientId) -> bool {
+        self.entry(client_id).is_some_and(|entry| entry.is_ending)
     }
 
     pub(super) fn remove(&mut self, client_id: &ClientId) -> Option<SessionRow> {
@@ -202,7 +219,15 @@ impl SessionIndex {
         self.sessions.current += counted;
         self.applications.current += if application { counted } else { 0 };
         let client_id = client_id.clone();
-        let entry = IndexEntry { client_id, row, position, epoch, application, is_counted };
+        let entry = IndexEntry {
+            client_id,
+            row,
+            position,
+            epoch,
+            application,
+            is_counted,
+            is_ending: false,
+        };
         self.bytes += entry.bytes();
         self.entries.insert(ByClientId(Box::new(entry)));
     }
