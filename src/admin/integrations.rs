@@ -182,7 +182,7 @@ struct RewindBody {
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct DeadLetterView {
-    /// The sequence number of the message in this integration.
+    /// Identifies the message among the rejected messages of this integration.
     number: u64,
     reason: String,
     /// When it was rejected, in milliseconds since 1970-01-01 UTC.
@@ -199,7 +199,7 @@ struct DeadLetterView {
 #[serde(rename_all = "camelCase", default)]
 #[into_params(parameter_in = Query)]
 struct DeadLetterSelection {
-    /// The sequence number of a single message. Omit it to select all messages.
+    /// The `number` of a single message. Omit it to select all messages.
     number: Option<u64>,
 }
 

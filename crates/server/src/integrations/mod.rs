@@ -659,8 +659,9 @@ impl Integrations {
         let mut letters = self.store.dead_letters(id);
         letters.retain(|letter| seqs.is_none_or(|seqs| seqs.contains(&letter.seq)));
         let incarnation = self.sessions.integration_incarnation(id);
-        let convert =
-            |letter: &Arc<DeadLetter>| to_target_message(incarnation, letter.seq, &letter.message);
+        let convert = |letter: &Arc<DeadLetter>| {
+            to_target_message(incarnation, letter.queue_seq(), &letter.message)
+        };
         let messages: Vec<Message> = letters.iter().map(convert).collect();
         let (outcomes, error) = match target.deliver(&messages).await {
             Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),

@@ -1,8 +1,8 @@
 //! The stored integrations and their dead letters: messages that a target has rejected. All nodes
 //! of a cluster share this data.
 //!
-//! An integration's key is its ID. A dead letter's key is `<integration ID>/<sequence number>`,
-//! with the sequence number of the message in the integration's queue.
+//! An integration's key is its ID. A dead letter's key is `<integration ID>/<number>`, where the
+//! number is [`DeadLetter::seq`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -28,6 +28,9 @@ const MAX_DEAD_LETTER_BYTES: usize = 16 << 20;
 /// The reason for a rejection is cut off at this length, because it can quote the payload. In a
 /// cluster, the reason and the message must fit into one Kafka record.
 const MAX_REASON_CHARS: usize = 1000;
+/// Added to the number of a dead letter if another message already has that number. No queue
+/// reaches this value, and its first 90 multiples are exact numbers in JavaScript.
+const REUSED_SEQ_STEP: u64 = 100_000_000_000_000;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -78,7 +81,8 @@ struct DeadLetterRow {
 /// A message that the target has rejected.
 #[derive(Clone, Debug)]
 pub struct DeadLetter {
-    /// The sequence number in the integration's queue.
+    /// Identifies the letter. It is the message's sequence number in the integration's queue, plus
+    /// a multiple of `REUSED_SEQ_STEP` if another letter already had that number.
     pub seq: u64,
     pub reason: String,
     pub failed_ms: u64,
@@ -86,6 +90,32 @@ pub struct DeadLetter {
 }
 
 impl DeadLetter {
+    /// The sequence number in the integration's queue, which is part of the message's ID.
+    pub(super) fn queue_seq(&self) -> u64 {
+        self.seq % REUSED_SEQ_STEP
+    }
+
+    fn has_same_message(&self, other: &Self) -> bool {
+        let (ours, theirs) = (&self.message, &other.message);
+        self.queue_seq() == other.queue_seq()
+            && ours.batch().received_at_ms() == theirs.batch().received_at_ms()
+            && ours.view().topic == theirs.view().topic
+            && ours.view().payload == theirs.view().payload
+    }
+
+    /// Returns a copy with a number that replaces no letter for another message. A sequence number
+    /// can recur, because the restore of a cluster numbers the queue from 1 again.
+    fn numbered_among(&self, existing: &[Arc<Self>]) -> Self {
+        if let Some(same) = existing.iter().find(|old| old.has_same_message(self)) {
+            return Self { seq: same.seq, ..self.clone() };
+        }
+        let mut seq = self.seq;
+        while existing.iter().any(|old| old.seq == seq) {
+            seq += REUSED_SEQ_STEP;
+        }
+        Self { seq, ..self.clone() }
+    }
+
     fn stored_reason(&self) -> &str {
         let end = self.reason.char_indices().nth(MAX_REASON_CHARS);
         end.map_or(self.reason.as_str(), |(index, _)| &self.reason[..index])
@@ -260,7 +290,12 @@ impl Store {
     /// The dead letters of an integration, oldest first.
     pub(super) fn dead_letters(&self, id: &str) -> Vec<Arc<DeadLetter>> {
         let state = self.state.lock();
-        state.dead_letters.get(id).into_iter().flat_map(|all| all.values().cloned()).collect()
+        let mut letters: Vec<Arc<DeadLetter>> =
+            state.dead_letters.get(id).into_iter().flat_map(|all| all.values().cloned()).collect();
+        drop(state);
+        // After the restore of a cluster, newer letters can have lower numbers.
+        letters.sort_by_key(|letter| (letter.failed_ms, letter.queue_seq()));
+        letters
     }
 
     pub(super) fn dead_letter_count(&self, id: &str) -> usize {
@@ -274,9 +309,10 @@ impl Store {
         new: &[DeadLetter],
     ) -> Result<(), StorageError> {
         let existing = self.dead_letters(id);
+        let new: Vec<DeadLetter> = new.iter().map(|new| new.numbered_among(&existing)).collect();
         let mut all: Vec<&DeadLetter> = existing.iter().map(|letter| &**letter).collect();
         all.retain(|letter| new.iter().all(|new| new.seq != letter.seq));
-        all.extend(new);
+        all.extend(&new);
         // Keep the newest letters that fit, but at least one.
         let mut count = 0;
         let mut bytes = 0;
@@ -335,6 +371,7 @@ impl TableObserver for IntegrationsObserver {
 mod tests {
     use sluice_mqtt::{ClientId, QoS};
     use sluice_storage::{AppendCallback, BatchBuilder, Kind, MessageView, Publisher};
+    use sluice_storage_testing::contract::{batch_of, text};
     use sluice_storage_testing::{Memory, MemoryConfig};
 
     use super::*;
@@ -383,6 +420,48 @@ mod tests {
             assert_eq!(store.dead_letter_count("known"), 2);
             assert_eq!(store.dead_letter_count("deleted"), 0);
         }
+    }
+
+    /// A letter for a message with this payload, rejected later than those of [`dead_letter`].
+    fn later_letter(seq: u64, payload: &str) -> DeadLetter {
+        let message = MessageRef::new(batch_of("publisher", &[payload], None), 0);
+        DeadLetter { failed_ms: 2, message, ..dead_letter(seq) }
+    }
+
+    /// INT-3: the restore of a cluster keeps the dead letters, but numbers the queue from 1 again.
+    #[tokio::test]
+    async fn a_dead_letter_replaces_only_one_for_the_same_message() {
+        let storage = Memory::new(MemoryConfig::default());
+        let load = || Store::load(storage.stores().tables).expect("valid rows");
+        let store = load();
+        store.add_dead_letters("id", &[dead_letter(1)]).await.expect("it is stored");
+        // After a crash or a rewind, the target rejects a message again.
+        for _ in 0..2 {
+            let letters = [later_letter(1, "a"), later_letter(2, "b")];
+            store.add_dead_letters("id", &letters).await.expect("they are stored");
+        }
+        for store in [store, load()] {
+            let letters = store.dead_letters("id");
+            let payloads: Vec<_> = letters.iter().map(|letter| text(&letter.message)).collect();
+            assert_eq!(payloads, ["1", "a", "b"]);
+            let seqs: Vec<u64> = letters.iter().map(|letter| letter.queue_seq()).collect();
+            assert_eq!(seqs, [1, 1, 2]);
+        }
+    }
+
+    /// INT-3: after the restore of a cluster, the newest letters can have the lowest numbers.
+    #[tokio::test]
+    async fn the_oldest_dead_letters_are_evicted_whatever_their_numbers() {
+        let storage = Memory::new(MemoryConfig::default());
+        let store = Store::load(storage.stores().tables).expect("an empty table");
+        let restored: Vec<_> = (100..100 + MAX_DEAD_LETTERS as u64).map(dead_letter).collect();
+        store.add_dead_letters("id", &restored).await.expect("they are stored");
+        for seq in [1, 2] {
+            store.add_dead_letters("id", &[later_letter(seq, "new")]).await.expect("it is stored");
+        }
+        let seqs: Vec<u64> = store.dead_letters("id").iter().map(|letter| letter.seq).collect();
+        assert_eq!(seqs[0], 102);
+        assert_eq!(seqs[MAX_DEAD_LETTERS - 2..], [1, 2]);
     }
 
     /// Refuses a `put` above 384 KiB, like a cluster with small Kafka records. This leaves room for
