@@ -1,6 +1,6 @@
-//! Limits the number of HTTP connections, and how long a client may take to send a request. At the
-//! limit, an older connection is closed to make space for the new one, so that health and metrics
-//! are always available.
+//! Limits the number of HTTP connections, and how long a client may take to send a request or to
+//! read more of a response. At the connection limit, an older connection is closed to make space
+//! for the new one, so that health and metrics are always available.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,6 +22,10 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(limits::ADMIN_REQUEST_MS);
+/// How long a write may make no progress. A response body is not polled during that time, so an
+/// event stream cannot notice that its token has expired. This must not be shorter than
+/// [`REQUEST_TIMEOUT`], which is how often a connection checks its deadlines.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Accepts connections, and closes old ones if there are too many.
 pub(super) struct LimitedListener {
@@ -48,7 +52,8 @@ impl Listener for LimitedListener {
         };
         let (guard, evicted) = Connections::add(&self.connections, address.ip());
         let timer = Box::pin(sleep_until(guard.activity.deadline()));
-        (HttpConnection { stream, timer, evicted: Some(evicted), guard }, address)
+        let evicted = Some(evicted);
+        (HttpConnection { stream, timer, write_deadline: None, evicted, guard }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -220,10 +225,13 @@ impl Connected<IncomingStream<'_, LimitedListener>> for ConnectionInfo {
 
 /// A stream that fails if the connection has to be closed for a new one, or if the next complete
 /// request does not arrive within [`REQUEST_TIMEOUT`], even if parts of it keep arriving. The time
-/// starts when the connection is accepted, and again after each response.
+/// starts when the connection is accepted, and again after each response. The stream also fails if
+/// a write makes no progress for [`WRITE_TIMEOUT`].
 pub(super) struct HttpConnection {
     stream: Box<dyn Transport>,
     timer: Pin<Box<Sleep>>,
+    /// When the pending write times out. `None` if no write is pending.
+    write_deadline: Option<Instant>,
     /// Resolves when the connection has to close to make space for a new one. `None` after that.
     evicted: Option<oneshot::Receiver<()>>,
     guard: ConnectionGuard,
@@ -247,12 +255,27 @@ impl HttpConnection {
         }
         while self.timer.as_mut().poll(cx).is_ready() {
             let deadline = self.guard.activity.deadline();
+            let deadline = self.write_deadline.map_or(deadline, |write| write.min(deadline));
             if deadline <= Instant::now() {
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
             self.timer.as_mut().reset(deadline);
         }
         Poll::Pending
+    }
+
+    /// Like [`Self::check_limits`], for the `result` of a write, flush or shutdown.
+    fn check_write<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        result: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if result.is_ready() {
+            self.write_deadline = None;
+        } else if self.write_deadline.is_none() {
+            self.write_deadline = Some(Instant::now() + WRITE_TIMEOUT);
+        }
+        self.check_limits(cx, result)
     }
 }
 
@@ -274,7 +297,7 @@ impl AsyncWrite for HttpConnection {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.check_limits(cx, result)
+        self.check_write(cx, result)
     }
 
     fn poll_write_vectored(
@@ -283,7 +306,7 @@ impl AsyncWrite for HttpConnection {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.check_limits(cx, result)
+        self.check_write(cx, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -292,17 +315,19 @@ impl AsyncWrite for HttpConnection {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_flush(cx);
-        self.check_limits(cx, result)
+        self.check_write(cx, result)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.check_limits(cx, result)
+        self.check_write(cx, result)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
@@ -373,6 +398,37 @@ mod tests {
             let _later = flood(&all, addresses, 2 * LIMIT).await;
             assert!(!backup.is_open(), "{addresses} addresses");
         }
+    }
+
+    /// A stream that nobody reads is not polled, so it cannot notice that its token has expired.
+    #[tokio::test(start_paused = true)]
+    async fn a_response_fails_if_the_client_stops_reading_but_not_if_it_is_slow() {
+        const HOUR: Duration = Duration::from_secs(3600);
+        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _remote = TcpStream::connect(socket.local_addr().unwrap()).await.unwrap();
+        let (mut connection, address) = LimitedListener::new(socket, None).accept().await;
+        // Unlike a socket, this stream buffers exactly one byte.
+        let (stream, mut client) = tokio::io::duplex(1);
+        connection.stream = Box::new(stream);
+        let info = ConnectionInfo { address, activity: Arc::clone(&connection.guard.activity) };
+        let _request = info.start_request();
+
+        let read_slowly = async {
+            for _ in 0..5 {
+                tokio::time::sleep(Duration::from_secs(50)).await;
+                client.read_u8().await?;
+            }
+            Ok::<(), io::Error>(())
+        };
+        tokio::try_join!(connection.write_all(b"12345"), read_slowly).unwrap();
+
+        // A response may pause for any time while it has nothing to send.
+        let read = tokio::time::timeout(HOUR, connection.read_u8()).await;
+        assert!(read.is_err(), "the connection has failed: {read:?}");
+
+        let written = tokio::time::timeout(HOUR, connection.write_all(b"12345")).await;
+        let error = written.expect("the write ends").unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test(start_paused = true)]

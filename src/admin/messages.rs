@@ -16,9 +16,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties, put_forwarded_property};
 use sluice_mqtt::{QoS, TopicFilter, check_topic_name};
-use sluice_routing::LiveSubscription;
+use sluice_routing::{LiveMessage, LiveSubscription};
 use sluice_server::session::{PublishError, ServerMessage};
-use sluice_storage::MessageRef;
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -32,8 +31,6 @@ use super::error::{ApiError, ErrorBody};
 /// Maximum number of live messages that are streamed per second. Further ones wait in the buffer of
 /// the [`LiveSubscription`]; when that is full, they are only counted.
 const LIVE_MESSAGES_PER_SECOND: u32 = 50;
-/// Payloads of live messages are truncated to this size.
-const LIVE_PAYLOAD_BYTES: usize = 16 << 10;
 /// The PUBACK reason codes that a response can contain.
 const SUCCESS: u8 = 0x00;
 const NO_MATCHING_SUBSCRIBERS: u8 = 0x10;
@@ -268,9 +265,9 @@ fn event(name: &str, data: &Value) -> Event {
     Event::default().event(name).data(data.to_string())
 }
 
-fn message_json(message: &MessageRef) -> Value {
+fn message_json(live: &LiveMessage) -> Value {
+    let message = &live.truncated;
     let view = message.view();
-    let shown = &view.payload[..view.payload.len().min(LIVE_PAYLOAD_BYTES)];
     let mut content_type = None;
     let mut user_properties = Vec::new();
     for property in forwarded_properties(view.properties) {
@@ -290,8 +287,8 @@ fn message_json(message: &MessageRef) -> Value {
         "clientId": message.batch().publisher().client_id.as_str(),
         "qos": view.qos.bits(),
         "retain": view.retain,
-        "payload": STANDARD.encode(shown),
-        "payloadSize": view.payload.len(),
+        "payload": STANDARD.encode(view.payload),
+        "payloadSize": live.payload_bytes,
         "contentType": content_type,
         "userProperties": user_properties,
     })

@@ -78,7 +78,7 @@ pub use group_quota::GroupReservation;
 pub use group_redelivery::{GroupRedelivery, MemberQueue, ReturnedCopies};
 pub use group_state::GroupState;
 pub use index::SubscriptionIndex;
-pub use live_messages::{LiveMessages, LiveSubscription};
+pub use live_messages::{LiveMessage, LiveMessages, LiveSubscription};
 pub use progress::Progress;
 pub use queue_writer::QueueWriter;
 pub use rate_limits::RateLimits;

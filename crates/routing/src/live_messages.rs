@@ -5,11 +5,37 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::TopicFilter;
-use sluice_storage::{Batch, MessageRef};
+use sluice_storage::{Batch, BatchBuilder, MessageRef, MessageView};
 use tokio::sync::mpsc;
 
 /// The maximum number of messages buffered per observer. Further messages are skipped and counted.
 const MAX_BUFFERED_MESSAGES: usize = 100;
+/// Payloads are truncated to this size.
+const MAX_PAYLOAD_BYTES: usize = 16 << 10;
+/// If the properties of a message are larger than this, they are left out.
+const MAX_PROPERTIES_BYTES: usize = 64 << 10;
+
+/// A copy of a routed message. Its size is limited, because an observer may not read it for a long
+/// time. A reference would keep the whole batch in memory.
+#[derive(Debug)]
+pub struct LiveMessage {
+    pub truncated: MessageRef,
+    /// The size of the original payload.
+    pub payload_bytes: usize,
+}
+
+impl LiveMessage {
+    fn copy_of(batch: &Batch, index: usize) -> Self {
+        let view = batch.view(index);
+        let payload_bytes = view.payload.len();
+        let payload = &view.payload[..payload_bytes.min(MAX_PAYLOAD_BYTES)];
+        let properties: &[u8] =
+            if view.properties.len() > MAX_PROPERTIES_BYTES { &[] } else { view.properties };
+        let mut copy = BatchBuilder::new(Arc::clone(batch.publisher()), batch.received_at_ms());
+        copy.push(&MessageView { properties, payload, ..view });
+        Self { truncated: MessageRef::new(copy.finish(), 0), payload_bytes }
+    }
+}
 
 /// The administrators who are watching messages. While there are none, the cost per batch is one
 /// atomic read.
@@ -24,7 +50,7 @@ pub(super) struct LiveObserver {
     filter: TopicFilter,
     /// If set, only messages from the client with this ID are shown.
     publisher: Option<String>,
-    messages: mpsc::Sender<MessageRef>,
+    messages: mpsc::Sender<LiveMessage>,
     skipped: AtomicU64,
 }
 
@@ -32,7 +58,7 @@ pub(super) struct LiveObserver {
 #[derive(Debug)]
 pub struct LiveSubscription {
     observer: Arc<LiveObserver>,
-    messages: mpsc::Receiver<MessageRef>,
+    messages: mpsc::Receiver<LiveMessage>,
 }
 
 impl LiveMessages {
@@ -61,7 +87,7 @@ impl LiveMessages {
 impl LiveObserver {
     /// Passes a matching message to the observer without waiting. The buffer of an observer of `#`
     /// is usually full, so that case is checked first.
-    pub(super) fn offer(&self, batch: &Arc<Batch>, index: usize) {
+    pub(super) fn offer(&self, batch: &Batch, index: usize) {
         let wants_all = self.publisher.is_none() && self.filter.as_str() == "#";
         if wants_all && self.messages.capacity() == 0 {
             self.skipped.fetch_add(1, Ordering::Relaxed);
@@ -74,7 +100,7 @@ impl LiveObserver {
             return;
         }
         match self.messages.try_reserve() {
-            Ok(permit) => permit.send(MessageRef::new(Arc::clone(batch), index)),
+            Ok(permit) => permit.send(LiveMessage::copy_of(batch, index)),
             Err(_) => _ = self.skipped.fetch_add(1, Ordering::Relaxed),
         }
     }
@@ -82,7 +108,7 @@ impl LiveObserver {
 
 impl LiveSubscription {
     /// Waits for the next message. Cancel safe: yes.
-    pub async fn next(&mut self) -> Option<MessageRef> {
+    pub async fn next(&mut self) -> Option<LiveMessage> {
         self.messages.recv().await
     }
 
@@ -95,9 +121,26 @@ impl LiveSubscription {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, QoS};
-    use sluice_storage::{BatchBuilder, Kind, MessageView, Publisher};
+    use sluice_storage::{Kind, Publisher};
+    use sluice_storage_testing::contract::batch_of;
 
     use super::*;
+
+    /// INV-5: the buffer's limit counts messages, so they must not keep their batches in memory.
+    #[test]
+    fn a_buffered_message_does_not_keep_its_batch() {
+        let live = LiveMessages::default();
+        let filter = TopicFilter::new("#").expect("a valid filter");
+        let mut subscription = live.subscribe(filter, None);
+        let large = "x".repeat(1 << 20);
+        let batch = batch_of("p", &["small", large.as_str()], None);
+        (0..2).for_each(|index| subscription.observer.offer(&batch, index));
+        assert_eq!(Arc::strong_count(&batch), 1);
+        for sizes in [(5, 5), (MAX_PAYLOAD_BYTES, large.len())] {
+            let copy = subscription.messages.try_recv().expect("a buffered message");
+            assert_eq!((copy.truncated.view().payload.len(), copy.payload_bytes), sizes);
+        }
+    }
 
     /// ADM-9.
     #[tokio::test]
