@@ -3,20 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_limits::BATCH_BYTES;
 use sluice_server::history;
-use sluice_server::listener;
 use sluice_storage::{ApplicationTopics, DropStats, NodeReports, Stores};
 use sluice_storage_cluster::{ApplicationLogs, Kafka, KafkaSettings, Redis};
 
+use super::record_limit::{max_packet_bytes, max_record_bytes};
 use super::startup::WaitingFor;
 use super::storage::{HealthCheck, blocking};
 use super::{BoxError, Node, fenced_error, limits};
 use crate::cluster_backup::ClusterBackups;
 use crate::config::Config;
 
-/// The maximum overhead of a Kafka record, in addition to the batch that it contains.
-const RECORD_OVERHEAD: usize = 64 * 1024;
 /// The minimum time that a shutdown waits for pending writes. The configured shutdown timeout can
 /// be zero, but even a healthy Redis needs some time to answer.
 const MIN_STOP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -42,9 +39,7 @@ impl ClusterStorage {
         let mut kafka_settings = KafkaSettings::new(config.storage.kafka.clone());
         kafka_settings.node.clone_from(&node_name);
         kafka_settings.max_packet_bytes = max_packet_bytes(&config.listener);
-        // One more packet can be added to a batch that is almost full.
-        kafka_settings.max_record_bytes =
-            kafka_settings.max_packet_bytes + BATCH_BYTES + RECORD_OVERHEAD;
+        kafka_settings.max_record_bytes = max_record_bytes(&config.listener);
         let mut redis_settings = config.storage.redis.clone();
         redis_settings.queue_limit = config.storage.device_queue_messages as u64;
         redis_settings.queue_ttl = config.storage.device_message_ttl;
@@ -139,11 +134,4 @@ impl ClusterStorage {
         }
         Ok(stopped?)
     }
-}
-
-/// Returns the size of the largest packet that any listener accepts.
-fn max_packet_bytes(listener: &listener::ListenerConfig) -> usize {
-    let tcp_listeners = [&listener.tcp, &listener.ssl, &listener.ws, &listener.wss];
-    let limits = tcp_listeners.into_iter().flatten().map(|tcp| tcp.max_packet_bytes);
-    limits.chain(listener.unix.iter().map(|unix| unix.max_packet_bytes)).max().unwrap_or(0)
 }

@@ -14,6 +14,7 @@ mod limits;
 mod node;
 mod open_files;
 mod plan;
+mod record_limit;
 mod startup;
 mod storage;
 mod systemd;

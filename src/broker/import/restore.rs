@@ -14,10 +14,11 @@ use sluice_storage::{NodeId, QueueKey, Row, StorageError, Stores, Table, is_inte
 use sluice_storage_embedded::{BackupReader, ClusterItem, Contents};
 
 use super::restored_queues::RestoredQueues;
-use super::writer::{ImportWriter, retained_without_epoch};
+use super::writer::{ImportWriter, ROW_OVERHEAD, retained_without_epoch};
 use super::{CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores};
 use crate::broker::BoxError;
 use crate::broker::incomplete_marker::{Incomplete, IncompleteMarker};
+use crate::broker::record_limit::max_record_bytes;
 use crate::cluster_backup::{NON_SESSION_TABLES, decode_message, decode_queue};
 use crate::config::Config;
 
@@ -30,15 +31,25 @@ struct BackupTables {
     /// The subscriptions of each client, with the keys of their rows.
     subscriptions: HashMap<ClientId, Vec<(Bytes, SubscriptionRow)>>,
     queue_lengths: HashMap<QueueKey, usize>,
+    /// The size of the largest row or message that must fit into a Kafka record.
+    largest_record: usize,
 }
 
 impl BackupTables {
     fn add(&mut self, item: ClusterItem<'_>) -> Result<(), StorageError> {
+        if let ClusterItem::Row { key, value, .. } = item {
+            self.largest_record = self.largest_record.max(key.len() + value.len() + ROW_OVERHEAD);
+        }
         match item {
             ClusterItem::Message { queue, message } => {
                 // Find damaged messages now, before anything is changed.
                 decode_message(message)?;
-                *self.queue_lengths.entry(decode_queue(queue)?).or_default() += 1;
+                let queue = decode_queue(queue)?;
+                // The other queues are in Redis.
+                if queue.is_application() {
+                    self.largest_record = self.largest_record.max(message.len());
+                }
+                *self.queue_lengths.entry(queue).or_default() += 1;
             }
             ClusterItem::Row { table: Table::Sessions, key, value } => {
                 self.sessions.push((client_id_of(key), OfflineSession::from_row(value)?));
@@ -79,6 +90,7 @@ pub fn restore_cluster(
     if let Some((queue, length)) = device_queues.max_by_key(|(_, length)| **length) {
         check_queue_length(&config, queue, *length)?;
     }
+    check_record_size(&config, loaded.largest_record)?;
     file.rewind()?;
     with_stores(config, async |config, stores| {
         if !overwrite {
@@ -95,6 +107,20 @@ pub fn restore_cluster(
         restored.map_err(|error| format!("{error}; {advice}").into())
     })?;
     Ok(contents)
+}
+
+/// Fails if a record of this size cannot be stored. The restore would otherwise find that out only
+/// after it has deleted the existing data.
+fn check_record_size(config: &Config, bytes: usize) -> Result<(), BoxError> {
+    if bytes <= max_record_bytes(&config.listener) {
+        return Ok(());
+    }
+    Err(format!(
+        "the backup contains a message or row of {bytes} bytes, which exceeds the packet size \
+         limit of every listener: increase a limit such as listener.tcp.netty.max_payload_size, \
+         and also max.message.bytes of any existing Kafka topics; nothing was changed"
+    )
+    .into())
 }
 
 fn ensure_empty(stores: &Stores) -> Result<(), BoxError> {
@@ -193,4 +219,60 @@ async fn store_sessions(
     }
     writer.put_sessions(rows).await?;
     Ok(queues)
+}
+
+#[cfg(test)]
+mod tests {
+    use sluice_routing::encode_row;
+    use sluice_storage_embedded::{BackupError, ClusterBackupWriter};
+    use sluice_storage_testing::contract::batch_of;
+    use tempfile::NamedTempFile;
+
+    use super::*;
+    use crate::config::{self, Env};
+
+    /// More than the default packet size limit of 10 MiB allows.
+    const TOO_LARGE: usize = 11 << 20;
+
+    /// Returns whether the restore asks for a higher packet size limit. The storage cannot be
+    /// opened, so the restore must do this before it changes anything.
+    fn is_too_large(
+        write: impl FnOnce(&mut ClusterBackupWriter<'_>) -> Result<(), BackupError>,
+    ) -> bool {
+        let mut file = NamedTempFile::new().unwrap();
+        let mut backup = ClusterBackupWriter::start(&mut file).unwrap();
+        let written = write(&mut backup);
+        backup.finish(written).unwrap();
+        let loaded = config::load(None, &Env::new()).unwrap_or_else(|errors| panic!("{errors}"));
+        let mut config = loaded.config;
+        config.storage.embedded.path = file.path().join("data");
+        let restored = restore_cluster(config, file.reopen().unwrap(), true, &mut |_| {});
+        restored.is_err_and(|error| error.to_string().contains("max_payload_size"))
+    }
+
+    /// STO-13
+    #[test]
+    fn a_row_above_the_record_limit_is_refused_before_anything_is_deleted() {
+        for (bytes, expected) in [(10 << 20, false), (TOO_LARGE, true)] {
+            let is_refused = is_too_large(|backup| {
+                backup.table(Table::Integrations)?;
+                backup.row(b"id/1", &vec![0; bytes])
+            });
+            assert_eq!(is_refused, expected, "{bytes} bytes");
+        }
+    }
+
+    /// STO-13: the queues of DEVICE clients are in Redis, where the limit does not apply.
+    #[test]
+    fn a_message_above_the_record_limit_is_refused_if_its_queue_is_in_kafka() {
+        let batch = batch_of("publisher", &["x".repeat(TOO_LARGE).as_str()], None);
+        let body: &[u8] = batch.body();
+        // The fields of a QoS 1 message, as `cluster_backup` encodes them.
+        let none = None::<u64>;
+        let message = encode_row(&(1_u8, false, Vec::<u32>::new(), none, none, 0_u16, false, body));
+        for is_application in [false, true] {
+            let queue = encode_row(&(true, is_application, "client"));
+            assert_eq!(is_too_large(|backup| backup.message(&queue, &message)), is_application);
+        }
+    }
 }

@@ -29,6 +29,8 @@ use crate::config::Config;
 /// A batch of messages or rows is closed when it has reached this size.
 const BATCH_BYTES: usize = 256 << 10;
 const BATCH_MESSAGES: usize = 1000;
+/// The maximum number of bytes that a record adds to the key and the value of a row.
+pub(super) const ROW_OVERHEAD: usize = 16;
 /// When this many bytes are awaiting storage, further appends wait.
 const MAX_PENDING_BYTES: usize = 8 << 20;
 /// How long Kafka and Redis may take to make everything durable.
@@ -198,17 +200,18 @@ impl ImportWriter {
     }
 
     /// Stores rows and processes the log. The rows are split over several records if a single
-    /// record would be too large.
+    /// record would be too large. A large row gets its own record, so it only has to fit by itself.
     pub(super) async fn put(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let mut record = Vec::new();
         let mut bytes = 0;
         for row in rows {
-            bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
-            record.push(row);
-            if bytes > BATCH_BYTES {
+            let row_bytes = row.key.len() + row.value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD;
+            if bytes + row_bytes > BATCH_BYTES && !record.is_empty() {
                 self.put_record(std::mem::take(&mut record)).await?;
                 bytes = 0;
             }
+            bytes += row_bytes;
+            record.push(row);
         }
         self.put_record(record).await
     }
