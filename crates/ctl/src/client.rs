@@ -15,6 +15,9 @@ use super::context::{Contexts, DEFAULT_CONTEXT, LoginContext};
 const DEFAULT_URL: &str = "http://localhost:8083";
 const LOGIN_PATH: &str = "/api/auth/login";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the broker may send nothing before the connection counts as dead. A cluster's backup is
+/// silent while it waits for the nodes: up to three times a minute plus `redis.replica-lag-ms`.
+const READ_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Why a command has failed.
 #[derive(Debug, thiserror::Error)]
@@ -229,6 +232,7 @@ fn agent(ca: Option<&Path>) -> Result<Agent, CtlError> {
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .timeout_connect(Some(CONNECT_TIMEOUT))
+        .timeout_per_read(Some(READ_TIMEOUT))
         .tls_config(tls.build());
     Ok(config.build().new_agent())
 }
@@ -277,6 +281,14 @@ mod tests {
         let body = Body::builder().data(format!("\"{}\"", "x".repeat(bytes)));
         let value = read_json(Response::new(body)).unwrap();
         assert_eq!(value.as_str().map(str::len), Some(bytes));
+    }
+
+    /// Without a timeout, `sluice backup` waits forever on a connection that has died silently. But
+    /// a healthy cluster may send nothing while it waits three times for 65 seconds.
+    #[test]
+    fn reads_time_out_later_than_the_waits_of_a_cluster_backup() {
+        let timeout = agent(None).unwrap().config().timeout_per_read();
+        assert!(timeout > Some(Duration::from_secs(3 * 65)), "{timeout:?}");
     }
 
     #[test]
