@@ -130,7 +130,7 @@ fn token(parts: &Parts) -> &str {
 fn authenticate(parts: &Parts, api: &Api) -> Result<Arc<Account>, ApiError> {
     let account = api.security.account_of(token(parts)).ok_or_else(ApiError::unauthorized)?;
     if let Some(ConnectInfo(connection)) = parts.extensions.get::<ConnectInfo<ConnectionInfo>>() {
-        connection.mark_authenticated();
+        connection.mark_authenticated(account.role);
     }
     Ok(account)
 }

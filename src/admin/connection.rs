@@ -15,6 +15,7 @@ use axum::extract::connect_info::Connected;
 use axum::serve::{IncomingStream, Listener};
 use parking_lot::Mutex;
 use sluice_limits::{self as limits, source_of};
+use sluice_security::Role;
 use sluice_server::listener::{TlsServer, Transport};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
@@ -86,8 +87,8 @@ impl Connections {
     /// Adds a connection. If its address is at the limit, another connection from that address is
     /// evicted. Otherwise, if the node is at its limit, one from [`busiest_source`] is evicted.
     ///
-    /// Idle connections are evicted first, then those with an anonymous request, then those with an
-    /// authenticated request. Among equals, the oldest [`ActivityState::since`] goes first. A
+    /// Idle connections are evicted first, then those with an anonymous request, then a viewer's,
+    /// and then an administrator's. Among equals, the oldest [`ActivityState::since`] goes first. A
     /// connection that has sent only part of a request counts as idle.
     ///
     /// The returned receiver resolves if the new connection is later evicted.
@@ -107,7 +108,7 @@ impl Connections {
                 .filter(|(_, connection)| Some(connection.source) == evict_from);
             let to_evict = candidates.min_by_key(|(_, connection)| {
                 let state = connection.activity.get();
-                (state.is_authenticated, state.requests, state.since)
+                (state.requester, state.requests, state.since)
             });
             if let Some((index, _)) = to_evict {
                 open.swap_remove(index);
@@ -123,12 +124,14 @@ impl Connections {
 /// logins. In a tie, returns the source of the connection with the oldest [`ActivityState::since`].
 fn busiest_source(open: &[OpenConnection]) -> Option<IpAddr> {
     let mut counts = BTreeMap::<IpAddr, usize>::new();
-    for connection in open.iter().filter(|connection| !connection.activity.get().is_authenticated) {
+    let is_anonymous =
+        |connection: &&OpenConnection| connection.activity.get().requester == Requester::Anonymous;
+    for connection in open.iter().filter(is_anonymous) {
         *counts.entry(connection.source).or_default() += 1;
     }
     let candidate = open.iter().min_by_key(|connection| {
         let state = connection.activity.get();
-        (state.is_authenticated, Reverse(counts.get(&connection.source).copied()), state.since)
+        (state.requester, Reverse(counts.get(&connection.source).copied()), state.since)
     });
     candidate.map(|connection| connection.source)
 }
@@ -152,14 +155,22 @@ struct ActivityState {
     requests: u32,
     /// When `requests` last changed.
     since: Instant,
-    /// Whether the current request has a valid token.
-    is_authenticated: bool,
+    requester: Requester,
+}
+
+/// Who has sent the current request, in the order in which connections are evicted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Requester {
+    /// There is no request, or it has no valid token.
+    Anonymous,
+    Viewer,
+    Administrator,
 }
 
 impl Default for Activity {
     fn default() -> Self {
         let since = Instant::now();
-        Self(Mutex::new(ActivityState { requests: 0, since, is_authenticated: false }))
+        Self(Mutex::new(ActivityState { requests: 0, since, requester: Requester::Anonymous }))
     }
 }
 
@@ -172,7 +183,9 @@ impl Activity {
         let mut state = self.0.lock();
         state.requests = update(state.requests);
         state.since = Instant::now();
-        state.is_authenticated &= state.requests > 0;
+        if state.requests == 0 {
+            state.requester = Requester::Anonymous;
+        }
     }
 
     /// The time at which an idle connection times out. While a request is being handled, the
@@ -208,9 +221,14 @@ impl ConnectionInfo {
 
     /// Marks the current request as authenticated. Until the request ends, a connection from
     /// another address can evict this one only if all connections are marked in this way.
-    pub(super) fn mark_authenticated(&self) {
+    pub(super) fn mark_authenticated(&self, role: Role) {
         let mut state = self.activity.0.lock();
-        state.is_authenticated = state.requests > 0;
+        if state.requests > 0 {
+            state.requester = match role {
+                Role::Viewer => Requester::Viewer,
+                Role::Administrator => Requester::Administrator,
+            };
+        }
     }
 }
 
@@ -391,7 +409,7 @@ mod tests {
             // A long download. The flood also comes from its address.
             let mut backup = Client::connect(&all, 1).await;
             let request = backup.info.start_request();
-            backup.info.mark_authenticated();
+            backup.info.mark_authenticated(Role::Viewer);
             let _earlier = flood(&all, addresses, 2 * LIMIT).await;
             assert!(backup.is_open(), "{addresses} addresses");
             drop(request);

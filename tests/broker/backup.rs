@@ -363,6 +363,42 @@ fn a_stalled_backup_affects_no_client() {
     assert!(broker.log().contains("backup failed"));
 }
 
+/// Behind a proxy, all users share one address, and therefore its limit on HTTP connections.
+#[test]
+fn the_streams_of_a_viewer_do_not_evict_a_backup() {
+    let broker = operator::start().start();
+    let mut client = Client::connect(&broker, &session(0));
+    client.subscribe("device/0", 1);
+    client.disconnect();
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    // Enough data to fill the socket buffers.
+    let large = "x".repeat(100_000);
+    for _ in 0..300 {
+        publisher.publish("device/0", &large, 1);
+    }
+    let admin = Operator::login(&broker);
+    let account = json!({ "username": "viewer", "password": PASSWORD, "role": "VIEWER" });
+    admin.post("/api/admin", &account).ok();
+    let viewer = Operator::login_as(&broker, "viewer", PASSWORD);
+    let open = |operator: &Operator, path: &str| {
+        let token = operator.token.as_ref().expect("a token");
+        let mut stream = TcpStream::connect(broker.http_address()).unwrap();
+        let head = format!("GET {path} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}");
+        write!(stream, "{head}\r\nConnection: close\r\n\r\n").unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        stream
+    };
+    let mut backup = open(&admin, "/api/backup");
+    let _streams: Vec<TcpStream> = (0..2 * sluice_limits::ADMIN_CONNECTIONS_PER_ADDRESS)
+        .map(|_| open(&viewer, "/api/live/messages"))
+        .collect();
+    let mut response = Vec::new();
+    backup.read_to_end(&mut response).unwrap();
+    assert!(response.ends_with(b"\r\n0\r\n\r\n"), "the last chunk is missing");
+}
+
 /// A backup contains password hashes and other secrets, so only administrators can make one.
 #[test]
 fn a_backup_needs_an_administrator() {
