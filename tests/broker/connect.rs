@@ -75,7 +75,7 @@ fn long_client_ids_are_never_truncated() {
 /// an ID is limited. The limit counts bytes, not characters.
 #[test]
 fn client_ids_above_the_size_limit_are_refused() {
-    let broker = Broker::start();
+    let broker = Start::new().allow_log("client ID is too long").start();
     let longest = "é".repeat(512);
     for level in Level::ALL {
         Client::connect(&broker, &Connect::new(level, &longest)).disconnect();
