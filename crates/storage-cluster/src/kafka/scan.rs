@@ -202,3 +202,29 @@ pub(super) fn is_missing(error: &KafkaError) -> bool {
         )
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::mocking::MockCluster;
+    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+
+    use super::*;
+    use crate::KafkaConfig;
+    use crate::kafka::KafkaSettings;
+
+    /// The mock cluster cannot damage a record, so it answers with librdkafka's code for one.
+    #[test]
+    fn a_scan_fails_after_a_checksum_error() {
+        let mock = MockCluster::new(1).expect("creates a mock cluster");
+        mock.create_topic("log", 1, 1).expect("creates a topic");
+        mock.request_errors(RDKafkaApiKey::Fetch, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR__BAD_MSG]);
+        let servers = mock.bootstrap_servers();
+        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
+        let config = settings.consumer(&settings.config.topics.log);
+        let (from, timeout) = (Offset::Offset(0), Duration::from_secs(20));
+        let scanned =
+            scan_topic(&config, &Arc::default(), "log", 1, from, timeout, &mut |_| Ok(()));
+        let error = scanned.expect_err("records may be missing");
+        assert!(error.to_string().contains("checksum"), "{error}");
+    }
+}

@@ -328,6 +328,7 @@ impl LogStream {
 #[cfg(test)]
 mod tests {
     use rdkafka::mocking::MockCluster;
+    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
     use super::*;
     use crate::KafkaConfig;
@@ -364,6 +365,24 @@ mod tests {
         });
         let expected = LogBounds { low: 1, end: 1, committed: 1 };
         assert_eq!(bounds.expect("can be read"), Some(expected));
+    }
+
+    /// The mock cluster cannot damage a record, so it answers with librdkafka's code for one.
+    #[test]
+    fn a_stream_reports_a_checksum_error() {
+        let mock = MockCluster::new(1).expect("creates a mock cluster");
+        mock.create_topic("log", 1, 1).expect("creates a topic");
+        mock.request_errors(RDKafkaApiKey::Fetch, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR__BAD_MSG]);
+        let servers = mock.bootstrap_servers();
+        let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
+        let pool = ConsumerPool::new(&settings, &Arc::default()).expect("creates its clients");
+        let stream = pool.open_stream("log", 1).expect("opens a stream");
+        let is_reported = (0..300).any(|_| {
+            std::thread::sleep(POLL_TIMEOUT);
+            matches!(stream.next(), Err(StorageError::Damaged(_)))
+        });
+        stream.close();
+        assert!(is_reported);
     }
 
     /// APP-3: after `Removed`, the reader asks Kafka for the first remaining record. If that
