@@ -22,7 +22,9 @@ use super::consumer_queue::{ConsumerQueue, NewBatch};
 use super::format::{RecordKind, decode_messages, decode_rows, decode_state, retained_rows};
 use super::health::{HealthCallbacks, KafkaHealth};
 use super::position;
-use super::scan::{StoredRecord, is_missing, is_out_of_range, is_permanent, parse, unreadable};
+use super::scan::{
+    StoredRecord, is_missing, is_out_of_range, is_permanent, may_have_skipped, parse, unreadable,
+};
 use super::tables::KafkaTableStore;
 use super::writer::LogWriter;
 
@@ -51,12 +53,23 @@ impl LogReader {
     /// Reads until `stopped` returns true. If the next record is damaged or gone, fences this node
     /// and returns. The node would otherwise keep its clients without delivering anything to them.
     pub(super) fn run(&self, stopped: &dyn Fn() -> bool) {
+        // A malformed response causes the same error as a wrong checksum, but must not stop the
+        // node. The offset of the next record shows which of the two it was.
+        let mut must_check_offset = false;
         while !stopped() {
             if !self.queue.wait_for_space(POLL_TIMEOUT) {
                 continue;
             }
             match self.consumer.poll(POLL_TIMEOUT) {
                 Some(Ok(message)) => {
+                    if std::mem::take(&mut must_check_offset) && self.follows_gap(&message) {
+                        self.peers.fence(&format!(
+                            "a record before offset {} of topic {} has a wrong checksum",
+                            message.offset(),
+                            self.topic,
+                        ));
+                        return;
+                    }
                     if let Err(error) = self.read(&message) {
                         self.peers.fence(&format!(
                             "this node cannot decode the record at offset {} of topic {} ({error})",
@@ -76,9 +89,20 @@ impl LogReader {
                     ));
                     return;
                 }
+                Some(Err(error)) if may_have_skipped(&error) => {
+                    if !std::mem::replace(&mut must_check_offset, true) {
+                        tracing::warn!(topic = self.topic, %error, "Kafka has sent invalid data");
+                    }
+                }
                 Some(Err(error)) => self.handle_error(&error),
             }
         }
+    }
+
+    /// Whether records are missing between the last one that was read and `message`.
+    fn follows_gap(&self, message: &BorrowedMessage<'_>) -> bool {
+        let offset = u64::try_from(message.offset()).unwrap_or(0);
+        position(offset).offset > self.queue.read_to().max(1)
     }
 
     fn handle_error(&self, error: &KafkaError) {

@@ -120,6 +120,7 @@ pub(super) fn scan_topic(
                 }
             }
             Some(Err(error)) if is_permanent(&error) => return Err(unreadable(topic, &error)),
+            Some(Err(error)) if may_have_skipped(&error) => return Err(incomplete_read(topic)),
             Some(Err(_)) | None if last_answer.elapsed() > timeout => {
                 let text = format!("cannot read topic {topic}: no response for {timeout:?}");
                 return Err(StorageError::Unavailable(text));
@@ -188,6 +189,19 @@ pub(super) fn is_out_of_range(error: &KafkaError) -> bool {
         error.rdkafka_error_code(),
         Some(RDKafkaErrorCode::AutoOffsetReset | RDKafkaErrorCode::OffsetOutOfRange)
     )
+}
+
+/// Whether librdkafka may have skipped a batch of records because its checksum is wrong. A
+/// consumer's common queue gets the same error for a malformed response, which skips nothing.
+pub(super) fn may_have_skipped(error: &KafkaError) -> bool {
+    error.rdkafka_error_code() == Some(RDKafkaErrorCode::BadMessage)
+}
+
+/// The error for [`may_have_skipped`]. It is not `Damaged`, because another attempt may succeed.
+pub(super) fn incomplete_read(topic: &str) -> StorageError {
+    StorageError::Unavailable(format!(
+        "cannot read topic {topic}: a record has a wrong checksum, or a response is malformed"
+    ))
 }
 
 /// Whether Kafka reports the topic as unknown. It also does so for a new topic until the metadata

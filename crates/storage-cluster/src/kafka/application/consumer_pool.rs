@@ -297,6 +297,12 @@ impl LogStream {
                     self.is_out_of_range.store(true, Ordering::Relaxed);
                     Ok(NextRecord::Removed)
                 }
+                // librdkafka has skipped the batch. Connection errors with the same code do not
+                // reach a partition queue.
+                Some(RDKafkaErrorCode::BadMessage) => Err(StorageError::Damaged(format!(
+                    "a record of topic {} has a wrong checksum",
+                    self.topic
+                ))),
                 // librdkafka retries by itself, for example if the topic is new or its leader
                 // moves.
                 Some(_) | None => {

@@ -11,7 +11,9 @@ use tokio::time::Instant;
 
 use super::delivery_state::DeliveryState;
 use super::{Inner, record};
-use crate::kafka::scan::{is_permanent, open_consumer, unreadable};
+use crate::kafka::scan::{
+    incomplete_read, is_permanent, may_have_skipped, open_consumer, unreadable,
+};
 use crate::redis::SessionRef;
 
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
@@ -59,6 +61,9 @@ impl ApplicationExport {
                     (next, last_read_at) = (seq + 1, Instant::now());
                 }
                 Some(Err(KafkaError::PartitionEOF(_))) => break,
+                Some(Err(error)) if may_have_skipped(&error) => {
+                    return Err(incomplete_read(&topic));
+                }
                 // The session has ended meanwhile.
                 Some(Err(_)) if !admin.topic_exists(&topic)? => break,
                 Some(Err(error)) if is_permanent(&error) => return Err(unreadable(&topic, &error)),
