@@ -235,6 +235,35 @@ async fn commands_and_abandoned_claims_of_a_locked_session_do_not_delay_others()
     assert!(!has_session(&b, "c").await, "the later command must not cancel the removal");
 }
 
+/// A client that pipelines SUBSCRIBEs locks its session again as soon as it has unlocked it.
+#[tokio::test(start_paused = true)]
+async fn a_command_is_executed_although_the_session_is_locked_again_and_again() {
+    for command in [SessionCommand::Disconnect, SessionCommand::Remove] {
+        let cluster = Cluster::new(1);
+        let (node, _storage) = load(&cluster, "a").await;
+        let _tasks = node.sessions.start();
+        let mut client = node.connect(5, b'c').await;
+        let (context, client_id) = (&node.sessions.context, ClientId::new("c"));
+        let directory = context.directory.as_ref().expect("a cluster node");
+        let epoch = directory.epoch(&client_id).expect("the session is persistent");
+        let keep_locking = async {
+            loop {
+                let _locked = context.registry.lock(&client_id).await;
+                sleep(Duration::from_millis(70)).await;
+            }
+        };
+        directory.add_work(|work| work.commands.insert(client_id.clone(), (epoch, command)));
+        tokio::select! {
+            biased;
+            () = keep_locking => {}
+            () = client.expect_end() => {}
+        }
+        drop(client);
+        sleep(QUIET_PERIOD).await;
+        assert_eq!(has_session(&node, "c").await, command == SessionCommand::Disconnect);
+    }
+}
+
 /// Opens packet ID 7 of client `p` in the dispatcher, as a PUBLISH from the session's first
 /// connection does if it reaches the log late.
 async fn admit_late_publish(node: &Node) {
