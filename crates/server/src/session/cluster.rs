@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use sluice_limits::WILL_GRACE_MS;
 use sluice_mqtt::ClientId;
-use sluice_telemetry::clock;
+use sluice_telemetry::{clock, task};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 use super::context::Context;
@@ -22,13 +23,16 @@ use super::{groups, lifecycle, ownership};
 const LOCKED_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The work for sessions that were locked. A lock may be held until Redis recovers, and other
-/// sessions must not wait for it. The fields are those of [`PendingWork`], and hold each session
-/// only once.
+/// sessions must not wait for it. The fields that [`PendingWork`] also has hold each session only
+/// once.
 #[derive(Default)]
 struct Postponed {
     clients: BTreeSet<ClientId>,
     abandoned_claims: BTreeSet<ClientId>,
     commands: Commands,
+    /// The tasks that wait for a lock to execute a command, by the epoch of the connection and by
+    /// whether the command is a removal.
+    command_tasks: BTreeMap<(u64, bool), JoinHandle<()>>,
 }
 
 type Commands = BTreeMap<ClientId, (u64, SessionCommand)>;
@@ -207,8 +211,8 @@ async fn finish_abandoned(
     ownership::finish_abandoned(context, directory, client_id, &mut locked).await;
 }
 
-/// Executes a command from another node, unless the session has been claimed since. If the session
-/// is locked, or earlier work for it is postponed, adds the command to `postponed` instead.
+/// Executes a command from another node. If the session is locked, or earlier work for it is
+/// postponed, adds the command to `postponed` instead.
 async fn execute_command(
     context: &Arc<Context>,
     client_id: &ClientId,
@@ -218,10 +222,34 @@ async fn execute_command(
 ) {
     tokio::task::coop::consume_budget().await;
     let locked = context.registry.try_lock(client_id);
-    let Some(mut locked) = locked.filter(|_| !postponed.may_change(client_id)) else {
-        add_command(&mut postponed.commands, client_id.clone(), (epoch, command));
-        return;
-    };
+    if let Some(mut locked) = locked.filter(|_| !postponed.may_change(client_id)) {
+        return execute_locked(context, client_id, epoch, command, &mut locked);
+    }
+    if context.registry.connection(epoch).is_none() {
+        return add_command(&mut postponed.commands, client_id.clone(), (epoch, command));
+    }
+    // A client that pipelines SUBSCRIBEs would hold the lock at every retry, so queue for it.
+    // Ending the connection without the lock would let the client resume its session before the
+    // removal.
+    postponed.command_tasks.retain(|_, handle| !handle.is_finished());
+    let key = (epoch, command == SessionCommand::Remove);
+    postponed.command_tasks.entry(key).or_insert_with(|| {
+        let (context, client_id) = (Arc::clone(context), client_id.clone());
+        task::spawn("session command", async move {
+            let mut locked = context.registry.lock(&client_id).await;
+            execute_locked(&context, &client_id, epoch, command, &mut locked);
+        })
+    });
+}
+
+/// Executes a command, unless the session has been claimed since.
+fn execute_locked(
+    context: &Arc<Context>,
+    client_id: &ClientId,
+    epoch: u64,
+    command: SessionCommand,
+    locked: &mut Locked<'_>,
+) {
     let Some(session) = locked.session().as_ref().filter(|session| session.epoch == epoch) else {
         return;
     };
@@ -229,7 +257,7 @@ async fn execute_command(
         SessionCommand::Disconnect => {
             lifecycle::disconnect(session);
         }
-        SessionCommand::Remove => lifecycle::remove(context, client_id, &mut locked),
+        SessionCommand::Remove => lifecycle::remove(context, client_id, locked),
     }
 }
 
