@@ -77,8 +77,8 @@ impl StorageEngine {
         }
     }
 
-    /// Runs a step of startup, but fails as soon as this node is fenced. A fenced node may no
-    /// longer read the log, so a step that waits for the log would never finish.
+    /// Runs a step of startup or of an import, but fails as soon as this node is fenced. A fenced
+    /// node may no longer read the log, so a step that waits for the log would never finish.
     pub(super) async fn unless_fenced<T>(
         &self,
         step: impl Future<Output = T>,

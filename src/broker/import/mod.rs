@@ -60,9 +60,9 @@ fn with_stores<T>(
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         runtime.block_on(async {
             let (engine, stores) = open(&config).await?;
-            let stored = store(&config, stores).await;
+            let stored = engine.unless_fenced(Box::pin(store(&config, stores))).await;
             engine.stop(STOP_TIMEOUT, |_| {}).await?;
-            stored
+            stored?
         })
     };
     match config.storage.engine {
