@@ -368,7 +368,7 @@ impl KafkaCheckpointer {
         }
         state.last_maintenance = Instant::now();
         self.renew_start_commit(state, cancelled);
-        self.delete_old_commits(state);
+        self.delete_old_commits(state, cancelled);
         // Without traffic, nothing else would notice that Kafka is available again.
         if self.health.has_problem() && self.admin.ping(&self.log_topic, PING_TIMEOUT) {
             self.health.clear_problem();
@@ -378,7 +378,7 @@ impl KafkaCheckpointer {
 
     /// Deletes the commits of nodes that have left, once other nodes have taken over their work.
     /// Otherwise, the state topic would keep a commit for every node that was ever a member.
-    fn delete_old_commits(&self, state: &mut CheckpointerState) {
+    fn delete_old_commits(&self, state: &mut CheckpointerState, cancelled: &dyn Fn() -> bool) {
         let members = self.peers.members();
         let current: BTreeSet<String> = members.names().map(str::to_owned).collect();
         let mut to_retry = Vec::new();
@@ -392,8 +392,8 @@ impl KafkaCheckpointer {
                     header: RecordHeader { kind: RecordKind::State, writer: self.run, number: 0 },
                 };
                 let deadline = Instant::now() + self.settings.config.command_timeout;
-                let is_timed_out = || Instant::now() > deadline;
-                let deleted = state.commit_writer.write(&[record], &is_timed_out);
+                let should_stop = || cancelled() || Instant::now() > deadline;
+                let deleted = state.commit_writer.write(&[record], &should_stop);
                 if let Err(error) = deleted {
                     tracing::debug!(node, %error, "cannot delete an old commit, will retry");
                     to_retry.push(node.clone());
