@@ -11,11 +11,12 @@ use sluice_storage::{
     TableObserver, TableStore,
 };
 use sluice_storage_testing::cluster::{Cluster, ClusterNode, LinkFaults, Traffic};
+use sluice_storage_testing::{Memory, MemoryConfig};
 use tokio::time::sleep;
 
 use super::lifecycle;
 use super::rows::SessionCommand;
-use super::tests::{Client, Node, SUBACK, SUBSCRIBE};
+use super::tests::{Client, Node, SUBACK, SUBSCRIBE, config};
 
 const PUBLISH_QOS2: u8 = 0x34;
 const PUBREC: u8 = 0x50;
@@ -172,6 +173,31 @@ async fn the_filters_of_all_shared_groups_have_a_size_limit() {
     let _new_session = node.connect_with(5, &clean_start).await;
     sleep(QUIET_PERIOD).await;
     assert!(join_long_group(&mut client, number).await, "groups that have ended do not count");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_filter_does_not_count_towards_the_size_of_shared_groups() {
+    let cluster = Cluster::new(1);
+    let storage = cluster.start("a").await;
+    let mut settings = config(1 << 20);
+    settings.max_plus_filters = Some(0);
+    let memory = Memory::new(MemoryConfig::default());
+    let node = Node::with_stores(memory, &storage.stores(), settings, Duration::ZERO);
+    let mut client = node.connect(5, b'c').await;
+    // Leave space for one more group.
+    for number in 0..33 {
+        assert!(join_long_group(&mut client, number).await);
+    }
+    let mut body = vec![0, 1, 0];
+    for last_level in ["+", "a"] {
+        let filter = format!("$share/g/{}/{last_level}", "x".repeat(60_000));
+        body.extend(u16::try_from(filter.len()).expect("a valid length").to_be_bytes());
+        body.extend(filter.as_bytes());
+        body.push(1);
+    }
+    client.send(SUBSCRIBE, &body).await;
+    let codes = [ReasonCode::QuotaExceeded as u8, ReasonCode::GrantedQoS1 as u8];
+    assert_eq!(client.expect(SUBACK).await[3..], codes);
 }
 
 /// A session that has ended stays in the directory until the node reads that from the log.

@@ -151,7 +151,12 @@ impl Node {
         Self::with_stores(memory, stores, config(1 << 20), Duration::ZERO)
     }
 
-    fn with_stores(memory: Memory, stores: &Stores, config: Config, will_grace: Duration) -> Self {
+    pub(super) fn with_stores(
+        memory: Memory,
+        stores: &Stores,
+        config: Config,
+        will_grace: Duration,
+    ) -> Self {
         let name = stores.peers.as_ref().map_or("n", |peers| &**peers.node());
         let mut dispatcher = Dispatcher::for_test(stores);
         dispatcher.cluster = stores.peers.clone().map(|peers| Arc::new(ClusterRouting::new(peers)));
