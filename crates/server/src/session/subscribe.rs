@@ -46,13 +46,12 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Deducts one subscription from the allowance. Returns `None` if a limit is reached.
-    fn take(&mut self, filter: &TopicFilter) -> Option<()> {
+    /// Returns the allowance that remains after one subscription, or `None` if a limit is reached.
+    fn after(&self, filter: &TopicFilter) -> Option<Self> {
         let subscriptions = self.subscriptions.checked_sub(1)?;
         let bytes = self.bytes.checked_sub(subscription_bytes(filter))?;
         let plus_filters = self.plus_filters.checked_sub(filter.plain().contains('+').into())?;
-        *self = Self { subscriptions, plus_filters, bytes, ..*self };
-        Some(())
+        Some(Self { subscriptions, plus_filters, bytes, ..*self })
     }
 }
 
@@ -195,10 +194,11 @@ impl SubscribeHandler<'_> {
         // A filter that occurs twice in one packet is one subscription.
         let is_new = self.context.subscriptions.get(handle.id(), filter).is_none();
         if is_new && !new_filters.contains(filter) {
+            let remaining = allowance.after(filter).ok_or(ReasonCode::QuotaExceeded)?;
             if !new_groups.try_add(filter) {
                 return Err(ReasonCode::QuotaExceeded);
             }
-            allowance.take(filter).ok_or(ReasonCode::QuotaExceeded)?;
+            *allowance = remaining;
             new_filters.insert(filter);
         }
         Ok(filter)
