@@ -122,6 +122,7 @@ impl Connections {
 /// Returns the [`OpenConnection::source`] with the most connections that are idle or are handling
 /// an anonymous request. Both kinds count the same, because anybody can keep connections busy with
 /// logins. In a tie, returns the source of the connection with the oldest [`ActivityState::since`].
+/// If all connections handle authenticated requests, viewers are evicted before administrators.
 fn busiest_source(open: &[OpenConnection]) -> Option<IpAddr> {
     let mut counts = BTreeMap::<IpAddr, usize>::new();
     let is_anonymous =
@@ -407,14 +408,14 @@ mod tests {
         for addresses in [1, 16, LIMIT] {
             let all = Arc::new(Connections::default());
             // A long download. The flood also comes from its address.
-            let mut backup = Client::connect(&all, 1).await;
-            let request = backup.info.start_request();
-            backup.info.mark_authenticated(Role::Viewer);
+            let mut download = Client::connect(&all, 1).await;
+            let request = download.info.start_request();
+            download.info.mark_authenticated(Role::Viewer);
             let _earlier = flood(&all, addresses, 2 * LIMIT).await;
-            assert!(backup.is_open(), "{addresses} addresses");
+            assert!(download.is_open(), "{addresses} addresses");
             drop(request);
             let _later = flood(&all, addresses, 2 * LIMIT).await;
-            assert!(!backup.is_open(), "{addresses} addresses");
+            assert!(!download.is_open(), "{addresses} addresses");
         }
     }
 

@@ -461,7 +461,7 @@ async fn list_dead_letters(
         if pager.matches_search(&[reason_for(&by, &letter), letter.message.view().topic, client_id])
         {
             // Ties are sorted by this string, so pad it with zeros to get numeric order.
-            pager.push(format!("{:020}", letter.seq), letter);
+            pager.push(format!("{:020}", letter.number), letter);
         }
     }
     Ok(Json(pager.finish().map(|letter| dead_letter_view(&by, &letter))))
@@ -472,7 +472,7 @@ fn dead_letter_view(by: &Viewer, letter: &DeadLetter) -> DeadLetterView {
     let message = letter.message.view();
     let shown = &message.payload[..message.payload.len().min(SHOWN_PAYLOAD_BYTES)];
     DeadLetterView {
-        number: letter.seq,
+        number: letter.number,
         reason: reason_for(by, letter).to_owned(),
         rejected_time: letter.failed_ms,
         received_time: batch.received_at_ms(),

@@ -103,7 +103,7 @@ fn log_startup(config: &Config) {
 }
 
 fn fenced_error(reason: &str) -> BoxError {
-    BoxError::from(format!("the cluster has excluded this node: {reason}"))
+    BoxError::from(format!("this node must stop: {reason}"))
 }
 
 /// A running broker.
@@ -311,7 +311,7 @@ impl Broker {
         };
         if let Some(reason) = fenced {
             // Dropping the storage engine can block on Kafka, so this needs a deadline too.
-            deadline.set_step("stopping after the cluster has excluded this node");
+            deadline.set_step("stopping after this node was fenced");
             deadline.start();
             return Err(self.abort(&reason));
         }

@@ -68,7 +68,7 @@ impl StorageEngine {
         }
     }
 
-    /// Waits until the cluster excludes this node, and returns the reason. Cancel safe: yes.
+    /// Waits until this node is fenced, and returns the reason. Cancel safe: yes.
     pub(super) async fn fenced(&self) -> String {
         match self {
             StorageEngine::Embedded(_) => pending().await,

@@ -212,7 +212,9 @@ fn a_node_exits_if_its_unread_log_records_were_deleted() {
     let Some(services) = services() else { return };
     let prefix = services.prefix();
     let settings = [("TB_KAFKA_PREFIX", prefix.as_str()), ("CACHE_PREFIX", prefix.as_str())];
-    let Some(mut nodes) = nodes_with(2, &settings, &["WARN", "excluded this node"]) else { return };
+    let Some(mut nodes) = nodes_with(2, &settings, &["WARN", "this node must stop"]) else {
+        return;
+    };
     nodes[0].pause();
     nodes[1].eventually("the node is fenced", |node| node.log().contains("was declared failed"));
 

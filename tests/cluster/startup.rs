@@ -127,7 +127,7 @@ fn a_damaged_log_record_stops_a_node_and_aborts_its_startup() {
             .env("TB_KAFKA_PREFIX", &prefix)
             .env("CACHE_PREFIX", &prefix)
             .allow_log("WARN")
-            .allow_log("excluded this node")
+            .allow_log("this node must stop")
     };
     let mut node = start().start();
     Client::connect(&node, &Connect::v5("p")).publish("t", "original", 1);

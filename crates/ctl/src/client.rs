@@ -15,8 +15,8 @@ use super::context::{Contexts, DEFAULT_CONTEXT, LoginContext};
 const DEFAULT_URL: &str = "http://localhost:8083";
 const LOGIN_PATH: &str = "/api/auth/login";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the broker may send nothing before the connection counts as dead. A cluster's backup is
-/// silent while it waits for the nodes: up to three times a minute plus `redis.replica-lag-ms`.
+/// How long the broker may send nothing before the connection counts as dead. A cluster's backup
+/// sends nothing during up to three waits, each of at most one minute plus `redis.replica-lag-ms`.
 const READ_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Why a command has failed.

@@ -19,7 +19,7 @@ pub struct Peers {
     node: Arc<str>,
     run: u64,
     members: watch::Sender<Arc<Members>>,
-    /// Why this run was fenced (excluded from the cluster). `None` if it was not.
+    /// Why this run was fenced, and must stop. `None` if it was not.
     fenced: watch::Sender<Option<String>>,
     failures: Mutex<FailureDetector>,
     started: Instant,
@@ -128,16 +128,22 @@ impl Peers {
     pub fn set_members(&self, members: Members) {
         self.joined.store(true, Ordering::Release);
         if !members.is_active(self.run) {
-            self.fence("the other nodes declared this node failed while it was starting");
+            self.fence_as_excluded(
+                "the other nodes declared this node failed while it was starting",
+            );
         }
         self.members.send_replace(Arc::new(members));
     }
 
-    /// Excludes this run from the cluster, so that the process exits. Keeps the first reason.
+    /// Marks this run as fenced, so that the process exits. Keeps the first reason.
     pub fn fence(&self, why: &str) {
         if !self.is_fenced() {
             self.fenced.send_replace(Some(why.to_owned()));
         }
+    }
+
+    fn fence_as_excluded(&self, why: &str) {
+        self.fence(&format!("the cluster has excluded this node because {why}"));
     }
 
     /// Applies a record that `run` has written at `position`. For failure detection, every
@@ -161,7 +167,7 @@ impl Peers {
         // This check also covers a node that is no longer listed at all: a failed node is removed
         // from the members once its work has been taken over.
         if self.joined.load(Ordering::Acquire) && !members.is_active(self.run) {
-            self.fence(match record {
+            self.fence_as_excluded(match record {
                 MembershipRecord::Joined { .. } => {
                     "another process has joined under this node's name"
                 }

@@ -118,7 +118,8 @@ fn check_record_size(config: &Config, bytes: usize) -> Result<(), BoxError> {
     Err(format!(
         "the backup contains a message or row of {bytes} bytes, which exceeds the packet size \
          limit of every listener: increase a limit such as listener.tcp.netty.max_payload_size, \
-         and also max.message.bytes of any existing Kafka topics; nothing was changed"
+         and also max.message.bytes and segment.bytes of any existing Kafka topics; nothing was \
+         changed"
     )
     .into())
 }

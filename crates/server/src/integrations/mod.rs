@@ -647,17 +647,17 @@ impl Integrations {
         Ok(without_secrets(&stored.integration))
     }
 
-    /// Resends the dead letters with these sequence numbers, or all of them if `seqs` is `None`.
-    /// Deletes those that are delivered or skipped, and returns their number.
+    /// Resends the dead letters with these numbers, or all of them if `numbers` is `None`.
+    /// Deletes those that are delivered or skipped, and returns their count.
     pub async fn send_dead_letters(
         &self,
         id: &str,
-        seqs: Option<&[u64]>,
+        numbers: Option<&[u64]>,
     ) -> Result<usize, IntegrationError> {
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
         let target = self.open_target(&stored.integration)?;
         let mut letters = self.store.dead_letters(id);
-        letters.retain(|letter| seqs.is_none_or(|seqs| seqs.contains(&letter.seq)));
+        letters.retain(|letter| numbers.is_none_or(|numbers| numbers.contains(&letter.number)));
         let incarnation = self.sessions.integration_incarnation(id);
         let convert = |letter: &Arc<DeadLetter>| {
             to_target_message(incarnation, letter.queue_seq(), &letter.message)
@@ -672,7 +672,7 @@ impl Integrations {
             Some(Outcome::Rejected(_)) | None => false,
         };
         let done = letters.iter().zip(&outcomes).filter(is_done);
-        let done: Vec<u64> = done.map(|(letter, _)| letter.seq).collect();
+        let done: Vec<u64> = done.map(|(letter, _)| letter.number).collect();
         if !done.is_empty() {
             self.store.delete_dead_letters(id, &done).await?;
         }
@@ -682,16 +682,16 @@ impl Integrations {
         }
     }
 
-    /// Deletes the dead letters with these sequence numbers, or all of them if `seqs` is `None`.
+    /// Deletes the dead letters with these numbers, or all of them if `numbers` is `None`.
     pub async fn delete_dead_letters(
         &self,
         id: &str,
-        seqs: Option<&[u64]>,
+        numbers: Option<&[u64]>,
     ) -> Result<usize, IntegrationError> {
         self.store.get(id).ok_or(IntegrationError::NotFound)?;
         let mut to_delete: Vec<u64> =
-            self.store.dead_letters(id).iter().map(|letter| letter.seq).collect();
-        to_delete.retain(|seq| seqs.is_none_or(|seqs| seqs.contains(seq)));
+            self.store.dead_letters(id).iter().map(|letter| letter.number).collect();
+        to_delete.retain(|number| numbers.is_none_or(|numbers| numbers.contains(number)));
         if !to_delete.is_empty() {
             self.store.delete_dead_letters(id, &to_delete).await?;
         }

@@ -2,7 +2,7 @@
 //! of a cluster share this data.
 //!
 //! An integration's key is its ID. A dead letter's key is `<integration ID>/<number>`, where the
-//! number is [`DeadLetter::seq`].
+//! number is [`DeadLetter::number`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -30,7 +30,7 @@ const MAX_DEAD_LETTER_BYTES: usize = 16 << 20;
 const MAX_REASON_CHARS: usize = 1000;
 /// Added to the number of a dead letter if another message already has that number. No queue
 /// reaches this value, and its first 90 multiples are exact numbers in JavaScript.
-const REUSED_SEQ_STEP: u64 = 100_000_000_000_000;
+const REUSED_NUMBER_STEP: u64 = 100_000_000_000_000;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -82,8 +82,8 @@ struct DeadLetterRow {
 #[derive(Clone, Debug)]
 pub struct DeadLetter {
     /// Identifies the letter. It is the message's sequence number in the integration's queue, plus
-    /// a multiple of `REUSED_SEQ_STEP` if another letter already had that number.
-    pub seq: u64,
+    /// a multiple of `REUSED_NUMBER_STEP` if another letter already had that number.
+    pub number: u64,
     pub reason: String,
     pub failed_ms: u64,
     pub message: MessageRef,
@@ -92,7 +92,7 @@ pub struct DeadLetter {
 impl DeadLetter {
     /// The sequence number in the integration's queue, which is part of the message's ID.
     pub(super) fn queue_seq(&self) -> u64 {
-        self.seq % REUSED_SEQ_STEP
+        self.number % REUSED_NUMBER_STEP
     }
 
     fn has_same_message(&self, other: &Self) -> bool {
@@ -107,13 +107,13 @@ impl DeadLetter {
     /// can recur, because the restore of a cluster numbers the queue from 1 again.
     fn numbered_among(&self, existing: &[Arc<Self>]) -> Self {
         if let Some(same) = existing.iter().find(|old| old.has_same_message(self)) {
-            return Self { seq: same.seq, ..self.clone() };
+            return Self { number: same.number, ..self.clone() };
         }
-        let mut seq = self.seq;
-        while existing.iter().any(|old| old.seq == seq) {
-            seq += REUSED_SEQ_STEP;
+        let mut number = self.number;
+        while existing.iter().any(|old| old.number == number) {
+            number += REUSED_NUMBER_STEP;
         }
-        Self { seq, ..self.clone() }
+        Self { number, ..self.clone() }
     }
 
     fn stored_reason(&self) -> &str {
@@ -144,8 +144,8 @@ fn row(key: String, value: Option<Bytes>) -> Row {
     Row { table: Table::Integrations, key: Bytes::from(key), value }
 }
 
-fn dead_letter_key(id: &str, seq: u64) -> String {
-    format!("{id}/{seq:020}")
+fn dead_letter_key(id: &str, number: u64) -> String {
+    format!("{id}/{number:020}")
 }
 
 fn decode_integration(value: &[u8]) -> Result<Integration, StorageError> {
@@ -182,7 +182,9 @@ impl Store {
         let key = std::str::from_utf8(key).map_err(|_| invalid())?;
         match key.split_once('/') {
             None => self.set_integration(revision, key, value),
-            Some((id, seq)) => self.set_dead_letter(id, seq.parse().map_err(|_| invalid())?, value),
+            Some((id, number)) => {
+                self.set_dead_letter(id, number.parse().map_err(|_| invalid())?, value)
+            }
         }
     }
 
@@ -209,7 +211,7 @@ impl Store {
     fn set_dead_letter(
         &self,
         id: &str,
-        seq: u64,
+        number: u64,
         value: Option<&[u8]>,
     ) -> Result<(), StorageError> {
         let mut state = self.state.lock();
@@ -218,9 +220,9 @@ impl Store {
             Some(value) => {
                 let DeadLetterRow { reason, failed_ms, batch } = decode_row(value, "dead letter")?;
                 let message = MessageRef::new(Arc::new(Batch::parse(Bytes::from(batch))?), 0);
-                letters.insert(seq, Arc::new(DeadLetter { seq, reason, failed_ms, message }));
+                letters.insert(number, Arc::new(DeadLetter { number, reason, failed_ms, message }));
             }
-            None => drop(letters.remove(&seq)),
+            None => drop(letters.remove(&number)),
         }
         if letters.is_empty() {
             state.dead_letters.remove(id);
@@ -269,8 +271,8 @@ impl Store {
 
     /// Deletes the integration and its dead letters.
     pub(super) async fn delete(&self, id: &str) -> Result<(), StorageError> {
-        let seqs = self.dead_letters(id).into_iter().map(|letter| letter.seq);
-        let letters = seqs.map(|seq| row(dead_letter_key(id, seq), None));
+        let numbers = self.dead_letters(id).into_iter().map(|letter| letter.number);
+        let letters = numbers.map(|number| row(dead_letter_key(id, number), None));
         self.put(std::iter::once(row(id.to_owned(), None)).chain(letters).collect()).await
     }
 
@@ -280,8 +282,9 @@ impl Store {
             let state = self.state.lock();
             let letters = state.dead_letters.iter();
             let orphans = letters.filter(|(id, _)| !state.integrations.contains_key(*id));
-            let keys = orphans
-                .flat_map(|(id, letters)| letters.keys().map(|seq| dead_letter_key(id, *seq)));
+            let keys = orphans.flat_map(|(id, letters)| {
+                letters.keys().map(|number| dead_letter_key(id, *number))
+            });
             keys.map(|key| row(key, None)).collect()
         };
         self.put_in_parts(rows).await
@@ -311,7 +314,7 @@ impl Store {
         let existing = self.dead_letters(id);
         let new: Vec<DeadLetter> = new.iter().map(|new| new.numbered_among(&existing)).collect();
         let mut all: Vec<&DeadLetter> = existing.iter().map(|letter| &**letter).collect();
-        all.retain(|letter| new.iter().all(|new| new.seq != letter.seq));
+        all.retain(|letter| new.iter().all(|new| new.number != letter.number));
         all.extend(&new);
         // Keep the newest letters that fit, but at least one.
         let mut count = 0;
@@ -330,11 +333,11 @@ impl Store {
                 failed_ms: letter.failed_ms,
                 batch: letter.message.detached().batch().body().to_vec(),
             };
-            row(dead_letter_key(id, letter.seq), Some(encode_row(&stored)))
+            row(dead_letter_key(id, letter.number), Some(encode_row(&stored)))
         });
         let mut rows: Vec<Row> = additions.collect();
         let deletions = removed.iter().filter(|letter| !is_new(letter));
-        rows.extend(deletions.map(|letter| row(dead_letter_key(id, letter.seq), None)));
+        rows.extend(deletions.map(|letter| row(dead_letter_key(id, letter.number), None)));
         self.put_in_parts(rows).await?;
         for letter in removed {
             let reason = DropReason::DeliveryFailed;
@@ -349,9 +352,10 @@ impl Store {
     pub(super) async fn delete_dead_letters(
         &self,
         id: &str,
-        seqs: &[u64],
+        numbers: &[u64],
     ) -> Result<(), StorageError> {
-        self.put(seqs.iter().map(|seq| row(dead_letter_key(id, *seq), None)).collect()).await
+        self.put(numbers.iter().map(|number| row(dead_letter_key(id, *number), None)).collect())
+            .await
     }
 }
 
@@ -376,7 +380,7 @@ mod tests {
 
     use super::*;
 
-    fn dead_letter(seq: u64) -> DeadLetter {
+    fn dead_letter(number: u64) -> DeadLetter {
         let client_id = ClientId::new("publisher");
         let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
         let mut batch = BatchBuilder::new(Arc::new(publisher), 1);
@@ -391,7 +395,7 @@ mod tests {
             payload: b"1",
         });
         let message = MessageRef::new(batch.finish(), 0);
-        DeadLetter { seq, reason: "invalid".into(), failed_ms: 1, message }
+        DeadLetter { number, reason: "invalid".into(), failed_ms: 1, message }
     }
 
     /// INT-3: a target can reject messages while its integration is being deleted.
@@ -423,9 +427,9 @@ mod tests {
     }
 
     /// A letter for a message with this payload, rejected later than those of [`dead_letter`].
-    fn later_letter(seq: u64, payload: &str) -> DeadLetter {
+    fn later_letter(number: u64, payload: &str) -> DeadLetter {
         let message = MessageRef::new(batch_of("publisher", &[payload], None), 0);
-        DeadLetter { failed_ms: 2, message, ..dead_letter(seq) }
+        DeadLetter { failed_ms: 2, message, ..dead_letter(number) }
     }
 
     /// INT-3: the restore of a cluster keeps the dead letters, but numbers the queue from 1 again.
@@ -456,12 +460,16 @@ mod tests {
         let store = Store::load(storage.stores().tables).expect("an empty table");
         let restored: Vec<_> = (100..100 + MAX_DEAD_LETTERS as u64).map(dead_letter).collect();
         store.add_dead_letters("id", &restored).await.expect("they are stored");
-        for seq in [1, 2] {
-            store.add_dead_letters("id", &[later_letter(seq, "new")]).await.expect("it is stored");
+        for number in [1, 2] {
+            store
+                .add_dead_letters("id", &[later_letter(number, "new")])
+                .await
+                .expect("it is stored");
         }
-        let seqs: Vec<u64> = store.dead_letters("id").iter().map(|letter| letter.seq).collect();
-        assert_eq!(seqs[0], 102);
-        assert_eq!(seqs[MAX_DEAD_LETTERS - 2..], [1, 2]);
+        let numbers: Vec<u64> =
+            store.dead_letters("id").iter().map(|letter| letter.number).collect();
+        assert_eq!(numbers[0], 102);
+        assert_eq!(numbers[MAX_DEAD_LETTERS - 2..], [1, 2]);
     }
 
     /// Refuses a `put` above 384 KiB, like a cluster with small Kafka records. This leaves room for
@@ -504,8 +512,9 @@ mod tests {
         let storage = Memory::new(MemoryConfig::default());
         let tables = Arc::new(SmallRecords(storage.stores().tables));
         let store = Store::load(tables).expect("an empty table");
-        let letter = |seq, chars| DeadLetter { reason: "ä".repeat(chars), ..dead_letter(seq) };
-        let many: Vec<DeadLetter> = (1..=500).map(|seq| letter(seq, 500)).collect();
+        let letter =
+            |number, chars| DeadLetter { reason: "ä".repeat(chars), ..dead_letter(number) };
+        let many: Vec<DeadLetter> = (1..=500).map(|number| letter(number, 500)).collect();
         store.add_dead_letters("id", &many).await.expect("they are stored");
         // A reason can quote the payload.
         store.add_dead_letters("id", &[letter(501, 1 << 20)]).await.expect("it is stored");

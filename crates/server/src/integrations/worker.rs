@@ -385,7 +385,7 @@ impl IntegrationSender {
                 Some(Outcome::Delivered) => sent += 1,
                 Some(Outcome::Skipped) => skipped += 1,
                 Some(Outcome::Rejected(reason)) => rejected.push(DeadLetter {
-                    seq: *seq,
+                    number: *seq,
                     reason: reason.clone(),
                     failed_ms: clock::wall_ms(),
                     // Copy the message out of its batch. Otherwise, the whole batch would count

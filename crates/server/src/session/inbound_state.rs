@@ -12,7 +12,8 @@ pub(super) enum ExchangeState {
     /// PUBLISH is in the log, or is being stored. A repeated PUBLISH gets PUBREC, and is stored
     /// again only if it has the RETAIN flag, and only once per connection. The client may have just
     /// resent an earlier QoS 1 message, which replaced the retained message with an older value.
-    /// Storing the PUBLISH again restores the newer value.
+    /// Storing the PUBLISH again restores the newer value. In a cluster, a PUBLISH without DUP
+    /// counts as a new message instead.
     Received,
     /// PUBREL is being stored. A repeated PUBREL gets its PUBCOMP once the first one is stored.
     Releasing,

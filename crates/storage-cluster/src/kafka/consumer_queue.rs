@@ -93,7 +93,7 @@ impl ConsumerQueue {
         Self { inner: Mutex::new(inner), has_entries: Notify::new(), has_space: Condvar::new() }
     }
 
-    /// Records that Kafka has stored all unread records after this time, by [`steady_ms`].
+    /// Every record that is still unread was stored after `time_ms`, a [`steady_ms`] time.
     pub(super) fn set_stored_after(&self, time_ms: u64) {
         self.inner.lock().stored_after_ms = time_ms;
     }

@@ -75,8 +75,9 @@ pub(super) struct Inbound {
     /// resumed sessions in a cluster, because another node may still store a PUBLISH with the same
     /// ID from an earlier connection.
     prepends_pubrel: bool,
-    /// For how many more rejected QoS 2 retransmissions a PUBREL is stored, for the same reason.
-    /// The number is limited, because any client can set DUP, and rate limits do not apply.
+    /// How many more times a rejected QoS 2 retransmission may store a PUBREL, which frees an ID
+    /// that a late first copy has taken. The number is limited, because any client can set DUP, and
+    /// rate limits do not apply.
     releases_left: u16,
     /// The packet IDs whose QoS 2 message has been repeated on this connection, and was not skipped
     /// as a duplicate. Allocated on first use.

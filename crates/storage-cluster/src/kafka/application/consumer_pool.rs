@@ -104,7 +104,7 @@ impl ConsumerPool {
     /// Returns the bounds of a topic. Blocks until the topic can be read, or until a timeout.
     pub(super) fn bounds(&self, topic: &str) -> Result<LogBounds, StorageError> {
         let (low, end) = watermarks(self.control.client(), topic, 0, self.command_timeout)?;
-        Ok(self.to_bounds(topic, low, end))
+        Ok(self.bounds_with_committed(topic, low, end))
     }
 
     /// Like [`Self::bounds`], but returns `None` if the topic is deleted. A new topic can look like
@@ -125,11 +125,11 @@ impl ConsumerPool {
             return Ok(None);
         }
         let (low, end) = offsets?;
-        Ok(Some(self.to_bounds(topic, low, end)))
+        Ok(Some(self.bounds_with_committed(topic, low, end)))
     }
 
     /// Converts Kafka offsets to sequence numbers, and adds the committed position. Blocks.
-    fn to_bounds(&self, topic: &str, low: u64, end: u64) -> LogBounds {
+    fn bounds_with_committed(&self, topic: &str, low: u64, end: u64) -> LogBounds {
         LogBounds { low: low + 1, end: end + 1, committed: self.committed(topic) }
     }
 

@@ -21,7 +21,7 @@ use crate::kafka::format::{damaged, decode_state, encode_state};
 /// [`DeliveryState::window`] is not compacted while it has fewer records than this.
 const MIN_RECORDS_TO_COMPACT: usize = 1024;
 /// With more acknowledged ranges than this, a state [is fragmented](DeliveryState::is_fragmented).
-const MAX_COMPACT_RANGES: usize = 64;
+const MAX_UNFRAGMENTED_RANGES: usize = 64;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DeliveryState {
@@ -168,7 +168,7 @@ impl DeliveryState {
     /// Whether the acknowledged records form many separate ranges. This happens on a node that
     /// removes records without reading them, because each duplicate leaves a gap.
     pub(super) fn is_fragmented(&self) -> bool {
-        self.acked.range_count() > MAX_COMPACT_RANGES
+        self.acked.range_count() > MAX_UNFRAGMENTED_RANGES
     }
 
     /// Advances to the position in another node's state of the same log, if that is further ahead.
