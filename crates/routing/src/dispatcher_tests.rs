@@ -8,9 +8,13 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use sluice_delivery::{self as delivery, HandleId, Outbox, Owner, SessionSnapshot, Socket};
+use sluice_delivery::{
+    self as delivery, HandleId, Outbox, OutgoingAck, Owner, SessionSnapshot, Socket,
+};
+use sluice_mqtt::codec::AckKind;
 use sluice_mqtt::{
-    ClientId, Delivery, PacketId, ProtocolVersion, QoS, SubscriptionOptions, TopicFilter,
+    ClientId, Delivery, PacketId, ProtocolVersion, QoS, ReasonCode, SubscriptionOptions,
+    TopicFilter,
 };
 use sluice_storage::cluster::Members;
 use sluice_storage::{
@@ -26,7 +30,7 @@ use super::deliver::Picks;
 use super::dispatcher::ranges_by_kind;
 use super::matched_copies::{MatchedCopies, MessageCopy};
 use super::parallel_matching::MatchingState;
-use super::{ClusterRouting, Dispatcher, RetainedTable, SubscriptionRow, Subscriptions};
+use super::{ClusterRouting, Dispatcher, Eligible, RetainedTable, SubscriptionRow, Subscriptions};
 
 struct IgnoreOutcome;
 
@@ -323,6 +327,58 @@ async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
     assert_eq!(reused.id(), handle.id());
     dispatcher.deliver(&log, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
     assert_eq!(socket.0.load(Ordering::Relaxed), 0, "bytes sent to the new session");
+}
+
+/// A socket that accepts everything. Its writer task never runs, so the queue is never read.
+struct SocketWithoutWriter;
+
+impl Socket for SocketWithoutWriter {
+    fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        Ok(slices.iter().map(|slice| slice.len()).sum())
+    }
+
+    fn start_writer(self: Arc<Self>, _: Arc<Outbox>, _: Weak<dyn Owner>) {}
+}
+
+/// A member that would drop a QoS 0 message to leave space for its queue is slow for that message.
+#[tokio::test]
+async fn a_group_skips_a_member_that_reserves_its_buffer_for_its_queue() {
+    let stores = Memory::new(MemoryConfig::default()).stores();
+    let dispatcher = Dispatcher { eligible: Eligible::Available, ..Dispatcher::for_test(&stores) };
+    let config = Arc::new(delivery_config());
+    let high = config.write_buffer_high_bytes;
+    let (behind, idle) = (ClientId::new("behind"), ClientId::new("idle"));
+    let queue = QueueKey::Device(behind.clone());
+    let queue_state = stores.queues.open(&queue, 1).await.expect("the queue opens");
+    let outbox = Outbox::new(outbox_settings(&behind), config, Arc::clone(&stores.queues));
+    outbox.attach_socket(Arc::new(SocketWithoutWriter), Weak::<CountingSocket>::new());
+    outbox.attach_queue(queue, &queue_state);
+    // Exceed the high-water mark for a moment, so that the queue gets priority.
+    let ack = OutgoingAck { kind: AckKind::Puback, id: PacketId::MIN, reason: ReasonCode::Success };
+    outbox.send_acks(&vec![ack; high]);
+    assert!(outbox.is_writable());
+    let session = SessionSnapshot {
+        incarnation: 1,
+        persistent: true,
+        outbox: Some(outbox),
+        ..SessionSnapshot::default()
+    };
+    let handle = dispatcher.session_handles.ensure(&behind);
+    handle.set(session);
+    connect_and_discard_output(&dispatcher, &idle);
+    for client_id in [&behind, &idle] {
+        subscribe(&dispatcher.subscriptions, client_id, "$share/g/t", QoS::AtMostOnce);
+    }
+    let (mut matches, decisions) = (MatchedCopies::default(), Decisions::default());
+    for (payload_bytes, expected) in [(high / 2 + 1, 0), (1, 1)] {
+        let log = log_batch(&"x".repeat(payload_bytes));
+        matches.clear(dispatcher.session_handles.id_end());
+        for _ in 0..2 {
+            dispatcher.add_matches(&log, 0..1, &mut matches, &decisions);
+        }
+        assert_eq!(matches.copies(), 2);
+        assert_eq!(matches.copies_for(handle.id()), expected, "{payload_bytes} bytes");
+    }
 }
 
 /// Each case lists the topics of a batch. A shared group subscribes to `shared`, and every message
