@@ -7,8 +7,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::codec::{self, AckKind, EncodeLimits, MAX_PACKET_SIZE, Packet};
-use sluice_mqtt::{PacketId, ReasonCode, is_client_event};
-use sluice_storage::{DurableQueues, QueueKey, QueueState};
+use sluice_mqtt::{PacketId, QoS, ReasonCode, is_client_event};
+use sluice_storage::{Batch, DurableQueues, QueueKey, QueueState};
 use tokio::sync::Notify;
 
 use super::client_acks::PendingPubrecs;
@@ -349,6 +349,13 @@ impl Outbox {
     pub fn is_writable(&self) -> bool {
         let state = self.state.lock();
         !state.closing && state.watermark.is_writable()
+    }
+
+    /// Whether the buffer has space for message `index` of `batch`, if it is sent at `qos`. Even a
+    /// writable connection may have no space for a QoS 0 message while its queue catches up.
+    pub fn has_space_for(&self, batch: &Batch, index: usize, qos: QoS) -> bool {
+        let state = self.state.lock();
+        !state.closing && state.has_space_for(batch, index, qos, &self.config)
     }
 
     /// How many QoS 1 and 2 messages of shared groups could be sent now.

@@ -3,7 +3,7 @@
 
 use sluice_mqtt::codec::{AckKind, PublishHeader};
 use sluice_mqtt::{Delivery, PacketId, QoS};
-use sluice_storage::{PacketIdRange, QueueKey};
+use sluice_storage::{Batch, PacketIdRange, QueueKey};
 use sluice_telemetry::{ConnectionDrops, CountGuard, DropReason, clock, metrics};
 use tokio::time::Instant;
 
@@ -212,16 +212,28 @@ impl WriteState {
     /// takes time, in which QoS 0 messages could make the connection non-writable again. So while
     /// the queue catches up after congestion, they may fill the buffer only halfway. Nothing is
     /// reserved while the queue waits for acknowledgements (RM-2, DEV-3).
-    fn needs_reserved_space(&self, copy: &Outgoing<'_>, config: &DeliveryConfig) -> bool {
+    fn needs_reserved_space(&self, batch: &Batch, index: usize, config: &DeliveryConfig) -> bool {
         let has_priority = |cursor: &QueueCursor| cursor.has_priority && cursor.has_more();
         if !self.queue.as_deref().is_some_and(has_priority) || !self.can_send_queued() {
             return false;
         }
-        let mut bytes = copy.batch.message_bytes(copy.index);
-        if copy.batch.view(copy.index).payload.len() > MAX_COPIED_PAYLOAD_BYTES {
-            bytes = bytes.max(copy.batch.payload_memory(copy.index));
+        let mut bytes = batch.message_bytes(index);
+        if batch.view(index).payload.len() > MAX_COPIED_PAYLOAD_BYTES {
+            bytes = bytes.max(batch.payload_memory(index));
         }
         self.watermark.buffered() + bytes > config.write_buffer_high_bytes / 2
+    }
+
+    /// Whether the buffer has space for message `index` of `batch`, if it is sent at `qos`.
+    pub(super) fn has_space_for(
+        &self,
+        batch: &Batch,
+        index: usize,
+        qos: QoS,
+        config: &DeliveryConfig,
+    ) -> bool {
+        self.watermark.is_writable()
+            && (qos.is_acknowledged() || !self.needs_reserved_space(batch, index, config))
     }
 
     /// Whether there is work for the writer task.
@@ -280,8 +292,7 @@ impl WriteState {
             || (group.is_some() && self.unacked_group_messages.is_full());
         // Permission to delay the copy in memory. `None` if a limit on delayed messages is reached.
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
-        let writable =
-            self.watermark.is_writable() && (needs_ack || !self.needs_reserved_space(copy, config));
+        let writable = self.has_space_for(copy.batch, copy.index, copy.delivery.qos, config);
         let is_full = (must_wait && permit.is_none()) || !writable;
         if is_full && group.is_some_and(|group| group.from_backlog) {
             return false;

@@ -150,7 +150,7 @@ impl Dispatcher {
         }
         let denied = Cell::new(false);
         let state =
-            |member: &GroupMember| self.member_state(member, decision.position, &view, &denied);
+            |member: &GroupMember| self.member_state(member, decision, batch, &view, &denied);
         let load = |member: &GroupMember| self.member_load(member.key, matches);
         let publisher = batch.publisher().client_id.as_str();
         let even_if_slow = |member: &GroupMember| match state(member) {
@@ -325,17 +325,18 @@ impl Dispatcher {
         !outbox.is_writable() || unsent().unwrap_or(0) > MAX_APPLICATION_UNSENT
     }
 
-    /// The member's state for the message at `position`. Sets `denied` if the member is connected
+    /// The member's state for the message of `decision`. Sets `denied` if the member is connected
     /// and not allowed to receive the topic. The permissions of an offline member are unknown, and
     /// are checked once it is online.
     fn member_state(
         &self,
         member: &GroupMember,
-        position: Position,
+        decision: &GroupDecision,
+        batch: &Batch,
         message: &MessageView<'_>,
         denied: &Cell<bool>,
     ) -> MemberState {
-        if member.entry.since >= position.offset {
+        if member.entry.since >= decision.position.offset {
             // The member joined the group after this message.
             return MemberState::EXCLUDED;
         }
@@ -372,7 +373,7 @@ impl Dispatcher {
         if session.application && self.is_excluded_as_slow(member.key, &outbox) {
             return MemberState::Offline { can_queue };
         }
-        if outbox.is_writable() {
+        if outbox.has_space_for(batch, decision.index as usize, qos) {
             MemberState::Available
         } else {
             MemberState::Congested { can_queue }

@@ -40,7 +40,7 @@ pub struct GroupId(u32);
 pub enum MemberState {
     /// Connected, and not known to be slow.
     Available,
-    /// Connected to this node and not writable, or known to be slow on another node.
+    /// Connected to this node and out of buffer space, or known to be slow on another node.
     Congested { can_queue: bool },
     /// Not connected, or treated as such: the member is [`Self::EXCLUDED`], or it is a slow
     /// APPLICATION client and `mqtt.shared-subscriptions.app-leave-when-non-writable` is `true`
