@@ -8,7 +8,7 @@ use sluice_mqtt::codec::{self, AckKind, Packet, Peer};
 use sluice_mqtt::{ClientId, Delivery, PacketId, ProtocolVersion, QoS, ReasonCode};
 use sluice_storage::{
     Batch, BatchBuilder, DurableQueues, GroupDecision, Kind, MessageRef, MessageView,
-    PacketIdRange, Position, Publisher, QueueAppend, QueueEntry, QueueKey, SourceId,
+    PacketIdRange, Position, Publisher, QueueAppend, QueueEntry, QueueKey, SourceId, StorageError,
     pending_append,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
@@ -16,6 +16,7 @@ use sluice_telemetry::task;
 use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::time::Instant;
 
+use super::queue_delivery::Work;
 use super::{
     ClientAck, DelayedMemory, DeliveryConfig, GroupCopy, Outbox, OutboxSettings, Outgoing, Owner,
     SendLimits,
@@ -165,6 +166,13 @@ impl Fixture {
     /// Offers more QoS 0 messages than the write buffer holds.
     fn flood(&self) {
         self.offer(QoS::AtMostOnce, HIGH_WATER_MARK / PAYLOAD_BYTES + 1);
+    }
+
+    /// Does the next step of the writer task, which must be a write.
+    fn write_buffer(&self) {
+        let Work::Write(mut buffer) = self.outbox.next_work() else { panic!("expected a write") };
+        let written = buffer.len();
+        self.outbox.bytes_written(buffer.advance(written));
     }
 
     /// Reads slowly, with a flood before each read, until `count` QoS 1 messages have arrived.
@@ -352,6 +360,21 @@ async fn a_qos0_flood_does_not_prolong_a_pause() {
     assert_eq!(fixture.read_during_flood(12, acknowledges).await, (0..12).collect::<Vec<u32>>());
 }
 
+/// A queue that cannot be read needs no buffer space, so QoS 0 messages may use all of it.
+#[tokio::test(start_paused = true)]
+async fn an_unreadable_queue_reserves_no_buffer_space() {
+    for error in [StorageError::Unavailable("down".into()), StorageError::Rejected("no".into())] {
+        // This test takes the place of the writer task, which cannot run without an `await`.
+        let fixture = Fixture::new(1000).await;
+        fixture.flood();
+        fixture.write_buffer();
+        assert!(matches!(fixture.outbox.next_work(), Work::ReadQueue { .. }));
+        fixture.outbox.page_read(Err(error));
+        fixture.offer(QoS::AtMostOnce, 6);
+        assert!(fixture.outbox.buffered() > 6 * PAYLOAD_BYTES, "no message is dropped");
+    }
+}
+
 /// RM-2: delayed messages get buffer space before new QoS 0 messages do.
 #[tokio::test(start_paused = true)]
 async fn a_qos0_flood_does_not_starve_delayed_messages() {
@@ -401,7 +424,7 @@ async fn the_byte_limits_of_unacknowledged_and_delayed_messages_count_the_client
         let mut tokens = TokenReservation::UNLIMITED;
         let mut limits = SendLimits { subscriber: None, tokens: &mut tokens };
         drop(outbox.offer([copy].into_iter(), &mut limits));
-        while let super::queue_delivery::Work::Write(mut buffer) = outbox.next_work() {
+        while let Work::Write(mut buffer) = outbox.next_work() {
             let written = buffer.len();
             outbox.bytes_written(buffer.advance(written));
         }
@@ -422,7 +445,7 @@ async fn unacknowledged_group_messages_have_a_byte_limit() {
     let live = Some(GroupCopy { source, from_backlog: false });
     let from_backlog = Some(GroupCopy { source, from_backlog: true });
     let read_all = || {
-        while let super::queue_delivery::Work::Write(mut buffer) = outbox.next_work() {
+        while let Work::Write(mut buffer) = outbox.next_work() {
             let written = buffer.len();
             outbox.bytes_written(buffer.advance(written));
         }
@@ -642,7 +665,7 @@ async fn a_replay_continues_when_all_delayed_messages_have_expired() {
     assert!(outbox.status().delayed > 0);
 
     // Run the writer task's steps by hand, so that the replay checks the outbox between them.
-    let super::queue_delivery::Work::Write(mut buffer) = outbox.next_work() else {
+    let Work::Write(mut buffer) = outbox.next_work() else {
         panic!("messages are buffered");
     };
     tokio::time::sleep(config().delayed_ttl * 2).await;
