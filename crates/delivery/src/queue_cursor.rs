@@ -48,7 +48,8 @@ pub(super) struct QueueCursor {
     /// The writer task has read a page, and has not begun to write it yet.
     pub page_is_buffered: bool,
     /// The cursor was behind when the connection became writable again, and has not reached the end
-    /// of the queue since. QoS 0 messages must leave buffer space for the queue.
+    /// of the queue since. QoS 0 messages must leave buffer space for the queue, unless a read has
+    /// failed.
     pub has_priority: bool,
     /// After congestion, sending is paused for a while (DEV-2, DEV-3).
     pub pause: Pause,

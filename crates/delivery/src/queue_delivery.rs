@@ -208,8 +208,12 @@ impl Outbox {
             Ok(page) => page,
             Err(error) => {
                 match &error {
-                    // Temporary error: the writer task reads the page again.
-                    StorageError::Unavailable(_) | StorageError::Rejected(_) => return,
+                    // Temporary error: the writer task reads the page again. Until storage
+                    // recovers, the queue has no use for reserved buffer space.
+                    StorageError::Unavailable(_) | StorageError::Rejected(_) => {
+                        cursor.has_priority = false;
+                        return;
+                    }
                     // Expected: a newer connection has taken over the session.
                     StorageError::Fenced => {
                         tracing::debug!(queue = %cursor.queue, %error, "stopped reading the queue");
