@@ -375,6 +375,23 @@ async fn an_unreadable_queue_reserves_no_buffer_space() {
     }
 }
 
+/// A page on top of a QoS 0 burst could exceed the high-water mark, so the burst is written first.
+/// Further QoS 0 messages do not postpone the read again.
+#[tokio::test(start_paused = true)]
+async fn a_qos0_burst_postpones_each_read_once() {
+    // This test takes the place of the writer task, which cannot run without an `await`.
+    let fixture = Fixture::new(1000).await;
+    fixture.offer(QoS::AtMostOnce, 5);
+    fixture.write_buffer();
+    fixture.offer(QoS::AtMostOnce, 5);
+    assert!(matches!(fixture.outbox.next_work(), Work::ReadQueue { .. }));
+
+    fixture.outbox.page_read(Err(StorageError::Unavailable("down".into())));
+    fixture.write_buffer();
+    fixture.offer(QoS::AtMostOnce, 5);
+    assert!(matches!(fixture.outbox.next_work(), Work::ReadQueue { .. }));
+}
+
 /// RM-2: delayed messages get buffer space before new QoS 0 messages do.
 #[tokio::test(start_paused = true)]
 async fn a_qos0_flood_does_not_starve_delayed_messages() {
