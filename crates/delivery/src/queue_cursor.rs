@@ -47,6 +47,8 @@ pub(super) struct QueueCursor {
     pub reading: bool,
     /// The writer task has read a page, and has not begun to write it yet.
     pub page_is_buffered: bool,
+    /// The next read was due, but the writer task has written other output first.
+    pub read_was_postponed: bool,
     /// The cursor was behind when the connection became writable again, and has not reached the end
     /// of the queue since. QoS 0 messages must leave buffer space for the queue, unless a read has
     /// failed.
@@ -77,6 +79,7 @@ impl QueueCursor {
             reserving: None,
             reading: false,
             page_is_buffered: false,
+            read_was_postponed: false,
             has_priority: false,
             pause: Pause::default(),
             must_read: true,

@@ -150,7 +150,8 @@ impl Outbox {
         // When a connection becomes writable again, delivery from the queue stays paused for a
         // while, so that the client can catch up (DEV-3).
         state.check_pause();
-        let out = if state.should_read_before_writing() {
+        let is_read_due = state.is_read_due();
+        let out = if is_read_due && !state.should_postpone_read(&self.config) {
             None
         } else {
             state.out.take().filter(|out| !out.is_empty())
@@ -159,6 +160,7 @@ impl Outbox {
         if let Some(out) = out {
             if let Some(cursor) = state.queue.as_deref_mut() {
                 cursor.page_is_buffered = false;
+                cursor.read_was_postponed |= is_read_due;
             }
             return Work::Write(out);
         }
@@ -174,6 +176,7 @@ impl Outbox {
         let max_messages = QUEUE_PAGE_MESSAGES.min(usize::from(state.credit.left()).max(1));
         let Some(cursor) = state.queue.as_deref_mut() else { return Work::Wait(None) };
         cursor.reading = true;
+        cursor.read_was_postponed = false;
         Work::ReadQueue {
             queue: cursor.queue.clone(),
             incarnation: cursor.incarnation,

@@ -1,6 +1,7 @@
 //! The state of one connection's write side. All methods run under the outbox's lock, and none of
 //! them waits. A *copy* is one message for one client (see [`Outgoing`]).
 
+use sluice_limits::QUEUE_PAGE_BYTES;
 use sluice_mqtt::codec::{AckKind, PublishHeader};
 use sluice_mqtt::{Delivery, PacketId, QoS};
 use sluice_storage::{Batch, PacketIdRange, QueueKey};
@@ -200,12 +201,20 @@ impl WriteState {
             && cursor.is_ready_to_read()
     }
 
-    /// Whether the writer task should start to read a page even if there is output. Under a steady
-    /// flow of QoS 0 messages, there always is. But the previous page is written first: two pages
-    /// could exceed the high-water mark, which would pause a client that keeps up.
-    pub(super) fn should_read_before_writing(&self) -> bool {
+    /// Whether it is time to read a page, even if there is output. Under a steady flow of QoS 0
+    /// messages, there always is. But the previous page is written first: two pages could exceed
+    /// the high-water mark, which would pause a client that keeps up.
+    pub(super) fn is_read_due(&self) -> bool {
         self.queue.as_deref().is_some_and(|cursor| !cursor.page_is_buffered)
             && self.should_read_queue()
+    }
+
+    /// Whether the output should be written first, because a page on top of it could exceed the
+    /// high-water mark. Each read is postponed only once, so that QoS 0 messages cannot starve it,
+    /// even if the mark is smaller than a page.
+    pub(super) fn should_postpone_read(&self, config: &DeliveryConfig) -> bool {
+        self.queue.as_deref().is_some_and(|cursor| !cursor.read_was_postponed)
+            && self.watermark.buffered() + QUEUE_PAGE_BYTES > config.write_buffer_high_bytes
     }
 
     /// Whether a QoS 0 copy would take buffer space that is reserved for the queue. Reading a page
