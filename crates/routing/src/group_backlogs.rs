@@ -347,6 +347,17 @@ mod tests {
         assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 0);
     }
 
+    /// SHR-1: a member that connects while the first page is being checked must get that page.
+    #[test]
+    fn a_retry_keeps_the_first_page_from_being_skipped() {
+        let (backlogs, g) = (GroupBacklogs::default(), filter("g"));
+        backlogs.add_record(&g, &queue_key(&g, false), at(10));
+        let seen = backlogs.nonempty().remove(0);
+        backlogs.retry_denied();
+        assert!(!backlogs.skip_denied(&seen, 0, 7));
+        assert!(backlogs.skip_denied(&backlogs.nonempty().remove(0), 0, 7), "the next pass");
+    }
+
     /// SHR-3.
     #[test]
     fn backlogs_survive_a_restart_and_are_removed_only_once() {
