@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use sluice_storage::{Position, QueueKey};
@@ -32,6 +32,8 @@ pub struct GroupBacklogs {
     filter_bytes: AtomicUsize,
     /// Some backlogs contain messages that no connected member is allowed to receive.
     has_denied: AtomicBool,
+    /// The number of calls to [`Self::retry_denied`]. Accessed only while `backlogs` is locked.
+    retries: AtomicU64,
     /// Notified when a backlog has received a message, or when a member may have capacity for one.
     pub(super) changed: Notify,
 }
@@ -63,6 +65,8 @@ pub(super) struct BacklogSnapshot {
     pub(super) incarnation: Option<u64>,
     pub(super) end: u64,
     pub(super) last_denied_seq: u64,
+    /// The value of [`GroupBacklogs::retries`] when the copy was made.
+    retries: u64,
 }
 
 fn queue_key(filter: &Arc<str>, application: bool) -> QueueKey {
@@ -198,22 +202,25 @@ impl GroupBacklogs {
     pub(super) fn nonempty(&self) -> Vec<BacklogSnapshot> {
         let backlogs = self.backlogs.lock();
         let nonempty = backlogs.iter().filter(|(_, backlog)| backlog.may_have_messages);
-        nonempty.map(|(filter, backlog)| backlog.snapshot(filter)).collect()
+        nonempty.map(|(filter, backlog)| backlog.snapshot(filter, self.retries())).collect()
     }
 
     pub(super) fn all(&self) -> Vec<BacklogSnapshot> {
         let backlogs = self.backlogs.lock();
-        backlogs.iter().map(|(filter, backlog)| backlog.snapshot(filter)).collect()
+        backlogs.iter().map(|(filter, backlog)| backlog.snapshot(filter, self.retries())).collect()
     }
 
-    /// Records that no connected member is allowed to receive the messages above `after`, up to
-    /// `last_seq`, so that later reads skip them. Does nothing and returns `false` if reads no
-    /// longer begin at `after`, because of [`Self::retry_denied`], or if the backlog was removed.
-    pub(super) fn skip_denied(&self, seen: &BacklogSnapshot, after: u64, last_seq: u64) -> bool {
+    fn retries(&self) -> u64 {
+        self.retries.load(Ordering::Relaxed)
+    }
+
+    /// Records that no connected member is allowed to receive the messages up to `last_seq`, so
+    /// that later reads skip them. Does nothing and returns `false` if [`Self::retry_denied`] was
+    /// called since the snapshot `seen`, or if the backlog was removed.
+    pub(super) fn skip_denied(&self, seen: &BacklogSnapshot, last_seq: u64) -> bool {
         let mut backlogs = self.backlogs.lock();
         let Some(backlog) = backlogs.get_mut(&seen.filter) else { return false };
-        let is_current =
-            backlog.incarnation == seen.incarnation && backlog.last_denied_seq == after;
+        let is_current = backlog.incarnation == seen.incarnation && self.retries() == seen.retries;
         if is_current {
             backlog.last_denied_seq = last_seq;
             self.has_denied.store(true, Ordering::Release);
@@ -239,10 +246,12 @@ impl GroupBacklogs {
     /// Makes the next read start over at the messages that no connected member was allowed to
     /// receive. Call this when a member has connected, or permissions may have changed.
     pub(super) fn retry_denied(&self) {
+        let mut backlogs = self.backlogs.lock();
+        // Count the retry even if nothing was skipped yet: a pass may be about to skip a page.
+        self.retries.fetch_add(1, Ordering::Relaxed);
         if !self.has_denied() {
             return;
         }
-        let mut backlogs = self.backlogs.lock();
         self.has_denied.store(false, Ordering::Release);
         for backlog in backlogs.values_mut().filter(|backlog| backlog.last_denied_seq > 0) {
             backlog.last_denied_seq = 0;
@@ -250,7 +259,13 @@ impl GroupBacklogs {
         }
     }
 
-    pub(super) fn has_denied(&self) -> bool {
+    /// Whether messages were skipped as denied, or a pass may be about to skip some.
+    pub(super) fn may_have_denied(&self) -> bool {
+        // The order matters: a pass sets `has_denied` before it marks the backlog as empty.
+        self.nonempty.load(Ordering::Acquire) > 0 || self.has_denied()
+    }
+
+    fn has_denied(&self) -> bool {
         self.has_denied.load(Ordering::Acquire)
     }
 
@@ -277,13 +292,14 @@ impl GroupBacklogs {
 }
 
 impl BacklogState {
-    fn snapshot(&self, filter: &Arc<str>) -> BacklogSnapshot {
+    fn snapshot(&self, filter: &Arc<str>, retries: u64) -> BacklogSnapshot {
         BacklogSnapshot {
             filter: Arc::clone(filter),
             queue: queue_key(filter, self.application),
             incarnation: self.incarnation,
             end: self.end,
             last_denied_seq: self.last_denied_seq,
+            retries,
         }
     }
 }
@@ -334,14 +350,14 @@ mod tests {
         let to = queue_key(&g, false);
         backlogs.add_record(&g, &to, at(10));
         let seen = backlogs.nonempty().remove(0);
-        assert!(backlogs.skip_denied(&seen, 0, 7) && backlogs.mark_empty(&seen, 7));
+        assert!(backlogs.skip_denied(&seen, 7) && backlogs.mark_empty(&seen, 7));
         assert!(!backlogs.may_have_messages("g") && backlogs.has_denied());
         backlogs.add_record(&g, &to, at(20));
         assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 7, "the next read begins here");
         let seen = backlogs.nonempty().remove(0);
-        assert!(backlogs.skip_denied(&seen, 7, 8) && backlogs.mark_empty(&seen, 8));
+        assert!(backlogs.skip_denied(&seen, 8) && backlogs.mark_empty(&seen, 8));
         backlogs.retry_denied();
-        assert!(!backlogs.skip_denied(&seen, 8, 9), "an earlier pass must not undo the retry");
+        assert!(!backlogs.skip_denied(&seen, 9), "an earlier pass must not undo the retry");
         assert!(!backlogs.mark_empty(&seen, 8));
         assert!(backlogs.may_have_messages("g") && !backlogs.has_denied());
         assert_eq!(backlogs.nonempty().remove(0).last_denied_seq, 0);
@@ -353,9 +369,10 @@ mod tests {
         let (backlogs, g) = (GroupBacklogs::default(), filter("g"));
         backlogs.add_record(&g, &queue_key(&g, false), at(10));
         let seen = backlogs.nonempty().remove(0);
+        assert!(backlogs.may_have_denied(), "a connecting member must cause a retry");
         backlogs.retry_denied();
-        assert!(!backlogs.skip_denied(&seen, 0, 7));
-        assert!(backlogs.skip_denied(&backlogs.nonempty().remove(0), 0, 7), "the next pass");
+        assert!(!backlogs.skip_denied(&seen, 7));
+        assert!(backlogs.skip_denied(&backlogs.nonempty().remove(0), 7), "the next pass");
     }
 
     /// SHR-3.

@@ -314,9 +314,9 @@ impl GroupRedelivery {
         }
     }
 
-    /// Whether any backlog holds messages that no connected member is allowed to receive.
-    pub fn has_denied(&self) -> bool {
-        self.dispatcher.group_state.backlogs.has_denied()
+    /// Whether any backlog may hold messages that no connected member is allowed to receive.
+    pub fn may_have_denied(&self) -> bool {
+        self.dispatcher.group_state.backlogs.may_have_denied()
     }
 
     /// Retries the messages that no connected member was allowed to receive. Call this when a
@@ -529,7 +529,7 @@ impl Dispatcher {
                 return self.execute(&from, plan).await.map(Some);
             }
             // No connected member is allowed to receive any of these messages.
-            if !self.group_state.backlogs.skip_denied(backlog, after, last.seq) {
+            if !self.group_state.backlogs.skip_denied(backlog, last.seq) {
                 return Ok(Some(false));
             }
             after = last.seq;
