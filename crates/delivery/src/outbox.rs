@@ -220,7 +220,8 @@ impl Outbox {
     ) -> Vec<usize> {
         let mut returned = Vec::new();
         let mut state = self.state.lock();
-        // Otherwise, QoS 0 messages could refill the buffer every time before the writer task runs.
+        // Delayed messages go first, or QoS 0 messages could refill the buffer before the writer
+        // task runs.
         self.send_delayed_if_possible(&mut state);
         for (index, copy) in copies.enumerate() {
             if !state.offer(&copy, &self.config, limits) {

@@ -27,6 +27,9 @@ const JITTER_MAX_MS: u64 = 1000;
 /// sending ──────────────→ congested ───────────────────────────────────→ draining
 ///   ↑                        └──below low-water mark, nothing in flight─→ sending
 ///   └──── nothing in flight (after an ack, or at a check), or after the last check ────┘
+///
+/// draining ──last check, non-writable, messages in flight──→ overdue
+/// overdue ──below low-water mark──→ sending
 /// ```
 ///
 /// If the connection is non-writable when draining ends, the next state is `Congested`, or

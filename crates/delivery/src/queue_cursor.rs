@@ -52,7 +52,7 @@ pub(super) struct QueueCursor {
     /// The cursor was behind when the connection became writable again, and has not reached the end
     /// of the queue since. QoS 0 messages must leave buffer space for the queue, unless a read has
     /// failed.
-    pub has_priority: bool,
+    pub has_priority_over_qos0: bool,
     /// After congestion, sending is paused for a while (DEV-2, DEV-3).
     pub pause: Pause,
     pub ack_timer: AckTimer,
@@ -80,7 +80,7 @@ impl QueueCursor {
             reading: false,
             page_is_buffered: false,
             read_was_postponed: false,
-            has_priority: false,
+            has_priority_over_qos0: false,
             pause: Pause::default(),
             must_read: true,
         }
@@ -105,7 +105,7 @@ impl QueueCursor {
     /// All messages below `end`, the end of the queue, have been read and sent.
     pub(super) fn reached_end(&mut self, end: u64) {
         self.must_read = false;
-        self.has_priority = false;
+        self.has_priority_over_qos0 = false;
         self.next_seq = self.next_seq.max(end);
         self.extended_to(end);
     }

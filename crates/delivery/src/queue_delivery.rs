@@ -214,7 +214,7 @@ impl Outbox {
                     // Temporary error: the writer task reads the page again. Until storage
                     // recovers, the queue has no use for reserved buffer space.
                     StorageError::Unavailable(_) | StorageError::Rejected(_) => {
-                        cursor.has_priority = false;
+                        cursor.has_priority_over_qos0 = false;
                         return;
                     }
                     // Expected: a newer connection has taken over the session.

@@ -147,7 +147,7 @@ impl WriteState {
             self.non_writable = None;
             if let Some(cursor) = &mut self.queue {
                 cursor.pause.writable(self.ids.len(), Instant::now(), jitter());
-                cursor.has_priority = cursor.has_more();
+                cursor.has_priority_over_qos0 = cursor.has_more();
             }
         }
         writable_again
@@ -221,8 +221,9 @@ impl WriteState {
     /// takes time, in which QoS 0 messages could make the connection non-writable again. So while
     /// the queue catches up after congestion, they may fill the buffer only halfway. Nothing is
     /// reserved while the queue waits for acknowledgements (RM-2, DEV-3).
-    fn needs_reserved_space(&self, batch: &Batch, index: usize, config: &DeliveryConfig) -> bool {
-        let has_priority = |cursor: &QueueCursor| cursor.has_priority && cursor.has_more();
+    fn would_crowd_out_queue(&self, batch: &Batch, index: usize, config: &DeliveryConfig) -> bool {
+        let has_priority =
+            |cursor: &QueueCursor| cursor.has_priority_over_qos0 && cursor.has_more();
         if !self.queue.as_deref().is_some_and(has_priority) || !self.can_send_queued() {
             return false;
         }
@@ -242,7 +243,7 @@ impl WriteState {
         config: &DeliveryConfig,
     ) -> bool {
         self.watermark.is_writable()
-            && (qos.is_acknowledged() || !self.needs_reserved_space(batch, index, config))
+            && (qos.is_acknowledged() || !self.would_crowd_out_queue(batch, index, config))
     }
 
     /// Whether there is work for the writer task.
@@ -301,13 +302,13 @@ impl WriteState {
             || (group.is_some() && self.unacked_group_messages.is_full());
         // Permission to delay the copy in memory. `None` if a limit on delayed messages is reached.
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
-        let writable = self.has_space_for(copy.batch, copy.index, copy.delivery.qos, config);
-        let is_full = (must_wait && permit.is_none()) || !writable;
+        let has_space = self.has_space_for(copy.batch, copy.index, copy.delivery.qos, config);
+        let is_full = (must_wait && permit.is_none()) || !has_space;
         if is_full && group.is_some_and(|group| group.from_backlog) {
             return false;
         }
         if is_full && permit.is_none() {
-            let reason = if writable {
+            let reason = if has_space {
                 metrics::FLOW_DROPS_OVERFLOW.inc();
                 DropReason::InflightWindowExceeded
             } else {

@@ -118,7 +118,7 @@ impl GroupRedelivery {
     }
 
     /// Returns an empty reservation for the groups that this session is about to create.
-    pub fn reservation(&self, handle: HandleId) -> GroupReservation<'_> {
+    pub fn reserve_new_groups(&self, handle: HandleId) -> GroupReservation<'_> {
         GroupReservation::new(&self.dispatcher, handle)
     }
 
@@ -432,7 +432,7 @@ impl GroupRedelivery {
         // The end of the queue when the first page was read. The member's other subscriptions may
         // keep adding messages, but its groups do not: they choose only connected members, and the
         // caller has waited for the messages that they assigned earlier.
-        let mut first_end = None;
+        let mut initial_end = None;
         loop {
             let page = queues.read(queue, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
             let Some(last) = page.messages.last() else { return Ok(all_returned) };
@@ -445,7 +445,7 @@ impl GroupRedelivery {
                 self.fence_as_owner(member).await?;
             }
             self.dispatcher.execute(&from, plan).await?;
-            if after + 1 >= *first_end.get_or_insert(page.next_seq) {
+            if after + 1 >= *initial_end.get_or_insert(page.next_seq) {
                 return Ok(all_returned);
             }
         }

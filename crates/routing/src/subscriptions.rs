@@ -82,7 +82,7 @@ struct SubscribedFilters {
     all: Subscribers<TopicFilter, ()>,
     /// The number of filters that are shared subscriptions.
     shared: usize,
-    /// The sum of [`group_bytes`] over these filters.
+    /// The sum of [`group_bytes`] over the shared filters.
     group_bytes: usize,
     /// The number of filters that contain `+`.
     with_plus: usize,

@@ -96,7 +96,7 @@ impl SubscribeHandler<'_> {
         let mut retained_filters = Vec::new();
         let mut new_filters = HashSet::default();
         let mut allowance = self.allowance(&handle);
-        let mut new_groups = self.context.groups.reservation(handle.id());
+        let mut new_groups = self.context.groups.reserve_new_groups(handle.id());
         for requested in &packet.filters {
             let checked =
                 self.check(requested, &handle, &mut new_filters, &mut allowance, &mut new_groups);
