@@ -343,7 +343,8 @@ impl Socket for SocketWithoutWriter {
 /// A member that would drop a QoS 0 message to leave space for its queue is slow for that message.
 #[tokio::test]
 async fn a_group_skips_a_member_that_reserves_its_buffer_for_its_queue() {
-    let stores = Memory::new(MemoryConfig::default()).stores();
+    let memory = Memory::new(MemoryConfig::default());
+    let stores = memory.stores();
     let dispatcher = Dispatcher { eligible: Eligible::Available, ..Dispatcher::for_test(&stores) };
     let config = Arc::new(delivery_config());
     let high = config.write_buffer_high_bytes;

@@ -23,6 +23,8 @@ mod application;
 mod blocking_writer;
 mod checkpointer;
 mod consumer_queue;
+#[cfg(test)]
+mod damaged_batch;
 mod export;
 mod flush;
 mod format;

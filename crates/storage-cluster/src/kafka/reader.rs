@@ -31,6 +31,8 @@ use super::writer::LogWriter;
 /// `poll` sleeps for the remaining time rounded down to whole milliseconds, and busy-polls for the
 /// rest. Without the extra 0.1 ms, it would busy-poll for almost a millisecond.
 const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
+/// The node stops after this many consecutive fetches have returned invalid data.
+const MAX_INVALID_FETCHES: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct LogReader {
@@ -54,15 +56,15 @@ impl LogReader {
     /// and returns. The node would otherwise keep its clients without delivering anything to them.
     pub(super) fn run(&self, stopped: &dyn Fn() -> bool) {
         // A malformed response causes the same error as a wrong checksum, but must not stop the
-        // node. The offset of the next record shows which of the two it was.
-        let mut must_check_offset = false;
+        // node. After a wrong checksum, the next record follows a gap, or the error repeats.
+        let mut invalid_fetches = 0;
         while !stopped() {
             if !self.queue.wait_for_space(POLL_TIMEOUT) {
                 continue;
             }
             match self.consumer.poll(POLL_TIMEOUT) {
                 Some(Ok(message)) => {
-                    if std::mem::take(&mut must_check_offset) && self.follows_gap(&message) {
+                    if std::mem::take(&mut invalid_fetches) > 0 && self.follows_gap(&message) {
                         self.peers.fence(&format!(
                             "a record before offset {} of topic {} has a wrong checksum",
                             message.offset(),
@@ -90,8 +92,15 @@ impl LogReader {
                     return;
                 }
                 Some(Err(error)) if may_have_skipped(&error) => {
-                    if !std::mem::replace(&mut must_check_offset, true) {
-                        tracing::warn!(topic = self.topic, %error, "Kafka has sent invalid data");
+                    tracing::warn!(topic = self.topic, %error, "received invalid data from Kafka");
+                    invalid_fetches += 1;
+                    if invalid_fetches == MAX_INVALID_FETCHES {
+                        self.peers.fence(&format!(
+                            "the next record of topic {} has a wrong checksum, or Kafka keeps \
+                             sending malformed responses",
+                            self.topic,
+                        ));
+                        return;
                     }
                 }
                 Some(Err(error)) => self.handle_error(&error),

@@ -220,18 +220,17 @@ pub(super) fn is_missing(error: &KafkaError) -> bool {
 #[cfg(test)]
 mod tests {
     use rdkafka::mocking::MockCluster;
-    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
     use super::*;
     use crate::KafkaConfig;
     use crate::kafka::KafkaSettings;
+    use crate::kafka::damaged_batch::store_damaged_batch;
 
-    /// The mock cluster cannot damage a record, so it answers with librdkafka's code for one.
     #[test]
     fn a_scan_fails_after_a_checksum_error() {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         mock.create_topic("log", 1, 1).expect("creates a topic");
-        mock.request_errors(RDKafkaApiKey::Fetch, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR__BAD_MSG]);
+        store_damaged_batch(&mock.bootstrap_servers(), "log");
         let servers = mock.bootstrap_servers();
         let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
         let config = settings.consumer(&settings.config.topics.log);

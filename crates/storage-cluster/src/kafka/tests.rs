@@ -18,6 +18,7 @@ use sluice_storage_testing::contract::{AppendOutcomes, batch_of, text};
 
 use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::checkpointer::commit_key_prefix;
+use super::damaged_batch::store_damaged_batch;
 use super::format::{
     Commit, RecordHeader, RecordKind, decode_state, encode_publishes_with_retained, encode_rows,
     encode_state,
@@ -356,4 +357,16 @@ async fn a_deleted_start_commit_is_written_again() {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     fixture.stop().await;
+}
+
+/// INV-2: librdkafka skips a batch with a wrong checksum. The node must not continue after it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_checksum_in_the_log_stops_the_node() {
+    let fixture = Fixture::new().await;
+    let topic = KafkaConfig::default().topics.log.name;
+    store_damaged_batch(&fixture.mock.bootstrap_servers(), &topic);
+    let peers = fixture.kafka.peers();
+    let fenced = tokio::time::timeout(TIMEOUT, peers.fenced()).await;
+    let reason = fenced.expect("the node is fenced");
+    assert!(reason.contains("wrong checksum"), "{reason}");
 }

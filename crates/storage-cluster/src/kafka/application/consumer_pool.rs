@@ -334,10 +334,10 @@ impl LogStream {
 #[cfg(test)]
 mod tests {
     use rdkafka::mocking::MockCluster;
-    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
     use super::*;
     use crate::KafkaConfig;
+    use crate::kafka::damaged_batch::store_damaged_batch;
 
     /// APP-1: a new topic can take several seconds to appear in the metadata of Kafka's brokers.
     #[test]
@@ -373,12 +373,11 @@ mod tests {
         assert_eq!(bounds.expect("can be read"), Some(expected));
     }
 
-    /// The mock cluster cannot damage a record, so it answers with librdkafka's code for one.
     #[test]
     fn a_stream_reports_a_checksum_error() {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         mock.create_topic("log", 1, 1).expect("creates a topic");
-        mock.request_errors(RDKafkaApiKey::Fetch, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR__BAD_MSG]);
+        store_damaged_batch(&mock.bootstrap_servers(), "log");
         let servers = mock.bootstrap_servers();
         let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
         let pool = ConsumerPool::new(&settings, &Arc::default()).expect("creates its clients");
