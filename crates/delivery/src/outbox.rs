@@ -195,7 +195,7 @@ impl Outbox {
     }
 
     /// Cancel safe: yes.
-    async fn wait_until(&self, condition: impl Fn(&WriteState) -> bool) {
+    pub(super) async fn wait_until(&self, condition: impl Fn(&WriteState) -> bool) {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
@@ -372,6 +372,13 @@ impl Outbox {
     /// The number of QoS 1 and 2 messages that were sent and not acknowledged.
     pub fn in_flight(&self) -> u16 {
         self.state.lock().credit.in_flight()
+    }
+
+    /// Whether at least half of the client's Receive Maximum is in use, so that delivery may soon
+    /// have to wait for acknowledgements.
+    pub fn is_low_on_credit(&self) -> bool {
+        let credit = self.state.lock().credit;
+        credit.left() <= credit.in_flight()
     }
 
     pub fn status(&self) -> OutboxStatus {

@@ -269,6 +269,22 @@ fn numbers(messages: &[(u32, PacketId)]) -> Vec<u32> {
     messages.iter().map(|(number, _)| *number).collect()
 }
 
+/// A client acknowledges a message and closes its socket. The next write can fail before the
+/// session task has read the acknowledgement.
+#[tokio::test(start_paused = true)]
+async fn an_acknowledgement_counts_after_a_failed_write() {
+    let mut fixture = Fixture::new(1000).await;
+    fixture.publish(2).await;
+    let received = fixture.read().await;
+    // Replacing the client's end of the socket closes it.
+    fixture.socket = tokio::io::duplex(1).0;
+    fixture.outbox.control(&Packet::Pingresp);
+    tokio::time::sleep(Duration::from_millis(5)).await;
+    fixture.acknowledge(&received[..1]);
+    fixture.reconnect().await;
+    assert_eq!(numbers(&fixture.read().await), [1]);
+}
+
 /// DEV-2, DEV-3: above the high-water mark, no more messages are sent. When the connection is
 /// writable again, delivery waits until the client has acknowledged everything in flight.
 #[tokio::test(start_paused = true)]

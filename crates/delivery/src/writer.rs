@@ -21,6 +21,10 @@ use super::{Outbox, Owner};
 /// How long a closing connection may take to accept the buffered bytes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// After a failed write, how long the outbox stays open for acknowledgements that the session task
+/// has yet to read. That task normally reaches the end of the stream, and closes the outbox, sooner.
+const LAST_ACKS_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// Delay before reading a queue again after an error.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -35,13 +39,17 @@ enum WriterExit {
     Idle,
 }
 
-/// Writes the contents of the outbox, and reads the session's queue as capacity allows. Never waits
-/// for the read side of the connection (INV-10). Ends when the socket fails, when the outbox is
-/// closed and empty, or when there is nothing to do and the outbox can start another task.
+/// Writes the contents of the outbox, and reads the session's queue as capacity allows. No write
+/// waits for the read side of the connection (INV-10). Ends when the socket fails, when the outbox
+/// is closed and empty, or when there is nothing to do and the outbox can start another task.
 pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner: Weak<dyn Owner>) {
     let exit = run(&outbox, &mut io).await.unwrap_or(WriterExit::Failed);
     if exit == WriterExit::Idle {
         return;
+    }
+    if exit == WriterExit::Failed {
+        // A closed outbox ignores acknowledgements, so their messages would be sent again.
+        drop(Box::pin(timeout(LAST_ACKS_TIMEOUT, outbox.wait_until(|state| state.closing))).await);
     }
     // The session task notices a broken socket by itself, but not a closed outbox. It would keep
     // waiting for a client that leaves its side open or has stopped reading. So if the outbox was
