@@ -28,6 +28,8 @@ pub const BATCH_VERSION: u8 = 1;
 
 /// The size of the fields before the client ID.
 const HEADER_BYTES: usize = 28;
+/// The largest size of the fields before a message's topic.
+const MESSAGE_HEADER_BYTES: usize = 17;
 /// Batches of at least this size release their unused capacity.
 const MIN_SHRINK_BYTES: usize = 4096;
 
@@ -321,7 +323,8 @@ impl BatchBuilder {
         body.extend_from_slice(&publisher.epoch.to_le_bytes());
         body.extend_from_slice(&received_at_ms.to_le_bytes());
         body.extend_from_slice(id);
-        Self { publisher, received_at_ms, body, entries: Vec::new() }
+        // Most batches have one message. With more capacity, `finish` would have to reallocate.
+        Self { publisher, received_at_ms, body, entries: Vec::with_capacity(1) }
     }
 
     pub fn len(&self) -> usize {
@@ -351,6 +354,8 @@ impl BatchBuilder {
         let packet_id = message.packet_id.map_or(0, PacketId::get);
         let topic_len = message.topic.len();
         let properties_len = message.properties.len();
+        self.body
+            .reserve(MESSAGE_HEADER_BYTES + topic_len + properties_len + message.payload.len());
         self.body.push(flags);
         self.body.extend_from_slice(&packet_id.to_le_bytes());
         if let Some(expiry_s) = message.expiry_s {
