@@ -1,5 +1,7 @@
 //! Events in a client's history.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 use super::event_list::{Event, EventList};
@@ -32,7 +34,7 @@ pub struct ClientEvent {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mqtt_version: Option<u8>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub address: Option<Box<str>>,
+    pub address: Option<IpAddr>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub username: Option<Box<str>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

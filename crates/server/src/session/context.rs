@@ -187,7 +187,7 @@ impl Context {
         let username = conn.grant.as_ref().and_then(|grant| grant.username());
         ClientEvent {
             mqtt_version: Some(conn.version.level()),
-            address: conn.peer.address.map(|address| address.ip().to_string().into()),
+            address: conn.peer.address.map(|address| address.ip()),
             username: username.map(Into::into),
             ..self.event(kind, &conn.client_id)
         }
@@ -203,7 +203,7 @@ impl Context {
             time,
             node_id: row.node.as_str().into(),
             mqtt_version: Some(row.version().level()),
-            address: address.map(|address| address.to_string().into()),
+            address,
             username: username.map(Into::into),
             reason: Some(format!("connection lost: node {} failed", row.node).into()),
             ..self.event(ClientEventKind::Disconnected, client_id)

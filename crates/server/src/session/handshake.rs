@@ -57,7 +57,7 @@ where
             let maximum_packet_size = connect.properties.maximum_packet_size;
             let client_id = ClientId::new(&connect.client_id);
             let username = connect.username.as_deref().map(Into::into);
-            let address = peer.address.map(|address| address.ip().to_string().into());
+            let address = peer.address.map(|address| address.ip());
             match answer(context, stream, connect, peer, evicted).await {
                 Ok(accepted) => return Some(accepted),
                 Err(Refusal { reason, detail }) => {

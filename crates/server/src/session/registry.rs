@@ -13,6 +13,7 @@ use sluice_mqtt::{ClientId, ProtocolVersion};
 use sluice_security::Grant;
 use sluice_storage::QueueKey;
 use sluice_telemetry::clock;
+use thin_vec::ThinVec;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
@@ -93,9 +94,9 @@ pub(super) struct Session {
     pub(super) will: Option<Box<WillRow>>,
     /// Wills that are to be published, but are not stored in the log yet. The session does not end
     /// until they are stored.
-    pub(super) pending_wills: Vec<PendingWill>,
+    pub(super) pending_wills: ThinVec<PendingWill>,
     /// The pending Wills that a task of this node is publishing.
-    pub(super) wills_in_progress: Vec<Arc<WillInProgress>>,
+    pub(super) wills_in_progress: ThinVec<Arc<WillInProgress>>,
     /// The permissions of the last connection. They also apply to the Will. `None` if the client is
     /// anonymous, or if the session was rebuilt from its row.
     pub(super) grant: Option<Arc<Grant>>,
@@ -140,8 +141,8 @@ impl Session {
             has_grace_period: row.has_grace_period(),
             has_left_group: row.has_left_group(),
             will: row.will,
-            pending_wills: row.pending_wills,
-            wills_in_progress: Vec::new(),
+            pending_wills: row.pending_wills.into(),
+            wills_in_progress: ThinVec::new(),
             grant: None,
             owner: row.owner,
             inbound_state: Arc::default(),
@@ -168,7 +169,7 @@ impl Session {
         .with_application(self.application.is_some())
         .with_grace_period(self.has_grace_period)
         .with_left_group(self.has_left_group)
-        .with_pending_wills(self.pending_wills.clone())
+        .with_pending_wills(self.pending_wills.to_vec())
         .owned_by(self.owner.clone())
     }
 
