@@ -444,7 +444,7 @@ fn client_details_show_why_messages_are_waiting() {
 }
 
 /// ADM-6, AUTH-6: settings are shown with their sources, but without secrets. The log level can be
-/// changed until the next start.
+/// changed at runtime.
 #[test]
 fn settings_and_the_log_level_are_shown() {
     let broker = operator::start().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();

@@ -52,8 +52,8 @@ pub(crate) struct Simulation {
     pub(crate) history: Mutex<History>,
     /// One for each node.
     pub(crate) hosts: Vec<Host>,
-    /// Clients whose sessions end with their connections, except for subscribers. The final checks
-    /// verify that none of these sessions remains in a cluster.
+    /// Clients, other than subscribers, whose sessions are not persistent. The final checks verify
+    /// that none of these sessions remains in a cluster.
     pub(crate) temporary: Mutex<BTreeSet<String>>,
     /// The services that all nodes of a cluster share.
     pub(crate) cluster: OnceLock<Cluster>,

@@ -103,8 +103,8 @@ async fn join_group(node: &Node, id: u8) -> Client {
     member
 }
 
-/// SHR-5: a clean start times out while the session returns a message, so the session remains. If
-/// the client then resumes it, only the other member receives the message.
+/// SHR-5: a clean start times out while a message is being returned to the group. If the client
+/// resumes the old session, only the other member receives the message.
 #[tokio::test(start_paused = true)]
 async fn a_message_returned_by_a_refused_clean_start_is_delivered_once() {
     let delay = config(INBOUND_BUDGET_BYTES).claim_timeout * 3 / 2;

@@ -1,4 +1,4 @@
-//! The state that the task of a Will shares with its session. `wills.rs` contains the logic.
+//! State shared by a session and the task that publishes its Will. See `wills.rs`.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ pub(super) struct WillInProgress {
     pub(super) batch: Arc<Batch>,
     pub(super) is_retained: bool,
     pub(super) retry: Mutex<Retry>,
-    /// Ends the task's pause, so that it learns the outcome of an early retry.
+    /// Wakes the task when a take-over has retried the append for it.
     pub(super) retried_early: Notify,
 }
 

@@ -126,7 +126,7 @@ struct HttpAuthenticator {
     probe: Semaphore,
 }
 
-/// The number of clients that wait to send a request or for its response, in total and by address.
+/// The number of clients with a queued or in-flight request, in total and by address.
 /// All addresses of an IPv6 /64 network count as one.
 #[derive(Default)]
 struct WaitingClients {

@@ -235,8 +235,8 @@ impl AckWindow {
             }
             AckKind::Puback | AckKind::Pubrel => !in_doubt,
         };
-        // IN-2: the message was definitely not stored. A v5 client gets an error code. PUBCOMP and
-        // MQTT 3.x have no such code, so in those cases the connection ends.
+        // IN-2: a v5 client gets an error code if the message was definitely not stored. PUBCOMP
+        // and MQTT 3.x have no such code. Without one, the connection ends.
         if can_reject && self.conn.version.is_v5() {
             ack.reason = ReasonCode::UnspecifiedError;
             return Some(ack);
@@ -288,8 +288,7 @@ impl AppendCallback for AckWindow {
             return;
         }
         if pending.failed.is_some() && pending.stored {
-            // Only the message or only its retained row is stored, so the message can no longer be
-            // rejected.
+            // The message or its retained row is already stored, so it is too late to reject it.
             pending.failed = Some(AppendOutcome::InDoubt);
         }
         self.budget.give_back(append.bytes);
