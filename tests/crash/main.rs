@@ -20,6 +20,7 @@ mod journal;
 mod kills;
 mod lost_writes;
 mod order_of_syncs;
+mod polling;
 mod publisher;
 mod shared_state;
 mod state_checker;

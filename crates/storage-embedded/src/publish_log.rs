@@ -1,14 +1,14 @@
 //! Implements `PublishLog`: writes batches to the write-ahead log and opens the consumer.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::traits::AddressedCopy;
 use sluice_storage::{
-    AppendCallback, Batch, Committed, Durability, GroupDecision, LogConsumer, LogItem, Position,
-    PublishLog, QueueKey,
+    AppendCallback, AppendSource, Batch, Committed, Durability, GroupDecision, LogConsumer,
+    LogItem, Position, PublishLog, QueueKey,
 };
 use tokio::time::Instant;
 
@@ -107,5 +107,9 @@ impl PublishLog for EmbeddedLog {
 
     fn damage(&self) -> Option<String> {
         self.damage.summary()
+    }
+
+    fn set_source(&self, source: Weak<dyn AppendSource>) {
+        self.wal.set_source(source);
     }
 }

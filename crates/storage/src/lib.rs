@@ -34,8 +34,8 @@ pub use retained::{
     stored_value,
 };
 pub use traits::{
-    AddressedCopy, AppendCallback, AppendOutcome, Appended, ApplicationTopics, BoxFuture,
-    ClusterChange, Committed, DropStats, DropStatsRow, Durability, DurableQueues,
+    AddressedCopy, AppendCallback, AppendOutcome, AppendSource, Appended, ApplicationTopics,
+    BoxFuture, ClusterChange, Committed, DropStats, DropStatsRow, Durability, DurableQueues,
     IntegrationProgress, LogBatch, LogConsumer, LogItem, NodeId, PacketIdRange, Page, Position,
     PublishLog, QueueAppend, QueueEntry, QueuePointer, QueueState, QueueSummary, QueuedMessage,
     ResolvedRow, Resolver, RetentionLimits, Row, SourceId, StorageError, Stores, Table,

@@ -5,7 +5,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -268,6 +268,23 @@ pub trait PublishLog: Send + Sync {
     fn damage(&self) -> Option<String> {
         None
     }
+
+    /// Offers the log a source to poll. The log may ignore it, and uses at most one.
+    fn set_source(&self, _source: Weak<dyn AppendSource>) {}
+}
+
+/// A source of appends, such as the sockets of a listener, that the log can poll just before it
+/// writes (docs/decisions/031).
+pub trait AppendSource: Send + Sync {
+    /// Appends the messages that have arrived, without waiting for more. The log calls this again
+    /// within milliseconds, unless its disk stalls or it calls [`Self::polling_stopped`].
+    ///
+    /// Returns `false` if there was too much work for one poll. The source then does the rest on
+    /// other threads.
+    fn poll(self: Arc<Self>) -> bool;
+
+    /// From now on, the source must append messages without being polled.
+    fn polling_stopped(&self);
 }
 
 pub trait LogConsumer: Send {

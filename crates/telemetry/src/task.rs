@@ -69,14 +69,16 @@ impl Drop for ExitOnPanic<'_> {
 /// Runs `future` in the current task. If it panics, reports the panic and returns `None`.
 pub async fn catch_panic<T>(name: &'static str, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
-    poll_fn(|cx| match catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(cx))) {
-        Ok(poll) => poll.map(Some),
-        Err(payload) => {
-            report_panic(name, &*payload);
-            Poll::Ready(None)
-        }
+    poll_fn(|cx| match catch_sync_panic(name, || future.as_mut().poll(cx)) {
+        Some(poll) => poll.map(Some),
+        None => Poll::Ready(None),
     })
     .await
+}
+
+/// Like [`catch_panic`], for a function.
+pub fn catch_sync_panic<T>(name: &'static str, work: impl FnOnce() -> T) -> Option<T> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|payload| report_panic(name, &*payload)).ok()
 }
 
 fn report_panic(name: &str, payload: &(dyn Any + Send)) {

@@ -3,20 +3,28 @@
 //! One task watches the sockets of all hibernating connections. A connection gets a new session
 //! task when its client sends something, or when another task closes the connection or takes over
 //! its session. Writing to the client does not need the session task.
+//!
+//! While messages arrive steadily, the log thread *polls* these sockets instead, just before each
+//! sync, and handles most packets itself. Active connections then hibernate too
+//! (docs/decisions/031).
 
+use std::convert::Infallible;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
-use std::task::{Wake, Waker};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mio::unix::SourceFd;
 use mio::{Events, Token};
 use parking_lot::Mutex;
-use sluice_telemetry::task;
+use sluice_storage::AppendSource;
+use sluice_telemetry::{metrics, task};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::limits::{AddressPermit, ConnectionPermit};
 use super::tcp_socket::TcpHalf;
@@ -24,6 +32,11 @@ use crate::session::AcceptedClient;
 
 /// How many connections are resumed before other tasks get a turn.
 const EVENTS_PER_POLL: usize = 256;
+/// How long the log thread serves connections in one poll. The remaining ones get session tasks.
+const POLL_BUDGET: Duration = Duration::from_micros(500);
+/// If the log does not poll for this long, its disk has stalled, and the task watches the sockets
+/// again. This is longer than the longest `storage.embedded.group-commit-ms`.
+const STALL_TIMEOUT: Duration = Duration::from_millis(25);
 
 /// A plain TCP connection after its CONNACK.
 pub(super) struct TcpConnection {
@@ -38,52 +51,125 @@ pub(super) struct Hibernation {
     connections: Mutex<Vec<Option<Box<TcpConnection>>>>,
     /// The sockets of `connections`. The token of a socket is its file descriptor.
     sockets: mio::Registry,
-    /// Needed to spawn session tasks, because a thread outside the runtime can resume a connection.
-    runtime: Handle,
+    /// Locked until the events are handled. The log thread takes a connection out of `connections`
+    /// to serve it, so an event that the task fetched meanwhile would be lost.
+    poller: Mutex<Poller>,
+    log_is_polling: AtomicBool,
+    /// Notified when the log starts or stops polling.
+    polling_changed: Notify,
+    /// Needed to spawn session and writer tasks from threads outside the runtime.
+    pub(super) runtime: Handle,
+}
+
+struct Poller {
+    poll: mio::Poll,
+    events: Events,
+    /// When the sockets were last polled.
+    polled_at: Instant,
+}
+
+impl Poller {
+    /// Fetches up to [`EVENTS_PER_POLL`] events without waiting. Returns whether these were all.
+    fn fetch_events(&mut self) -> bool {
+        self.polled_at = Instant::now();
+        // This fails only if a signal interrupts it.
+        let polled = self.poll.poll(&mut self.events, Some(Duration::ZERO));
+        polled.is_ok() && self.events.iter().count() < EVENTS_PER_POLL
+    }
 }
 
 impl Hibernation {
     /// Starts the task that watches the sockets. It runs as long as the runtime, because
     /// connections outlive their listener during a shutdown.
     pub(super) fn start() -> io::Result<Arc<Self>> {
-        let poller = mio::Poll::new()?;
-        // SAFETY: the `AsyncFd` owns the poller, which keeps its descriptor until it is dropped.
-        #[expect(unsafe_code, reason = "Tokio has no safe way to register a descriptor")]
-        let poller = unsafe { AsyncFd::register_with_interest(poller, Interest::READABLE) }?;
+        let poll = mio::Poll::new()?;
+        let events = Events::with_capacity(EVENTS_PER_POLL);
         let hibernation = Arc::new(Self {
             connections: Mutex::default(),
-            sockets: poller.get_ref().registry().try_clone()?,
+            sockets: poll.registry().try_clone()?,
+            poller: Mutex::new(Poller { poll, events, polled_at: Instant::now() }),
+            log_is_polling: AtomicBool::new(false),
+            polling_changed: Notify::new(),
             runtime: Handle::current(),
         });
-        task::spawn_essential("hibernation", Arc::clone(&hibernation).watch_sockets(poller));
+        task::spawn_essential("hibernation", Arc::clone(&hibernation).run());
         Ok(hibernation)
     }
 
-    async fn watch_sockets(self: Arc<Self>, mut poller: AsyncFd<mio::Poll>) {
-        let mut events = Events::with_capacity(EVENTS_PER_POLL);
-        while let Ok(mut readiness) = poller.readable_mut().await {
-            // `poll` fails only if a signal interrupts it. The next iteration then tries again.
-            let polled = readiness.get_inner_mut().poll(&mut events, Some(Duration::ZERO));
-            if polled.is_ok() && events.iter().count() < EVENTS_PER_POLL {
-                readiness.clear_ready();
+    /// Watches the sockets whenever the log does not poll them.
+    async fn run(self: Arc<Self>) {
+        loop {
+            let changed = self.polling_changed.notified();
+            if self.log_is_polling.load(Ordering::Relaxed) {
+                drop(timeout(STALL_TIMEOUT, changed).await);
+                let poller = self.poller.try_lock();
+                if poller.is_some_and(|poller| poller.polled_at.elapsed() >= STALL_TIMEOUT) {
+                    self.polling_stopped();
+                }
+                continue;
             }
-            for event in &events {
-                self.resume(event.token().0 as RawFd);
+            tokio::select! {
+                () = changed => {}
+                Err(error) = self.watch_sockets() => {
+                    tracing::debug!(%error, "cannot watch hibernating connections; will retry");
+                    self.resume_readable();
+                    sleep(STALL_TIMEOUT).await;
+                }
+            }
+        }
+    }
+
+    /// Resumes connections when their sockets become readable. Cancel safe: yes.
+    async fn watch_sockets(self: &Arc<Self>) -> io::Result<Infallible> {
+        let fd = self.sockets.as_raw_fd();
+        // SAFETY: `self` keeps the descriptor open, and outlives the registration.
+        #[expect(unsafe_code, reason = "Tokio has no safe way to register a descriptor")]
+        let sockets = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
+        loop {
+            let mut readiness = sockets.readable().await?;
+            if self.resume_readable() {
+                readiness.clear_ready();
             }
             tokio::task::yield_now().await;
         }
     }
 
-    /// Hibernates the connection if it is idle, and starts a session task for it otherwise.
+    /// Resumes up to [`EVENTS_PER_POLL`] connections. Returns whether no others are readable.
+    fn resume_readable(self: &Arc<Self>) -> bool {
+        let mut poller = self.poller.lock();
+        let is_drained = poller.fetch_events();
+        for event in &poller.events {
+            self.resume(event.token().0 as RawFd);
+        }
+        is_drained
+    }
+
+    /// Handles the packets of a hibernating connection on this thread, as far as possible.
+    fn serve_without_task(self: &Arc<Self>, fd: RawFd) {
+        let Some(mut connection) = self.take(fd) else { return };
+        if connection.client.serve_without_task(TcpHalf::try_read) {
+            let log_is_polling = true;
+            let waker = connection.client.read.resume_waker();
+            // The lock makes `resume` wait until the connection is back in the list.
+            let mut connections = self.connections.lock();
+            if connection.client.prepare_hibernation(&waker, log_is_polling) {
+                connections[fd as usize] = Some(connection);
+                return;
+            }
+        }
+        self.end_hibernation(connection);
+    }
+
+    /// Hibernates the connection if possible, and starts a session task for it otherwise.
     pub(super) fn hibernate_or_serve(self: &Arc<Self>, mut connection: Box<TcpConnection>) {
         let client = &mut connection.client;
         client.read.deregister();
         let fd = client.read.as_raw_fd();
         let index = fd as usize;
-        let waker = Waker::from(Arc::new(ResumeWaker { hibernation: Arc::clone(self), fd }));
+        let waker = client.read.resume_waker();
         // The lock makes `resume` wait until the connection is in the list.
         let mut connections = self.connections.lock();
-        if client.prepare_hibernation(&waker) {
+        if client.prepare_hibernation(&waker, self.log_is_polling.load(Ordering::Relaxed)) {
             match self.sockets.register(&mut SourceFd(&fd), Token(index), mio::Interest::READABLE) {
                 Ok(()) => {
                     if connections.len() <= index {
@@ -103,19 +189,26 @@ impl Hibernation {
     }
 
     /// Starts a session task for the connection, if it is hibernating.
-    fn resume(self: &Arc<Self>, fd: RawFd) {
-        let connection = self.connections.lock().get_mut(fd as usize).and_then(Option::take);
-        if let Some(connection) = connection {
-            // This cannot fail, because the socket is open and registered.
-            drop(self.sockets.deregister(&mut SourceFd(&fd)));
-            self.start_session_task(connection);
+    pub(super) fn resume(self: &Arc<Self>, fd: RawFd) {
+        if let Some(connection) = self.take(fd) {
+            self.end_hibernation(connection);
         }
+    }
+
+    fn take(&self, fd: RawFd) -> Option<Box<TcpConnection>> {
+        self.connections.lock().get_mut(fd as usize).and_then(Option::take)
+    }
+
+    fn end_hibernation(self: &Arc<Self>, connection: Box<TcpConnection>) {
+        // This cannot fail, because the socket is open and registered.
+        drop(self.sockets.deregister(&mut SourceFd(&connection.client.read.as_raw_fd())));
+        self.start_session_task(connection);
     }
 
     fn start_session_task(self: &Arc<Self>, mut connection: Box<TcpConnection>) {
         let hibernation = Arc::clone(self);
         task::spawn_on(&self.runtime, "session", async move {
-            match connection.client.serve_until_idle().await {
+            match connection.client.serve_until_hibernation(&hibernation.log_is_polling).await {
                 Ok(()) => hibernation.hibernate_or_serve(connection),
                 Err(end) => Box::pin(connection.client.finish(end, connection.permits)).await,
             }
@@ -123,14 +216,36 @@ impl Hibernation {
     }
 }
 
-/// A waker that resumes one connection.
-struct ResumeWaker {
-    hibernation: Arc<Hibernation>,
-    fd: RawFd,
-}
+impl AppendSource for Hibernation {
+    fn poll(self: Arc<Self>) -> bool {
+        // Tasks that are spawned from here must not run on the log thread's own runtime.
+        let _runtime = self.runtime.enter();
+        let mut poller = self.poller.lock();
+        if !self.log_is_polling.swap(true, Ordering::Relaxed) {
+            self.polling_changed.notify_one();
+        }
+        if !poller.fetch_events() {
+            // Let the task fetch the rest of the burst.
+            self.polling_stopped();
+        }
+        let deadline = poller.polled_at + POLL_BUDGET;
+        let mut reads = 0;
+        for event in &poller.events {
+            let fd = event.token().0 as RawFd;
+            // A single read would return the data but not the EOF, and no further event follows.
+            if event.is_read_closed() || event.is_error() || Instant::now() > deadline {
+                self.resume(fd);
+            } else {
+                task::catch_sync_panic("session", || self.serve_without_task(fd));
+                reads += 1;
+            }
+        }
+        metrics::POLLED_READS.add(reads);
+        Instant::now() <= deadline
+    }
 
-impl Wake for ResumeWaker {
-    fn wake(self: Arc<Self>) {
-        self.hibernation.resume(self.fd);
+    fn polling_stopped(&self) {
+        self.log_is_polling.store(false, Ordering::Relaxed);
+        self.polling_changed.notify_one();
     }
 }

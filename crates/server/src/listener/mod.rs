@@ -150,6 +150,9 @@ impl Listeners {
             tasks.push(task::spawn("certificate reload", reload));
         }
         for listener in self.listeners {
+            if let Some(hibernation) = &listener.context.hibernation {
+                sessions.set_append_source(Arc::<Hibernation>::downgrade(hibernation));
+            }
             tasks.push(task::spawn_essential("listener", listener.accept_loop(sessions.clone())));
         }
         tasks

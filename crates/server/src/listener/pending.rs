@@ -153,7 +153,8 @@ pub(super) async fn serve_tcp(
     else {
         return;
     };
-    let Ok(socket) = stream.into_std().map(TcpSocket::new) else { return };
+    let Ok(stream) = stream.into_std() else { return };
+    let socket = TcpSocket::new(stream, Arc::clone(&hibernation));
     let (read, write) = (socket.half(), socket.half());
     incoming.socket = Some(socket);
     if let Some(client) = Box::pin(sessions.open(read, write, incoming)).await {

@@ -9,29 +9,28 @@ use std::net::{Shutdown, TcpStream};
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Wake, Waker, ready};
 
 use parking_lot::Mutex;
 use sluice_delivery::{self as delivery, Outbox, Owner, Socket};
 use sluice_telemetry::task;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::runtime::Handle;
 use tokio::task::coop;
 
-#[derive(Debug)]
+use super::hibernation::Hibernation;
+
 pub(super) struct TcpSocket {
     /// A socket can be registered only once, so both halves share the registration.
     registration: Mutex<Option<Arc<AsyncFd<RawFd>>>>,
     stream: TcpStream,
-    /// Needed to spawn the writer task, because a thread outside the runtime can start it.
-    runtime: Handle,
+    hibernation: Arc<Hibernation>,
 }
 
 impl TcpSocket {
-    /// `stream` must be non-blocking. Call this on the runtime that serves the connection.
-    pub(super) fn new(stream: TcpStream) -> Arc<Self> {
-        Arc::new(Self { registration: Mutex::default(), stream, runtime: Handle::current() })
+    /// `stream` must be non-blocking.
+    pub(super) fn new(stream: TcpStream, hibernation: Arc<Hibernation>) -> Arc<Self> {
+        Arc::new(Self { registration: Mutex::default(), stream, hibernation })
     }
 
     /// Returns a handle to use as the read half or as the write half. At most one handle may read,
@@ -69,12 +68,18 @@ impl Socket for TcpSocket {
     }
 
     fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn Owner>) {
-        task::spawn_on(&self.runtime, "writer", delivery::write(outbox, self.half(), owner));
+        let write = delivery::write(outbox, self.half(), owner);
+        task::spawn_on(&self.hibernation.runtime, "writer", write);
+    }
+}
+
+impl Wake for TcpSocket {
+    fn wake(self: Arc<Self>) {
+        self.hibernation.resume(self.stream.as_raw_fd());
     }
 }
 
 /// The read or write half of a socket. It registers the socket the first time it has to wait.
-#[derive(Debug)]
 pub(super) struct TcpHalf {
     registration: Option<Arc<AsyncFd<RawFd>>>,
     socket: Arc<TcpSocket>,
@@ -87,6 +92,16 @@ impl TcpHalf {
             let mut shared = self.socket.registration.lock();
             drop(shared.take_if(|registration| Arc::strong_count(registration) == 1));
         }
+    }
+
+    /// A waker that resumes the connection if it is hibernating. It keeps the socket open.
+    pub(super) fn resume_waker(&self) -> Waker {
+        Waker::from(Arc::clone(&self.socket))
+    }
+
+    /// Reads without waiting, and without registering the socket.
+    pub(super) fn try_read(&self, into: &mut [u8]) -> io::Result<usize> {
+        (&self.socket.stream).read(into)
     }
 
     /// Tries an operation on an unregistered socket. If it would block, this registers the socket

@@ -133,7 +133,7 @@ async fn check_connections(context: Arc<Context>) {
                 // `apply_permission_changes` is not notified when a token expires, so check here.
                 conn.end(EndReason::Server(ReasonCode::NotAuthorized));
             } else {
-                conn.mark_idle_if_silent();
+                conn.update_activity();
             }
         });
         metrics::ALL_CLIENT_SESSIONS.set(context.session_counter.count() as i64);

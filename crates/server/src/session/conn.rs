@@ -133,10 +133,11 @@ pub(super) struct Conn {
     /// The broker has paused reading. Meanwhile the keep alive does not expire (IN-5).
     read_paused: AtomicBool,
     /// The client has recently published or acknowledged a message, or has sent PINGREQs at short
-    /// intervals. Only an inactive connection *hibernates*, that is, waits for its socket without a
-    /// session task. A failed attempt to hibernate also sets this flag, so that it is not retried
-    /// at once.
+    /// intervals. An active connection *hibernates* (waits for its socket without a session task)
+    /// only while the log polls the sockets.
     is_active: AtomicBool,
+    /// Set by [`Self::keep_task`].
+    keeps_task: AtomicBool,
     /// When the oldest unconfirmed append began, in milliseconds since `started`, plus one. 0 means
     /// that there is none.
     oldest_append_ms: AtomicU64,
@@ -213,6 +214,7 @@ impl Conn {
             last_packet_ms: AtomicU64::new(0),
             read_paused: AtomicBool::new(false),
             is_active: AtomicBool::new(false),
+            keeps_task: AtomicBool::new(false),
             oldest_append_ms: AtomicU64::new(0),
             read_requests: AtomicU32::new(0),
             completed_read_requests: AtomicU32::new(0),
@@ -342,17 +344,25 @@ impl Conn {
         self.is_active.store(true, Ordering::Relaxed);
     }
 
-    /// Lets the connection hibernate if its client has been silent for long enough.
-    pub(super) fn mark_idle_if_silent(&self) {
+    /// Keeps an active connection from being polled, until the next keep-alive check.
+    pub(super) fn keep_task(&self) {
+        self.keeps_task.store(true, Ordering::Relaxed);
+    }
+
+    /// Undoes [`Self::keep_task`], and makes the connection idle if its client has been silent for
+    /// long enough.
+    pub(super) fn update_activity(&self) {
+        self.keeps_task.store(false, Ordering::Relaxed);
         if self.is_active.load(Ordering::Relaxed) && self.silence_ms() >= IDLE_AFTER_MS {
             self.is_active.store(false, Ordering::Relaxed);
             self.wake_reader();
         }
     }
 
-    /// Whether the client is inactive, and no other task is waiting for the session task.
-    pub(super) fn is_idle(&self) -> bool {
-        !self.is_active.load(Ordering::Relaxed)
+    /// Whether neither the client nor another task needs the session task.
+    pub(super) fn can_hibernate(&self, log_is_polling: bool) -> bool {
+        let can_be_polled = log_is_polling && !self.keeps_task.load(Ordering::Relaxed);
+        (can_be_polled || !self.is_active.load(Ordering::Relaxed))
             && !self.is_ended()
             && self.completed_read_requests.load(Ordering::SeqCst)
                 >= self.read_requests.load(Ordering::SeqCst)

@@ -88,6 +88,15 @@ impl ReadBuffer {
         }
     }
 
+    /// Calls `read` once with the free space, which is [`READ_CHUNK_BYTES`] if nothing is unread.
+    pub(super) fn fill_with(
+        &mut self,
+        read: impl FnOnce(&mut [u8]) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        self.reserve_for_packet(0);
+        read(&mut self.bytes[self.end..]).inspect(|bytes| self.end += bytes)
+    }
+
     /// Makes space for the next read, and moves the unread bytes to the start of the buffer.
     fn reserve_for_packet(&mut self, packet_len: usize) {
         let unread_len = self.end - self.start;

@@ -1,6 +1,6 @@
 //! The session task reads and handles the packets of one connection; the outbox does the writing.
-//! A plain TCP connection *hibernates* while its client is idle: its task ends, and the listener
-//! starts a new one when it is needed.
+//! A plain TCP connection *hibernates* while its client is idle or the log polls its socket: its
+//! task ends, and the listener starts a new one when it is needed.
 //!
 //! ```text
 //! handshake ──CONNACK──▶ connected ──DISCONNECT, or another reason──▶ ended
@@ -8,7 +8,9 @@
 //! ```
 
 use std::future::poll_fn;
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{self, Poll, Waker};
 
 use sluice_delivery::{ClientAck, WrongAck};
@@ -18,7 +20,8 @@ use sluice_mqtt::codec::{
     self, AckKind, Auth, DecodeError, Disconnect, Packet, Peer, Subscribe, Unsubscribe,
 };
 use sluice_security::ScramExchange;
-use sluice_telemetry::{CountGuard, metrics};
+use sluice_telemetry::{CountGuard, fail_point, metrics};
+use thin_vec::ThinVec;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -48,6 +51,10 @@ const UNEXPECTED_PACKET: DecodeError =
 /// A client that pings at intervals shorter than this keeps its task, which is cheaper than waking
 /// the connection from hibernation for each ping.
 const RAPID_PING_MS: u64 = 500;
+/// The log thread reads at most this much from a socket. A client that sends more gets a task.
+const POLLED_READ_BYTES: usize = 4096;
+/// Likewise for the number of packets, not counting acknowledgements, which are cheap to handle.
+const POLLED_PACKETS: usize = 16;
 
 /// A client that was accepted, and the read side of its connection.
 pub(crate) struct AcceptedClient<R> {
@@ -68,8 +75,24 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
     }
 
     /// Serves the connection until it can hibernate. If it ends instead, call [`Self::finish`].
-    pub(crate) fn serve_until_idle(&mut self) -> impl Future<Output = Result<(), EndReason>> {
-        self.session.run(&mut self.read, RunUntil::Idle)
+    pub(crate) fn serve_until_hibernation(
+        &mut self,
+        log_is_polling: &AtomicBool,
+    ) -> impl Future<Output = Result<(), EndReason>> {
+        self.session.run(&mut self.read, RunUntil::Hibernation { log_is_polling })
+    }
+
+    /// Reads once with `try_read`, and handles the packets that need no waiting. Returns `false` if
+    /// a session task has to continue.
+    pub(crate) fn serve_without_task(
+        &mut self,
+        try_read: impl FnOnce(&R, &mut [u8]) -> io::Result<usize>,
+    ) -> bool {
+        let is_done = self.session.read_and_handle(|into| try_read(&self.read, into));
+        if !is_done {
+            self.session.conn.keep_task();
+        }
+        is_done
     }
 
     /// Closes the connection, and then drops `permits`.
@@ -81,23 +104,24 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
 
     /// Shrinks the buffers, and returns whether the connection can hibernate. If so, `waker` is
     /// woken when the session task must run again, for example to end the connection.
-    pub(crate) fn prepare_hibernation(&mut self, waker: &Waker) -> bool {
+    pub(crate) fn prepare_hibernation(&mut self, waker: &Waker, log_is_polling: bool) -> bool {
         self.session.buffer.shrink();
         self.session.acks.shrink_to_fit();
         self.session.conn.set_reader_waker(waker);
-        self.session.is_idle()
+        self.session.can_hibernate(log_is_polling)
     }
 
     pub(crate) fn postpone_hibernation(&self) {
         self.session.conn.set_active();
+        self.session.conn.keep_task();
     }
 }
 
 /// Whether a session task runs until its connection ends, or only until it can hibernate.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RunUntil {
+#[derive(Clone, Copy)]
+enum RunUntil<'a> {
     End,
-    Idle,
+    Hibernation { log_is_polling: &'a AtomicBool },
 }
 
 /// Accepts the client, and starts to write to it. Returns `None` if the client was rejected.
@@ -121,7 +145,7 @@ where
     context.history.clients.record(context.connection_event(ClientEventKind::Connected, &conn));
     let HandshakeStream { read, write, buffer, .. } = stream;
     start_writing(&conn, write, socket);
-    let is_encrypted = conn.peer.tls.is_some();
+    update_gauges(&conn, 1);
     let session = SessionTask {
         inbound: None,
         context,
@@ -130,13 +154,20 @@ where
         buffer,
         packet_len: 0,
         packet_memory: None,
-        acks: Vec::new(),
+        deferred_stop: None,
+        acks: ThinVec::new(),
         reauthentication: None,
         tracker_token: Some(tracker_token),
-        _connected: CountGuard::new(&metrics::CONNECTED_SESSIONS),
-        _encrypted: is_encrypted.then(|| CountGuard::new(&metrics::CONNECTED_SSL_SESSIONS)),
     };
     Some(AcceptedClient { session: Box::new(session), read })
+}
+
+/// Adds `change` to the gauges of connected sessions.
+fn update_gauges(conn: &Conn, change: i64) {
+    metrics::CONNECTED_SESSIONS.add(change);
+    if conn.peer.tls.is_some() {
+        metrics::CONNECTED_SSL_SESSIONS.add(change);
+    }
 }
 
 /// Why decoding has stopped, and what has to be done before it continues.
@@ -148,7 +179,7 @@ enum DecodeStop {
     Flush,
     /// Wait until the throughput quota has tokens, then decode the same packet again.
     WaitForQuota,
-    /// Let other tasks run, then decode the same packet again.
+    /// Let other tasks run, then continue to decode.
     Yield,
     Subscribe(Subscribe),
     Unsubscribe(Unsubscribe),
@@ -167,34 +198,34 @@ struct SessionTask {
     inbound: Option<Box<Inbound>>,
     /// The memory reserved for a packet that is larger than one read.
     packet_memory: Option<Box<PacketMemory>>,
+    /// Work that [`Self::read_and_handle`] has left to the next session task.
+    deferred_stop: Option<Box<DecodeStop>>,
     /// Acknowledgements from the client that are decoded, but not yet passed to the outbox.
-    acks: Vec<ClientAck>,
+    acks: ThinVec<ClientAck>,
     /// An exchange of AUTH packets in progress.
     reauthentication: Option<Box<ScramExchange>>,
     /// The shutdown of the node waits until this is dropped. `None` once the connection has ended.
     tracker_token: Option<TaskTrackerToken>,
-    /// These guards count the connection in the gauges of connected sessions.
-    _connected: CountGuard,
-    _encrypted: Option<CountGuard>,
 }
 
 impl SessionTask {
-    /// Reads and handles packets. Returns `Ok` only with [`RunUntil::Idle`]. Rarely used futures
-    /// are boxed, so that a waiting task needs little memory.
+    /// Reads and handles packets. Returns `Ok` only with [`RunUntil::Hibernation`]. Rarely used
+    /// futures are boxed, so that a waiting task needs little memory.
     async fn run(
         &mut self,
         read: &mut (impl AsyncRead + Unpin),
-        until: RunUntil,
+        until: RunUntil<'_>,
     ) -> Result<(), EndReason> {
         // A connection that wakes from hibernation must read at least once, or it would be woken
         // again immediately.
         let mut has_read = false;
         // A woken connection must also read before it checks whether to pause. Otherwise, a full
         // outbox would keep it from reading a DISCONNECT that has just arrived.
-        let mut read_first = self.buffer.unread().is_empty();
+        let mut read_first = self.buffer.unread().is_empty() && self.deferred_stop.is_none();
         loop {
             if !std::mem::take(&mut read_first)
-                && let Some(stop) = self.handle_buffered()
+                && let Some(stop) =
+                    self.deferred_stop.take().or_else(|| self.handle_buffered(usize::MAX))
             {
                 Box::pin(self.handle_decode_stop(*stop)).await?;
                 continue;
@@ -205,11 +236,11 @@ impl SessionTask {
                 Box::pin(self.read_large(read)).await?;
                 continue;
             }
-            if has_read && until == RunUntil::Idle && self.is_idle() {
+            if has_read && self.should_hibernate(until) {
                 return Ok(());
             }
             let bytes = poll_fn(|cx| match self.poll_read(cx, read) {
-                Poll::Pending if until == RunUntil::Idle && self.is_idle() => Poll::Ready(Ok(None)),
+                Poll::Pending if self.should_hibernate(until) => Poll::Ready(Ok(None)),
                 polled => polled.map_ok(Some),
             })
             .await?;
@@ -219,8 +250,43 @@ impl SessionTask {
         }
     }
 
-    fn is_idle(&self) -> bool {
-        self.conn.is_idle() && self.buffer.unread().is_empty()
+    fn should_hibernate(&self, until: RunUntil<'_>) -> bool {
+        match until {
+            RunUntil::End => false,
+            RunUntil::Hibernation { log_is_polling } => {
+                self.can_hibernate(log_is_polling.load(Ordering::Relaxed))
+            }
+        }
+    }
+
+    fn can_hibernate(&self, log_is_polling: bool) -> bool {
+        self.conn.can_hibernate(log_is_polling) && self.buffer.unread().is_empty()
+    }
+
+    /// One round of [`Self::run`] for a hibernating connection. Returns whether the socket is
+    /// drained, and all its packets are handled.
+    fn read_and_handle(&mut self, try_read: impl FnOnce(&mut [u8]) -> io::Result<usize>) -> bool {
+        // A subscriber with little credit would receive fewer messages per second if its
+        // acknowledgements had to wait for polls.
+        if self.conn.is_ended() || self.conn.outbox.is_low_on_credit() {
+            return false;
+        }
+        let bytes = match self.buffer.fill_with(|into| try_read(&mut into[..POLLED_READ_BYTES])) {
+            Ok(bytes @ 1..) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return true,
+            Ok(0) | Err(_) => {
+                self.conn.end(EndReason::Closed);
+                return false;
+            }
+        };
+        metrics::RECEIVED_BYTES.add(bytes as u64);
+        tracing::trace!(step = 2, client = %self.conn.client_id, bytes, "read");
+        if bytes == POLLED_READ_BYTES {
+            return false;
+        }
+        fail_point::hit("socket.polled");
+        self.deferred_stop = self.handle_buffered(POLLED_PACKETS);
+        self.deferred_stop.is_none() && self.buffer.unread().is_empty()
     }
 
     fn poll_read(
@@ -242,9 +308,9 @@ impl SessionTask {
 
     /// Handles the buffered packets as far as possible without waiting. Returns `None` if the next
     /// read can follow at once.
-    fn handle_buffered(&mut self) -> Option<Box<DecodeStop>> {
+    fn handle_buffered(&mut self, max_packets: usize) -> Option<Box<DecodeStop>> {
         // Check each PUBLISH, and add it to the batch.
-        let decoded = self.decode();
+        let decoded = self.decode(max_packets);
         // Remove the acknowledged messages from the client's queue.
         let acknowledged = self.handle_acks();
         match acknowledged.and(decoded) {
@@ -313,9 +379,11 @@ impl SessionTask {
         }
     }
 
-    /// Decodes and handles complete packets until there is a reason to stop.
-    fn decode(&mut self) -> Result<DecodeStop, DecodeError> {
+    /// Decodes and handles complete packets until there is a reason to stop. Acknowledgements do
+    /// not count towards `max_packets`.
+    fn decode(&mut self, max_packets: usize) -> Result<DecodeStop, DecodeError> {
         let mut received = false;
+        let mut packets = 0;
         // Whether a packet shows that the connection is too busy to hibernate.
         let mut is_active = false;
         if let Some(inbound) = &mut self.inbound {
@@ -334,11 +402,15 @@ impl SessionTask {
             if frame.is_none() || unread.len() < self.packet_len {
                 break DecodeStop::ReadMore;
             }
+            if packets == max_packets {
+                break DecodeStop::Yield;
+            }
             received = true;
             let packet = codec::decode(&unread[..self.packet_len], version, Peer::Client)?;
             let client = &self.conn.client_id;
             let bytes = self.packet_len;
             tracing::trace!(step = 3, %client, packet = packet.name(), bytes, "decoded");
+            packets += usize::from(!matches!(packet, Packet::Ack(..)));
             is_active |= match packet {
                 Packet::Publish(_) | Packet::Ack(..) => true,
                 Packet::Pingreq => self.conn.silence_ms() < RAPID_PING_MS,
@@ -369,7 +441,7 @@ impl SessionTask {
     /// Handles one packet. Returns the reason if decoding has to stop.
     fn handle_packet<'a>(
         inbound: impl FnOnce() -> &'a mut Inbound,
-        acks: &mut Vec<ClientAck>,
+        acks: &mut ThinVec<ClientAck>,
         conn: &Conn,
         packet: Packet<'_>,
     ) -> Result<Option<DecodeStop>, DecodeError> {
@@ -525,6 +597,7 @@ impl SessionTask {
 
 impl Drop for SessionTask {
     fn drop(&mut self) {
+        update_gauges(&self.conn, -1);
         if std::thread::panicking()
             && let Some(tracker_token) = self.tracker_token.take()
         {

@@ -1,12 +1,12 @@
 //! The entry point of the `session` module: loads sessions, serves connections, and shuts down.
 
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use sluice_mqtt::ReasonCode;
 use sluice_routing::Deduplicator;
-use sluice_storage::StorageError;
+use sluice_storage::{AppendSource, StorageError};
 use sluice_telemetry::task;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
@@ -114,6 +114,15 @@ impl Sessions {
         W: AsyncWrite + Unpin + Send + 'static,
     {
         session_task::open(Arc::clone(&self.context), read, write, incoming).await
+    }
+
+    /// Lets the log poll the connections of a listener.
+    pub(crate) fn set_append_source(&self, source: Weak<dyn AppendSource>) {
+        // Charging a message to the throughput quota means counting its subscribers, which can take
+        // too long for the log thread.
+        if self.context.limits.throughput.is_none() {
+            self.context.log.set_source(source);
+        }
     }
 
     /// Returns why this node is not ready for clients, or `None` if it is ready.

@@ -30,12 +30,12 @@ mod tests;
 
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::{AppendCallback, Durability, StorageError};
+use sluice_storage::{AppendCallback, AppendSource, Durability, StorageError};
 use sluice_storage_io::{Disk, DiskFile};
 
 use self::group_commit::GroupCommit;
@@ -171,6 +171,11 @@ impl Wal {
         let data_crc = format::data_crc(&frame.metadata, &frame.body);
         let reply = AppendReply::new(callback, append_id);
         self.inner.queue.push(Submission { frame, durability, data_crc, reply });
+    }
+
+    /// Lets the log poll `source` while messages arrive steadily. Only the first call has an effect.
+    pub fn set_source(&self, source: Weak<dyn AppendSource>) {
+        self.inner.queue.source.get_or_init(|| source);
     }
 
     /// Reads the frame at `offset`, and returns its kind, metadata and body. Blocks.

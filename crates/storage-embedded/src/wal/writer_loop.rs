@@ -4,15 +4,15 @@
 //! The queue is unbounded. Each submission belongs to a caller that waits for its outcome, and
 //! callers limit how many they have in flight.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use sluice_storage::Durability;
+use sluice_storage::{AppendSource, Durability};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::group_commit::GroupCommit;
+use super::group_commit::{GroupCommit, WaitOutcome};
 use super::types::{Applier, FrameKind};
 use super::writer::{Submission, Writer};
 
@@ -27,6 +27,8 @@ pub(super) struct SubmissionQueue {
     wake: Notify,
     /// Wakes `collect_until`, which waits for more messages so that they can share one sync.
     became_urgent: Condvar,
+    /// Submits frames when it is polled. Weak, because the source holds a handle of the log.
+    pub(super) source: OnceLock<Weak<dyn AppendSource>>,
 }
 
 #[derive(Debug, Default)]
@@ -86,21 +88,29 @@ impl SubmissionQueue {
         !group.is_empty() || !waiting.closed
     }
 
-    /// Blocks until the deadline, or until the submissions are urgent. If the wait lasts until the
-    /// deadline, tells `group_commit` how many durable frames arrived, and when the last one did.
-    fn collect_until(&self, deadline: Instant, group_commit: &mut GroupCommit) {
+    /// Blocks until the deadline. Returns `false` if the submissions become urgent first.
+    fn collect_until(&self, deadline: Instant) -> bool {
         let mut waiting = self.waiting.lock();
         self.became_urgent.wait_while_until(
             &mut waiting,
             |waiting| !waiting.urgent,
             deadline.into_std(),
         );
-        if !waiting.urgent
-            && let Some(last_durable_at) = waiting.last_durable_at
-        {
-            group_commit
-                .record_wait(waiting.durable, deadline.saturating_duration_since(last_durable_at));
+        !waiting.urgent
+    }
+
+    /// Rates the wait that has just ended. `last_quarter` is the start of its last quarter, or
+    /// `None` if the wait was cut short or not measured.
+    fn wait_outcome(&self, last_quarter: Option<Instant>) -> Option<WaitOutcome> {
+        let waiting = self.waiting.lock();
+        if waiting.body_bytes >= FULL_GROUP_BYTES {
+            return Some(WaitOutcome::Busy);
         }
+        Some(WaitOutcome::of(waiting.durable, waiting.last_durable_at > Some(last_quarter?)))
+    }
+
+    fn source(&self) -> Option<Arc<dyn AppendSource>> {
+        self.source.get()?.upgrade()
     }
 
     /// Drops all submissions, which reports them as not stored.
@@ -142,7 +152,7 @@ impl WriterLoop {
         if !self.queue.take(&mut self.group) {
             return LoopAction::Stop;
         }
-        if self.group.is_empty() {
+        if self.group.is_empty() && !self.group_commit.is_polling() {
             self.writer.retry();
             return LoopAction::Sleep(self.writer.needs_retry().then_some(self.retry_after));
         }
@@ -151,10 +161,52 @@ impl WriterLoop {
             self.group.iter().any(|submission| submission.durability == Durability::Durable);
         self.writer.write_group(&mut self.group, &mut *self.applier);
         self.group.shrink_to(KEPT_CAPACITY);
-        if needs_sync && let Some(deadline) = self.group_commit.deadline(started, Instant::now()) {
-            self.queue.collect_until(deadline, &mut self.group_commit);
+        if self.group_commit.is_polling() {
+            self.wait_and_poll(started);
+        } else if needs_sync {
+            self.wait(started);
         }
         LoopAction::Continue
+    }
+
+    /// Waits for other threads to submit the next group. The previous one began at `started`.
+    fn wait(&mut self, started: Instant) {
+        let Some(deadline) = self.group_commit.deadline(started, Instant::now()) else { return };
+        let is_complete = self.queue.collect_until(deadline);
+        self.record_wait(is_complete.then(|| self.group_commit.last_quarter(deadline)));
+    }
+
+    /// Like [`Self::wait`], and then polls the source for the messages that have arrived meanwhile.
+    fn wait_and_poll(&mut self, started: Instant) {
+        let mut last_quarter = None;
+        if let Some(deadline) = self.group_commit.deadline(started, Instant::now()) {
+            if self.group_commit.measurement_is_due()
+                && self.queue.collect_until(self.group_commit.last_quarter(deadline))
+            {
+                self.poll();
+                last_quarter = Some(Instant::now());
+            }
+            self.queue.collect_until(deadline);
+        }
+        self.poll();
+        self.record_wait(last_quarter);
+        if !self.group_commit.is_polling()
+            && let Some(source) = self.queue.source()
+        {
+            source.polling_stopped();
+        }
+    }
+
+    fn poll(&mut self) {
+        if self.queue.source().is_some_and(|source| !source.poll()) {
+            self.group_commit.record(WaitOutcome::Busy);
+        }
+    }
+
+    fn record_wait(&mut self, last_quarter: Option<Instant>) {
+        if let Some(outcome) = self.queue.wait_outcome(last_quarter) {
+            self.group_commit.record(outcome);
+        }
     }
 
     /// Writes everything that was submitted, and closes the log.

@@ -228,6 +228,10 @@ catalogue! {
         Gauge INBOUND_BUDGET_USED;
     "publishLogAppendedBytes_total", "Bytes written to the publish log." =>
         Counter LOG_APPENDED_BYTES;
+    "publishLogPolledReads_total",
+    "Socket reads by the thread that writes the publish log. A single node reads TCP sockets on \
+     that thread while messages arrive steadily, to save CPU time." =>
+        Counter POLLED_READS;
     "publishLogSync_seconds",
     "Time to write one batch to the publish log, including the sync to disk if the batch needs \
      one. With Kafka: until Kafka confirms the batch." =>

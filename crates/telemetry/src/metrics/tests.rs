@@ -158,6 +158,7 @@ const SECTIONS: [(&str, &[&str]); 9] = [
             "incomingPublishMsg_published_total",
             "inboundBudgetUsedBytes",
             "publishLogAppendedBytes_total",
+            "publishLogPolledReads_total",
             "publishLogSync_seconds",
             "checkpoint_seconds",
             "publishLogLagBytes",
