@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use rdkafka::config::ClientConfig;
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use sluice_storage::{Durability, Position, Row, StorageError, Table, TableStore};
 use sluice_storage_cluster::{Kafka, KafkaConfig, KafkaSettings, TopicConfig};
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of};
@@ -74,6 +76,33 @@ async fn a_table_is_loaded_from_all_partitions() {
         assert_eq!(sessions(&kafka).await, 25);
         stop(kafka).await;
     }
+}
+
+/// INV-2: if the transaction coordinator fails after it has confirmed a commit, consumers cannot
+/// see the rows until its successor has finished the transaction. Here, an earlier transaction that
+/// is still open hides the row in the same way.
+#[tokio::test]
+async fn a_starting_node_finds_a_row_that_is_committed_but_not_visible() {
+    let Some(mut settings) = settings() else { return };
+    settings.config.topics.sessions.properties = vec![("partitions".into(), "1".into())];
+    let kafka = open(&settings).await.unwrap();
+    let topic = format!("{}{}", settings.config.prefix, settings.config.topics.sessions.name);
+    let other: BaseProducer = ClientConfig::new()
+        .set("bootstrap.servers", &settings.config.servers)
+        .set("transactional.id", &topic)
+        .create()
+        .unwrap();
+    other.init_transactions(TIMEOUT).unwrap();
+    other.begin_transaction().unwrap();
+    assert!(other.send(BaseRecord::to(&topic).key("key").payload("value")).is_ok());
+    other.flush(TIMEOUT).unwrap();
+
+    put(&*kafka.tables(), "client".into(), Some("v")).await;
+    stop(kafka).await;
+    let kafka = open(&settings).await.unwrap();
+    assert_eq!(sessions(&kafka).await, 1);
+    other.abort_transaction(TIMEOUT).unwrap();
+    stop(kafka).await;
 }
 
 /// CLU: records that every node has processed and committed are deleted after the retention time. A

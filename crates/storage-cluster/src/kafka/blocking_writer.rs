@@ -5,34 +5,43 @@
 //! this role may not know it yet. So rows are copied in transactions, and each new writer first
 //! fences all earlier ones (docs/decisions/019).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rdkafka::client::ClientContext;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::error::KafkaError;
-use rdkafka::message::DeliveryResult;
+use rdkafka::message::{DeliveryResult, Message};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext};
 use sluice_storage::StorageError;
 use sluice_telemetry::fail_point;
+use tokio::time::Instant;
 
 use super::format::RecordHeader;
 use super::health::{KafkaHealth, log_line, unavailable};
 
 /// How often a write checks whether it was cancelled.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long to wait for Kafka to initialize transactions, or to commit one.
+/// How long to wait for Kafka to initialize transactions, to commit one, or to make one visible.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a write checks whether its transaction is visible, and the timeout of one check.
+const VISIBILITY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+const VISIBILITY_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Counts records that were not delivered.
-struct DeliveryFailureCounter {
+/// Collects the outcomes of a producer's records.
+struct DeliveryReports {
+    /// The number of records that were not delivered.
     failed: Arc<AtomicU64>,
+    /// The offset of the last delivered record, by topic and partition.
+    last_offsets: Mutex<BTreeMap<(String, i32), i64>>,
     health: Arc<KafkaHealth>,
 }
 
-impl ClientContext for DeliveryFailureCounter {
+impl ClientContext for DeliveryReports {
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
         log_line(level, facility, message);
     }
@@ -42,12 +51,16 @@ impl ClientContext for DeliveryFailureCounter {
     }
 }
 
-impl ProducerContext for DeliveryFailureCounter {
+impl ProducerContext for DeliveryReports {
     type DeliveryOpaque = ();
 
     fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
         match result {
-            Ok(_) => self.health.clear_problem(),
+            Ok(record) => {
+                let partition = (record.topic().to_owned(), record.partition());
+                self.last_offsets.lock().insert(partition, record.offset());
+                self.health.clear_problem();
+            }
             Err((error, _)) => {
                 tracing::debug!(%error, "a record was not delivered to Kafka");
                 self.failed.fetch_add(1, Ordering::Relaxed);
@@ -72,7 +85,7 @@ pub(super) struct BlockingWriter {
     health: Arc<KafkaHealth>,
     failed: Arc<AtomicU64>,
     /// Created when it is needed, and again after each error.
-    producer: Option<BaseProducer<DeliveryFailureCounter>>,
+    producer: Option<BaseProducer<DeliveryReports>>,
 }
 
 impl BlockingWriter {
@@ -80,11 +93,12 @@ impl BlockingWriter {
         Self { config, health, failed: Arc::default(), producer: None }
     }
 
-    fn producer(&mut self) -> Result<&BaseProducer<DeliveryFailureCounter>, StorageError> {
+    fn producer(&mut self) -> Result<&BaseProducer<DeliveryReports>, StorageError> {
         if self.producer.is_none() {
             let failed = Arc::clone(&self.failed);
-            let counter = DeliveryFailureCounter { failed, health: Arc::clone(&self.health) };
-            let producer = BaseProducer::from_config_and_context(&self.config, counter)
+            let health = Arc::clone(&self.health);
+            let reports = DeliveryReports { failed, last_offsets: Mutex::default(), health };
+            let producer = BaseProducer::from_config_and_context(&self.config, reports)
                 .map_err(|error| unavailable("cannot create a Kafka producer", &error))?;
             self.producer = Some(producer);
         }
@@ -116,6 +130,8 @@ impl BlockingWriter {
     }
 
     /// Writes all records and waits until they are durable, or until `cancelled` returns true.
+    /// A transaction also waits until consumers can read them.
+    ///
     /// After an error some of them may still be stored, so the caller must write all of them again.
     pub(super) fn write(
         &mut self,
@@ -157,15 +173,44 @@ impl BlockingWriter {
             && failed.load(Ordering::Relaxed) == failed_before
             && producer.in_flight_count() == 0;
         if is_complete {
-            if is_transactional && let Err(error) = producer.commit_transaction(TRANSACTION_TIMEOUT)
-            {
+            if !is_transactional {
+                return Ok(());
+            }
+            if let Err(error) = producer.commit_transaction(TRANSACTION_TIMEOUT) {
                 return Err(self.discard_producer("cannot write rows", &error));
             }
-            return Ok(());
+            return wait_until_visible(producer, cancelled);
         }
         // A record may have been lost, so this producer must not be reused (docs/decisions/020).
         self.producer = None;
         Err(send_error
             .unwrap_or_else(|| StorageError::Unavailable("Kafka did not confirm records".into())))
     }
+}
+
+/// Waits until consumers can read the records of the transaction that was just committed.
+///
+/// Kafka's transaction coordinator confirms a commit before it writes the commit markers to the
+/// partitions. If it fails in between, the records stay hidden until its successor writes them.
+fn wait_until_visible(
+    producer: &BaseProducer<DeliveryReports>,
+    cancelled: &dyn Fn() -> bool,
+) -> Result<(), StorageError> {
+    let client = producer.client();
+    let deadline = Instant::now() + TRANSACTION_TIMEOUT;
+    let last_offsets = std::mem::take(&mut *client.context().last_offsets.lock());
+    for ((topic, partition), last_offset) in last_offsets {
+        // librdkafka's default isolation level is `read_committed`, even for a producer. So `end`
+        // is the last stable offset, at which consumers stop.
+        let watermarks = || client.fetch_watermarks(&topic, partition, VISIBILITY_CHECK_TIMEOUT);
+        while !watermarks().is_ok_and(|(_, end)| end > last_offset) {
+            if cancelled() || Instant::now() > deadline {
+                return Err(StorageError::Unavailable(format!(
+                    "committed rows are not readable yet in topic {topic}, partition {partition}"
+                )));
+            }
+            std::thread::sleep(VISIBILITY_CHECK_INTERVAL);
+        }
+    }
+    Ok(())
 }
