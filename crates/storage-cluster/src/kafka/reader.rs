@@ -23,7 +23,8 @@ use super::format::{RecordKind, decode_messages, decode_rows, decode_state, reta
 use super::health::{HealthCallbacks, KafkaHealth};
 use super::position;
 use super::scan::{
-    StoredRecord, is_missing, is_out_of_range, is_permanent, may_have_skipped, parse, unreadable,
+    StoredRecord, is_missing, is_out_of_range, is_permanent, is_unsupported, may_have_skipped,
+    parse, unreadable,
 };
 use super::tables::KafkaTableStore;
 use super::writer::LogWriter;
@@ -87,6 +88,14 @@ impl LogReader {
                     self.peers.fence(&format!(
                         "topic {} no longer contains the next record that this node must read, \
                          probably because the node was suspended or cut off from Kafka ({error})",
+                        self.topic,
+                    ));
+                    return;
+                }
+                Some(Err(error)) if is_unsupported(&error) => {
+                    self.peers.fence(&format!(
+                        "the next record of topic {} is damaged, or has an unsupported format or \
+                         compression",
                         self.topic,
                     ));
                     return;

@@ -119,7 +119,9 @@ pub(super) fn scan_topic(
                     *is_done = true;
                 }
             }
-            Some(Err(error)) if is_permanent(&error) => return Err(unreadable(topic, &error)),
+            Some(Err(error)) if is_permanent(&error) || is_unsupported(&error) => {
+                return Err(unreadable(topic, &error));
+            }
             Some(Err(error)) if may_have_skipped(&error) => return Err(incomplete_read(topic)),
             Some(Err(_)) | None if last_answer.elapsed() > timeout => {
                 let text = format!("cannot read topic {topic}: no response for {timeout:?}");
@@ -195,6 +197,12 @@ pub(super) fn is_out_of_range(error: &KafkaError) -> bool {
 /// consumer's common queue gets the same error for a malformed response, which skips nothing.
 pub(super) fn may_have_skipped(error: &KafkaError) -> bool {
     error.rdkafka_error_code() == Some(RDKafkaErrorCode::BadMessage)
+}
+
+/// Whether librdkafka has skipped a batch because it does not support its format version or its
+/// compression. The checksum does not cover the version, so the batch may also be damaged.
+pub(super) fn is_unsupported(error: &KafkaError) -> bool {
+    error.rdkafka_error_code() == Some(RDKafkaErrorCode::NotImplemented)
 }
 
 /// The error for [`may_have_skipped`]. It is not `Damaged`, because another attempt may succeed.

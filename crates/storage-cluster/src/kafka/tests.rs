@@ -18,7 +18,7 @@ use sluice_storage_testing::contract::{AppendOutcomes, batch_of, text};
 
 use super::blocking_writer::{BlockingWriter, OutgoingRecord};
 use super::checkpointer::commit_key_prefix;
-use super::damaged_batch::store_damaged_batch;
+use super::damaged_batch::{store_damaged_batch, store_wrong_version};
 use super::format::{
     Commit, RecordHeader, RecordKind, decode_state, encode_publishes_with_retained, encode_rows,
     encode_state,
@@ -48,12 +48,37 @@ impl Fixture {
     /// topic instead. If its writer is [`EARLIER_RUN`], it is stored as this node's commit, and
     /// otherwise as the commit of node `a`.
     async fn with_log(records: Vec<(RecordHeader, Vec<u8>)>) -> Self {
+        Self::start(records, |_| {}).await
+    }
+
+    /// Starts a node that writes only two records to the log: it joins, and sends one heartbeat.
+    async fn with_two_records() -> Self {
+        let fixture =
+            Self::start(Vec::new(), |settings| settings.heartbeat_interval = Duration::MAX).await;
+        fixture.wait_until_read(2).await;
+        fixture
+    }
+
+    async fn wait_until_read(&self, records: u64) {
+        let read = async {
+            while self.kafka.log.queue.read_to() <= records {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, read).await.expect("the node reads the records");
+    }
+
+    async fn start(
+        records: Vec<(RecordHeader, Vec<u8>)>,
+        configure: fn(&mut KafkaSettings),
+    ) -> Self {
         let mock = MockCluster::new(1).expect("creates a mock cluster");
         let mut config =
             KafkaConfig { servers: mock.bootstrap_servers(), ..KafkaConfig::default() };
         config.command_timeout = Duration::from_secs(10);
         let mut settings = KafkaSettings::new(config);
         settings.max_record_bytes = 1 << 16;
+        configure(&mut settings);
         let topics = &settings.config.topics;
         let tables = Table::ALL.map(|table| settings.table_topic(table));
         for topic in tables.into_iter().chain([&topics.log, &topics.state]) {
@@ -369,4 +394,41 @@ async fn a_wrong_checksum_in_the_log_stops_the_node() {
     let fenced = tokio::time::timeout(TIMEOUT, peers.fenced()).await;
     let reason = fenced.expect("the node is fenced");
     assert!(reason.contains("wrong checksum"), "{reason}");
+}
+
+/// INV-2: librdkafka reports a wrong checksum for this batch once, and continues with the next.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gap_after_invalid_data_stops_the_node() {
+    let fixture = Fixture::with_two_records().await;
+    let topic = KafkaConfig::default().topics.log.name;
+    store_wrong_version(&fixture.mock.bootstrap_servers(), &topic, 0, 3);
+    let peers = fixture.kafka.peers();
+    let reason = tokio::time::timeout(TIMEOUT, peers.fenced()).await.expect("the node is fenced");
+    assert!(reason.contains("a record before offset 3"), "{reason}");
+}
+
+/// A malformed response causes the same error as a wrong checksum, but no record is skipped.
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_data_without_a_gap_does_not_stop_the_node() {
+    let fixture = Fixture::with_two_records().await;
+    let topic = KafkaConfig::default().topics.log.name;
+    store_wrong_version(&fixture.mock.bootstrap_servers(), &topic, 0, 2);
+    fixture.wait_until_read(3).await;
+    assert!(!fixture.kafka.peers().is_fenced());
+    fixture.stop().await;
+}
+
+/// INV-2: librdkafka also skips a batch in an unknown format, but reports another error.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_in_an_unknown_format_stops_the_node_and_fails_a_scan() {
+    let fixture = Fixture::with_two_records().await;
+    let log = KafkaConfig::default().topics.log;
+    store_wrong_version(&fixture.mock.bootstrap_servers(), &log.name, 3, 2);
+    let (config, from) = (fixture.kafka.settings.consumer(&log), Offset::Beginning);
+    let scanned =
+        scan_topic(&config, &Arc::default(), &log.name, 1, from, TIMEOUT, &mut |_| Ok(()));
+    let peers = fixture.kafka.peers();
+    let reason = tokio::time::timeout(TIMEOUT, peers.fenced()).await;
+    assert!(scanned.is_err() && reason.is_ok(), "{scanned:?}, {reason:?}");
+    assert!(reason.is_ok_and(|reason| reason.contains("unsupported format")));
 }
