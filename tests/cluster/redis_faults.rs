@@ -267,6 +267,33 @@ async fn an_evicted_entry_can_be_acknowledged() {
     }
 }
 
+/// INV-2, DEV-5: the send position survives the crash of a node. Entries with a PUBREC therefore do
+/// not push out undelivered ones when the next node replays the log.
+#[tokio::test]
+async fn pubrecs_from_before_a_crash_do_not_count_towards_the_limit() {
+    let server = RedisServer::start();
+    let connect = || Redis::connect(RedisSettings { queue_limit: 3, ..server.settings() });
+    let crashed = connect().await.unwrap();
+    let (queue, queues) = (client("c"), crashed.queues());
+    queues.open(&queue, 1).await.unwrap();
+    let outcomes = Arc::new(AppendOutcomes::default());
+    for seq in 1..=5 {
+        queues.append(vec![copy(&queue, seq, &seq.to_string())]).await.unwrap();
+        queues.mark_sent(&queue, 1, seq + 1);
+        queues.mark_received(&queue, 1, &[seq], Arc::clone(&outcomes) as _, seq);
+        outcomes.stored(seq).await;
+        // This read waits for `mark_sent`.
+        all(&*queues, &queue).await;
+    }
+
+    let successor = connect().await.unwrap();
+    let queues = successor.queues();
+    for offset in 1..=8 {
+        queues.append(vec![copy(&queue, offset, &offset.to_string())]).await.unwrap();
+    }
+    assert_eq!(texts(&*queues, &queue).await, ["1", "2", "3", "4", "5", "6", "7", "8"]);
+}
+
 /// Redis evicts the list of a queue (key suffix `l`) or its hash of parked entries (`p`), but not
 /// the string that holds the queue's state. Parked entries are unacknowledged messages that were
 /// moved out of the list.
