@@ -127,7 +127,7 @@ async fn inject_fault(
     if faults.storage_errors && rng.chance(200) {
         stall(sim, host, &running, rng).await;
     }
-    let injected = LinkFaults { delay, in_doubt_per_mille, blocked: &[] };
+    let injected = LinkFaults { delay, in_doubt_per_mille, ..LinkFaults::default() };
     sim.trace.note(&host.name, format_args!("{injected:?}"));
     set_faults(&running, injected);
     running

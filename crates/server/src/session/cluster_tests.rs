@@ -22,6 +22,7 @@ const PUBLISH_QOS2: u8 = 0x34;
 const PUBREC: u8 = 0x50;
 const PUBREL: u8 = 0x62;
 const PUBCOMP: u8 = 0x70;
+const DISCONNECT: u8 = 0xE0;
 const DUP: u8 = 0x08;
 
 /// Long enough for every node to read the log, and to act on it.
@@ -331,6 +332,26 @@ async fn rejecting_a_retransmission_frees_the_id_of_a_late_publish() {
     assert_eq!(client.expect(PUBREC).await, [0, 7, 0x90]);
     sleep(QUIET_PERIOD).await;
     assert!(node.sessions.context.dedup.open_exchanges().is_empty());
+}
+
+/// QOS-1, INV-2: after a PUBREC with an error, the client would reuse the packet ID that the late
+/// PUBLISH has taken. That also applies if the log refuses the PUBREL for an invalid topic.
+#[tokio::test(start_paused = true)]
+async fn a_retransmission_that_the_log_refuses_is_not_rejected() {
+    for body in [&b"\0\x01t\0\x07\0"[..], b"\0\x06$SYS/t\0\x07\0"] {
+        let cluster = Cluster::new(1);
+        let (node, storage) = load(&cluster, "a").await;
+        drop(node.connect(5, b'p').await);
+        sleep(QUIET_PERIOD).await;
+        let mut client = node.connect(5, b'p').await;
+        admit_late_publish(&node).await;
+
+        storage.set_faults(LinkFaults { rejects_messages: true, ..LinkFaults::default() });
+        client.send(PUBLISH_QOS2, &[0, 1, b't', 0, 8, 0]).await;
+        assert_eq!(client.expect(PUBREC).await, [0, 8, 0x80], "a new message is rejected");
+        client.send(PUBLISH_QOS2 | DUP, body).await;
+        client.expect(DISCONNECT).await;
+    }
 }
 
 /// A node that takes over a session copies its open exchanges from the dispatcher, which may not

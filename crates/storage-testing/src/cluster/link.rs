@@ -91,6 +91,10 @@ impl Link {
         self.state.lock().rng.below(bound)
     }
 
+    pub(super) fn rejects_messages(&self) -> bool {
+        self.state.lock().faults.rejects_messages
+    }
+
     /// Decides at random whether the next request to the log gets no response. If so, returns
     /// `Some(is_stored)`.
     pub(super) fn random_in_doubt(&self) -> Option<bool> {

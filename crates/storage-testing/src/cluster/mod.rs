@@ -58,6 +58,8 @@ pub struct LinkFaults {
     /// How many requests with messages or table rows, per thousand, get no response from the log.
     /// Half of these are stored.
     pub in_doubt_per_mille: u32,
+    /// The log refuses all records with messages.
+    pub rejects_messages: bool,
     /// The kinds of traffic that stall until the fault is removed.
     pub blocked: &'static [Traffic],
 }

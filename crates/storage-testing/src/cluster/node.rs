@@ -142,6 +142,10 @@ impl NodeLog {
             self.pending(&record)
         };
         pending.push(number, callback, append_id);
+        if matches!(record, SharedRecord::Messages { .. }) && self.link.rejects_messages() {
+            drop(unsent);
+            return pending.complete(number, AppendOutcome::NotStored);
+        }
         unsent.records.push_back((number, record));
         drop(unsent);
         self.has_unsent.notify_one();

@@ -92,8 +92,8 @@ pub(super) struct PendingTotals {
 #[derive(Debug, Default)]
 pub(super) struct Append {
     pub(super) acks: Vec<OutgoingAck>,
-    /// `acks` contains a PUBREC for a repeated message whose first copy is already in the log.
-    pub(super) has_duplicates: bool,
+    /// `acks` contains a PUBREC for a repeated message whose first copy may be in the log.
+    pub(super) has_repeats: bool,
     /// Number of PUBLISH and PUBREL records in the batch. They count towards `listener.read_ahead`.
     pub(super) messages: usize,
     /// Number of PUBLISH packets in the batch, for the metrics.
@@ -191,11 +191,11 @@ impl AckWindow {
                 ready = append.acks;
                 ready.iter().for_each(|ack| self.update_exchange(inner, *ack));
             } else {
-                // A duplicate must not be rejected, because its first copy is in the log.
+                // A repeat must not be rejected, because its first copy may be in the log.
                 // Otherwise, the client would reuse the packet ID without a PUBREL, and the
                 // dispatcher would drop the new message as a duplicate.
                 let failed = match failed {
-                    Some(_) if append.has_duplicates => Some(AppendOutcome::InDoubt),
+                    Some(_) if append.has_repeats => Some(AppendOutcome::InDoubt),
                     other => other,
                 };
                 for ack in append.acks {

@@ -109,8 +109,8 @@ enum Repeat {
 struct CurrentRead {
     batch: Option<BatchBuilder>,
     acks: Vec<OutgoingAck>,
-    /// `acks` contains a PUBREC for a repeated message whose first copy is already in the log.
-    has_duplicates: bool,
+    /// `acks` contains a PUBREC for a repeated message whose first copy may be in the log.
+    has_repeats: bool,
     /// The batch contains a QoS 1 or 2 message or a PUBREL, so it has to be synced.
     needs_sync: bool,
     /// The batch contains a QoS 2 message or a PUBREL. That includes a PUBREL that Sluice stores on
@@ -202,6 +202,10 @@ impl Inbound {
                 return Err(RECEIVE_MAXIMUM);
             }
         }
+        if self.prepends_pubrel && publish.dup && publish.qos == QoS::ExactlyOnce {
+            // Another node may have stored the first copy, even if this node knows no exchange.
+            self.current().has_repeats = true;
+        }
         if self.is_denied(topic) {
             return self.reject(topic, publish, ReasonCode::NotAuthorized);
         }
@@ -249,7 +253,7 @@ impl Inbound {
     fn acknowledge_duplicate(&mut self, id: PacketId) {
         let current = self.current();
         current.acks.push(OutgoingAck { kind: AckKind::Pubrec, id, reason: ReasonCode::Success });
-        current.has_duplicates = true;
+        current.has_repeats = true;
     }
 
     /// Returns the topic of the packet's alias, or `None` if the packet contains its topic. A
@@ -575,7 +579,7 @@ impl Inbound {
             !retained.is_empty() && !self.context.log.supports_append_retaining();
         let append_id = self.window.push(Append {
             acks: current.acks,
-            has_duplicates: current.has_duplicates,
+            has_repeats: current.has_repeats,
             messages: batch.len(),
             publishes: current.publishes,
             qos0_messages: current.qos0_messages,
