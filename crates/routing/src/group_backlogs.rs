@@ -228,6 +228,11 @@ impl GroupBacklogs {
         is_current
     }
 
+    /// Whether reads still skip the messages up to `last_seq`. [`Self::retry_denied`] ends that.
+    pub(super) fn still_skips(&self, filter: &str, last_seq: u64) -> bool {
+        self.backlogs.lock().get(filter).is_some_and(|known| known.last_denied_seq == last_seq)
+    }
+
     /// Records that the backlog is empty, except for the messages up to `last_denied_seq`, which no
     /// connected member is allowed to receive. Does nothing and returns `false` if the backlog has
     /// changed since the snapshot `seen`, or if the denied messages must be retried.

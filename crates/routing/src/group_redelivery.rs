@@ -514,6 +514,10 @@ impl Dispatcher {
             if !self.coordinates(&backlog.filter) {
                 return Ok(None);
             }
+            if after > 0 && !self.group_state.backlogs.still_skips(&backlog.filter, after) {
+                // A member has connected in the meantime, and must get the skipped messages first.
+                return Ok(Some(false));
+            }
             let count = page.messages.len().min(pass.moves_left.load(Ordering::Relaxed));
             let messages = &page.messages[..count];
             let Some(last) = messages.last() else { return Ok(Some(true)) };
@@ -906,6 +910,7 @@ mod tests {
     use sluice_delivery::{Outbox, OutboxSettings, SessionHandle};
     use sluice_storage::{GroupDecision, QueueAppend, QueueEntry, SourceId};
     use sluice_storage_testing::cluster::{Cluster, LinkFaults};
+    use sluice_storage_testing::contract::text;
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
     use tokio::time::Instant;
 
@@ -1013,6 +1018,58 @@ mod tests {
         let moved = GroupRedelivery::new(dispatcher).deliver_backlogs().await;
         assert_eq!(moved.expect("the backlog is readable"), Some(true));
         assert_eq!(queues.depth(&backlog), 100, "five members take `refill_limit` (100) each");
+        task.abort();
+    }
+
+    /// SHR-1: a member connects during a pass that began behind a denied message.
+    #[tokio::test(start_paused = true)]
+    async fn a_new_member_gets_denied_messages_before_later_ones() {
+        const FILTER: &str = "$share/g/t";
+        // The test messages are old, and must not expire.
+        let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
+        let memory = Memory::new(config);
+        let stores = memory.stores();
+        let (dispatcher, queues) = (Dispatcher::for_test(&stores), &stores.queues);
+        let backlogs = &dispatcher.group_state.backlogs;
+        let backlog = QueueKey::DeviceGroup(FILTER.into());
+        backlogs.add_record(&FILTER.into(), &backlog, Position::default());
+        dispatcher.open_backlog(&backlog, 1).await.expect("the backlog opens");
+        let entry = |index, payload| QueueEntry {
+            source: SourceId { incarnation: 1, position: Position::default(), index },
+            message: MessageRef::new(batch(payload), 0),
+            delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
+            subscription_ids: Arc::from([]),
+            expires_at_ms: None,
+            group: Some(xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes())),
+        };
+        let entries = vec![entry(0, "denied"), entry(1, "later")];
+        let append = QueueAppend { queue: backlog, incarnation: 1, entries };
+        queues.append(vec![append]).await.expect("the messages are stored");
+        assert!(backlogs.skip_denied(&backlogs.nonempty()[0], 1));
+        let before_connect = backlogs.nonempty().remove(0);
+
+        let client_id = ClientId::new("member");
+        let queue = QueueKey::Device(client_id.clone());
+        queues.open(&queue, 1).await.expect("the queue opens");
+        let settings = outbox_settings(&client_id);
+        let handle = dispatcher.session_handles.ensure(&client_id);
+        handle.set(SessionSnapshot { incarnation: 1, persistent: true, ..Default::default() });
+        handle.attach(1, Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(queues)));
+        subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
+        backlogs.retry_denied();
+
+        let task = dispatcher.clone().start(stores.log.consumer(0).1, Vec::new());
+        let pass = BacklogPass {
+            capacities: Capacities::default(),
+            max_page_size: PAGE_MESSAGES,
+            moves_left: AtomicUsize::new(MAX_MOVES_PER_PASS),
+        };
+        for snapshot in [before_connect, backlogs.nonempty().remove(0)] {
+            dispatcher.deliver_backlog(&snapshot, &pass).await.expect("the backlog is readable");
+        }
+        let page = queues.read(&queue, 1, 0, PAGE_MESSAGES, PAGE_BYTES).await.expect("reads");
+        let payloads: Vec<_> = page.messages.iter().map(|queued| text(&queued.message)).collect();
+        assert_eq!(payloads, ["denied", "later"]);
         task.abort();
     }
 
