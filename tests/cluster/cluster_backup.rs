@@ -19,6 +19,7 @@ use crate::integrations::{Received, serve};
 use crate::operator::{Operator, PASSWORD};
 use crate::redis_server::RedisServer;
 use crate::services::services;
+use crate::startup::append_damaged_copy;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
 
 fn sluice(arguments: &[&str], settings: &[(String, String)]) -> Output {
@@ -395,4 +396,31 @@ fn a_backup_fails_if_redis_restarts() {
     node.eventually("the backup has started", |node| node.log().contains("backup started"));
     redis.run();
     check(&backup.wait_with_output().unwrap(), false, "Redis has restarted");
+}
+
+/// A restore or import cannot read past a damaged record, so its own appends would never complete.
+#[test]
+fn a_restore_fails_if_the_log_is_damaged() {
+    let Some((services, cluster)) = services().zip(Cluster::new()) else { return };
+    let mut node = cluster.first_node();
+    publisher(&node).publish("t", "original", 1);
+    let folder = TempDir::new().unwrap();
+    let file = folder.path().join("backup");
+    assert!(back_up(&node, &file).status.success());
+    node.stop();
+    let restore = || command(&["restore", file.to_str().unwrap(), "--overwrite"], &cluster.0);
+    // After this restore, the log has no messages that the next one would have to route first.
+    check(&restore().output().unwrap(), true, "2 credentials");
+    let (_, prefix) = cluster.0.iter().rfind(|(name, _)| name == "TB_KAFKA_PREFIX").unwrap();
+    append_damaged_copy(services.kafka(), &format!("{prefix}tbmq.msg.all"), "original");
+
+    let mut child = restore().stderr(Stdio::piped()).spawn().unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while child.try_wait().unwrap().is_none() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    child.kill().unwrap();
+    let output = child.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    check(&output, false, "cannot decode the record at offset");
 }

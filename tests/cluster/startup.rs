@@ -97,7 +97,7 @@ fn expect_rejection(start: Start, reason: &[&str]) {
 }
 
 /// Finds the record that contains `text`, and appends a copy whose payload cannot be decoded.
-fn append_damaged_copy(servers: &str, topic: &str, text: &str) {
+pub(crate) fn append_damaged_copy(servers: &str, topic: &str, text: &str) {
     const TIMEOUT: Duration = Duration::from_secs(20);
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", servers);
