@@ -704,6 +704,10 @@ mqtt:
     # wildcard per client. Further ones are refused with 0x97 (MQTT 3.x: 0x80). Many such filters
     # can match the same message, which slows down routing for all clients. 0 means no limit.
     max-plus-filters: "${MQTT_SUBSCRIPTION_MAX_PLUS_FILTERS:2000}"
+    # [subscriptions, 0 to 4294967295, default 256] Maximum number of shared subscriptions per
+    # client. Further ones are refused with 0x97 (MQTT 3.x: 0x80). Each shared group gets its own
+    # copy of a message, which needs memory during routing. 0 means no limit.
+    max-shared-filters: "${MQTT_SUBSCRIPTION_MAX_SHARED_FILTERS:256}"
   shared-subscriptions:
     # [true or false, default true] Allow shared subscriptions. If `false`, MQTT 5 clients that try
     # to use them are disconnected with 0x9E, and MQTT 3.x clients receive 0x80. Existing ones

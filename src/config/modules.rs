@@ -97,6 +97,11 @@ fn session(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> session::Config {
             "subscriptions",
             u32::MAX as usize,
         ),
+        max_shared_filters: r.limit(
+            "mqtt.subscription.max-shared-filters",
+            "subscriptions",
+            u32::MAX as usize,
+        ),
         sessions_limit: r.limit("mqtt.sessions-limit", "sessions", u32::MAX.into()),
         sessions_max_bytes: limit_or_auto(
             r,

@@ -125,6 +125,21 @@ fn the_number_of_filters_with_a_plus_is_limited_by_default() {
     assert_eq!(["b/+", "c/+"].map(|one| client.subscribe(one, 1)), [1, 0x97]);
 }
 
+/// INV-5: a client gets a copy of a message for each of its groups, and routing needs memory for
+/// all copies of a batch.
+#[test]
+fn the_number_of_shared_subscriptions_is_limited_by_default() {
+    let broker = Broker::start();
+    let mut client = Client::connect(&broker, &Connect::v5("s"));
+    let filters: Vec<String> = (0..=256).map(|n| format!("$share/g{n}/t")).collect();
+    let requested: Vec<(&[u8], u8)> = filters.iter().map(|one| (one.as_bytes(), 0)).collect();
+    assert_eq!(client.subscribe_with(&requested, &[]), [vec![0; 256], vec![0x97]].concat());
+    assert_eq!(Client::connect(&broker, &Connect::v5("other")).subscribe("$share/a/t", 1), 1);
+    assert_eq!(["$share/a/t", "t", &filters[0]].map(|one| client.subscribe(one, 1)), [0x97, 1, 1]);
+    client.unsubscribe(&[filters[0].as_bytes()]);
+    assert_eq!(["$share/a/t", "$share/b/t"].map(|one| client.subscribe(one, 1)), [1, 0x97]);
+}
+
 /// At the limit, filters and sessions are rejected if they do not fit. Smaller sessions are
 /// accepted, and unsubscribing frees memory.
 #[test]

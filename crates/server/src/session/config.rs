@@ -60,6 +60,8 @@ pub struct Config {
     pub max_subscriptions_per_client: Option<usize>,
     /// The same for subscriptions whose filter contains `+`.
     pub max_plus_filters: Option<usize>,
+    /// The same for shared subscriptions.
+    pub max_shared_filters: Option<usize>,
     /// Maximum number of sessions, connected or not, if limited. Further clients get CONNACK 0x97
     /// (v3: 3).
     pub sessions_limit: Option<u64>,

@@ -39,6 +39,7 @@ struct Allowance {
     subscriptions: usize,
     /// Subscriptions whose filter contains the `+` wildcard.
     plus_filters: usize,
+    shared_filters: usize,
     bytes: u64,
     /// Whether a subscription may start a replay of retained messages. `false` while too many of
     /// the client's earlier replays are waiting.
@@ -51,7 +52,8 @@ impl Allowance {
         let subscriptions = self.subscriptions.checked_sub(1)?;
         let bytes = self.bytes.checked_sub(subscription_bytes(filter))?;
         let plus_filters = self.plus_filters.checked_sub(filter.plain().contains('+').into())?;
-        Some(Self { subscriptions, plus_filters, bytes, ..*self })
+        let shared_filters = self.shared_filters.checked_sub(filter.is_shared().into())?;
+        Some(Self { subscriptions, plus_filters, shared_filters, bytes, ..*self })
     }
 }
 
@@ -139,11 +141,13 @@ impl SubscribeHandler<'_> {
         let count = subscriptions.count(handle.id());
         let max_count = config.max_subscriptions_per_client.unwrap_or(usize::MAX);
         let max_plus_filters = config.max_plus_filters.unwrap_or(usize::MAX);
+        let max_shared = config.max_shared_filters.unwrap_or(usize::MAX);
         let max_bytes = config.sessions_max_bytes.map_or(u64::MAX, |max| max.per_client);
         let free_bytes = max_bytes.saturating_sub(subscriptions.bytes_of(handle.id()));
         Allowance {
             subscriptions: max_count.saturating_sub(count),
             plus_filters: max_plus_filters.saturating_sub(subscriptions.count_plus(handle.id())),
+            shared_filters: max_shared.saturating_sub(subscriptions.count_shared(handle.id())),
             bytes: free_bytes.min(self.context.free_bytes()),
             // If too many replays are waiting, subscriptions that need a replay are refused.
             // Pausing reads instead could deadlock, because a replay may be waiting for the

@@ -65,6 +65,7 @@ pub(super) fn config(inbound_budget_bytes: usize) -> Config {
         allow_unregistered_app_shares: true,
         max_subscriptions_per_client: None,
         max_plus_filters: None,
+        max_shared_filters: None,
         sessions_limit: None,
         sessions_max_bytes: None,
         application_clients_limit: None,
