@@ -242,6 +242,7 @@ impl Checkpointer {
         kind: CheckpointKind,
         progress: &mut CheckpointProgress,
     ) -> Result<(), StorageError> {
+        self.wal.retry_failed_reads();
         let is_final = kind == CheckpointKind::Final;
         let applied = self.applied.load(Ordering::Acquire);
         let (committed, state) = self.consumer_buffer.checkpoint();

@@ -165,7 +165,7 @@ impl Checkpointer {
         }
         let Some(copying) = &mut retention.copying else { return Ok(true) };
         let max_bytes = COPY_BYTES.max(excess / EXCESS_DIVISOR);
-        let copied = self.relocate(&mut copying.remaining, max_bytes)?;
+        let copied = self.relocate(range.start, &mut copying.remaining, max_bytes)?;
         retention.sweep.added_bytes += copied;
         if copied > 0 {
             *database_synced = false;
@@ -220,18 +220,26 @@ impl Checkpointer {
     }
 
     /// Takes messages from the end of `remaining`, and copies them into the database until about
-    /// `max_bytes` bytes are copied. Returns the number of bytes.
+    /// `max_bytes` bytes are copied. Returns the number of bytes. Stops early while the segment
+    /// `base` has an I/O error that may be temporary.
     fn relocate(
         &self,
+        base: u64,
         remaining: &mut Vec<(u64, u32)>,
         max_bytes: u64,
     ) -> Result<u64, StorageError> {
         let mut messages = MessageReader::new(&self.wal, &*self.database);
         let mut copied = 0;
         let mut changes = WriteBatch::default();
-        while let Some((offset, _)) = remaining.last().copied()
+        while let Some((offset, first_index)) = remaining.last().copied()
             && copied < max_bytes
+            && !self.wal.is_retrying_read(base)
         {
+            // Do not fail the checkpoint: the health check would fail too, and the node might be
+            // restarted before the retries have ended.
+            if messages.at(offset, first_index).is_err() && self.wal.is_retrying_read(base) {
+                break;
+            }
             let mut frame = Vec::new();
             while let Some((_, index)) = remaining.pop_if(|pointer| pointer.0 == offset) {
                 match messages.at(offset, index) {

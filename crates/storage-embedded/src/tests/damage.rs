@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_storage::{AppendOutcome, Durability, PacketIdRange, QueueKey, Row, Table};
@@ -181,7 +182,7 @@ async fn the_engine_recovers_from_a_full_disk() {
     let problem = engine.stores.log.problem().expect("a problem");
     assert!(problem.contains("full"), "{problem}");
     engine.disk.limit(None);
-    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
     engine.publish(&["after"]).await;
     assert_eq!(engine.stores.log.problem(), None);
     // The log contains all stored messages, and the one published afterwards.
@@ -297,6 +298,93 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     // Old segments can still be removed.
     engine.checkpoint();
     assert_eq!(engine.stores.log.problem(), None);
+}
+
+/// Queues the messages 1 to 9, and makes reads of 4 and 5 fail with an I/O error. Also returns the
+/// name of their segment.
+async fn engine_with_bad_sector() -> (Harness, String) {
+    let mut engine = Harness::new(EmbeddedSettings { max_log_bytes: 40 << 10, ..settings() });
+    engine.open_queue().await;
+    let base = engine.embedded.checkpointer.wal.first();
+    let mut starts = Vec::new();
+    for (_, text) in numbers(1..10) {
+        starts.push(engine.publish(&[&text]).await.offset - base + SEGMENT_HEADER_BLOCK);
+    }
+    engine.route().await;
+    engine.checkpoint();
+    // After the restart, the messages are not in memory.
+    let engine = engine.crash();
+    engine.disk.fail_reads(&segment_file(base), starts[3]..starts[5]);
+    (engine, segment_file(base))
+}
+
+async fn write_checkpoints_for(engine: &Harness, minutes: u64) {
+    for _ in 0..minutes * 12 {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        engine.checkpoint();
+    }
+}
+
+async fn is_readable(engine: &Harness) -> bool {
+    engine.stores.queues.read(&engine.queue, 1, 0, 100, 1 << 20).await.is_ok()
+}
+
+async fn expect_loss_of_bad_sector(engine: &Harness) {
+    let _guard = DAMAGE_COUNTER_LOCK.lock().await;
+    let before = dropped_so_far(DropReason::StorageDamaged, Direction::Outbound);
+    assert_eq!(engine.read().await, [numbers(1..4), numbers(6..10)].concat());
+    assert_eq!(dropped_so_far(DropReason::StorageDamaged, Direction::Outbound) - before, 2);
+    assert!(engine.stores.log.damage().is_some());
+}
+
+/// INV-2: a permanent I/O error loses only the messages that it affects, even on a full disk.
+#[tokio::test(start_paused = true)]
+async fn a_subscriber_continues_after_a_permanent_read_error() {
+    let (engine, _) = engine_with_bad_sector().await;
+    engine.disk.limit(Some(0));
+    assert!(!is_readable(&engine).await);
+    write_checkpoints_for(&engine, 6).await;
+    expect_loss_of_bad_sector(&engine).await;
+}
+
+/// IN-8.
+#[tokio::test(start_paused = true)]
+async fn a_segment_with_a_permanent_read_error_is_removed() {
+    let (mut engine, file) = engine_with_bad_sector().await;
+    fill_log(&mut engine).await;
+    write_checkpoints_for(&engine, 6).await;
+    assert!(engine.disk.disk().open(&file).is_err(), "the segment was not removed");
+    expect_loss_of_bad_sector(&engine).await;
+}
+
+/// INV-2: the time in which the whole disk fails does not count towards the five minutes.
+#[tokio::test(start_paused = true)]
+async fn a_temporary_read_error_loses_no_message() {
+    let (mut engine, file) = engine_with_bad_sector().await;
+    fill_log(&mut engine).await;
+    for (failing_syncs, minutes) in [(0, 4), (u64::MAX, 30), (0, 4)] {
+        engine.disk.fail_syncs(failing_syncs);
+        write_checkpoints_for(&engine, minutes).await;
+        assert!(!is_readable(&engine).await);
+    }
+    engine.disk.fail_reads(&file, 0..0);
+    write_checkpoints_for(&engine, 1).await;
+    assert!(engine.disk.disk().open(&file).is_err(), "the segment was not removed");
+    assert_eq!(engine.read().await, numbers(1..10));
+    assert_eq!(engine.stores.log.damage(), None);
+}
+
+/// INV-2.
+#[tokio::test(start_paused = true)]
+async fn an_outage_after_a_permanent_read_error_loses_no_message() {
+    let (engine, file) = engine_with_bad_sector().await;
+    assert!(!is_readable(&engine).await);
+    write_checkpoints_for(&engine, 6).await;
+    engine.disk.fail_reads(&file, 0..u64::MAX);
+    engine.disk.fail_syncs(u64::MAX);
+    assert!(!is_readable(&engine).await);
+    engine.disk.fail_reads(&file, 0..0);
+    assert_eq!(engine.read().await, numbers(1..10));
 }
 
 /// INV-2, IN-8: a chunk that cannot be decoded loses only its own entries. Checkpoints still remove

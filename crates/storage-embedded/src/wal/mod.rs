@@ -15,6 +15,7 @@ mod frame_reader;
 mod group_commit;
 mod lock;
 mod next_segment;
+mod read_errors;
 mod real_disk;
 mod recover;
 mod segment_reader;
@@ -176,6 +177,17 @@ impl Wal {
     /// Reads the frame at `offset`, and returns its kind, metadata and body. Blocks.
     pub fn read(&self, offset: u64) -> Result<(FrameKind, Bytes, Bytes), StorageError> {
         self.inner.segments.read(offset)
+    }
+
+    /// Retries frames for which [`Self::read`] got an I/O error. If the error persists, `read`
+    /// reports it as damage. Call this regularly. Blocks.
+    pub fn retry_failed_reads(&self) {
+        self.inner.segments.retry_failed_reads();
+    }
+
+    /// Whether the segment that starts at `base` has an I/O error that may still be temporary.
+    pub fn is_retrying_read(&self, base: u64) -> bool {
+        self.inner.segments.is_retrying_read(base)
     }
 
     /// Reads the frames in `from..to` in order until `visit` returns `false`. Returns the offset at

@@ -13,6 +13,7 @@ use sluice_storage_io::{Disk, DiskFile};
 
 use super::format::{self, HEADER_BLOCK};
 use super::frame_reader::{FrameRead, FrameReader};
+use super::read_errors::{ReadErrors, Retry, is_eio, is_working};
 use super::types::{FrameKind, SegmentInfo};
 
 /// How many files stay open for reading.
@@ -22,6 +23,8 @@ const OPEN_FILES_MAX: usize = 16;
 const SPARES_MAX: usize = 4;
 /// How many bytes `read` fetches from disk at first. Only a larger frame needs a second access.
 const FIRST_READ_BYTES: usize = 4096;
+/// Makes a reader fetch nothing but the frame itself.
+const NO_READ_AHEAD: usize = 0;
 /// Stands in for the end of the segment that is being written.
 const NO_END_YET: u64 = u64::MAX;
 
@@ -39,6 +42,7 @@ pub(super) struct Segments {
     end: AtomicU64,
     /// Locked while segments are removed.
     removing: Mutex<()>,
+    read_errors: ReadErrors,
 }
 
 #[derive(Debug, Default)]
@@ -69,6 +73,7 @@ impl Segments {
             list: Mutex::default(),
             end: AtomicU64::new(0),
             removing: Mutex::default(),
+            read_errors: ReadErrors::default(),
         }
     }
 
@@ -187,10 +192,43 @@ impl Segments {
 
     pub(super) fn read(&self, offset: u64) -> Result<(FrameKind, Bytes, Bytes), StorageError> {
         let mut reader = self.reader(offset, FIRST_READ_BYTES)?;
-        match self.frame(&mut reader, offset)? {
+        let frame = match reader.frame(offset) {
+            Ok(frame) => frame,
+            // The error may be in the bytes after the frame.
+            Err(_) => self.read_without_read_ahead(offset)?,
+        };
+        match self.contents(reader.base, offset, frame)? {
             Some((kind, metadata, body, _)) => Ok((kind, metadata, body)),
             None => Err(self.damaged(reader.base, offset, "the segment ends here")),
         }
+    }
+
+    /// Reports a permanent I/O error as damage.
+    fn read_without_read_ahead(&self, offset: u64) -> Result<FrameRead, StorageError> {
+        let mut reader = self.reader(offset, NO_READ_AHEAD)?;
+        let base = reader.base;
+        reader.frame(offset).map_err(|error| {
+            if is_eio(&error) && self.read_errors.record(base, offset, &|at| self.reread(at)) {
+                return self.damaged(base, offset, &error.to_string());
+            }
+            self.read_error(base, &error)
+        })
+    }
+
+    fn reread(&self, offset: u64) -> Retry {
+        let read = self.reader(offset, NO_READ_AHEAD).map(|mut reader| reader.frame(offset));
+        if !matches!(read, Ok(Err(error)) if is_eio(&error)) {
+            return Retry::Recovered;
+        }
+        if is_working(&*self.disk) { Retry::FrameFailed } else { Retry::DiskFailed }
+    }
+
+    pub(super) fn retry_failed_reads(&self) {
+        self.read_errors.retry(self.first(), &|at| self.reread(at));
+    }
+
+    pub(super) fn is_retrying_read(&self, base: u64) -> bool {
+        self.read_errors.is_retrying(base)
     }
 
     /// Returns a reader for the segment that contains `offset`.
@@ -210,15 +248,25 @@ impl Segments {
         reader: &mut FrameReader,
         at: u64,
     ) -> Result<Option<(FrameKind, Bytes, Bytes, u64)>, StorageError> {
-        match reader.frame(at).map_err(|error| self.read_error(reader.base, &error))? {
+        let frame = reader.frame(at).map_err(|error| self.read_error(reader.base, &error))?;
+        self.contents(reader.base, at, frame)
+    }
+
+    fn contents(
+        &self,
+        base: u64,
+        at: u64,
+        frame: FrameRead,
+    ) -> Result<Option<(FrameKind, Bytes, Bytes, u64)>, StorageError> {
+        match frame {
             FrameRead::Frame { kind, metadata, body, end, .. } => {
                 Ok(Some((kind, metadata, body, end)))
             }
             FrameRead::EndMarker(_) => Ok(None),
             FrameRead::UnknownKind(kind) => {
-                Err(self.damaged(reader.base, at, &format!("unknown frame kind {kind}")))
+                Err(self.damaged(base, at, &format!("unknown frame kind {kind}")))
             }
-            FrameRead::Invalid(why) => Err(self.damaged(reader.base, at, why)),
+            FrameRead::Invalid(why) => Err(self.damaged(base, at, why)),
         }
     }
 

@@ -9,12 +9,14 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_storage_io::{Disk, DiskFile};
 
 const SECTOR_BYTES: usize = 512;
+const EIO: i32 = 5;
 /// When the trace reaches this length, its older half is discarded.
 const TRACE_MAX: usize = 1 << 16;
 
@@ -82,6 +84,8 @@ struct Inode {
     durable: Vec<u8>,
     /// Changes since the last sync, in order.
     pending: Vec<FileChange>,
+    /// Reading any of these bytes fails.
+    unreadable: Range<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -342,6 +346,13 @@ impl SimDisk {
         }
     }
 
+    /// Makes reads of these bytes fail with `EIO`. Replaces the range of an earlier call.
+    pub fn fail_reads(&self, name: &str, bytes: Range<u64>) {
+        if let Some(inode) = self.state.lock().names.get(name) {
+            inode.lock().unreadable = bytes;
+        }
+    }
+
     fn file(&self, inode: SharedInode) -> Arc<dyn DiskFile> {
         Arc::new(SimFile { disk: self.clone(), inode })
     }
@@ -358,7 +369,7 @@ impl Disk for SimDisk {
         state.check_space(bytes)?;
         let data = vec![0; bytes as usize];
         let pending = vec![FileChange::Resize(data.len())];
-        let inode = Arc::new(Mutex::new(Inode { data, durable: Vec::new(), pending }));
+        let inode = Arc::new(Mutex::new(Inode { data, pending, ..Inode::default() }));
         state.change_names(NameOp::Created(name.into(), Arc::clone(&inode)));
         state.record(SimOp::Create(name.into()));
         drop(state);
@@ -450,6 +461,9 @@ impl DiskFile for SimFile {
         let inode = self.inode.lock();
         let from = (at as usize).min(inode.data.len());
         let count = into.len().min(inode.data.len() - from);
+        if inode.unreadable.start.max(at) < inode.unreadable.end.min(at + count as u64) {
+            return Err(io::Error::from_raw_os_error(EIO));
+        }
         into[..count].copy_from_slice(&inode.data[from..from + count]);
         Ok(count)
     }
