@@ -14,7 +14,7 @@ use sluice_security::Security;
 use sluice_server::integrations::Integrations;
 use sluice_server::session::{Dependencies, Sessions};
 use sluice_server::system_topics::SystemTopics;
-use sluice_storage::{Committed, LogConsumer, NodeId, PublishLog, Stores};
+use sluice_storage::{Committed, DurableQueues, LogConsumer, NodeId, PublishLog, Stores};
 use tokio::task::JoinHandle;
 
 use super::BoxError;
@@ -148,6 +148,7 @@ impl LoadedNode {
         let progress = Arc::clone(&dispatcher.progress);
         let backlogs = Arc::clone(&dispatcher.group_state.backlogs);
         let limits = Arc::clone(&dispatcher.limits);
+        let queues = Arc::clone(&dispatcher.queues);
         GroupRedelivery::new(dispatcher.clone()).return_after_crash(committed.position).await;
         let log_end = log.end(PARTITION).offset;
         let mut tasks = super::limits::start_quotas(&dispatcher.limits);
@@ -155,10 +156,34 @@ impl LoadedNode {
         if committed.position.offset < log_end {
             progress.wait_routed(log_end).await;
         }
+        remove_orphan_queues(&*queues, &session_handles, &backlogs);
         sessions.restore_qos2_exchanges().await;
         tasks.extend(sessions.start());
         tasks.extend(security.start());
         Node { sessions, integrations, security, session_handles, limits, backlogs, tasks }
+    }
+}
+
+/// Removes the queues that belong to no session and no shared group. A queue is left behind if the
+/// node stops after its owner has ended, but before the queue's removal is stored.
+///
+/// Call this after the replay, which can create backlogs, and before clients can connect.
+fn remove_orphan_queues(
+    queues: &dyn DurableQueues,
+    sessions: &SessionHandles,
+    backlogs: &GroupBacklogs,
+) {
+    for (queue, incarnation) in queues.list() {
+        let has_owner = match queue.group_filter() {
+            Some(filter) => backlogs.exists(filter, incarnation),
+            None => sessions
+                .by_client(queue.name())
+                .is_some_and(|session| session.snapshot().incarnation == incarnation),
+        };
+        if !has_owner {
+            tracing::info!(%queue, "removing a queue without an owner");
+            queues.remove(&queue, incarnation);
+        }
     }
 }
 

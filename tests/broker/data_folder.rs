@@ -6,6 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
+use sluice_mqtt::ClientId;
+use sluice_storage::QueueKey;
+use sluice_storage_embedded::{Embedded, EmbeddedSettings};
+
 use crate::support::{Broker, Client, Connect, Start};
 
 /// Expects startup to fail, and the log output to contain all of `words`.
@@ -238,4 +242,40 @@ fn damage_in_an_old_segment_loses_only_unreadable_messages() {
             _ => assert!(after_file_name(&log, &path).contains("header"), "{log}"),
         }
     }
+}
+
+/// SES-10: a crash can come between the end of a session or a group and the removal of its queue.
+#[tokio::test]
+async fn queues_without_an_owner_are_removed_at_startup() {
+    let mut broker = Broker::start();
+    let mut member = Client::connect(&broker, &Connect::v5("member").persistent());
+    member.subscribe("$share/g/t", 1);
+    member.disconnect();
+    Client::connect(&broker, &Connect::v5("publisher")).publish("t", "m", 1);
+    broker.restart();
+    broker.stop();
+    let data = broker.data();
+    // Creates these queues, and returns those that existed before.
+    let add_queues = async |queues: &[QueueKey]| {
+        let mut settings = EmbeddedSettings::default();
+        settings.wal.segment_bytes = 1 << 20;
+        let (embedded, stores) = Embedded::open(&data, settings).unwrap();
+        let mut existing = stores.queues.list();
+        existing.sort();
+        for queue in queues {
+            stores.queues.open(queue, 1).await.unwrap();
+        }
+        embedded.stop().unwrap();
+        existing
+    };
+    let orphans = [
+        QueueKey::Device(ClientId::new("ended")),
+        QueueKey::Application(ClientId::new("member")),
+        QueueKey::DeviceGroup("$share/ended/t".into()),
+    ];
+    let owned = add_queues(&orphans).await;
+    assert_eq!(owned.len(), 2, "expected the member's queue and the backlog: {owned:?}");
+    broker.start_again();
+    broker.stop();
+    assert_eq!(add_queues(&[]).await, owned);
 }

@@ -18,6 +18,7 @@ fn start() -> Option<Broker> {
         .allow_log("rejecting new messages")
         .allow_log("publish log cannot store messages")
         .allow_log("could not be stored")
+        .allow_log("cannot store a session")
         .allow_log("cannot store delivery state")
         .allow_log("cannot write a checkpoint");
     on_lossy_disk(start).map(Start::start)

@@ -177,7 +177,7 @@ impl GroupBacklogs {
     }
 
     /// Whether the group's backlog has this incarnation. Once removed, it never has it again.
-    pub(super) fn exists(&self, filter: &str, incarnation: u64) -> bool {
+    pub fn exists(&self, filter: &str, incarnation: u64) -> bool {
         self.backlogs.lock().get(filter).is_some_and(|known| known.incarnation == Some(incarnation))
     }
 

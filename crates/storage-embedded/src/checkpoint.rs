@@ -25,7 +25,7 @@ use super::chunks::{Chunk, PageSources};
 use super::cold_read::{PageRequest, entries};
 use super::consumer_buffer::ConsumerBuffer;
 use super::damage::Damage;
-use super::durable_queues::log_range;
+use super::durable_queues::{log_range, submit_removal};
 use super::format::key_bytes;
 use super::queue::Queue;
 use super::queue_meta::{ChunkChanges, Evict, Expiry};
@@ -243,6 +243,9 @@ impl Checkpointer {
         progress: &mut CheckpointProgress,
     ) -> Result<(), StorageError> {
         self.wal.retry_failed_reads();
+        for (key, incarnation) in self.queues.take_failed_removals() {
+            submit_removal(&self.wal, &self.queues, key, incarnation);
+        }
         let is_final = kind == CheckpointKind::Final;
         let applied = self.applied.load(Ordering::Acquire);
         let (committed, state) = self.consumer_buffer.checkpoint();

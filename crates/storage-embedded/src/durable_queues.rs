@@ -52,11 +52,26 @@ pub(super) fn log_range(wal: &Wal) -> LogRange {
     LogRange { log: wal.incarnation(), offsets: wal.first()..wal.end() }
 }
 
-/// A callback that discards the outcome.
-struct IgnoreOutcome;
+/// Writes the removal of a queue to the log. If that fails, the next checkpoint tries again.
+pub(super) fn submit_removal(wal: &Wal, queues: &Arc<Queues>, key: QueueKey, incarnation: u64) {
+    let metadata = queue_frame(&key, incarnation);
+    let frame = Frame { kind: FrameKind::QueueRemove, metadata, body: Bytes::new(), decoded: None };
+    let callback = RemovalCallback { queues: Arc::clone(queues), key, incarnation };
+    wal.submit(frame, Durability::Durable, Arc::new(callback), 0);
+}
 
-impl AppendCallback for IgnoreOutcome {
-    fn on_complete(&self, _append_id: u64, _outcome: AppendOutcome) {}
+struct RemovalCallback {
+    queues: Arc<Queues>,
+    key: QueueKey,
+    incarnation: u64,
+}
+
+impl AppendCallback for RemovalCallback {
+    fn on_complete(&self, _append_id: u64, outcome: AppendOutcome) {
+        if !matches!(outcome, AppendOutcome::Stored(_)) {
+            self.queues.removal_failed(self.key.clone(), self.incarnation);
+        }
+    }
 
     fn may_run_in_parallel(&self) -> bool {
         true
@@ -370,8 +385,11 @@ impl DurableQueues for EmbeddedQueues {
 
     fn remove(&self, queue: &QueueKey, incarnation: u64) {
         self.queues.mark_removal_pending(queue, incarnation);
-        let metadata = queue_frame(queue, incarnation);
-        self.submit(FrameKind::QueueRemove, metadata, Arc::new(IgnoreOutcome), 0);
+        submit_removal(&self.wal, &self.queues, queue.clone(), incarnation);
+    }
+
+    fn list(&self) -> Vec<(QueueKey, u64)> {
+        self.queues.list()
     }
 
     fn depth(&self, queue: &QueueKey) -> u64 {

@@ -56,6 +56,9 @@ pub(super) struct Queues {
     unstored_chunk_bytes: AtomicI64,
     /// Removed queues, with their numbers. The next checkpoint deletes them from the database.
     removed: Mutex<Vec<(QueueKey, u64)>>,
+    /// Queues whose removal the log could not store, with their incarnations. The next checkpoint
+    /// submits the removals again.
+    failed_removals: Mutex<Vec<(QueueKey, u64)>>,
     /// Full queues, with their numbers. The next checkpoint removes their expired entries.
     expiry_scans: Mutex<Vec<(QueueKey, u64)>>,
     /// The queues of integrations. Never lock a shard while holding this lock.
@@ -115,6 +118,7 @@ impl Queues {
             hot_bytes: AtomicI64::new(0),
             unstored_chunk_bytes: AtomicI64::new(0),
             removed: Mutex::new(Vec::new()),
+            failed_removals: Mutex::new(Vec::new()),
             expiry_scans: Mutex::new(Vec::new()),
             integrations: Mutex::new(HashSet::with_hasher(hasher.clone())),
             replay_end: AtomicU64::new(0),
@@ -546,6 +550,30 @@ impl Queues {
         if let Some(queue) = self.shard(key).find(key, incarnation) {
             queue.removal_pending = true;
         }
+    }
+
+    pub(super) fn removal_failed(&self, key: QueueKey, incarnation: u64) {
+        self.failed_removals.lock().push((key, incarnation));
+    }
+
+    /// Takes the failed removals whose queues still wait for them.
+    pub(super) fn take_failed_removals(&self) -> Vec<(QueueKey, u64)> {
+        let mut failed = std::mem::take(&mut *self.failed_removals.lock());
+        failed.retain(|(key, incarnation)| {
+            self.shard(key).find(key, *incarnation).is_some_and(|queue| queue.removal_pending)
+        });
+        failed
+    }
+
+    /// All queues, with their incarnations.
+    pub(super) fn list(&self) -> Vec<(QueueKey, u64)> {
+        let mut all = Vec::new();
+        for shard in &self.shards {
+            for (key, queue) in &shard.lock().queues {
+                all.push((key.clone(), queue.meta.incarnation));
+            }
+        }
+        all
     }
 
     pub(super) fn depth(&self, key: &QueueKey) -> u64 {

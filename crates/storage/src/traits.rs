@@ -699,6 +699,12 @@ pub trait DurableQueues: Send + Sync {
     /// calls to `open` see an empty queue, but the removal may take some time.
     fn remove(&self, queue: &QueueKey, incarnation: u64);
 
+    /// All queues with their incarnations, so that a single node can find those without an owner.
+    /// Empty in a cluster.
+    fn list(&self) -> Vec<(QueueKey, u64)> {
+        Vec::new()
+    }
+
     /// The number of unacknowledged entries. In a cluster, a node knows this number only while it
     /// has the queue open.
     fn depth(&self, queue: &QueueKey) -> u64;

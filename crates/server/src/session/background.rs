@@ -43,8 +43,8 @@ pub(super) fn start(context: &Arc<Context>) -> Vec<JoinHandle<()>> {
     ];
     if context.is_cluster() {
         tasks.push(task::spawn_essential("session ownership", cluster::run(Arc::clone(context))));
-        tasks.push(task::spawn_essential("unstored sessions", store_again(Arc::clone(context))));
     }
+    tasks.push(task::spawn_essential("unstored sessions", store_again(Arc::clone(context))));
     tasks
 }
 

@@ -101,7 +101,7 @@ pub(super) struct Context {
     pub(super) large_packets: Arc<LargePackets>,
     pub(super) timers: Timers,
     pub(super) group_members: GroupMembers,
-    /// In a cluster, the sessions whose last write has failed and must be retried.
+    /// The sessions whose last write has failed and must be retried.
     pub(super) unstored_sessions: Arc<UnstoredSessions>,
     /// On a single node, a failed claim may still be in the log, so `restore_row` overwrites it.
     /// This set holds the clients for which that write is waiting to be retried, so that only one
@@ -248,10 +248,20 @@ impl Context {
         if !self.is_cluster() {
             return self.put(vec![row], "a session's row");
         }
+        self.put_with_retry(client_id, vec![row], retry_info);
+    }
+
+    /// Like [`Self::put`], but stores the session's row again if the write fails.
+    pub(super) fn put_with_retry(
+        &self,
+        client_id: &ClientId,
+        rows: Vec<Row>,
+        retry_info: UnstoredRow,
+    ) {
         let unstored = Arc::clone(&self.unstored_sessions);
         let callback =
             SessionRowCallback { unstored, client_id: client_id.clone(), row: retry_info };
-        self.tables.put(vec![row], Durability::Durable, Arc::new(callback), 0);
+        self.tables.put(rows, Durability::Durable, Arc::new(callback), 0);
     }
 
     /// Stores a row, and waits for the result. Returns its position, or `None` if the append has

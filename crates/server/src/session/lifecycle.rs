@@ -244,12 +244,10 @@ fn end_session(context: &Context, client_id: &ClientId, session: &Session) {
         store_end(context, client_id, session.epoch);
         return close_exchanges(context, client_id, session);
     }
-    let mut rows = subscription_tombstones(context, client_id, session);
     if session.stored {
+        let mut rows = subscription_tombstones(context, client_id, session);
         rows.push(rows::tombstone(client_id));
-    }
-    if !rows.is_empty() {
-        context.put(rows, "the end of a session");
+        context.put_with_retry(client_id, rows, UnstoredRow { epoch: session.epoch, is_end: true });
     }
     delete_data(context, client_id, session);
     if let Some(handle) = context.session_handles.by_client(client_id.as_str()) {
@@ -375,6 +373,9 @@ fn store_end(context: &Context, client_id: &ClientId, epoch: u64) {
 
 /// Retries a failed write of a session's row.
 pub(super) async fn store_again(context: &Arc<Context>, client_id: &ClientId, row: UnstoredRow) {
+    if !context.is_cluster() {
+        return restore_row(context, client_id).await;
+    }
     let mut locked = context.registry.lock(client_id).await;
     match locked.session() {
         Some(session) if session.epoch == row.epoch => store(context, client_id, session),
@@ -384,9 +385,9 @@ pub(super) async fn store_again(context: &Arc<Context>, client_id: &ClientId, ro
     }
 }
 
-/// On a single node, overwrites the row of a failed claim with the current state of the session.
-/// Retries until that is stored or the node stops. A failed claim may still be in the log, and a
-/// restart would then apply it.
+/// On a single node, overwrites the row of a failed claim or an ended session with the current
+/// state. Retries until that is stored or the node stops. Otherwise, a restart could load the
+/// outdated row.
 pub(super) async fn restore_row(context: &Arc<Context>, client_id: &ClientId) {
     while !store_current_row(context, client_id).await && !context.is_stopping() {
         if !context.rows_to_restore.lock().insert(client_id.clone()) {

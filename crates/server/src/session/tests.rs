@@ -712,6 +712,23 @@ async fn a_removal_is_repeated_until_it_is_stored() {
     assert_eq!(node.sessions.view("b").await, None);
 }
 
+/// SES-10: the session does not come back after a restart.
+#[tokio::test(start_paused = true)]
+async fn the_end_of_a_session_is_stored_when_storage_recovers() {
+    const EXPIRY_OF_ZERO: [u8; 7] = [0, 5, 0x11, 0, 0, 0, 0];
+    let node = Node::new(1 << 20);
+    let tasks = node.sessions.start();
+    let mut client = node.connect(5, b'a').await;
+    client.subscribe().await;
+    node.reject_appends();
+    client.send(DISCONNECT, &EXPIRY_OF_ZERO).await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    node.clear_faults();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    tasks.iter().for_each(JoinHandle::abort);
+    assert_eq!(node.restart().sessions.view("a").await, None);
+}
+
 /// OUT-2: a retained message on its way to a queue is dropped if a newer value was stored first.
 #[tokio::test(start_paused = true)]
 async fn an_outdated_retained_message_is_not_delivered() {

@@ -1,6 +1,7 @@
-//! In a cluster, tracks sessions whose last change could not be stored. These writes must be
-//! retried: otherwise, other nodes would consider a disconnected client to be still connected, and
-//! would publish its Will if this node failed.
+//! Tracks sessions whose last change could not be stored. A cluster must retry all these writes:
+//! otherwise, other nodes would consider a disconnected client to be still connected, and would
+//! publish its Will if this node failed. A single node retries only the end of a session, because a
+//! restart would bring the session back without its queue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,5 +60,9 @@ impl AppendCallback for SessionRowCallback {
         }
         self.unstored.rows.lock().insert(self.client_id.clone(), self.row);
         self.unstored.added.notify_one();
+    }
+
+    fn may_run_in_parallel(&self) -> bool {
+        true
     }
 }

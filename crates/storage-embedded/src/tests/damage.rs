@@ -192,6 +192,23 @@ async fn the_engine_recovers_from_a_full_disk() {
     }
 }
 
+/// SES-10.
+#[tokio::test(start_paused = true)]
+async fn a_failed_removal_of_a_queue_is_retried() {
+    let mut engine = Harness::new(settings());
+    engine.open_queue().await;
+    engine.publish(&["1"]).await;
+    engine.route().await;
+    engine.disk.fail_writes(u64::MAX);
+    engine.stores.queues.remove(&engine.queue, 1);
+    write_checkpoints_for(&engine, 1).await;
+    assert_eq!(engine.stored_entries(), [1]);
+    engine.disk.fail_writes(0);
+    write_checkpoints_for(&engine, 1).await;
+    assert!(engine.stored_entries().is_empty());
+    assert!(engine.crash().stores.queues.list().is_empty());
+}
+
 /// IN-2, docs/decisions/021: the appends that a failed sync covers are in doubt. Later appends are
 /// stored durably.
 #[tokio::test]
