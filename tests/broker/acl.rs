@@ -271,6 +271,22 @@ fn rules_apply_to_wills() {
     broker.await_dropped("Not authorized", 1);
 }
 
+#[test]
+fn deleting_a_credential_cancels_wills_but_a_new_password_does_not() {
+    let (broker, operator, id) = with_rules(&allow(&["#"]));
+    let mut subscriber = Client::connect(&broker, &all("subscriber"));
+    subscriber.subscribe("#", 1);
+    let with_will = |topic: &str| as_u(Level::V5, topic).will(Will::new(topic, "gone").qos(1));
+    let _first = Client::connect(&broker, &with_will("changed"));
+    operator.change_credential(&id, "u", &json!({ "userName": "u", "password": "new" }));
+    assert_eq!(subscriber.take().topic(), "changed");
+    let _second = Client::connect(&broker, &with_will("deleted").password("new"));
+    operator.delete(&format!("/api/mqtt/client/credentials/{id}")).ok();
+    broker.await_metric("lastWillClients", 0.0);
+    subscriber.expect_silence(QUIET);
+    broker.await_dropped("Not authorized", 1);
+}
+
 /// As in TBMQ, another MQTT broker, there is one list of regular expressions for publishing and one
 /// for subscribing. An expression must match the whole topic or filter.
 #[test]

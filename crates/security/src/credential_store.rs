@@ -224,7 +224,7 @@ impl CredentialStore {
         // older ones.
         let mut version = grant.credential.lock();
         let Some(applied) = version.as_mut() else { return };
-        let Some(current) = self.get(&applied.id) else { return grant.revoke() };
+        let Some(current) = self.get(&applied.id) else { return grant.revoke_as_deleted() };
         if Arc::ptr_eq(&current, applied) {
             return;
         }

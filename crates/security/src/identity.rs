@@ -182,6 +182,7 @@ pub struct Grant {
     restricted: AtomicU8,
     permissions: RwLock<Arc<Permissions>>,
     revoked: AtomicBool,
+    credential_deleted: AtomicBool,
 }
 
 const PUBLISH: u8 = 1;
@@ -205,6 +206,7 @@ impl Grant {
             restricted: AtomicU8::new(0),
             permissions: RwLock::default(),
             revoked: AtomicBool::new(false),
+            credential_deleted: AtomicBool::new(false),
         };
         let rejected = |error| AuthError::new(ReasonCode::NotAuthorized, error);
         grant.set_rules(&identity.rules).map_err(rejected)?;
@@ -239,6 +241,12 @@ impl Grant {
         !self.restricts(PUBLISH) || self.permissions().may_publish(topic)
     }
 
+    /// Deleting a credential cancels the Wills of its clients. A new password or an expired token
+    /// does not, because such a client is still trusted, and others must know that it is offline.
+    pub fn may_publish_will(&self, topic: &str) -> bool {
+        !self.credential_deleted.load(Ordering::Acquire) && self.may_publish(topic)
+    }
+
     /// The connect and disconnect events under `$SYS` need a rule that allows them explicitly, even
     /// if the client's subscriptions are otherwise unrestricted.
     pub fn may_subscribe(&self, filter: &str) -> bool {
@@ -253,6 +261,11 @@ impl Grant {
 
     pub(super) fn revoke(&self) {
         self.revoked.store(true, Ordering::Release);
+    }
+
+    pub(super) fn revoke_as_deleted(&self) {
+        self.credential_deleted.store(true, Ordering::Release);
+        self.revoke();
     }
 
     /// Whether the connection has to end, because its authentication has expired or its grant was

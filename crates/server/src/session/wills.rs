@@ -55,9 +55,9 @@ pub(super) fn make_pending(session: &mut Session) {
 }
 
 /// Whether the client may still publish this Will. Its authorization rules may have changed since
-/// its CONNECT.
+/// its CONNECT, or its credential may have been deleted.
 fn is_allowed(session: &Session, will: &WillRow) -> bool {
-    session.grant.as_ref().is_none_or(|grant| grant.may_publish(will.topic()))
+    session.grant.as_ref().is_none_or(|grant| grant.may_publish_will(will.topic()))
 }
 
 fn count_denied() {
