@@ -181,8 +181,9 @@ fn restore_into_folder(args: &RestoreArgs, config: &Config) -> Result<(String, C
     let backup = BackupReader::open(open(&args.backup)?).map_err(other_error)?;
     let mut progress = ProgressIndicator::new(backup.info().expected_bytes);
     let folder = &config.storage.embedded.path;
-    let restore = || backup.restore(folder, args.overwrite, &mut |bytes| progress.show(bytes));
-    let contents = broker::as_folder_owner(folder, restore).map_err(other_error)?;
+    let restore =
+        |path: &Path| Ok(backup.restore(path, args.overwrite, &mut |bytes| progress.show(bytes))?);
+    let contents = broker::as_folder_owner(folder, restore);
     progress.end();
     Ok((folder.display().to_string(), contents.map_err(other_error)?))
 }

@@ -3,6 +3,7 @@
 use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -25,14 +26,17 @@ pub struct FolderOwner {
     pub group: u32,
 }
 
-/// Runs `write`. If the process runs as root, it first switches to the user who owns the data
-/// folder, provided that this user can access the folder. The broker can then use all new files,
-/// even if the command is interrupted. If the folder does not exist, it is created for the user who
-/// ran `sudo`.
+/// Calls `write` with a path to the data folder. If the process runs as root, it first switches to
+/// the user who owns the folder. The broker can then use all new files, even if the command is
+/// interrupted, and that user cannot make root write through a link. If the folder does not exist,
+/// it is created for the user who ran `sudo`.
 ///
 /// The switch affects only the current thread and the threads that it starts later.
-pub fn as_folder_owner<T>(folder: &Path, write: impl FnOnce() -> T) -> Result<T, BoxError> {
-    let Some(owner) = FolderOwner::required_for(folder) else { return Ok(write()) };
+pub fn as_folder_owner<T>(
+    folder: &Path,
+    write: impl FnOnce(&Path) -> Result<T, BoxError>,
+) -> Result<T, BoxError> {
+    let Some(owner) = FolderOwner::required_for(folder) else { return write(folder) };
     let failed = |error: io::Error| {
         format!("cannot use {} as user {}: {error}", folder.display(), owner.user)
     };
@@ -40,15 +44,16 @@ pub fn as_folder_owner<T>(folder: &Path, write: impl FnOnce() -> T) -> Result<T,
     let lock = FolderLock::take(folder)?;
     owner.chown_folder(folder).map_err(failed)?;
     drop(lock);
-    if owner.can_reach(folder) {
-        owner.switch_thread().map_err(failed)?;
-        return Ok(write());
+    let opened = File::open(folder).map_err(failed)?;
+    owner.switch_thread().map_err(failed)?;
+    if std::path::absolute(folder).is_ok_and(|path| path.exists()) {
+        return write(folder);
     }
-    // The owner cannot reach the folder, for example because it is below `/root` and the broker
-    // sees it through a container mount. Write as root, and change the owner afterwards.
-    let written = write();
-    owner.chown_folder(folder).map_err(failed)?;
-    Ok(written)
+    // The owner may not enter a parent, for example because the folder is below `/root` and the
+    // broker sees it through a container mount. This path bypasses the parents.
+    let path = format!("/proc/self/fd/{}", opened.as_raw_fd());
+    write(Path::new(&path))
+        .map_err(|error| error.to_string().replace(&path, &folder.to_string_lossy()).into())
 }
 
 impl FolderOwner {
@@ -104,15 +109,6 @@ impl FolderOwner {
         self.chown(&folder)
     }
 
-    /// Whether this user may enter the folder and all its parents.
-    fn can_reach(self, folder: &Path) -> bool {
-        // A thread cannot switch back to root, so use a temporary one.
-        let try_access = || {
-            self.switch_thread().and_then(|()| std::path::absolute(folder)?.join(".").metadata())
-        };
-        std::thread::scope(|scope| scope.spawn(try_access).join()).is_ok_and(|found| found.is_ok())
-    }
-
     fn switch_thread(self) -> io::Result<()> {
         set_thread_groups(&[])?;
         set_thread_gid(Gid::from_raw(self.group))?;
@@ -159,7 +155,7 @@ fn list(folder: &File) -> io::Result<Vec<CString>> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::{chown, symlink};
+    use std::os::unix::fs::{PermissionsExt, chown, symlink};
     use std::path::PathBuf;
 
     use tempfile::TempDir;
@@ -216,6 +212,24 @@ mod tests {
         OWNER.chown_folder(&data).unwrap();
         let users = ["log", "log/own", "log/link"].map(|name| user_of(&data.join(name)));
         assert_eq!(users, [OWNER.user, OWNER.user, 0]);
+    }
+
+    #[test]
+    fn a_folder_that_its_owner_cannot_reach_is_not_written_as_root() {
+        let Some((parent, data, outside)) = folders() else { return };
+        fs::set_permissions(&parent, fs::Permissions::from_mode(0o700)).unwrap();
+        symlink(outside.join("secret"), data.join("link")).unwrap();
+        let write = |folder: &Path| {
+            fs::write(folder.join("own"), "new")?;
+            let link = folder.join("link");
+            fs::write(&link, "new").map_err(|_| link.display().to_string().into())
+        };
+        // A thread cannot switch back to root.
+        let written =
+            std::thread::scope(|scope| scope.spawn(|| as_folder_owner(&data, write)).join());
+        assert_eq!(fs::read_to_string(outside.join("secret")).unwrap(), "");
+        assert_eq!(Path::new(&written.unwrap().unwrap_err().to_string()), data.join("link"));
+        assert_eq!(user_of(&data.join("own")), OWNER.user);
     }
 
     #[test]

@@ -322,6 +322,11 @@ fn data_that_root_restores_belongs_to_the_owner_of_the_folder() {
     chown(&data, Some(NOBODY), Some(NOBODY)).unwrap();
     succeeds(&restore(&file, &data, &[]));
     assert_owned_by_nobody(&data);
+    // The restore also works if the owner may not enter the parent of the folder.
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    fs::set_permissions(broker.folder(), private).unwrap();
+    succeeds(&restore(&file, &data, &["--overwrite"]));
+    assert_owned_by_nobody(&data);
 }
 
 /// INV-4: a client that starts a backup and then stops reading it affects neither publishers nor

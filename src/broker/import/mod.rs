@@ -56,7 +56,7 @@ fn with_stores<T>(
         // Do not use the configured node name: a running node with that name would be fenced.
         config.service.id = Arc::from(NODE_NAME);
     }
-    let run = || {
+    let run = |config: Config| -> Result<T, BoxError> {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
         runtime.block_on(async {
             let (engine, stores) = open(&config).await?;
@@ -66,8 +66,11 @@ fn with_stores<T>(
         })
     };
     match config.storage.engine {
-        EngineKind::Embedded => as_folder_owner(&config.storage.embedded.path, run)?,
-        EngineKind::Cluster => run(),
+        EngineKind::Embedded => as_folder_owner(&config.storage.embedded.path.clone(), |path| {
+            config.storage.embedded.path = path.to_owned();
+            run(config)
+        }),
+        EngineKind::Cluster => run(config),
     }
 }
 

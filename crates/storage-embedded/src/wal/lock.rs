@@ -122,7 +122,11 @@ fn create(folder: &Path, mode: u32) -> io::Result<()> {
     // sync if this process may not read the parent: in that case, another user created the folder.
     match parent.map(File::open) {
         Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        Some(parent) => parent?.sync_all(),
+        Some(parent) => match parent?.sync_all() {
+            // An import or a restore may reach the folder through `/proc`, which cannot be synced.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+            synced => synced,
+        },
         None => Ok(()),
     }
 }
