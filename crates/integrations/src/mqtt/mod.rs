@@ -216,13 +216,20 @@ impl MqttTarget {
             }
         }
         let mut session = self.broker.connect().await?;
+        let version = self.broker.connect.version;
+        if messages.iter().any(|message| malformed::reason(message, version).is_some()) {
+            // Do not blame the message if the broker closes every connection.
+            session.ping().await.map_err(|error| match error {
+                BridgeError::ClosedByMessage(reason) => BridgeError::ClosedAmbiguously(reason),
+                other => other,
+            })?;
+        }
         let result = session.publish(messages, outcomes).await;
         self.keep_alive_started.call_once(|| self.spawn_keep_alive(session.ping_interval));
         *slot = Some(session).filter(|_| is_usable(&result));
         // Look for an unconfirmed message that the broker may treat as malformed. I/O errors count
         // too, because a broker that closes the connection with unread data resets it.
         if matches!(result, Err(BridgeError::Io(_) | BridgeError::ClosedAmbiguously(_))) {
-            let version = self.broker.connect.version;
             for (message, outcome) in messages.iter().zip(outcomes) {
                 if outcome.is_none()
                     && let Some(reason) = malformed::reason(message, version)

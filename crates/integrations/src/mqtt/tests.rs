@@ -442,6 +442,28 @@ async fn an_ambiguous_disconnect_does_not_reject_an_ordinary_message() {
 }
 
 #[tokio::test]
+async fn no_message_is_rejected_if_the_broker_closes_every_connection() {
+    const CONNACK: [u8; 5] = [0x20, 3, 0, 0, 0];
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let configuration = json!({ "clientConfiguration": {
+        "host": "127.0.0.1",
+        "port": listener.local_addr().expect("an address").port(),
+        "clientId": "bridge",
+    }});
+    sluice_telemetry::task::spawn("test broker", async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            stream.write_all(&CONNACK).await.ok();
+            stream.shutdown().await.ok();
+            stream.read_to_end(&mut Vec::new()).await.ok();
+        }
+    });
+    let target = open("MQTT", &configuration, &TargetRestrictions::default());
+    let target = target.expect("the settings are valid");
+    let error = target.deliver(&[message("\n", b"1", 1)]).await.expect_err("nothing is confirmed");
+    assert_eq!(error.outcomes, [None]);
+}
+
+#[tokio::test]
 async fn other_disconnects_are_retried_and_the_error_names_the_topic() {
     const UNSPECIFIED_ERROR: &[u8] = &[0xe0, 1, 0x80];
     const NOTHING: &[u8] = &[];
