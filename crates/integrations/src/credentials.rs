@@ -106,6 +106,10 @@ impl Credentials {
 }
 
 fn tls(settings: &mut ConfigReader<'_>, kind: CredentialsKind) -> OutboundTlsConfig {
+    // Accepted for TBMQ compatibility, but ignored: its console saves the names of uploaded files.
+    settings.value("clientConfiguration.credentials.caCertFileName");
+    settings.value("clientConfiguration.credentials.certFileName");
+    settings.value("clientConfiguration.credentials.privateKeyFileName");
     let mut pem = |key| settings.text(key).map(|text| Pem::Text(text.to_owned()));
     let ca = pem(CA);
     let certificate = pem(CERTIFICATE);
@@ -275,6 +279,15 @@ mod tests {
                 (kind != "HTTP").then_some("expected one of: anonymous, basic, cert.PEM");
             assert_eq!(error.map(|error| error.reason.as_str()), expected, "{kind}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_file_names_that_tbmq_saves_are_accepted() {
+        let configuration = json!({ "clientConfiguration": {
+            "restEndpointUrl": "http://example.com/",
+            "credentials": {"caCertFileName": "a", "certFileName": "b", "privateKeyFileName": "c"},
+        }});
+        assert_eq!(open("HTTP", &configuration, &TargetRestrictions::default()).err(), None);
     }
 
     /// INT-5: users with read-only access to an integration see none of its secrets.
