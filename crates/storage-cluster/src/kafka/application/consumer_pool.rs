@@ -4,8 +4,8 @@
 //! one of them. librdkafka fetches records into that queue until it is full, so fetching stops
 //! while a client does not read.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -230,6 +230,7 @@ impl ConsumerPool {
             queue: Mutex::new(Some(queue)),
             has_records,
             is_out_of_range: AtomicBool::new(false),
+            damage: OnceLock::new(),
         }))
     }
 }
@@ -254,6 +255,8 @@ pub(super) struct LogStream {
     has_records: Arc<Notify>,
     /// librdkafka reports a missing offset only once, and then stops fetching.
     is_out_of_range: AtomicBool,
+    /// Why the next record cannot be read. The queue has already moved past that record.
+    damage: OnceLock<String>,
 }
 
 /// The result of [`LogStream::next`].
@@ -271,13 +274,24 @@ pub(super) enum NextRecord {
 }
 
 impl LogStream {
-    /// Returns the next record that was fetched.
+    /// Returns the next record that was fetched. After a damaged record, every call fails.
     pub(super) fn next(&self) -> Result<NextRecord, StorageError> {
         let queue = self.queue.lock();
         let Some(queue) = &*queue else { return Ok(NextRecord::Closed) };
         if self.is_out_of_range.load(Ordering::Relaxed) {
             return Ok(NextRecord::Removed);
         }
+        if let Some(damage) = self.damage.get() {
+            return Err(StorageError::Damaged(damage.clone()));
+        }
+        let next = self.poll(queue);
+        if let Err(StorageError::Damaged(damage)) = &next {
+            self.damage.get_or_init(|| damage.clone());
+        }
+        next
+    }
+
+    fn poll(&self, queue: &PartitionQueue<HealthCallbacks>) -> Result<NextRecord, StorageError> {
         loop {
             let error = match queue.poll(Duration::ZERO) {
                 None => return Ok(NextRecord::None),

@@ -113,6 +113,8 @@ enum PageFillResult {
     Removed,
     /// Many acknowledged records follow. The stream should continue at [`ReadAhead::next`].
     Seek,
+    /// The next record cannot be read.
+    Damaged(StorageError),
     Closed,
 }
 
@@ -202,8 +204,16 @@ impl ApplicationLog {
         }
         read_ahead.discard_finished(after, &self.state.lock());
         loop {
-            match self.fill(&stream, &mut read_ahead, max_messages, max_bytes)? {
+            match self.fill(&stream, &mut read_ahead, max_messages, max_bytes) {
                 PageFillResult::Done => {}
+                // The messages before the damaged record can still be delivered.
+                PageFillResult::Damaged(_) if !read_ahead.messages.is_empty() => {}
+                PageFillResult::Damaged(error) => {
+                    // Fetch the record again for the next read. Another replica may have an intact
+                    // copy, or retention may remove the record.
+                    self.reopen_stream(consumers, &stream, read_ahead.next).await?;
+                    return Err(error);
+                }
                 PageFillResult::Closed => return Err(StorageError::Fenced),
                 PageFillResult::Removed => {
                     stream = self.skip_removed(consumers, &stream, &mut read_ahead).await?;
@@ -235,14 +245,18 @@ impl ApplicationLog {
         read_ahead: &mut ReadAhead,
         max_messages: usize,
         max_bytes: usize,
-    ) -> Result<PageFillResult, StorageError> {
+    ) -> PageFillResult {
         let size = |message: &QueuedMessage| message.message.view().bytes();
         let mut bytes: usize = read_ahead.messages.iter().map(size).sum();
         while read_ahead.messages.len() < max_messages && bytes < max_bytes {
-            match stream.next()? {
+            let next = match stream.next() {
+                Ok(next) => next,
+                Err(error) => return PageFillResult::Damaged(error),
+            };
+            match next {
                 NextRecord::None => break,
-                NextRecord::Closed => return Ok(PageFillResult::Closed),
-                NextRecord::Removed => return Ok(PageFillResult::Removed),
+                NextRecord::Closed => return PageFillResult::Closed,
+                NextRecord::Removed => return PageFillResult::Removed,
                 NextRecord::Empty(seq) => read_ahead.next = read_ahead.next.max(seq + 1),
                 // This record was fetched before the stream was reopened at another offset.
                 NextRecord::Message(seq, _) if seq < read_ahead.next => {}
@@ -260,12 +274,12 @@ impl ApplicationLog {
                     let next = state.next_to_read(read_ahead.next);
                     if next - read_ahead.next >= MIN_SEEK_RECORDS {
                         read_ahead.next = next;
-                        return Ok(PageFillResult::Seek);
+                        return PageFillResult::Seek;
                     }
                 }
             }
         }
-        Ok(PageFillResult::Done)
+        PageFillResult::Done
     }
 
     /// Opens a stream at another position, for the same connection.

@@ -16,6 +16,8 @@ use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_n
 
 use super::ApplicationLogs;
 use super::log::ApplicationLog;
+use super::producer::LogRecord;
+use crate::kafka::damaged_batch::store_damaged_batch;
 use crate::{KafkaConfig, KafkaSettings, Redis, RedisAddress, RedisKind, RedisSettings};
 
 /// A mock Kafka cluster with one application log: the backlog of a shared group.
@@ -244,4 +246,52 @@ async fn retrying_a_denied_message_skips_the_delivered_messages_behind_it() {
     let read = fixture.log.read_messages.load(Ordering::Relaxed);
     assert!(read < 10, "read {read} records");
     fixture.log.set_stream(None);
+}
+
+/// Stores a message, a damaged record and another message, and checks that reading stops at the
+/// damaged record until retention removes it.
+async fn assert_reading_stops_at(store_damage: impl AsyncFnOnce(&Fixture)) {
+    let fixture = Fixture::new(|_| {});
+    fixture.append(1, 1).await.expect("appends");
+    store_damage(&fixture).await;
+    fixture.append(1, 1).await.expect("appends");
+    fixture.open_stream();
+    let queues = fixture.logs.queues();
+    let read = |after| queues.read(&fixture.log.queue, 1, after, 256, 1 << 20);
+    // Reading repeatedly gives the stream time to fetch the damaged record.
+    for _ in 0..20 {
+        assert_eq!(read(0).await.expect("the first message is intact").messages.len(), 1);
+        fixture.log.stream().expect("is open").wait(Duration::from_millis(20)).await;
+    }
+    for _ in 0..3 {
+        let page = read(1).await;
+        assert!(matches!(page, Err(StorageError::Damaged(_))), "{page:?}");
+    }
+    // The mock cluster keeps 5 MiB of each partition.
+    fixture.append(8, 900_000).await.expect("appends");
+    // The first read can still find the damaged record among the fetched ones.
+    drop(read(1).await);
+    let first = read(1).await.expect("the damaged record is gone").messages[0].seq;
+    assert_eq!(fixture.log.lost_to_retention.load(Ordering::Relaxed), first - 2);
+    fixture.log.set_stream(None);
+}
+
+/// INV-2: librdkafka reports a wrong checksum, and continues with the next batch.
+#[tokio::test]
+async fn a_batch_with_a_wrong_checksum_is_not_skipped() {
+    assert_reading_stops_at(async |fixture| {
+        store_damaged_batch(&fixture.mock.bootstrap_servers(), &fixture.log.topic);
+    })
+    .await;
+}
+
+/// INV-2.
+#[tokio::test]
+async fn a_record_that_cannot_be_decoded_is_not_skipped() {
+    assert_reading_stops_at(async |fixture| {
+        let producer = &fixture.logs.inner.producer;
+        let record = LogRecord { payload: vec![0xFF], time_ms: None };
+        producer.result(&producer.enqueue(&fixture.log.topic, &[record])).await;
+    })
+    .await;
 }
