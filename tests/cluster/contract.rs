@@ -148,7 +148,11 @@ async fn a_rewind_finds_messages_by_receive_time() {
     let entries = [10, 20, 10, 20, 30].map(entry).into();
     let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries };
     queues.append(vec![append]).await.unwrap();
-    for (since_ms, seq) in [(0, 1), (start_ms + 20, 2), (start_ms + 21, 5), (start_ms + 31, 6)] {
+    let page = queues.read(&queue, 1, 0, 10, 1 << 20).await.unwrap();
+    let (first, end) = (page.messages[0].seq, page.next_seq);
+    for (since_ms, seq) in
+        [(0, first), (start_ms + 20, first + 1), (start_ms + 21, first + 4), (start_ms + 31, end)]
+    {
         assert_eq!(queues.find_by_time(&queue, 1, since_ms).await.unwrap(), seq);
     }
 }

@@ -25,6 +25,7 @@ mod contract;
 mod fail_points;
 mod faults;
 mod health;
+mod integration_queues;
 mod integrations;
 mod kafka_faults;
 mod kafka_target;

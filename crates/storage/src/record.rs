@@ -15,6 +15,7 @@
 //! in section 2.2.2.2 of the standard. This crate does not parse them.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -136,6 +137,14 @@ impl Batch {
     /// The encoded batch.
     pub fn body(&self) -> &Bytes {
         &self.body
+    }
+
+    /// The header, and the encoded messages in this range. Together, they form a valid batch.
+    pub fn encoded_parts(&self, messages: Range<usize>) -> [&[u8]; 2] {
+        let header_bytes = HEADER_BYTES + self.publisher.client_id.as_str().len();
+        let end_of = |at: usize| self.entries[at].topic_at as usize + self.message_bytes(at);
+        let start_of = |at: usize| at.checked_sub(1).map_or(header_bytes, end_of);
+        [&self.body[..header_bytes], &self.body[start_of(messages.start)..start_of(messages.end)]]
     }
 
     pub fn view(&self, index: usize) -> MessageView<'_> {

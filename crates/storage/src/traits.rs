@@ -535,7 +535,7 @@ pub struct RetentionLimits {
 }
 
 /// Describes an integration's queue. Such a queue keeps messages after they have been sent, so that
-/// they can be sent again.
+/// they can be sent again. Its sequence numbers can have gaps ([`DurableQueues::count_from`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IntegrationProgress {
     /// The sequence number of the oldest message.
@@ -722,6 +722,12 @@ pub trait DurableQueues: Send + Sync {
         _limits: RetentionLimits,
     ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
         Box::pin(async { Err(unsupported()) })
+    }
+
+    /// The number of messages from `position` to the end of an integration's queue. Returns `None`
+    /// if the queue's sequence numbers are consecutive, so that the caller can subtract them.
+    fn count_from(&self, _queue: &QueueKey, _incarnation: u64, _position: u64) -> Option<u64> {
+        None
     }
 
     /// Sets the position of an integration: all messages below `position` were sent. The position

@@ -420,6 +420,7 @@ impl Integrations {
         let incarnation = queue.incarnation;
         let progress = queues.apply_retention(key, incarnation, settings.retention).await?;
         status.set_progress(progress);
+        status.set_unsent(&**queues, queue, progress.position..progress.next_seq);
         if matches!(lag_source, LagSource::Queue) {
             let last_sent = progress.position.max(1) - 1;
             // Read one message. `read` returns it even though it exceeds the limit of one byte.

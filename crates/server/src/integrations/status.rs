@@ -1,11 +1,14 @@
 //! The current state of an integration, and its counters since this node began to run it.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sluice_storage::{IntegrationProgress, RetentionLimits};
+use sluice_storage::{DurableQueues, IntegrationProgress, RetentionLimits};
 use sluice_telemetry::clock;
+
+use crate::session::IntegrationQueue;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -51,7 +54,8 @@ pub(super) struct SharedStatus {
     pub(super) retries: AtomicU64,
     /// When the broker received the oldest unsent message, or 0 if there is none.
     oldest_ms: AtomicU64,
-    /// The sequence numbers and the size of the integration's queue.
+    lag_messages: AtomicU64,
+    /// The state of the queue when its retention limits were last applied.
     progress: Mutex<IntegrationProgress>,
 }
 
@@ -108,14 +112,18 @@ impl SharedStatus {
         *self.progress.lock() = progress;
     }
 
-    /// Records that all messages below this sequence number have been sent, skipped or
-    /// rejected.
-    pub(super) fn set_position(&self, position: u64) {
-        self.progress.lock().position = position;
-    }
-
-    pub(super) fn set_next_seq(&self, next_seq: u64) {
-        self.progress.lock().next_seq = next_seq;
+    /// Records the sequence numbers from the integration's position to the end of its queue.
+    pub(super) fn set_unsent(
+        &self,
+        queues: &dyn DurableQueues,
+        queue: &IntegrationQueue,
+        seqs: Range<u64>,
+    ) {
+        // A worker that cannot send stops reading, so it may not know the end of the queue.
+        let end = seqs.end.max(self.progress.lock().next_seq);
+        let count = queues.count_from(&queue.key, queue.incarnation, seqs.start);
+        let count = count.unwrap_or(end.saturating_sub(seqs.start));
+        self.lag_messages.store(count, Ordering::Relaxed);
     }
 
     /// `None` until the integration has started.
@@ -133,7 +141,7 @@ impl SharedStatus {
         }
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let progress = *self.progress.lock();
-        let lag_messages = progress.next_seq.saturating_sub(progress.position);
+        let lag_messages = read(&self.lag_messages);
         let oldest_ms = Some(read(&self.oldest_ms)).filter(|ms| *ms > 0 && lag_messages > 0);
         let lag_ms = oldest_ms.map_or(0, |ms| clock::wall_ms().saturating_sub(ms));
         Some(StatusView {

@@ -243,7 +243,6 @@ impl Worker {
         let page = self.queues.read(key, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
         let Page { mut messages, next_seq } = page;
         detach_from_large_batches(&mut messages);
-        self.sender.status.set_next_seq(next_seq);
         self.pending.next_seq = next_seq;
         if messages.is_empty() {
             // The remaining sequence numbers have no messages, for example because storage skips
@@ -282,7 +281,8 @@ impl Worker {
 
     fn report_position(&self) {
         let status = &self.sender.status;
-        status.set_position(self.pending.position());
+        let unsent = self.pending.position()..self.pending.next_seq;
+        status.set_unsent(&*self.queues, &self.queue, unsent);
         status.set_oldest(self.pending.messages.front().map(|first| first.received_ms));
     }
 

@@ -10,7 +10,7 @@ use super::consumer_pool::LogBounds;
 use super::delivery_state::DeliveryState;
 use super::log::{ApplicationLog, blocking};
 use super::producer::{AppendResult, LogRecord, PendingDelivery};
-use super::{Inner, record};
+use super::{Inner, pack, record};
 use crate::redis::SessionRef;
 
 /// A message is dropped after its topic has rejected it this many times (IN-9).
@@ -57,6 +57,7 @@ impl Inner {
         if let Some(stored) = stored
             && log.epoch.load(Ordering::Acquire) == 0
         {
+            log.restore_marks(&stored);
             *log.state.lock() = stored;
         }
         Ok(Some(log))
@@ -76,10 +77,11 @@ impl Inner {
             state.discard_below(bounds.committed.min(bounds.end));
         }
         let topic = self.settings.topic_name(&self.topic_config(queue, incarnation));
-        let log = ApplicationLog::new(queue.clone(), incarnation, topic);
-        log.extend_to(bounds.end);
+        let log = Arc::new(ApplicationLog::new(queue.clone(), incarnation, topic));
+        log.restore_marks(&state);
+        log.set_bounds(&self.context.consumers, bounds).await?;
         *log.state.lock() = state;
-        Ok(Some(Arc::new(log)))
+        Ok(Some(log))
     }
 
     /// Returns the bounds of a log and its stored state, or `None` if its topic does not exist.
@@ -170,10 +172,34 @@ impl Inner {
         pending: &mut PartialAppend<'a>,
     ) -> (&'a [QueueEntry], Arc<PendingDelivery>) {
         let unsent = &pending.append.entries[pending.enqueued..];
-        let records = unsent.iter().map(|entry| log_record(&pending.log, entry));
-        let batch = self.producer.take_batch(records);
-        pending.enqueued += batch.len();
-        (&unsent[..batch.len()], self.producer.enqueue(&pending.log.topic, &batch))
+        let (batch, count) = self.encode_batch(&pending.log, unsent);
+        pending.enqueued += count;
+        (&unsent[..count], self.producer.enqueue(&pending.log.topic, &batch))
+    }
+
+    /// Encodes as many entries as fit into one Kafka batch. Returns the records, and the number of
+    /// entries in them. For an integration, the batch is a single pack.
+    ///
+    /// An integration can be rewound to a point in time. A rewind searches by Kafka timestamp, so a
+    /// pack is stamped with the time at which its newest message was received. Otherwise, a rewind
+    /// could begin at a duplicate that another node has appended later. The integration would not
+    /// recognize the duplicate, and would send it with a different message ID than the original.
+    fn encode_batch(
+        &self,
+        log: &ApplicationLog,
+        entries: &[QueueEntry],
+    ) -> (Vec<LogRecord>, usize) {
+        if !log.queue.is_integration() {
+            let single = |entry| LogRecord { payload: record::encode(entry), time_ms: None };
+            let batch = self.producer.take_batch(entries.iter().map(single));
+            let count = batch.len();
+            return (batch, count);
+        }
+        let end = log.counts.lock().end();
+        let (payload, count) = pack::encode(end, entries, self.producer.max_payload_bytes());
+        let times = entries[..count].iter().map(|entry| entry.message.batch().received_at_ms());
+        let time_ms = times.max().and_then(|newest| i64::try_from(newest).ok());
+        (vec![LogRecord { payload, time_ms }], count)
     }
 
     async fn finish_batch(
@@ -188,8 +214,8 @@ impl Inner {
             () = self.wait_until_deleted(log) => AppendResult::NoTopic,
         };
         match result {
-            AppendResult::Stored { last_seq } => {
-                log.extend_to(last_seq + 1);
+            AppendResult::Stored { last_record } => {
+                log.appended(&self.context.consumers, last_record, entries.len()).await;
                 Ok(BatchResult::Done)
             }
             AppendResult::NoTopic => self.forget_if_deleted(log).await,
@@ -238,14 +264,14 @@ impl Inner {
         log: &Arc<ApplicationLog>,
     ) -> Result<BatchResult, StorageError> {
         for entry in entries {
-            let record = [log_record(log, entry)];
+            let (record, _) = self.encode_batch(log, std::slice::from_ref(entry));
             let mut rejections = 0;
             loop {
                 let delivery = self.producer.enqueue(&log.topic, &record);
                 self.producer.flush();
                 match self.producer.result(&delivery).await {
-                    AppendResult::Stored { last_seq } => {
-                        log.extend_to(last_seq + 1);
+                    AppendResult::Stored { last_record } => {
+                        log.appended(&self.context.consumers, last_record, 1).await;
                         break;
                     }
                     AppendResult::NoTopic => return self.forget_if_deleted(log).await,
@@ -264,19 +290,6 @@ impl Inner {
         }
         Ok(BatchResult::Done)
     }
-}
-
-/// Encodes an entry as a Kafka record.
-///
-/// An integration can be rewound to a point in time. A rewind searches by Kafka timestamp, so the
-/// records of an integration are stamped with the time at which the message was received.
-/// Otherwise, a rewind could begin at a duplicate that another node has appended later. The
-/// integration would not recognize the duplicate, and would send it with a different message ID
-/// than the original.
-fn log_record(log: &ApplicationLog, entry: &QueueEntry) -> LogRecord {
-    let received_ms = i64::try_from(entry.message.batch().received_at_ms()).ok();
-    let time_ms = received_ms.filter(|_| log.queue.is_integration());
-    LogRecord { payload: record::encode(entry), time_ms }
 }
 
 /// Reports all messages as skipped, so that the caller does not pass them directly to the

@@ -4,21 +4,23 @@
 //! one of them. librdkafka fetches records into that queue until it is full, so fetching stops
 //! while a client does not read.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rdkafka::config::FromClientConfigAndContext;
+use rdkafka::config::{ClientConfig, FromClientConfigAndContext};
 use rdkafka::consumer::base_consumer::PartitionQueue;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
-use sluice_storage::{QueuedMessage, SourceId, StorageError};
+use sluice_storage::StorageError;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
-use super::record;
+use super::pack::Record;
 use crate::kafka::KafkaSettings;
 use crate::kafka::health::{HealthCallbacks, KafkaHealth, unavailable};
 use crate::kafka::scan::{unreadable, watermarks, watermarks_or_give_up};
@@ -27,6 +29,9 @@ use crate::kafka::scan::{unreadable, watermarks, watermarks_or_give_up};
 const CONSUMERS: usize = 4;
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
+/// The `fetch.wait.max.ms` of lookups. A lookup may have to wait for the previous one's last fetch.
+const LOOKUP_FETCH_WAIT_MS: &str = "10";
+const LOOKUP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 type SharedConsumer = BaseConsumer<HealthCallbacks>;
 
@@ -35,13 +40,17 @@ pub(super) struct ConsumerPool {
     /// A separate consumer for metadata requests and offset commits. An offset commit in progress
     /// would delay the start of a [`LogStream`] on the same consumer.
     control: Arc<SharedConsumer>,
+    /// The consumer of [`Self::look_up`], because a topic may be assigned to any of `consumers`.
+    lookup: Arc<SharedConsumer>,
+    /// Held during a lookup.
+    lookup_lock: Mutex<()>,
     /// Selects the consumer for the next stream, round-robin.
     next_consumer: AtomicUsize,
     /// How long to wait for a new topic to become readable, or for the list of all topics.
     command_timeout: Duration,
 }
 
-/// The bounds of a log, as sequence numbers. A record's sequence number is its Kafka offset plus 1.
+/// The bounds of a log, as record numbers. A record's number is its Kafka offset plus 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogBounds {
     /// The first record that exists.
@@ -58,26 +67,28 @@ impl ConsumerPool {
         health: &Arc<KafkaHealth>,
     ) -> Result<Self, StorageError> {
         let config = settings.application_consumer(&settings.config.topics.application);
-        let new_consumer = || {
+        let new_consumer = |config: &ClientConfig| {
             let callbacks = HealthCallbacks(Arc::clone(health));
-            SharedConsumer::from_config_and_context(&config, callbacks)
+            SharedConsumer::from_config_and_context(config, callbacks)
                 .map(Arc::new)
                 .map_err(|error| unavailable("cannot create a Kafka consumer", &error))
         };
-        let consumers = (0..CONSUMERS).map(|_| new_consumer()).collect::<Result<_, _>>()?;
+        let consumers = (0..CONSUMERS).map(|_| new_consumer(&config)).collect::<Result<_, _>>()?;
         Ok(Self {
             consumers,
-            control: new_consumer()?,
+            control: new_consumer(&config)?,
+            lookup: new_consumer(config.clone().set("fetch.wait.max.ms", LOOKUP_FETCH_WAIT_MS))?,
+            lookup_lock: Mutex::new(()),
             next_consumer: AtomicUsize::new(0),
             command_timeout: settings.config.command_timeout,
         })
     }
 
     /// Polls one consumer for errors and other events, and blocks until `stopped` returns `true`.
-    /// `index` is below [`Self::consumer_count`], and the last index selects the `control`
-    /// consumer. Records bypass this loop and go to their log's queue.
+    /// `index` is below [`Self::consumer_count`]. Records bypass this loop and go to their log's
+    /// queue.
     pub(super) fn serve(&self, index: usize, health: &KafkaHealth, stopped: &dyn Fn() -> bool) {
-        let consumer = self.consumers.get(index).unwrap_or(&self.control);
+        let consumer = self.consumer(index);
         while !stopped() {
             if let Some(Err(error)) = consumer.poll(POLL_TIMEOUT) {
                 health.client_error(&error, "");
@@ -85,9 +96,14 @@ impl ConsumerPool {
         }
     }
 
-    /// The number of consumers, including `control`.
+    /// The index after those of `consumers` selects `lookup`, and the next one `control`.
+    fn consumer(&self, index: usize) -> &Arc<SharedConsumer> {
+        self.consumers.iter().chain([&self.lookup]).nth(index).unwrap_or(&self.control)
+    }
+
+    /// The number of consumers, including `lookup` and `control`.
     pub(super) fn consumer_count(&self) -> usize {
-        self.consumers.len() + 1
+        self.consumers.len() + 2
     }
 
     /// Returns whether the topic appears in Kafka's metadata. Blocks.
@@ -128,26 +144,67 @@ impl ConsumerPool {
         Ok(Some(self.bounds_with_committed(topic, low, end)))
     }
 
-    /// Converts Kafka offsets to sequence numbers, and adds the committed position. Blocks.
+    /// Converts Kafka offsets to record numbers, and adds the committed position. Blocks.
     fn bounds_with_committed(&self, topic: &str, low: u64, end: u64) -> LogBounds {
         LogBounds { low: low + 1, end: end + 1, committed: self.committed(topic) }
     }
 
-    /// The sequence number of the first record whose timestamp is `time_ms` or later, or the end of
-    /// the log if there is none. Blocks.
-    pub(super) fn first_since(&self, topic: &str, time_ms: u64) -> Result<u64, StorageError> {
+    /// The number of the first record whose timestamp is `time_ms` or later. Blocks.
+    pub(super) fn first_since(
+        &self,
+        topic: &str,
+        time_ms: u64,
+    ) -> Result<Option<u64>, StorageError> {
         let failed = |error| unavailable(&format!("cannot search topic {topic}"), &error);
         let mut list = TopicPartitionList::new();
         let time = Offset::Offset(i64::try_from(time_ms).unwrap_or(i64::MAX));
         list.add_partition_offset(topic, 0, time).map_err(failed)?;
         let found = self.control.offsets_for_times(list, METADATA_TIMEOUT).map_err(failed)?;
         match found.elements().first().map(|partition| partition.offset()) {
-            Some(Offset::Offset(offset)) => Ok(u64::try_from(offset).unwrap_or(0) + 1),
-            Some(_) | None => Ok(self.bounds(topic)?.end),
+            Some(Offset::Offset(offset)) => Ok(Some(u64::try_from(offset).unwrap_or(0) + 1)),
+            Some(_) | None => Ok(None),
         }
     }
 
-    /// The position that the consumer group has committed, as a sequence number. Returns 1 if there
+    /// Reads the existing records with these numbers, and applies `extract` to each. Stops early at
+    /// a record that is damaged or was just removed. Blocks.
+    pub(super) fn look_up<T>(
+        &self,
+        topic: &str,
+        numbers: Range<u64>,
+        extract: impl Fn(Record) -> T,
+    ) -> Result<Vec<T>, StorageError> {
+        let (low, end) = watermarks(self.lookup.client(), topic, 0, METADATA_TIMEOUT)?;
+        let mut unread = numbers.start.max(low + 1)..numbers.end.min(end + 1);
+        let mut found = Vec::new();
+        if unread.is_empty() {
+            return Ok(found);
+        }
+        let _guard = self.lookup_lock.lock();
+        let stream = self.open_stream_on(self.consumers.len(), topic, unread.start)?;
+        let deadline = Instant::now() + METADATA_TIMEOUT;
+        while !unread.is_empty() {
+            match stream.next() {
+                Ok(NextRecord::Record(record)) if record.number == unread.start => {
+                    unread.start += 1;
+                    found.push(extract(record));
+                }
+                Ok(NextRecord::Removed | NextRecord::Closed) | Err(_) => break,
+                Ok(NextRecord::Record(_) | NextRecord::None) if Instant::now() > deadline => {
+                    stream.close();
+                    let text = format!("timed out reading topic {topic}");
+                    return Err(StorageError::Unavailable(text));
+                }
+                // The record was fetched for an earlier lookup.
+                Ok(NextRecord::Record(_)) => {}
+                Ok(NextRecord::None) => std::thread::sleep(LOOKUP_POLL_INTERVAL),
+            }
+        }
+        stream.close();
+        Ok(found)
+    }
+
+    /// The position that the consumer group has committed, as a record number. Returns 1 if there
     /// is none, or if it cannot be read.
     fn committed(&self, topic: &str) -> u64 {
         let mut list = TopicPartitionList::new();
@@ -182,14 +239,14 @@ impl ConsumerPool {
         }
     }
 
-    /// Starts reading a log at a sequence number. Blocks, because it waits for librdkafka's thread.
+    /// Starts reading a log at a record number. Blocks, because it waits for librdkafka's thread.
     pub(super) fn open_stream(
         &self,
         topic: &str,
-        from_seq: u64,
+        from_record: u64,
     ) -> Result<Arc<LogStream>, StorageError> {
         let index = self.next_consumer.fetch_add(1, Ordering::Relaxed) % self.consumers.len();
-        self.open_stream_on(index, topic, from_seq)
+        self.open_stream_on(index, topic, from_record)
     }
 
     /// Opens a stream that will replace `old`. It uses another consumer, because a partition cannot
@@ -197,18 +254,18 @@ impl ConsumerPool {
     pub(super) fn open_replacement(
         &self,
         old: &LogStream,
-        from_seq: u64,
+        from_record: u64,
     ) -> Result<Arc<LogStream>, StorageError> {
-        self.open_stream_on((old.index + 1) % self.consumers.len(), &old.topic, from_seq)
+        self.open_stream_on((old.index + 1) % self.consumers.len(), &old.topic, from_record)
     }
 
     fn open_stream_on(
         &self,
         index: usize,
         topic: &str,
-        from_seq: u64,
+        from_record: u64,
     ) -> Result<Arc<LogStream>, StorageError> {
-        let consumer = Arc::clone(&self.consumers[index]);
+        let consumer = Arc::clone(self.consumer(index));
         // Create the queue before the topic is assigned. Otherwise, the first records would go to
         // the consumer's common queue.
         let mut queue = consumer.split_partition_queue(topic, 0).ok_or_else(|| {
@@ -220,7 +277,7 @@ impl ConsumerPool {
             move || has_records.notify_one()
         });
         consumer
-            .incremental_assign(&partition_at(topic, from_seq))
+            .incremental_assign(&partition_at(topic, from_record))
             .map_err(|error| unreadable(topic, &error))?;
         let topic = topic.to_owned();
         Ok(Arc::new(LogStream {
@@ -235,10 +292,10 @@ impl ConsumerPool {
     }
 }
 
-/// The single partition of a log, at a sequence number.
-fn partition_at(topic: &str, seq: u64) -> TopicPartitionList {
+/// The single partition of a log, at a record number.
+fn partition_at(topic: &str, record: u64) -> TopicPartitionList {
     let mut list = TopicPartitionList::new();
-    let offset = Offset::Offset(i64::try_from(seq.saturating_sub(1)).unwrap_or(i64::MAX));
+    let offset = Offset::Offset(i64::try_from(record.saturating_sub(1)).unwrap_or(i64::MAX));
     // Fails only for negative offsets.
     list.add_partition_offset(topic, 0, offset).ok();
     list
@@ -261,10 +318,7 @@ pub(super) struct LogStream {
 
 /// The result of [`LogStream::next`].
 pub(super) enum NextRecord {
-    /// The sequence number, and the message with its position in the publish log.
-    Message(u64, Box<(SourceId, QueuedMessage)>),
-    /// The sequence number of a record without a payload. Sluice never writes such records.
-    Empty(u64),
+    Record(Record),
     /// No record has been fetched yet.
     None,
     /// Retention has removed the next record.
@@ -296,12 +350,8 @@ impl LogStream {
             let error = match queue.poll(Duration::ZERO) {
                 None => return Ok(NextRecord::None),
                 Some(Ok(message)) => {
-                    let seq = u64::try_from(message.offset()).unwrap_or(0) + 1;
-                    let Some(payload) = message.payload() else {
-                        return Ok(NextRecord::Empty(seq));
-                    };
-                    let record = record::decode(seq, payload)?;
-                    return Ok(NextRecord::Message(seq, Box::new(record)));
+                    let number = u64::try_from(message.offset()).unwrap_or(0) + 1;
+                    return Record::decode(number, message.payload()).map(NextRecord::Record);
                 }
                 Some(Err(KafkaError::PartitionEOF(_))) => continue,
                 Some(Err(error)) => error,

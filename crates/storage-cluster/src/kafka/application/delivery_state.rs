@@ -1,10 +1,12 @@
 //! Tracks which messages of an application log the client has received and acknowledged.
 //!
-//! A sequence number is the Kafka offset of the record plus one. After a failover, another node may
-//! have appended some messages again. Each record has a source: the position of its message in the
-//! publish log. Sources normally increase, so a record whose source is not above all earlier ones
-//! is skipped as a duplicate. This depends only on the contents of the application log, so all
-//! readers skip the same records.
+//! After a failover, another node may have appended some messages again. Each record has a source:
+//! the position of its message in the publish log. Sources normally increase, so a record whose
+//! source is not above all earlier ones is skipped as a duplicate. This depends only on the
+//! contents of the application log, so all readers skip the same records.
+//!
+//! Here, each message of a [pack](super::pack) counts as a record. The sequence numbers of packs
+//! have gaps, so [`super::counts`] replaces the counts that this module returns.
 //!
 //! This module performs no I/O and reads no clock.
 
@@ -15,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use sluice_mqtt::PacketId;
 use sluice_storage::{PacketIdRange, QueueState, SourceId, StorageError};
 
+use super::counts::Mark;
 use super::seq_set::SeqSet;
 use crate::kafka::format::{damaged, decode_state, encode_state};
 
@@ -53,6 +56,9 @@ pub(super) struct DeliveryState {
     /// The send position is final: the connection reported it when it ended, so no later message
     /// was sent.
     is_send_position_final: bool,
+    /// For an integration, the marks of its position and of the log's end, as of the last save.
+    /// They are stored after the [`StoredState`].
+    pub(super) marks: Option<[Mark; 2]>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -295,7 +301,7 @@ impl DeliveryState {
     pub(super) fn encode(&self) -> Vec<u8> {
         let range_fields =
             |range: &PacketIdRange| (range.first_seq, range.first_id.get(), range.count);
-        encode_state(&StoredState {
+        let stored = StoredState {
             acked_below: self.acked_below,
             last_source: self.last_source,
             acked: self.acked.to_ranges(),
@@ -303,11 +309,18 @@ impl DeliveryState {
             id_ranges: self.id_ranges.iter().map(range_fields).collect(),
             sent_below: self.sent_below,
             is_send_position_final: self.is_send_position_final,
-        })
+        };
+        match self.marks {
+            Some(marks) => encode_state(&(stored, marks)),
+            None => encode_state(&stored),
+        }
     }
 
     pub(super) fn decode(value: &[u8]) -> Result<Self, StorageError> {
-        let stored: StoredState = decode_state(value)?;
+        let (stored, marks): (StoredState, _) = match decode_state(value) {
+            Ok((stored, marks)) => (stored, Some(marks)),
+            Err(_) => (decode_state(value)?, None),
+        };
         let decode_range = |(first_seq, first_id, count)| {
             let first_id =
                 PacketId::new(first_id).ok_or_else(|| damaged("a reserved packet id is 0"))?;
@@ -329,6 +342,7 @@ impl DeliveryState {
                 .collect::<Result<_, StorageError>>()?,
             sent_below: stored.sent_below,
             is_send_position_final: stored.is_send_position_final,
+            marks,
         })
     }
 }

@@ -9,8 +9,10 @@ use rdkafka::topic_partition_list::Offset;
 use sluice_storage::{QueueKey, StorageError, VisitQueued};
 use tokio::time::Instant;
 
+use super::Inner;
 use super::delivery_state::DeliveryState;
-use super::{Inner, record};
+use super::numbering::Numbering;
+use super::pack::Record;
 use crate::kafka::scan::{
     incomplete_read, is_permanent, may_have_skipped, open_consumer, unreadable,
 };
@@ -35,30 +37,30 @@ impl ApplicationExport {
             return Ok(());
         }
         let (mut state, end) = self.load_state(queue, incarnation, &topic)?;
-        let queue_state = state.queue_state(incarnation, end);
+        let numbering = Numbering::of(queue);
+        let queue_state = state.queue_state(incarnation, numbering.end(end));
         let mut next = state.acked_below();
-        if next >= end {
+        if numbering.record_of(next) >= end {
             return Ok(());
         }
-        let from = Offset::Offset(next as i64 - 1); // A sequence number is the offset plus 1.
+        let from = Offset::Offset(numbering.record_of(next) as i64 - 1);
         let consumer =
             open_consumer(&settings.consumer(&config), &Arc::default(), &topic, 1, from)?;
         let mut last_read_at = Instant::now();
-        while next < end {
+        while numbering.record_of(next) < end {
             match consumer.poll(POLL_TIMEOUT) {
                 Some(Ok(found)) => {
-                    let seq = found.offset() as u64 + 1;
-                    let decoded = found.payload().map(|payload| record::decode(seq, payload));
-                    if let Some((source, mut message)) = decoded.transpose()?
-                        && let Some(has_pubrec) = state.register_record(seq, source)
-                    {
+                    let record = Record::decode(found.offset() as u64 + 1, found.payload())?;
+                    for (source, mut message) in record.read_from(numbering, &mut next) {
+                        let seq = message.seq;
+                        let Some(has_pubrec) = state.register_record(seq, source) else { continue };
                         message.received = has_pubrec;
                         visit(queue, &message, queue_state.sent_id(seq))?;
                         // Acknowledging keeps this private copy of the state small. The copy is
                         // never stored.
                         state.ack(&[seq], 0);
                     }
-                    (next, last_read_at) = (seq + 1, Instant::now());
+                    last_read_at = Instant::now();
                 }
                 Some(Err(KafkaError::PartitionEOF(_))) => break,
                 Some(Err(error)) if may_have_skipped(&error) => {
@@ -77,7 +79,7 @@ impl ApplicationExport {
         Ok(())
     }
 
-    /// Returns the delivery state that a new connection of the client would load, and the sequence
+    /// Returns the delivery state that a new connection of the client would load, and the record
     /// number after the last record in the topic.
     fn load_state(
         &self,
@@ -96,7 +98,7 @@ impl ApplicationExport {
         if stored.is_none() || !queue.is_integration() {
             state.discard_below(bounds.committed.min(bounds.end));
         }
-        state.discard_below(bounds.low);
+        state.discard_below(Numbering::of(queue).start_of(bounds.low, state.acked_below()));
         Ok((state, bounds.end))
     }
 }

@@ -19,7 +19,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::consumer_pool::{ConsumerPool, LogStream, NextRecord};
+use super::counts::MessageCounts;
 use super::delivery_state::DeliveryState;
+use super::numbering::Numbering;
 use crate::redis::{DeliveryStateStore, SessionRef};
 
 /// The interval between saves, unless a caller is waiting for one.
@@ -51,13 +53,13 @@ struct PendingSave {
     last_group_commit: Option<Instant>,
 }
 
-/// Messages that were read from Kafka and not yet sent to the client, at most one page.
+/// Messages that were read from Kafka and not yet sent to the client: at most a page and a record.
 #[derive(Debug, Default)]
 struct ReadAhead {
     messages: VecDeque<QueuedMessage>,
     /// The connection has sent everything up to and including this sequence number.
     last_sent: u64,
-    /// The sequence number of the next record to read.
+    /// The position from which the stream continues.
     next: u64,
 }
 
@@ -77,9 +79,12 @@ pub(super) struct ApplicationLog {
     pub(super) topic: String,
     /// The epoch of the last connection that opened the log on this node, or 0 if none has.
     pub(super) epoch: AtomicU64,
-    /// One past the sequence number of the last record, as far as this node knows.
+    pub(super) numbering: Numbering,
+    /// One past the number of the last record, as far as this node knows.
     end: AtomicU64,
     pub(super) state: Mutex<DeliveryState>,
+    /// Used only for an integration. To hold both locks, take `state` first.
+    pub(super) counts: Mutex<MessageCounts>,
     pending_save: Mutex<PendingSave>,
     /// Starts the next save at once.
     save_now: Notify,
@@ -121,6 +126,8 @@ enum PageFillResult {
 impl ApplicationLog {
     pub(super) fn new(queue: QueueKey, incarnation: u64, topic: String) -> Self {
         Self {
+            numbering: Numbering::of(&queue),
+            counts: Mutex::new(MessageCounts::new()),
             queue,
             incarnation,
             topic,
@@ -144,17 +151,22 @@ impl ApplicationLog {
         SessionRef { queue: self.queue.clone(), incarnation: self.incarnation, epoch }
     }
 
+    /// The position after the last message.
     pub(super) fn end(&self) -> u64 {
-        self.end.load(Ordering::Acquire)
+        self.numbering.end(self.end.load(Ordering::Acquire))
     }
 
-    /// Advances the known end of the log to `end`, which is one past its last sequence number.
+    /// Advances the known end of the log to `end`, which is one past its last record number.
     pub(super) fn extend_to(&self, end: u64) {
         self.end.fetch_max(end, Ordering::AcqRel);
     }
 
     pub(super) fn depth(&self) -> u64 {
-        self.state.lock().depth(self.end())
+        let state = self.state.lock();
+        match self.numbering {
+            Numbering::Consecutive => state.depth(self.end()),
+            Numbering::Packed => self.count_from(state.acked_below()),
+        }
     }
 
     /// The approximate size of this many messages.
@@ -196,8 +208,16 @@ impl ApplicationLog {
         let deadline = Instant::now() + PAGE_TIMEOUT;
         let mut read_ahead = self.read_ahead.lock().await;
         let after = after.max(self.state.lock().acked_below() - 1);
-        if after < read_ahead.last_sent {
-            // The connection is re-reading messages that it has already fetched.
+        let record_of = |seq| self.numbering.record_of(seq);
+        // An integration skips unread records only if retention has removed them.
+        let skips_removed =
+            self.queue.is_integration() && record_of(after + 1) > record_of(read_ahead.next);
+        if skips_removed {
+            let removed = self.discard_below(&mut self.state.lock(), record_of(after + 1));
+            self.count_lost_to_retention(removed);
+        }
+        let reads_again = after < read_ahead.last_sent;
+        if reads_again || skips_removed {
             stream = self.reopen_stream(consumers, &stream, after + 1).await?;
             *read_ahead =
                 ReadAhead { messages: VecDeque::new(), last_sent: after, next: after + 1 };
@@ -225,7 +245,7 @@ impl ApplicationLog {
                 }
             }
             let end = self.end().max(read_ahead.next);
-            if !read_ahead.messages.is_empty() || read_ahead.next >= end {
+            if !read_ahead.messages.is_empty() || record_of(read_ahead.next) >= record_of(end) {
                 // The messages stay in `read_ahead` until the next call shows how many were sent.
                 let messages = read_ahead.messages.iter().take(max_messages).cloned().collect();
                 return Ok(Page { messages, next_seq: end });
@@ -246,37 +266,35 @@ impl ApplicationLog {
         max_messages: usize,
         max_bytes: usize,
     ) -> PageFillResult {
-        let size = |message: &QueuedMessage| message.message.view().bytes();
+        let size =
+            |queued: &QueuedMessage| queued.message.batch().message_bytes(queued.message.index());
         let mut bytes: usize = read_ahead.messages.iter().map(size).sum();
         while read_ahead.messages.len() < max_messages && bytes < max_bytes {
-            let next = match stream.next() {
-                Ok(next) => next,
+            let record = match stream.next() {
+                Ok(NextRecord::Record(record)) => record,
+                Ok(NextRecord::None) => break,
+                Ok(NextRecord::Closed) => return PageFillResult::Closed,
+                Ok(NextRecord::Removed) => return PageFillResult::Removed,
                 Err(error) => return PageFillResult::Damaged(error),
             };
-            match next {
-                NextRecord::None => break,
-                NextRecord::Closed => return PageFillResult::Closed,
-                NextRecord::Removed => return PageFillResult::Removed,
-                NextRecord::Empty(seq) => read_ahead.next = read_ahead.next.max(seq + 1),
-                // This record was fetched before the stream was reopened at another offset.
-                NextRecord::Message(seq, _) if seq < read_ahead.next => {}
-                NextRecord::Message(seq, record) => {
-                    let (source, mut message) = *record;
-                    read_ahead.next = seq + 1;
-                    self.read_messages.fetch_add(1, Ordering::Relaxed);
-                    self.read_bytes.fetch_add(size(&message) as u64, Ordering::Relaxed);
-                    let mut state = self.state.lock();
-                    if let Some(has_pubrec) = state.register_record(seq, source) {
-                        message.received = has_pubrec;
-                        bytes += size(&message);
-                        read_ahead.messages.push_back(message);
-                    }
-                    let next = state.next_to_read(read_ahead.next);
-                    if next - read_ahead.next >= MIN_SEEK_RECORDS {
-                        read_ahead.next = next;
-                        return PageFillResult::Seek;
-                    }
+            if self.numbering == Numbering::Packed {
+                self.counts.lock().register(record.summary());
+                self.extend_to(record.number + 1);
+            }
+            let mut state = self.state.lock();
+            for (source, mut message) in record.read_from(self.numbering, &mut read_ahead.next) {
+                self.read_messages.fetch_add(1, Ordering::Relaxed);
+                self.read_bytes.fetch_add(size(&message) as u64, Ordering::Relaxed);
+                if let Some(has_pubrec) = state.register_record(message.seq, source) {
+                    message.received = has_pubrec;
+                    bytes += size(&message);
+                    read_ahead.messages.push_back(message);
                 }
+            }
+            let next = state.next_to_read(read_ahead.next);
+            if next - read_ahead.next >= MIN_SEEK_RECORDS {
+                read_ahead.next = next;
+                return PageFillResult::Seek;
             }
         }
         PageFillResult::Done
@@ -293,7 +311,7 @@ impl ApplicationLog {
         let consumers = Arc::clone(consumers);
         let stream = Arc::clone(stream);
         blocking(move || {
-            let new = consumers.open_replacement(&stream, from)?;
+            let new = consumers.open_replacement(&stream, log.numbering.record_of(from))?;
             let mut current = log.stream.lock();
             let is_current = current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &stream));
             if is_current {
@@ -324,8 +342,13 @@ impl ApplicationLog {
             move || consumers.bounds(&topic)
         })
         .await?;
-        let low = bounds.low.max(read_ahead.next);
-        let removed = self.state.lock().mark_removed(read_ahead.next..low);
+        self.set_bounds(consumers, bounds).await?;
+        self.load_mark(consumers, bounds.low).await?;
+        let low = self.numbering.start_of(bounds.low, read_ahead.next).max(read_ahead.next);
+        let mut removed = self.state.lock().mark_removed(read_ahead.next..low);
+        if self.numbering == Numbering::Packed {
+            removed = self.counts.lock().between(read_ahead.next, low);
+        }
         self.count_lost_to_retention(removed);
         read_ahead.next = low;
         self.reopen_stream(consumers, stream, low).await
@@ -368,6 +391,7 @@ impl ApplicationLog {
     /// Sets the position of an integration, which continues to read at `seq`.
     pub(super) fn move_to(self: &Arc<Self>, context: &LogContext, seq: u64) {
         self.state.lock().move_to(seq);
+        self.counts.lock().forget_below(self.numbering.record_of(seq));
         self.save(context, None);
     }
 
@@ -436,7 +460,8 @@ impl ApplicationLog {
                     return;
                 }
                 pending.is_changed = false;
-                let state = self.state.lock();
+                let mut state = self.state.lock();
+                state.marks = self.marks_to_save(state.acked_below());
                 (
                     std::mem::take(&mut pending.waiters),
                     state.encode(),
@@ -508,7 +533,7 @@ impl ApplicationLog {
         }
         pending.last_group_commit = Some(Instant::now());
         drop(pending);
-        context.consumers.commit(&self.topic, acked_below);
+        context.consumers.commit(&self.topic, self.first_unfinished_record(acked_below));
     }
 
     /// Waits until all changes are saved. Cancel safe: yes.

@@ -11,12 +11,16 @@
 
 mod append;
 mod consumer_pool;
+mod counts;
 mod delivery_state;
 mod export;
 mod log;
 #[cfg(test)]
 mod mock_tests;
+mod numbering;
 mod orphans;
+mod pack;
+mod positions;
 mod producer;
 mod record;
 mod seq_set;
@@ -255,15 +259,18 @@ impl Inner {
         })
         .await?;
         let mut state = state.unwrap_or_else(DeliveryState::new);
+        log.restore_marks(&state);
+        log.set_bounds(&self.context.consumers, bounds).await?;
         // The client's position is also committed to a Kafka consumer group, so it is roughly known
         // even if Redis has lost the state. For an integration, the position in Redis takes
         // precedence, because a rewind can move it to before the committed offset.
         if is_new || !log.queue.is_integration() {
-            state.discard_below(bounds.committed.min(bounds.end));
+            let committed = bounds.committed.min(bounds.end);
+            log.load_mark(&self.context.consumers, committed).await?;
+            state.discard_below(committed);
         }
-        log.count_lost_to_retention(state.discard_below(bounds.low));
-        log.extend_to(bounds.end);
-        let from = state.acked_below();
+        log.count_lost_to_retention(log.discard_below(&mut state, bounds.low));
+        let from = log.numbering.record_of(state.acked_below());
         *log.state.lock() = state;
         log.epoch.store(epoch, Ordering::Release);
         log.reset_read_ahead().await;
@@ -319,13 +326,22 @@ impl Inner {
         })
         .await?;
         *log.limits.lock() = Some(limits);
-        let next_seq = bounds.end.max(log.end());
-        let position = log.state.lock().acked_below().clamp(bounds.low, next_seq);
+        log.set_bounds(&self.context.consumers, bounds).await?;
+        let (position, saved_marks) = {
+            let state = log.state.lock();
+            (state.acked_below(), state.marks)
+        };
+        if saved_marks != log.marks_to_save(position) {
+            log.save(&self.context, None);
+        }
+        let next_seq = log.end();
+        let first_seq = log.numbering.start_of(bounds.low, position);
+        let position = position.max(first_seq).min(next_seq);
         Ok(IntegrationProgress {
-            first_seq: bounds.low,
+            first_seq,
             position,
             next_seq,
-            unsent_bytes: log.estimate_bytes(next_seq - position),
+            unsent_bytes: log.estimate_bytes(log.count_from(position)),
             lost: log.lost_to_retention.load(Ordering::Relaxed),
         })
     }
@@ -627,6 +643,10 @@ impl DurableQueues for ApplicationQueues {
         Box::pin(self.0.apply_retention(queue.clone(), incarnation, limits))
     }
 
+    fn count_from(&self, queue: &QueueKey, incarnation: u64, position: u64) -> Option<u64> {
+        Some(self.0.log(queue, incarnation).map_or(0, |log| log.count_from(position)))
+    }
+
     fn set_position(&self, queue: &QueueKey, incarnation: u64, position: u64) {
         if let Some(log) = self.0.log(queue, incarnation) {
             log.move_to(&self.0.context, position);
@@ -658,8 +678,7 @@ impl DurableQueues for ApplicationQueues {
         let log = self.0.log(queue, incarnation);
         Box::pin(async move {
             let log = log.ok_or(StorageError::Fenced)?;
-            let inner = Arc::clone(&self.0);
-            blocking(move || inner.context.consumers.first_since(&log.topic, received_ms)).await
+            log.find_by_time(&self.0.context.consumers, received_ms).await
         })
     }
 }

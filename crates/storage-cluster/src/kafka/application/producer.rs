@@ -29,6 +29,8 @@ const POLL_TIMEOUT: Duration = Duration::from_micros(50_100);
 const LAST_REPORTS_TIMEOUT: Duration = Duration::from_millis(500);
 /// An upper bound for the bytes that a record without key and headers adds to its payload.
 const RECORD_OVERHEAD: usize = 32;
+/// The size of the header of a Kafka batch.
+const BATCH_OVERHEAD: usize = 61;
 
 pub(super) struct LogRecord {
     pub(super) payload: Vec<u8>,
@@ -41,8 +43,8 @@ pub(super) struct LogRecord {
 pub(super) struct PendingDelivery {
     /// The number of records that still await a delivery report.
     pending: AtomicU64,
-    /// The highest sequence number (Kafka offset plus 1) of the records stored so far.
-    last_seq: AtomicU64,
+    /// The highest record number (Kafka offset plus 1) of the records stored so far.
+    last_record: AtomicU64,
     has_failed: AtomicBool,
     topic_is_missing: AtomicBool,
     is_denied: AtomicBool,
@@ -54,7 +56,7 @@ pub(super) struct PendingDelivery {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AppendResult {
     Stored {
-        last_seq: u64,
+        last_record: u64,
     },
     /// The append failed and can be retried. Some of its records may have been stored.
     Failed,
@@ -73,7 +75,7 @@ impl PendingDelivery {
     fn new(records: usize, generation: u64) -> Arc<Self> {
         Arc::new(Self {
             pending: AtomicU64::new(records as u64),
-            last_seq: AtomicU64::new(0),
+            last_record: AtomicU64::new(0),
             has_failed: AtomicBool::new(false),
             topic_is_missing: AtomicBool::new(false),
             is_denied: AtomicBool::new(false),
@@ -101,7 +103,7 @@ impl PendingDelivery {
         } else if self.has_failed.load(Ordering::Acquire) {
             AppendResult::Failed
         } else {
-            AppendResult::Stored { last_seq: self.last_seq.load(Ordering::Acquire) }
+            AppendResult::Stored { last_record: self.last_record.load(Ordering::Acquire) }
         }
     }
 
@@ -139,7 +141,7 @@ impl ProducerContext for ApplicationDeliveryReports {
             Ok(message) => {
                 self.0.clear_problem();
                 let seq = u64::try_from(message.offset()).map_or(0, |offset| offset + 1);
-                delivery.last_seq.fetch_max(seq, Ordering::AcqRel);
+                delivery.last_record.fetch_max(seq, Ordering::AcqRel);
             }
             Err((error, _)) => delivery.fail(error),
         }
@@ -211,6 +213,11 @@ impl ApplicationProducer {
         let producer =
             BaseProducer::from_config_and_context(config.set("linger.ms", linger_ms), reports);
         *self.producer.write() = Some(producer.expect("creates a producer"));
+    }
+
+    /// The size of the largest payload that fits into a Kafka batch.
+    pub(super) fn max_payload_bytes(&self) -> usize {
+        self.max_batch_bytes.saturating_sub(BATCH_OVERHEAD + RECORD_OVERHEAD)
     }
 
     /// Takes records until a Kafka batch is full. The first one is taken whatever its size.

@@ -1,4 +1,4 @@
-//! The format of a message in an application log.
+//! The format of a single message in an application log. Integrations use [packs](super::pack).
 
 use std::sync::Arc;
 

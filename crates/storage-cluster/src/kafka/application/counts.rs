@@ -1,0 +1,150 @@
+//! Counts the messages between two positions in a log of [packs](super::pack), without reading
+//! them.
+//!
+//! Every pack contains a [`Mark`]: the end of the log as its writer knew it. Usually, that is the
+//! pack's own place. If another node has appended meanwhile, the mark describes an earlier place,
+//! but is still true. Only the lag and the number of dropped messages depend on marks. Delivery
+//! does not.
+//!
+//! This module performs no I/O and reads no clock.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::numbering::Numbering;
+
+/// States how many messages, including duplicates, were appended before a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Mark {
+    pub(super) record: u64,
+    pub(super) messages: u64,
+}
+
+impl Mark {
+    const START: Self = Self { record: 1, messages: 0 };
+
+    /// The mark of the next record, if this record has so many messages.
+    pub(super) fn after(self, messages: usize) -> Self {
+        Self { record: self.record + 1, messages: self.messages + messages as u64 }
+    }
+
+    /// The mark of a later record, assuming one message in each record between them. This is exact
+    /// for the records of earlier builds, and otherwise a lower bound.
+    fn extended_to(self, record: u64) -> Self {
+        Self { record, messages: self.messages + record.saturating_sub(self.record) }
+    }
+}
+
+/// The fields of a record that are needed for counting.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RecordSummary {
+    pub(super) number: u64,
+    pub(super) messages: usize,
+    pub(super) mark: Option<Mark>,
+}
+
+/// The marks that a node knows for one log.
+#[derive(Debug)]
+pub(super) struct MessageCounts {
+    /// The first record that retention has kept.
+    pub(super) low: Mark,
+    /// The marks from the integration's position to the last record that it has read.
+    read: BTreeMap<u64, u64>,
+    end: Mark,
+}
+
+impl MessageCounts {
+    pub(super) fn new() -> Self {
+        Self { low: Mark::START, read: BTreeMap::new(), end: Mark::START }
+    }
+
+    pub(super) fn end(&self) -> Mark {
+        self.end
+    }
+
+    pub(super) fn extend_to(&mut self, end: Mark) {
+        self.end = self.end.max(end);
+    }
+
+    /// Keeps a mark until [`Self::forget_below`] removes it.
+    pub(super) fn insert(&mut self, mark: Mark) {
+        self.read.insert(mark.record, mark.messages);
+        self.extend_to(mark);
+    }
+
+    /// Keeps the marks before and after a record that the integration has read.
+    pub(super) fn register(&mut self, record: RecordSummary) {
+        let own = record.mark.filter(|mark| mark.record == record.number);
+        let before = own.unwrap_or_else(|| self.estimate(record.number));
+        self.insert(before);
+        self.insert(before.after(record.messages));
+    }
+
+    pub(super) fn forget_below(&mut self, record: u64) {
+        self.insert(self.estimate(record));
+        self.read = self.read.split_off(&record);
+    }
+
+    /// The last known mark that is not after this record.
+    fn nearest(&self, record: u64) -> Mark {
+        let read = self.read.range(..=record).next_back();
+        let read = read.map(|(&record, &messages)| Mark { record, messages });
+        let known = read.into_iter().chain([self.low, self.end]);
+        known.filter(|mark| mark.record <= record).max().unwrap_or(Mark::START)
+    }
+
+    pub(super) fn get(&self, record: u64) -> Option<Mark> {
+        Some(self.nearest(record)).filter(|mark| mark.record == record)
+    }
+
+    /// The mark of a record if it is known, and otherwise a lower bound.
+    pub(super) fn estimate(&self, record: u64) -> Mark {
+        self.nearest(record).extended_to(record)
+    }
+
+    /// The number of messages from the position `from` to the position `to`.
+    pub(super) fn between(&self, from: u64, to: u64) -> u64 {
+        let before = |seq| {
+            let record = Numbering::Packed.record_of(seq);
+            self.estimate(record).messages + Numbering::Packed.index_of(seq)
+        };
+        before(to).saturating_sub(before(from))
+    }
+
+    /// Calculates the mark of a record from consecutive records around it. Also returns whether the
+    /// result is exact, which needs a mark for one of these records.
+    pub(super) fn calculate(&self, record: u64, around: &[RecordSummary]) -> (Mark, bool) {
+        let Some(first) = around.first() else { return (self.estimate(record), false) };
+        let messages_below = |end: u64| -> u64 {
+            let earlier = around.iter().filter(|record| record.number < end);
+            earlier.map(|record| record.messages as u64).sum()
+        };
+        let marks = around.iter().filter_map(|record| record.mark);
+        let newest = marks.fold(self.nearest(record), Mark::max);
+        let base = newest.extended_to(newest.record.max(first.number));
+        let messages =
+            (base.messages + messages_below(record)).saturating_sub(messages_below(base.record));
+        (Mark { record, messages }, base == newest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each record has ten messages. The writers of records 5 and 6 did not know the end of the log.
+    #[test]
+    fn a_mark_is_calculated_from_an_earlier_or_a_later_one() {
+        let mark = |record| Mark { record, messages: 10 * (record - 1) };
+        let records = [(4, 4), (5, 1), (6, 2), (7, 7)].map(|(number, known)| RecordSummary {
+            number,
+            messages: 10,
+            mark: Some(mark(known)),
+        });
+        let counts = MessageCounts::new();
+        assert_eq!(counts.calculate(7, &records[..3]), (mark(7), true));
+        assert_eq!(counts.calculate(5, &records[1..]), (mark(5), true));
+        assert_eq!(counts.calculate(7, &records[1..3]), (Mark { record: 7, messages: 33 }, false));
+    }
+}
