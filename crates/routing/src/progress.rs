@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use sluice_storage::Position;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 /// The number of new waits between two cleanups, which remove the cancelled waits.
 const WAITS_PER_CLEANUP: u64 = 1024;
@@ -17,6 +17,9 @@ pub struct Progress {
     routed: WaitableOffset,
     /// Everything below this offset is also stored in its queues. Never above `routed`.
     stored: WaitableOffset,
+    /// The highest offset that was passed to [`Self::wait_stored`].
+    awaited: AtomicU64,
+    awaited_changed: Notify,
     pending_pick_bytes: AtomicUsize,
 }
 
@@ -26,7 +29,7 @@ impl Progress {
         Self {
             routed: WaitableOffset::at(committed.offset),
             stored: WaitableOffset::at(committed.offset),
-            pending_pick_bytes: AtomicUsize::new(0),
+            ..Self::default()
         }
     }
 
@@ -37,7 +40,20 @@ impl Progress {
 
     /// Waits until everything below `offset` is routed and stored in its queues. Cancel safe: yes.
     pub async fn wait_stored(&self, offset: u64) {
+        self.awaited.fetch_max(offset, Ordering::AcqRel);
+        self.awaited_changed.notify_waiters();
         self.stored.wait(offset).await;
+    }
+
+    /// Returns once a task waits for messages that are not stored yet. Cancel safe: yes.
+    pub(super) async fn storing_is_awaited(&self) {
+        loop {
+            let changed = self.awaited_changed.notified();
+            if self.awaited.load(Ordering::Acquire) > self.stored_offset() {
+                return;
+            }
+            changed.await;
+        }
     }
 
     pub fn routed_offset(&self) -> u64 {

@@ -45,6 +45,11 @@ const MAX_BYTES_PER_QUEUE: usize = 4 << 20;
 const NORMAL_BUFFER_BYTES: usize = 4 << 20;
 /// Estimated memory of a copy, without the [`Batch`] that contains its message.
 const COPY_OVERHEAD_BYTES: usize = 512;
+/// How long the messages of integrations may wait for further ones. Most of the cost of writing
+/// them is per request, and an integration sends in batches anyway (docs/decisions/031).
+const INTEGRATION_LINGER: Duration = Duration::from_millis(10);
+/// Lingering ends when the buffer has this size. The rest of it fills during the request.
+const MAX_LINGER_BYTES: usize = NORMAL_BUFFER_BYTES / 2;
 /// Delay between retries; doubles up to the maximum.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(500);
@@ -58,6 +63,8 @@ static UNAVAILABLE: Throttle = Throttle::per_minute();
 pub struct QueueWriter {
     state: Mutex<WriterState>,
     space_available: Notify,
+    /// Notified when a shard that lingers may have to send its request.
+    check_linger: Notify,
     /// Number of shards that are unavailable.
     unavailable_shards: AtomicUsize,
 }
@@ -139,6 +146,10 @@ impl QueueWriter {
         let unstored_writes = writes.len();
         state.batches.push_back(PendingBatch { log_offset, accepted_at, unstored_writes, bytes });
         state.add_bytes(bytes as isize);
+        let is_for_integration = |write: &QueueWrite| write.append.queue.is_integration();
+        if state.bytes >= MAX_LINGER_BYTES || !writes.iter().all(is_for_integration) {
+            self.check_linger.notify_waiters();
+        }
         for write in writes {
             let queue = write.append.queue.clone();
             let pending = state.queues.entry(queue.clone()).or_default();
@@ -197,6 +208,7 @@ impl QueueWriter {
     /// Writes the pending messages of one shard, then returns.
     async fn write_shard(&self, dispatcher: &Dispatcher, shard: usize) {
         loop {
+            self.linger(&dispatcher.progress, shard).await;
             let Some(request) = self.state.lock().next_request(shard) else { return };
             // Append the messages, then remove the moved ones from their old queues. Retry these
             // steps separately, because a repeated append would store the messages in Kafka twice.
@@ -215,6 +227,21 @@ impl QueueWriter {
             dispatcher.progress.set_stored(state.stored_below(routed));
             drop(state);
             self.space_available.notify_one();
+        }
+    }
+
+    /// Delays a shard's next request while it has only a few recent messages for integrations, and
+    /// no task waits for them.
+    async fn linger(&self, progress: &Progress, shard: usize) {
+        loop {
+            let check = self.check_linger.notified();
+            let Some(deadline) = self.state.lock().linger_deadline(shard) else { return };
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep_until(deadline) => return,
+                () = progress.storing_is_awaited() => return,
+                () = check => {}
+            }
         }
     }
 
@@ -272,6 +299,15 @@ impl WriterState {
         let is_idle = !self.shards.contains_key(&shard);
         self.shards.entry(shard).or_default().push_back(queue);
         is_idle
+    }
+
+    /// When a shard's next request is due, or `None` if it must not be delayed.
+    fn linger_deadline(&self, shard: usize) -> Option<Instant> {
+        let queues = self.shards.get(&shard).filter(|queues| !queues.is_empty())?;
+        if self.bytes >= MAX_LINGER_BYTES || !queues.iter().all(QueueKey::is_integration) {
+            return None;
+        }
+        Some(self.batches.front()?.accepted_at + INTEGRATION_LINGER)
     }
 
     /// Returns the next request to a shard, or `None` if nothing is pending. In that case, the

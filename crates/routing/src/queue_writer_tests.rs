@@ -432,3 +432,36 @@ async fn one_retry_recreates_all_lost_backlogs() {
     }
     assert_eq!(*slow.writes.lock(), [3, 3]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn messages_for_an_integration_linger_unless_that_delays_others() {
+    let memory = Memory::new(MemoryConfig::default());
+    let (writer, dispatcher, slow) = writer(&memory).await;
+    slow.permits[1].add_permits(99);
+    let queue = QueueKey::Application(ClientId::new("$integration/1"));
+    slow.queues.open(&queue, 1).await.unwrap();
+    let push = async |write| {
+        writer.push(&dispatcher, vec![write]).await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    };
+    let small = |offset| copy_for(queue.clone(), offset, 1);
+    let written = || std::mem::take(&mut *slow.writes.lock());
+    push(small(1)).await;
+    push(small(2)).await;
+    let_tasks_run().await;
+    assert_eq!(written(), [2], "after the linger time");
+
+    push(small(3)).await;
+    push(copy("b", 4)).await;
+    assert_eq!(written(), [2], "with a message for a client");
+
+    push(small(5)).await;
+    push(large_write(&queue, [6])).await;
+    push(large_write(&queue, [7])).await;
+    assert_eq!(written(), [3], "before the buffer is full");
+
+    push(small(8)).await;
+    writer.mark_routed(&dispatcher.progress, 9);
+    let stored = dispatcher.progress.wait_stored(9);
+    tokio::time::timeout(Duration::from_millis(1), stored).await.expect("for a waiting task");
+}
