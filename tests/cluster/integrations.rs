@@ -4,13 +4,17 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use rdkafka::ClientConfig;
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use serde_json::{Value, json};
 
+use crate::application_nodes::application_topics;
 use crate::nodes::nodes_with;
 use crate::operator::{Operator, PASSWORD};
+use crate::services::services;
 use crate::support::{AckKind, Client, Connect, Level, wire};
 
 const MESSAGES: usize = 1000;
@@ -129,4 +133,36 @@ fn a_message_that_is_too_large_for_the_log_does_not_block_a_bridge() {
     nodes[0].await_dropped("Packet too large", 1);
     remote.publish("small", "1", 1);
     assert_eq!(local.take().topic(), "small");
+}
+
+/// INT-1: the worker finds the damaged record while it is still collecting a batch.
+#[test]
+fn an_integration_sends_the_messages_before_a_damaged_record() {
+    let settings = [("SECURITY_ADMIN_PASSWORD", PASSWORD), ("TB_KAFKA_PREFIX", "damaged.")];
+    let Some(nodes) = nodes_with(1, &settings, &["integration failed"]) else { return };
+    let received = Received::default();
+    let url = format!("http://127.0.0.1:{}/", service(&received));
+    let configuration = json!({
+        "topicFilters": ["#"],
+        "batch": { "maxWaitMs": 1000 },
+        "clientConfiguration": { "restEndpointUrl": url, "requestFormat": "JSON_LINES" },
+    });
+    let integration =
+        json!({ "name": "a", "type": "HTTP", "enabled": false, "configuration": configuration });
+    let operator = Operator::login(&nodes[0]);
+    let saved = operator.post("/api/integration", &integration).ok();
+    let path = format!("/api/integration/{}", saved["id"].as_str().expect("an id"));
+    let status = || operator.get(&path).ok()["status"].clone();
+    Client::connect(&nodes[0], &Connect::v5("publisher")).publish("t", "1", 1);
+    nodes[0].eventually("the message is queued", |_| status()["lagMessages"] == 1);
+
+    let kafka = services().expect("the services are running").kafka();
+    let topic = application_topics(kafka, "damaged.").remove(0);
+    let producer: BaseProducer =
+        ClientConfig::new().set("bootstrap.servers", kafka).create().unwrap();
+    assert!(producer.send(BaseRecord::<(), str>::to(&topic).payload("damaged")).is_ok());
+    producer.flush(Duration::from_secs(30)).unwrap();
+    operator.post(&format!("{path}/resume"), &json!({})).ok();
+    nodes[0].eventually("the integration has failed", |_| status()["state"] == "FAILED");
+    assert_eq!(*received.lock(), ["1"]);
 }

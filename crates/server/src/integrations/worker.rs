@@ -70,6 +70,8 @@ pub(super) struct Worker {
     pending: PendingMessages,
     /// The requests in progress. Each returns the index of its send queue, and its result.
     requests: JoinSet<(usize, SendResult)>,
+    /// The next message cannot be read. The worker fails once the earlier ones are completed.
+    damage: Option<StorageError>,
 }
 
 /// Messages that wait to be sent. There is one send queue for each parallel request.
@@ -191,7 +193,17 @@ impl Worker {
             PendingMessages { last_read_seq, next_seq: 0, messages: VecDeque::new(), bytes: 0 };
         let hasher = ahash::RandomState::new();
         let requests = JoinSet::new();
-        Self { sender, settings, queues, queue, send_queues, hasher, pending, requests }
+        Self {
+            sender,
+            settings,
+            queues,
+            queue,
+            send_queues,
+            hasher,
+            pending,
+            requests,
+            damage: None,
+        }
     }
 
     /// Sends messages until the integration is stopped. Then it waits for the requests in progress.
@@ -200,6 +212,9 @@ impl Worker {
         let mut pause = POLL_MIN;
         let mut next_read = Instant::now();
         while !stop.is_cancelled() {
+            if let Some(damage) = self.damage.take_if(|_| self.pending.messages.is_empty()) {
+                return Err(damage);
+            }
             if self.can_read_more() || Instant::now() >= next_read {
                 let read = if self.has_capacity() { self.read().await? } else { 0 };
                 pause = if read > 0 { POLL_MIN } else { (2 * pause).min(POLL_MAX) };
@@ -233,15 +248,21 @@ impl Worker {
 
     fn has_capacity(&self) -> bool {
         let max = self.send_queues.len() * self.settings.batch_messages * BATCHES_PER_SEND_QUEUE;
-        self.pending.messages.len() < max && self.pending.bytes < MAX_PENDING_BYTES
+        self.damage.is_none()
+            && self.pending.messages.len() < max
+            && self.pending.bytes < MAX_PENDING_BYTES
     }
 
     /// Reads the next messages of the durable queue. Returns how many were read.
     async fn read(&mut self) -> Result<usize, StorageError> {
         let IntegrationQueue { key, incarnation, .. } = &self.queue;
         let after = self.pending.last_read_seq;
-        let page = self.queues.read(key, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await?;
-        let Page { mut messages, next_seq } = page;
+        let page = self.queues.read(key, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await;
+        if let Err(damage @ StorageError::Damaged(_)) = page {
+            self.damage = Some(damage);
+            return Ok(0);
+        }
+        let Page { mut messages, next_seq } = page?;
         detach_from_large_batches(&mut messages);
         self.pending.next_seq = next_seq;
         if messages.is_empty() {
