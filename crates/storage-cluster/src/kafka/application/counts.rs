@@ -133,7 +133,7 @@ impl MessageCounts {
 mod tests {
     use super::*;
 
-    /// Each record has ten messages. The writers of records 5 and 6 did not know the end of the log.
+    /// Each record has ten messages. The writers of records 5 and 6 did not know the log's end.
     #[test]
     fn a_mark_is_calculated_from_an_earlier_or_a_later_one() {
         let mark = |record| Mark { record, messages: 10 * (record - 1) };
