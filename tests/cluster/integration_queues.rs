@@ -1,4 +1,4 @@
-//! The queues of integrations, which store many messages in each Kafka record (docs/decisions/031).
+//! The queues of integrations, which store many messages in each Kafka record (docs/decisions/032).
 
 use std::ops::Range;
 use std::sync::Arc;

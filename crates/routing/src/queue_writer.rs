@@ -46,7 +46,7 @@ const NORMAL_BUFFER_BYTES: usize = 4 << 20;
 /// Estimated memory of a copy, without the [`Batch`] that contains its message.
 const COPY_OVERHEAD_BYTES: usize = 512;
 /// How long the messages of integrations may wait for further ones. Most of the cost of writing
-/// them is per request, and an integration sends in batches anyway (docs/decisions/031).
+/// them is per request, and an integration sends in batches anyway (docs/decisions/032).
 const INTEGRATION_LINGER: Duration = Duration::from_millis(10);
 /// Lingering ends when the buffer has this size. The rest of it fills during the request.
 const MAX_LINGER_BYTES: usize = NORMAL_BUFFER_BYTES / 2;

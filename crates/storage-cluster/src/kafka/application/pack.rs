@@ -1,5 +1,5 @@
 //! The format of a *pack*: a Kafka record with many messages of an integration
-//! (docs/decisions/031).
+//! (docs/decisions/032).
 //!
 //! ```text
 //! pack: version u8 · mark · run …
