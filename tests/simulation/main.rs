@@ -45,7 +45,7 @@ use crate::run::Kind;
 
 /// The default number of seeds.
 const SEEDS: u64 = 200;
-const CLUSTER_SEEDS: u64 = 160;
+const CLUSTER_SEEDS: u64 = 200;
 
 /// The drop counters and the clock are global, so only one simulation can run at a time.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
