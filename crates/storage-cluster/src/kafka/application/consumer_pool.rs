@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::pack::Record;
 use crate::kafka::KafkaSettings;
 use crate::kafka::health::{HealthCallbacks, KafkaHealth, unavailable};
-use crate::kafka::scan::{unreadable, watermarks, watermarks_or_give_up};
+use crate::kafka::scan::{is_unsupported, unreadable, watermarks, watermarks_or_give_up};
 
 /// The number of consumers that read logs.
 const CONSUMERS: usize = 4;
@@ -365,6 +365,10 @@ impl LogStream {
                 // reach a partition queue.
                 Some(RDKafkaErrorCode::BadMessage) => Err(StorageError::Damaged(format!(
                     "a record of topic {} has a wrong checksum",
+                    self.topic
+                ))),
+                Some(_) if is_unsupported(&error) => Err(StorageError::Damaged(format!(
+                    "a record of topic {} has an unsupported format or compression",
                     self.topic
                 ))),
                 // librdkafka retries by itself, for example if the topic is new or its leader

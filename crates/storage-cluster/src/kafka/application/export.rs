@@ -14,7 +14,7 @@ use super::delivery_state::DeliveryState;
 use super::numbering::Numbering;
 use super::pack::Record;
 use crate::kafka::scan::{
-    incomplete_read, is_permanent, may_have_skipped, open_consumer, unreadable,
+    incomplete_read, is_permanent, is_unsupported, may_have_skipped, open_consumer, unreadable,
 };
 use crate::redis::SessionRef;
 
@@ -68,7 +68,9 @@ impl ApplicationExport {
                 }
                 // The session has ended meanwhile.
                 Some(Err(_)) if !admin.topic_exists(&topic)? => break,
-                Some(Err(error)) if is_permanent(&error) => return Err(unreadable(&topic, &error)),
+                Some(Err(error)) if is_permanent(&error) || is_unsupported(&error) => {
+                    return Err(unreadable(&topic, &error));
+                }
                 Some(Err(_)) | None if last_read_at.elapsed() > settings.config.command_timeout => {
                     let text = format!("timed out reading topic {topic}");
                     return Err(StorageError::Unavailable(text));

@@ -14,7 +14,7 @@ use sluice_storage::{
     AppendCallback, AppendOutcome, PacketIdRange, Page, Position, QueueEntry, QueueKey,
     QueuedMessage, RetentionLimits, StorageError,
 };
-use sluice_telemetry::{Direction, DropReason, record_dropped, task};
+use sluice_telemetry::{Direction, DropReason, Throttle, record_dropped, task};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -38,6 +38,8 @@ const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// stream. If there are fewer, it reads and discards them, because a new stream may have to wait
 /// for its consumer's current fetch request.
 const MIN_SEEK_RECORDS: u64 = 10_000;
+
+static DAMAGED_BACKLOG_LOG: Throttle = Throttle::per_minute();
 
 /// The callback and append ID of a caller that waits until a change is saved.
 type Waiter = (Arc<dyn AppendCallback>, u64);
@@ -229,6 +231,13 @@ impl ApplicationLog {
                 // The messages before the damaged record can still be delivered.
                 PageFillResult::Damaged(_) if !read_ahead.messages.is_empty() => {}
                 PageFillResult::Damaged(error) => {
+                    // Clients and integrations report the error, but a shared group only retries.
+                    if self.queue.group_filter().is_some() && DAMAGED_BACKLOG_LOG.ready().is_some()
+                    {
+                        let offset = record_of(read_ahead.next).saturating_sub(1);
+                        let kafka_topic = &self.topic;
+                        tracing::error!(kafka_topic, offset, %error, "cannot read a group's backlog");
+                    }
                     // Fetch the record again for the next read. Another replica may have an intact
                     // copy, or retention may remove the record.
                     self.reopen_stream(consumers, &stream, read_ahead.next).await?;

@@ -17,7 +17,7 @@ use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_n
 use super::ApplicationLogs;
 use super::log::ApplicationLog;
 use super::producer::LogRecord;
-use crate::kafka::damaged_batch::store_damaged_batch;
+use crate::kafka::damaged_batch::{store_damaged_batch, store_wrong_version};
 use crate::{KafkaConfig, KafkaSettings, Redis, RedisAddress, RedisKind, RedisSettings};
 
 /// A mock Kafka cluster with one application log: the backlog of a shared group.
@@ -281,6 +281,15 @@ async fn assert_reading_stops_at(store_damage: impl AsyncFnOnce(&Fixture)) {
 async fn a_batch_with_a_wrong_checksum_is_not_skipped() {
     assert_reading_stops_at(async |fixture| {
         store_damaged_batch(&fixture.mock.bootstrap_servers(), &fixture.log.topic);
+    })
+    .await;
+}
+
+/// INV-2: librdkafka skips such a batch too, but reports another error.
+#[tokio::test]
+async fn a_batch_in_an_unknown_format_is_not_skipped() {
+    assert_reading_stops_at(async |fixture| {
+        store_wrong_version(&fixture.mock.bootstrap_servers(), &fixture.log.topic, 3, 1);
     })
     .await;
 }
