@@ -102,6 +102,9 @@ fn subscribe(broker: &Broker) -> Connect {
     let mut sub = Client::connect(broker, &connect);
     sub.subscribe("t", 2);
     sub.disconnect();
+    // The broker closes the socket before it writes the session's row. Wait for that write, so that
+    // it precedes those of the next client.
+    broker.await_metric("connectedSessions", 0.0);
     connect
 }
 
