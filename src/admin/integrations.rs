@@ -141,6 +141,9 @@ struct StatusBody {
     /// How close the waiting messages are to the limits in `configuration.retention`, in percent.
     /// At 100, the oldest are dropped.
     limit_used_percent: u64,
+    /// The estimated time until these limits drop waiting messages, in milliseconds. It is 0 if
+    /// they are already doing so, and null if no loss is expected.
+    time_until_loss_ms: Option<u64>,
 }
 
 impl From<StatusView> for StatusBody {
@@ -165,6 +168,7 @@ impl From<StatusView> for StatusBody {
             lag_messages: status.lag_messages,
             lag_ms: status.lag_ms,
             limit_used_percent: status.limit_used_percent,
+            time_until_loss_ms: status.time_until_loss_ms,
         }
     }
 }

@@ -420,6 +420,9 @@ fn integrations_are_managed_on_the_command_line() {
     let list = run(&["list"]);
     let row: Vec<&str> = list.lines().nth(1).unwrap().split_whitespace().take(6).collect();
     assert_eq!(row, ["shop", "HTTP", "PAUSED", "0", "0", "2"], "{list}");
+    for shown in [list, run(&["show", "shop"])] {
+        assert!(shown.contains("in 6d23h"), "the time until data loss is missing: {shown}");
+    }
 
     run(&["resume", "shop"]);
     broker.eventually("the invalid message is a dead letter", |_| {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -685,6 +686,68 @@ fn messages_above_the_maximum_age_are_dropped() {
     Client::connect(&broker, &Connect::v5("publisher")).publish("t", "old", 1);
     broker.eventually("the message is lost", |_| status(&operator, &path, "lost") == 1);
     broker.eventually("the backlog is empty", |_| status(&operator, &path, "lagMessages") == 0);
+}
+
+/// INT-4: the oldest message of a paused or retrying integration is lost when it reaches the
+/// maximum age.
+#[test]
+fn the_status_says_when_the_age_limit_will_be_reached() {
+    const MAX_AGE_MS: u64 = 3_600_000;
+    let service = HttpService::start(|_| (503, String::new()));
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "#");
+    draft["enabled"] = json!(false);
+    draft["configuration"]["retention"] = json!({ "maxAgeMs": MAX_AGE_MS });
+    let saved = operator.post("/api/integration?check=false", &draft).ok();
+    let path = format!("/api/integration/{}", saved["id"].as_str().expect("an id"));
+    broker.eventually("the state is PAUSED", |_| status(&operator, &path, "state") == "PAUSED");
+    assert_eq!(status(&operator, &path, "timeUntilLossMs"), Value::Null);
+    Client::connect(&broker, &Connect::v5("publisher")).publish("t", "1", 1);
+    for (action, state) in [("pause", "PAUSED"), ("resume", "RETRYING")] {
+        operator.post(&format!("{path}/{action}"), &json!({})).ok();
+        broker.eventually("the rest of the maximum age is shown", |_| {
+            let status = operator.get(&path).ok()["status"].clone();
+            let lag_ms = status["lagMs"].as_u64().unwrap_or_default();
+            status["state"] == state && status["timeUntilLossMs"] == MAX_AGE_MS - lag_ms
+        });
+    }
+}
+
+/// INT-4: a target that works, but too slowly, lets the backlog grow towards the size limit. The
+/// estimate disappears when the target has caught up.
+#[test]
+fn the_status_says_when_a_growing_backlog_will_be_full() {
+    const DAY_MS: u64 = 86_400_000;
+    let is_slow = Arc::new(AtomicBool::new(true));
+    let service = HttpService::start({
+        let is_slow = Arc::clone(&is_slow);
+        move |_| {
+            if is_slow.load(Ordering::SeqCst) {
+                std::thread::sleep(Duration::from_secs(1));
+            }
+            (200, String::new())
+        }
+    });
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "#");
+    draft["configuration"]["batch"] = json!({ "maxMessages": 1 });
+    draft["configuration"]["retention"] = json!({ "maxBytes": 100 << 20 });
+    let path = create(&operator, &draft);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    // The age limit is seven days away, so only the size limit can cause an earlier loss.
+    broker.eventually("a loss is expected within a day", |_| {
+        publisher.publish("t", "x".repeat(10_000), 1);
+        let status = operator.get(&path).ok()["status"].clone();
+        let until_loss_ms = status["timeUntilLossMs"].as_u64();
+        status["state"] == "RUNNING" && until_loss_ms.is_some_and(|ms| (1..DAY_MS).contains(&ms))
+    });
+    is_slow.store(false, Ordering::SeqCst);
+    broker.eventually("no loss is expected", |_| {
+        status(&operator, &path, "timeUntilLossMs").is_null()
+    });
+    assert_eq!(status(&operator, &path, "lost"), 0);
 }
 
 #[test]

@@ -111,6 +111,33 @@ fn an_integration_survives_the_failure_of_its_node() {
     nodes[1].eventually("both messages are resent", |_| *received.lock() == [new, new].concat());
 }
 
+/// INT-4: every node shows when the growing backlog of a paused integration will be full, although
+/// only one node runs the integration.
+#[test]
+fn every_node_says_when_an_integration_will_lose_messages() {
+    const DAY_MS: u64 = 86_400_000;
+    let Some(nodes) = nodes_with(2, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]) else { return };
+    let url = format!("http://127.0.0.1:{}/", service(&Received::default()));
+    let configuration = json!({
+        "topicFilters": ["#"],
+        "retention": { "maxBytes": 100 << 20 },
+        "clientConfiguration": { "restEndpointUrl": url },
+    });
+    let integration =
+        json!({ "name": "a", "type": "HTTP", "enabled": false, "configuration": configuration });
+    Operator::login(&nodes[0]).post("/api/integration", &integration).ok();
+    let mut publisher = Client::connect(&nodes[1], &Connect::v5("publisher"));
+    for node in &nodes {
+        let operator = Operator::login(node);
+        // The age limit is seven days away, so only the size limit can cause an earlier loss.
+        node.eventually("a loss is expected within a day", |_| {
+            publisher.publish("t", "x".repeat(10_000), 1);
+            let status = operator.get("/api/integrations").ok()["data"][0]["status"].clone();
+            status["timeUntilLossMs"].as_u64().is_some_and(|ms| (1..DAY_MS).contains(&ms))
+        });
+    }
+}
+
 /// INT-6: a bridge (an MQTT integration) drops an incoming message that is too large for the
 /// publish log. Otherwise, the remote broker would keep resending the message, and the log would
 /// refuse it every time.

@@ -93,13 +93,17 @@ fn list(client: &mut Client, limit: &LimitArgs, output: &Output) -> Result<()> {
 fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
     let per_second = |entry: &Value| text(&json!(sent_since(entry, earlier)));
     let status = |name: &'static str| move |entry: &Value| text(&entry["status"][name]);
-    let columns: [TableColumn<'_>; 8] = [
+    let oldest = |entry: &Value| oldest_age(&entry["status"]);
+    let loss = |entry: &Value| data_loss(&entry["status"]);
+    let columns: [TableColumn<'_>; 10] = [
         ("NAME", &field("name")),
         ("TYPE", &field("type")),
         ("STATE", &status("state")),
         ("SENT", &status("sent")),
         ("SENT/S", &per_second),
         ("WAITING", &status("lagMessages")),
+        ("OLDEST", &oldest),
+        ("DATA LOSS", &loss),
         ("REJECTED", &field("deadLetters")),
         ("ERROR", &status("error")),
     ];
@@ -114,24 +118,52 @@ fn sent_since(integration: &Value, earlier: &Value) -> Option<u64> {
     integration["status"]["sent"].as_u64()?.checked_sub(before["status"]["sent"].as_u64()?)
 }
 
+/// The age of the oldest waiting message, or an empty string if no message is waiting.
+fn oldest_age(status: &Value) -> String {
+    status["lagMs"].as_u64().filter(|ms| *ms > 0).map(duration).unwrap_or_default()
+}
+
+/// When the retention limits will drop waiting messages, or an empty string if no loss is expected.
+fn data_loss(status: &Value) -> String {
+    match status["timeUntilLossMs"].as_u64() {
+        None => String::new(),
+        Some(0..1000) => "now".to_owned(),
+        Some(ms) => format!("in {}", duration(ms)),
+    }
+}
+
+/// Formats a duration with at most two units, for example `6d23h`.
+fn duration(ms: u64) -> String {
+    match ms / 1000 {
+        seconds @ 0..60 => format!("{seconds}s"),
+        seconds @ 60..3600 => format!("{}m{}s", seconds / 60, seconds % 60),
+        seconds @ 3600..86_400 => format!("{}h{}m", seconds / 3600, seconds / 60 % 60),
+        seconds => format!("{}d{}h", seconds / 86_400, seconds / 3600 % 24),
+    }
+}
+
 fn show(integration: &Value, output: &Output) -> Result<()> {
     let status = &integration["status"];
-    for (title, value) in [
-        ("type", &integration["type"]),
-        ("state", &status["state"]),
-        ("error", &status["error"]),
-        ("sent", &status["sent"]),
-        ("waiting", &status["lagMessages"]),
-        ("oldest waiting (ms)", &status["lagMs"]),
-        ("limit used (%)", &status["limitUsedPercent"]),
-        ("lost", &status["lost"]),
-        ("rejected", &integration["deadLetters"]),
-    ] {
-        if !value.is_null() {
-            output.line(&format!("{title:20}{}", text(value)))?;
-        }
-    }
+    let facts = [
+        ("type", text(&integration["type"])),
+        ("state", text(&status["state"])),
+        ("error", text(&status["error"])),
+        ("sent", text(&status["sent"])),
+        ("waiting", text(&status["lagMessages"])),
+        ("oldest waiting", oldest_age(status)),
+        ("limit used (%)", text(&status["limitUsedPercent"])),
+        ("data loss", data_loss(status)),
+        ("lost", text(&status["lost"])),
+        ("rejected", text(&integration["deadLetters"])),
+    ];
+    show_facts(&facts, output)?;
     show_json(&integration["configuration"], output)
+}
+
+/// Prints one line for each value that is not empty.
+fn show_facts(facts: &[(&str, String)], output: &Output) -> Result<()> {
+    let mut known = facts.iter().filter(|(_, value)| !value.is_empty());
+    known.try_for_each(|(title, value)| output.line(&format!("{title:20}{value}")))
 }
 
 fn show_json(value: &Value, output: &Output) -> Result<()> {
@@ -210,6 +242,12 @@ mod tests {
         assert_eq!(sent_since(&integration("b", 130), &earlier), Some(30));
         assert_eq!(sent_since(&integration("b", 7), &earlier), None);
         assert_eq!(sent_since(&integration("c", 7), &earlier), None);
+    }
+
+    #[test]
+    fn durations_have_at_most_two_units() {
+        let texts = [59_999, 61_000, 3_720_000, 604_799_000].map(duration);
+        assert_eq!(texts, ["59s", "1m1s", "1h2m", "6d23h"]);
     }
 
     #[test]

@@ -493,9 +493,7 @@ impl Queue {
         let first_seq = self.floor();
         let next_seq = self.meta.next_seq;
         let position = self.meta.sent_below.clamp(first_seq, next_seq);
-        let unsent = self.meta.extents.iter().filter(|(end, _)| *end > position);
-        let unsent_bytes =
-            if position < next_seq { unsent.map(|(_, bytes)| bytes).sum() } else { 0 };
+        let unsent_bytes = self.meta.extents.bytes_from(position, first_seq);
         IntegrationProgress { first_seq, position, next_seq, unsent_bytes, lost: self.lost }
     }
 

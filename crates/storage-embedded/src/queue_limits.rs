@@ -140,6 +140,21 @@ impl SizeExtents {
         self.bytes
     }
 
+    /// The size of the messages from `position` on. `first_seq` is the first message of the queue.
+    /// The messages of an extent are assumed to have equal sizes.
+    pub(super) fn bytes_from(&self, position: u64, first_seq: u64) -> u64 {
+        let mut start = first_seq;
+        let mut bytes = 0;
+        for extent in &self.extents {
+            if extent.end > position {
+                let share = (extent.end - position.max(start)) as f64 / (extent.end - start) as f64;
+                bytes += (extent.bytes as f64 * share) as u64;
+            }
+            start = start.max(extent.end);
+        }
+        bytes
+    }
+
     /// The end and the size of each extent.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.extents.iter().map(|extent| (extent.end, extent.bytes))
@@ -153,6 +168,15 @@ mod tests {
     use sluice_mqtt::ClientId;
 
     use super::*;
+
+    #[test]
+    fn only_the_unsent_part_of_an_extent_counts() {
+        let mut extents = SizeExtents::default();
+        extents.push(5, 400);
+        extents.push(7, 1000);
+        let sizes = [1, 4, 5, 6, 7].map(|position| extents.bytes_from(position, 1));
+        assert_eq!(sizes, [1400, 1100, 1000, 500, 0]);
+    }
 
     /// SHR-4, APP-3: the queues of APPLICATION clients and those of their shared groups have
     /// separate limits. Neither is limited by the number of messages.

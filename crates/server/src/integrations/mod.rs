@@ -12,6 +12,7 @@ mod inbox;
 mod settings;
 mod status;
 mod store;
+mod trend;
 mod worker;
 
 use std::collections::{BTreeMap, HashMap};
@@ -279,6 +280,8 @@ impl Integrations {
         status: Arc<SharedStatus>,
         stop: CancellationToken,
     ) {
+        // After a pause, a rewind or a change, the earlier growth of the backlog is misleading.
+        status.reset_trend();
         let attempt = || self.try_run(&stored, &status, &stop);
         restart_on_failure(&stored.integration.name, &status, &stop, attempt).await;
     }
@@ -427,6 +430,7 @@ impl Integrations {
             let oldest = queues.read(key, incarnation, last_sent, 1, 1).await?.messages.pop();
             status.set_oldest(oldest.map(|oldest| oldest.message.batch().received_at_ms()));
         }
+        status.sample_backlog();
         Ok(progress)
     }
 
@@ -477,7 +481,7 @@ impl Integrations {
         let Integration { r#type, configuration, .. } = &stored.integration;
         let settings = IntegrationSettings::read(r#type, configuration).ok()?;
         let status = self.statuses.lock().get(id).cloned()?;
-        status.view(settings.retention)
+        status.view(&settings)
     }
 
     pub fn dead_letter_count(&self, id: &str) -> usize {
@@ -793,7 +797,6 @@ fn without_secrets(integration: &Integration) -> Integration {
 
 #[cfg(test)]
 mod tests {
-    use sluice_storage::RetentionLimits;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;
 
@@ -894,8 +897,8 @@ mod tests {
         };
         restart_on_failure("name", &status, &stop, attempt).await;
         assert_eq!(starts_s, [0, 1, 3, 7, 15, 31, 61, 91, 192]);
-        let limits = RetentionLimits { max_bytes: 1, max_age: Duration::ZERO };
-        let state = status.view(limits).expect("it has a state").state;
+        let settings = IntegrationSettings::read("HTTP", &json!({ "topicFilters": ["t"] }));
+        let state = status.view(&settings.expect("valid settings")).expect("it has a state").state;
         assert!(matches!(state, IntegrationState::Failed { .. }), "{state:?}");
     }
 }

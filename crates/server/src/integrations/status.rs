@@ -5,10 +5,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sluice_storage::{DurableQueues, IntegrationProgress, RetentionLimits};
+use sluice_storage::{DurableQueues, IntegrationProgress};
 use sluice_telemetry::clock;
 
+use super::settings::IntegrationSettings;
+use super::trend::{BacklogTrend, Sample};
 use crate::session::IntegrationQueue;
+
+/// A running integration keeps up with its publishers as long as its messages wait for less than
+/// this time after their batch is due, and it uses less than this share of its retention limits.
+/// Such a short backlog grows and shrinks all the time, so its trend means nothing.
+const NORMAL_LAG_MS: u64 = 5000;
+const NORMAL_LIMIT_PERCENT: u64 = 50;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -57,6 +65,7 @@ pub(super) struct SharedStatus {
     lag_messages: AtomicU64,
     /// The state of the queue when its retention limits were last applied.
     progress: Mutex<IntegrationProgress>,
+    trend: Mutex<BacklogTrend>,
 }
 
 /// A snapshot of the status.
@@ -78,6 +87,9 @@ pub struct StatusView {
     /// The size or the age of the unsent messages as a percentage of the queue's retention limit,
     /// whichever percentage is higher.
     pub limit_used_percent: u64,
+    /// The estimated time until the retention limits drop unsent messages, or `None` if no loss is
+    /// expected.
+    pub time_until_loss_ms: Option<u64>,
 }
 
 impl SharedStatus {
@@ -126,9 +138,33 @@ impl SharedStatus {
         self.lag_messages.store(count, Ordering::Relaxed);
     }
 
+    /// Adds the current backlog to the trend.
+    pub(super) fn sample_backlog(&self) {
+        let IntegrationProgress { unsent_bytes: bytes, lost, .. } = *self.progress.lock();
+        let (messages, age_ms) = self.lag();
+        // A cluster knows the size of a backlog only after it has read one of its messages.
+        if bytes > 0 || messages == 0 {
+            self.trend.lock().add(Sample { at_ms: clock::steady_ms(), bytes, age_ms, lost });
+        }
+    }
+
+    pub(super) fn reset_trend(&self) {
+        *self.trend.lock() = BacklogTrend::default();
+    }
+
+    /// The number of unsent messages, and the age of the oldest in milliseconds.
+    fn lag(&self) -> (u64, u64) {
+        let messages = self.lag_messages.load(Ordering::Relaxed);
+        match self.oldest_ms.load(Ordering::Relaxed) {
+            oldest_ms if oldest_ms == 0 || messages == 0 => (messages, 0),
+            oldest_ms => (messages, clock::wall_ms().saturating_sub(oldest_ms)),
+        }
+    }
+
     /// `None` until the integration has started.
-    pub(super) fn view(&self, limits: RetentionLimits) -> Option<StatusView> {
+    pub(super) fn view(&self, settings: &IntegrationSettings) -> Option<StatusView> {
         let mut state = self.state.lock().clone()?;
+        let is_sending = state == IntegrationState::Running;
         let receive_failure = match state {
             IntegrationState::Running | IntegrationState::Retrying { .. } => {
                 self.receive_failure.lock().clone()
@@ -141,9 +177,23 @@ impl SharedStatus {
         }
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let progress = *self.progress.lock();
-        let lag_messages = read(&self.lag_messages);
-        let oldest_ms = Some(read(&self.oldest_ms)).filter(|ms| *ms > 0 && lag_messages > 0);
-        let lag_ms = oldest_ms.map_or(0, |ms| clock::wall_ms().saturating_sub(ms));
+        let (lag_messages, lag_ms) = self.lag();
+        let limits = settings.retention;
+        let limit_used_percent = match lag_messages {
+            0 => 0,
+            _ => percent(progress.unsent_bytes, limits.max_bytes)
+                .max(percent(lag_ms, limits.max_age.as_millis() as u64)),
+        };
+        let keeps_up = is_sending
+            && lag_ms < settings.batch_wait.as_millis() as u64 + NORMAL_LAG_MS
+            && limit_used_percent < NORMAL_LIMIT_PERCENT;
+        let time_until_loss_ms = if lag_messages == 0 || keeps_up {
+            None
+        } else if is_sending {
+            self.trend.lock().loss_while_sending(limits)
+        } else {
+            Some(self.trend.lock().loss_while_stopped(limits, lag_ms))
+        };
         Some(StatusView {
             state,
             receive_failure,
@@ -154,11 +204,8 @@ impl SharedStatus {
             lost: progress.lost,
             lag_messages,
             lag_ms,
-            limit_used_percent: match lag_messages {
-                0 => 0,
-                _ => percent(progress.unsent_bytes, limits.max_bytes)
-                    .max(percent(lag_ms, limits.max_age.as_millis() as u64)),
-            },
+            limit_used_percent,
+            time_until_loss_ms,
         })
     }
 }

@@ -19,6 +19,8 @@ const STATES = {
 
 /** The percentage of the limit at which a warning is shown. */
 const NEARLY_FULL = 80;
+/** An expected loss of messages is shown as an error if it is less than an hour away. */
+const LOSS_IS_NEAR_MS = 3_600_000;
 
 export const integrations = ({ path }) => (path[1] ? details(path[1]) : [heading('Integrations'), list()]);
 
@@ -29,6 +31,13 @@ export const state = ({ status }) => {
 
 const waiting = ({ lagMessages, lagMs }) =>
   (lagMessages ? `${count(lagMessages, 'message')}, ${duration(lagMs, 1)}` : 'nothing');
+
+/** When the retention limits will drop waiting messages, or null if no loss is expected. */
+function dataLoss({ status }) {
+  const ms = status?.timeUntilLossMs ?? null;
+  if (ms === null) return null;
+  return badge(ms < LOSS_IS_NEAR_MS ? 'error' : 'warning', ms < 1000 ? 'now' : `in about ${duration(ms, 1)}`);
+}
 
 // === the list ===
 
@@ -46,6 +55,7 @@ function list() {
       { title: 'Name', sort: 'name', cell: ({ id, name }) => link(['integrations', id], {}, name) },
       { title: 'State', cell: state },
       { title: 'Waiting', cell: ({ status }) => status && waiting(status) },
+      { title: 'Data loss', class: 'wide', cell: dataLoss },
       { title: 'Per second', class: 'number wide', cell: (row) => number(rates(row)) },
       { title: 'Rejected', class: 'number', cell: ({ deadLetters }) => number(deadLetters) },
       { title: 'Type', class: 'wide', sort: 'type', cell: ({ type }) => type },
@@ -102,6 +112,7 @@ function details(id) {
         ['Type', type],
         ['Topics', configuration.topicFilters.map((filter) => h('div.id', filter))],
         ['Waiting', status && waiting(status)],
+        ['Data loss', status && (dataLoss(integration) ?? 'not expected')],
         ['Sent since startup', status && number(status.sent)],
         ['Sent per second', number(rates(integration))],
         ['Excluded by the settings', status?.skipped],
