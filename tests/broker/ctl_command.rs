@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
 use rustix::process::Signal;
@@ -436,6 +437,74 @@ fn integrations_are_managed_on_the_command_line() {
     broker.eventually("the valid message arrives again", |_| count("apple") == 2);
     run(&["delete", "shop"]);
     assert_eq!(ctl.json(&["integrations", "list"])["totalElements"], 0);
+}
+
+/// INT-5, INT-8: `edit` changes only the settings that it is given, and keeps the secrets.
+#[test]
+fn editing_an_integration_keeps_its_other_settings() {
+    let service = HttpService::start(|_| (200, String::new()));
+    let broker = operator::start().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let run = |arguments: &[&str]| ctl.run(&[&["integrations"], arguments].concat());
+    let file = ctl.folder.path().join("settings.json");
+    let file = file.to_str().unwrap();
+    let write = |settings: Value| std::fs::write(file, settings.to_string()).unwrap();
+    let url = format!("http://127.0.0.1:{}/", service.port());
+    let client = json!({
+        "credentials": { "type": "bearer", "token": "secret" },
+        "headers": { "X-Api-Key": "key", "X-Site": "north" },
+    });
+    write(json!({ "condition": "false", "clientConfiguration": client }));
+    run(&["create", "shop", "--topic", "a", "--target-url", &url, "--file", file]);
+    run(&["pause", "shop"]);
+
+    let client = json!({ "headers": { "X-Site": "south" } });
+    write(json!({ "condition": null, "clientConfiguration": client }));
+    assert!(run(&["edit", "shop", "--file", file, "--dry-run"]).contains("south"));
+    assert!(run(&["show", "shop"]).contains("north"));
+    run(&["edit", "shop", "--file", file, "--topic", "b", "--rename", "store"]);
+    run(&["edit", "store", "--target-url", &format!("{url}new")]);
+    assert_eq!(ctl.json(&["integrations", "show", "store"])["enabled"], false);
+    run(&["resume", "store"]);
+    Client::connect(&broker, &Connect::v5("publisher")).publish("b", "apple", 1);
+    let find = || service.requests().into_iter().find(|request| request.body.contains("apple"));
+    broker.eventually("the message has arrived", |_| find().is_some());
+    let request = find().unwrap();
+    assert_eq!(request.line, "POST /new HTTP/1.1");
+    let headers = ["authorization", "x-api-key", "x-site"].map(|name| request.header(name));
+    assert_eq!(headers, [Some("Bearer secret"), Some("key"), Some("south")]);
+
+    let edit = ["integrations", "edit", "store"];
+    ctl.fails(&[&edit[..], &["--target-url", &ctl.url]].concat(), 1, "enter this secret again");
+    let port = broker.address().port();
+    write(json!({ "clientConfiguration": { "host": "127.0.0.1", "port": port, "clientId": "c" } }));
+    let bridge = ctl.json(&[&edit[..], &["--type", "MQTT", "--file", file]].concat());
+    assert_eq!(bridge["configuration"]["topicFilters"], json!(["b"]));
+}
+
+/// INT-8: an integration obeys `Retry-After`, and `restart` ends the wait.
+#[test]
+fn a_restart_ends_the_wait_that_a_target_has_asked_for() {
+    let is_busy = AtomicBool::new(true);
+    let service = HttpService::start(move |request| {
+        let is_busy = !request.body.is_empty() && is_busy.swap(false, Ordering::SeqCst);
+        (if is_busy { 429 } else { 200 }, String::new())
+    });
+    service.add_header("Retry-After: 3000");
+    let broker = operator::start().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let url = format!("http://127.0.0.1:{}/", service.port());
+    let created =
+        ctl.json(&["integrations", "create", "shop", "--topic", "#", "--target-url", &url]);
+    let status = || ctl.json(&["integrations", "show", "shop"])["status"].clone();
+    Client::connect(&broker, &Connect::v5("publisher")).publish("t", "1", 1);
+    broker.eventually("the integration waits", |_| status()["state"] == "RETRYING");
+    let earliest = created["createdTime"].as_u64().unwrap() + 3_000_000;
+    assert!(status()["nextAttempt"].as_u64() >= Some(earliest), "{}", status());
+    ctl.run(&["integrations", "restart", "shop"]);
+    broker.eventually("the message is sent", |_| status()["sent"] == 1);
 }
 
 /// INT-8: `--topic` is optional with `--file`, and replaces the topic filters in the file.

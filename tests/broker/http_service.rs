@@ -42,6 +42,8 @@ pub(crate) struct HttpService {
 struct Shared {
     respond: Box<Responder>,
     tls: Option<Arc<ServerConfig>>,
+    /// Header lines for all responses.
+    headers: Mutex<String>,
     requests: Mutex<Vec<HttpRequest>>,
     open: Mutex<Vec<TcpStream>>,
     stopped: AtomicBool,
@@ -106,6 +108,7 @@ impl HttpService {
         let shared = Arc::new(Shared {
             respond,
             tls,
+            headers: Mutex::default(),
             requests: Mutex::default(),
             open: Mutex::default(),
             stopped: AtomicBool::new(false),
@@ -122,6 +125,11 @@ impl HttpService {
             }
         });
         HttpService { port, shared }
+    }
+
+    /// Adds a header, such as `Retry-After: 1`, to all later responses.
+    pub(crate) fn add_header(&self, line: &str) {
+        self.shared.headers.lock().push_str(&format!("{line}\r\n"));
     }
 
     pub(crate) fn port(&self) -> u16 {
@@ -166,7 +174,9 @@ impl Shared {
             self.requests.lock().push(request.clone());
             let (status, body) = (self.respond)(&request);
             let length = body.len();
-            let head = format!("HTTP/1.1 {status} Test\r\nContent-Length: {length}\r\n\r\n");
+            let headers = self.headers.lock().clone();
+            let head =
+                format!("HTTP/1.1 {status} Test\r\n{headers}Content-Length: {length}\r\n\r\n");
             let stream = stream.get_mut();
             if stream.write_all((head + &body).as_bytes()).and_then(|()| stream.flush()).is_err() {
                 return;

@@ -350,6 +350,8 @@ pub(crate) enum IntegrationsCommand {
     Show { name: String },
     /// Create an integration.
     Create(CreateIntegrationArgs),
+    /// Change an integration. Settings that you do not name keep their values, including passwords.
+    Edit(EditIntegrationArgs),
     /// Connect to the target, and show what would be sent for an example message.
     Test {
         name: String,
@@ -361,6 +363,8 @@ pub(crate) enum IntegrationsCommand {
     Pause { name: String },
     /// Resume sending, starting with the queued messages.
     Resume { name: String },
+    /// Restart an integration. If it is waiting to retry a request, it retries immediately.
+    Restart { name: String },
     /// Resend recent messages.
     Rewind {
         name: String,
@@ -398,9 +402,41 @@ pub(crate) struct CreateIntegrationArgs {
     /// If --topic is given, it replaces the `topicFilters` in the file.
     #[arg(long)]
     pub(crate) file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) save: SaveIntegrationArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct EditIntegrationArgs {
+    pub(crate) name: String,
+    /// New name of the integration.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) rename: Option<String>,
+    /// MQTT topic filter that replaces the current ones. Can be repeated.
+    #[arg(long = "topic", value_name = "FILTER")]
+    pub(crate) topics: Vec<String>,
+    /// URL of the HTTP service to which the messages are sent.
+    #[arg(long)]
+    pub(crate) target_url: Option<String>,
+    /// New type of the target. Changing the type discards the current `clientConfiguration`.
+    #[arg(long)]
+    pub(crate) r#type: Option<String>,
+    /// JSON file with the settings to change in the `configuration` object. Nested objects are
+    /// merged, and `null` removes a setting. To remove a password, set it to "".
+    #[arg(long)]
+    pub(crate) file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) save: SaveIntegrationArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SaveIntegrationArgs {
     /// Save the integration even if the target cannot be reached.
     #[arg(long)]
     pub(crate) no_check: bool,
+    /// Do not save. Connect to the target, and show what would be sent for an example message.
+    #[arg(long, conflicts_with = "no_check")]
+    pub(crate) dry_run: bool,
 }
 
 /// Parses a number with a unit: s, m, h or d.

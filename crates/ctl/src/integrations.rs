@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use super::arguments::{CreateIntegrationArgs, IntegrationsCommand, LimitArgs};
+use super::arguments::{
+    CreateIntegrationArgs, EditIntegrationArgs, IntegrationsCommand, LimitArgs, SaveIntegrationArgs,
+};
 use super::client::{Client, CtlError, escape};
 use super::commands::field;
 use super::output::{Output, TableColumn, text};
@@ -29,13 +31,13 @@ pub(crate) fn integrations(
             output.value(&integration, |output| show(&integration, output))
         }
         IntegrationsCommand::Create(args) => create(client, args, output),
-        IntegrationsCommand::Test { name, send } => {
+        IntegrationsCommand::Edit(args) => edit(client, args, output),
+        IntegrationsCommand::Test { name, send: false } => {
             let integration = find(client, &name)?;
-            let result = match send {
-                true => client.post(&format!("{}/test", path_of(&integration)), &json!({}))?,
-                false => client.post("/api/integration/check", &integration)?,
-            };
-            output.value(&result, |output| show_json(&result["example"], output))
+            check(client, &integration, output)
+        }
+        IntegrationsCommand::Test { name, send: true } => {
+            show_example(&post_action(client, &name, "/test", &json!({}))?, output)
         }
         IntegrationsCommand::Pause { name } => {
             post_action(client, &name, "/pause", &json!({}))?;
@@ -44,6 +46,10 @@ pub(crate) fn integrations(
         IntegrationsCommand::Resume { name } => {
             post_action(client, &name, "/resume", &json!({}))?;
             output.done("resumed")
+        }
+        IntegrationsCommand::Restart { name } => {
+            post_action(client, &name, "", &json!({}))?;
+            output.done("restarted")
         }
         IntegrationsCommand::Rewind { name, period } => {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -175,16 +181,74 @@ fn create(client: &mut Client, args: CreateIntegrationArgs, output: &Output) -> 
         Some(file) => read_json(file)?,
         None => json!({ "clientConfiguration": {} }),
     };
-    if !args.topics.is_empty() {
-        configuration["topicFilters"] = json!(args.topics);
-    }
-    if let Some(url) = args.target_url {
-        set_target_url(&mut configuration, &url)?;
-    }
+    apply_options(&mut configuration, &args.topics, args.target_url.as_deref())?;
     let body = json!({ "name": args.name, "type": args.r#type, "configuration": configuration });
-    let path = format!("/api/integration?check={}", !args.no_check);
-    let created = client.post(&path, &body)?;
-    output.value(&created, |output| output.line("created"))
+    save(client, &body, &args.save, "created", output)
+}
+
+/// The broker returns secrets as `null`, and keeps those that it receives as `null` or not at all.
+fn edit(client: &mut Client, args: EditIntegrationArgs, output: &Output) -> Result<()> {
+    let mut integration = find(client, &args.name)?;
+    if let Some(name) = args.rename {
+        integration["name"] = json!(name);
+    }
+    if let Some(kind) = args.r#type.filter(|kind| integration["type"] != *kind) {
+        integration["type"] = json!(kind);
+        integration["configuration"]["clientConfiguration"] = json!({});
+    }
+    let configuration = &mut integration["configuration"];
+    if let Some(file) = &args.file {
+        merge(configuration, read_json(file)?);
+    }
+    apply_options(configuration, &args.topics, args.target_url.as_deref())?;
+    save(client, &integration, &args.save, "saved", output)
+}
+
+/// Applies a JSON Merge Patch (RFC 7396).
+fn merge(target: &mut Value, patch: Value) {
+    let Value::Object(changes) = patch else {
+        *target = patch;
+        return;
+    };
+    let mut object = target.as_object_mut().map(std::mem::take).unwrap_or_default();
+    for (name, change) in changes {
+        if change.is_null() {
+            object.remove(&name);
+        } else {
+            merge(object.entry(name).or_insert(Value::Null), change);
+        }
+    }
+    *target = Value::Object(object);
+}
+
+fn save(
+    client: &mut Client,
+    integration: &Value,
+    args: &SaveIntegrationArgs,
+    done: &str,
+    output: &Output,
+) -> Result<()> {
+    if args.dry_run {
+        return check(client, integration, output);
+    }
+    let saved = client.post(&format!("/api/integration?check={}", !args.no_check), integration)?;
+    output.value(&saved, |output| output.line(done))
+}
+
+fn check(client: &mut Client, integration: &Value, output: &Output) -> Result<()> {
+    show_example(&client.post("/api/integration/check", integration)?, output)
+}
+
+fn show_example(response: &Value, output: &Output) -> Result<()> {
+    output.value(response, |output| show_json(&response["example"], output))
+}
+
+/// Applies `--topic` and `--target-url`.
+fn apply_options(configuration: &mut Value, topics: &[String], url: Option<&str>) -> Result<()> {
+    if !topics.is_empty() {
+        configuration["topicFilters"] = json!(topics);
+    }
+    url.map_or(Ok(()), |url| set_target_url(configuration, url))
 }
 
 fn set_target_url(configuration: &mut Value, url: &str) -> Result<()> {
