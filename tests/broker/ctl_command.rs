@@ -439,6 +439,43 @@ fn integrations_are_managed_on_the_command_line() {
     assert_eq!(ctl.json(&["integrations", "list"])["totalElements"], 0);
 }
 
+/// INT-3, INT-8
+#[test]
+fn a_single_dead_letter_can_be_shown_resent_and_deleted() {
+    let service = HttpService::start(|request| {
+        let is_accepted = request.body.is_empty() || request.line.contains("/repaired");
+        (if is_accepted { 200 } else { 400 }, String::new())
+    });
+    let broker = operator::start().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let url = format!("http://127.0.0.1:{}/", service.port());
+    ctl.run(&["integrations", "create", "shop", "--topic", "#", "--target-url", &url]);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    for payload in ["apple", "pear", "plum"] {
+        publisher.publish("fruit", payload, 1);
+    }
+    let list = ["integrations", "dead-letters", "shop"];
+    let numbers = || -> Vec<String> {
+        let page = ctl.json(&list);
+        page["data"].as_array().unwrap().iter().map(|one| one["number"].to_string()).collect()
+    };
+    broker.eventually("all messages are rejected", |_| numbers().len() == 3);
+    let [apple, pear, plum] = <[String; 3]>::try_from(numbers()).unwrap();
+    let show_pear = [&list[..], &[pear.as_str()]].concat();
+    let send_pear = [&show_pear[..], &["--send"]].concat();
+    let shown = ctl.run(&show_pear);
+    assert!(["pear", "fruit", "status 400"].iter().all(|text| shown.contains(text)), "{shown}");
+
+    ctl.fails(&send_pear, 1, "rejected again");
+    ctl.run(&["integrations", "edit", "shop", "--target-url", &format!("{url}repaired")]);
+    assert_eq!(ctl.run(&send_pear), "1 sent\n");
+    assert!(service.requests().pop().unwrap().body.contains("pear"));
+    ctl.fails(&show_pear, 3, "not found");
+    ctl.run(&[&list[..], &[apple.as_str(), "--delete"]].concat());
+    assert_eq!(numbers(), [plum]);
+}
+
 /// INT-5, INT-8: `edit` changes only the settings that it is given, and keeps the secrets.
 #[test]
 fn editing_an_integration_keeps_its_other_settings() {

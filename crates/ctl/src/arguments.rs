@@ -372,16 +372,8 @@ pub(crate) enum IntegrationsCommand {
         #[arg(value_parser = parse_period)]
         period: Duration,
     },
-    /// List the messages that the target has rejected, send them again, or delete them.
-    DeadLetters {
-        name: String,
-        /// Send the rejected messages again.
-        #[arg(long, conflicts_with = "delete")]
-        send: bool,
-        /// Delete the rejected messages.
-        #[arg(long)]
-        delete: bool,
-    },
+    /// List or show the messages that the target has rejected, send them again, or delete them.
+    DeadLetters(DeadLettersArgs),
     /// Delete an integration and its queued messages.
     Delete { name: String },
 }
@@ -437,6 +429,19 @@ pub(crate) struct SaveIntegrationArgs {
     /// Do not save. Connect to the target, and show what would be sent for an example message.
     #[arg(long, conflicts_with = "no_check")]
     pub(crate) dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DeadLettersArgs {
+    pub(crate) name: String,
+    /// Number of a single message, as shown in the list. Without it, all messages are selected.
+    pub(crate) number: Option<u64>,
+    /// Send the selected messages again.
+    #[arg(long, conflicts_with = "delete")]
+    pub(crate) send: bool,
+    /// Delete the selected messages.
+    #[arg(long)]
+    pub(crate) delete: bool,
 }
 
 /// Parses a number with a unit: s, m, h or d.

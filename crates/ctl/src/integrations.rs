@@ -4,10 +4,13 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::arguments::{
-    CreateIntegrationArgs, EditIntegrationArgs, IntegrationsCommand, LimitArgs, SaveIntegrationArgs,
+    CreateIntegrationArgs, DeadLettersArgs, EditIntegrationArgs, IntegrationsCommand, LimitArgs,
+    SaveIntegrationArgs,
 };
 use super::client::{Client, CtlError, escape};
 use super::commands::field;
@@ -57,9 +60,7 @@ pub(crate) fn integrations(
             post_action(client, &name, "/rewind", &json!({ "since": since }))?;
             output.done("rewound")
         }
-        IntegrationsCommand::DeadLetters { name, send, delete } => {
-            dead_letters(client, &name, send, delete, output)
-        }
+        IntegrationsCommand::DeadLetters(args) => dead_letters(client, &args, output),
         IntegrationsCommand::Delete { name } => {
             let path = path_of(&find(client, &name)?);
             client.delete(&path, &[])?;
@@ -267,23 +268,51 @@ fn read_json(file: &Path) -> Result<Value> {
     if value.is_object() { Ok(value) } else { Err(failed("expected a JSON object".to_owned())) }
 }
 
-fn dead_letters(
-    client: &mut Client,
-    name: &str,
-    send: bool,
-    delete: bool,
-    output: &Output,
-) -> Result<()> {
-    let path = format!("{}/dead-letters", path_of(&find(client, name)?));
-    if send {
-        let sent = client.post(&format!("{path}/send"), &json!({}))?;
+fn dead_letters(client: &mut Client, args: &DeadLettersArgs, output: &Output) -> Result<()> {
+    let path = format!("{}/dead-letters", path_of(&find(client, &args.name)?));
+    let letter = args.number.map(|number| find_dead_letter(client, &path, number)).transpose()?;
+    let query = args.number.map(|number| format!("?number={number}")).unwrap_or_default();
+    if args.send {
+        let sent = client.post(&format!("{path}/send{query}"), &json!({}))?;
+        if letter.is_some() && sent["count"] == 0 {
+            return Err(CtlError::Other("the message was rejected again".to_owned()));
+        }
         return output.value(&sent, |output| output.line(&format!("{} sent", sent["count"])));
     }
-    if delete {
-        client.delete(&path, &[])?;
+    if args.delete {
+        client.delete(&format!("{path}{query}"), &[])?;
         return output.done("deleted");
     }
-    let page = client.get(&path, &[("pageSize", FULL_PAGE_SIZE)])?;
+    match letter {
+        Some(letter) => output.value(&letter, |output| show_dead_letter(&letter, output)),
+        None => list_dead_letters(client, &path, output),
+    }
+}
+
+fn find_dead_letter(client: &mut Client, path: &str, number: u64) -> Result<Value> {
+    let page = client.get(path, &[("pageSize", FULL_PAGE_SIZE)])?;
+    let found = page["data"].as_array().into_iter().flatten().find(|one| one["number"] == number);
+    found.cloned().ok_or_else(|| CtlError::NotFound(format!("dead letter {number} not found")))
+}
+
+fn show_dead_letter(letter: &Value, output: &Output) -> Result<()> {
+    let payload = STANDARD.decode(text(&letter["payload"])).unwrap_or_default();
+    let is_complete = letter["payloadSize"] == payload.len();
+    let payload_title = if is_complete { "payload" } else { "start of payload" };
+    let facts = [
+        ("reason", text(&letter["reason"])),
+        ("rejected", output.time(&letter["rejectedTime"])),
+        ("received", output.time(&letter["receivedTime"])),
+        ("topic", text(&letter["topic"])),
+        ("client", text(&letter["clientId"])),
+        ("size (bytes)", text(&letter["payloadSize"])),
+        (payload_title, String::from_utf8_lossy(&payload).into_owned()),
+    ];
+    show_facts(&facts, output)
+}
+
+fn list_dead_letters(client: &mut Client, path: &str, output: &Output) -> Result<()> {
+    let page = client.get(path, &[("pageSize", FULL_PAGE_SIZE)])?;
     let time = |letter: &Value| output.time(&letter["rejectedTime"]);
     let columns: [TableColumn<'_>; 5] = [
         ("TIME", &time),
