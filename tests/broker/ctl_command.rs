@@ -435,6 +435,8 @@ fn integrations_are_managed_on_the_command_line() {
     assert_eq!(show()["deadLetters"], 0);
     run(&["rewind", "shop", "1h"]);
     broker.eventually("the valid message arrives again", |_| count("apple") == 2);
+    run(&["rewind", "shop", "2020-01-01T08:00:00+01:00"]);
+    broker.eventually("the valid message arrives a third time", |_| count("apple") >= 3);
     run(&["delete", "shop"]);
     assert_eq!(ctl.json(&["integrations", "list"])["totalElements"], 0);
 }

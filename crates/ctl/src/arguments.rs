@@ -1,9 +1,11 @@
 //! The commands and their arguments.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand, ValueEnum};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// The help heading for options shared by all commands.
 const GLOBAL: &str = "Global options";
@@ -368,9 +370,10 @@ pub(crate) enum IntegrationsCommand {
     /// Resend recent messages.
     Rewind {
         name: String,
-        /// How far to go back, for example 90s, 30m, 12h or 7d.
-        #[arg(value_parser = parse_period)]
-        period: Duration,
+        /// How far to go back, for example 90s, 30m, 12h or 7d, or a point in time such as
+        /// 2026-12-20T08:00:00+01:00.
+        #[arg(value_name = "SINCE", value_parser = parse_since)]
+        since_ms: u64,
     },
     /// List or show the messages that the target has rejected, send them again, or delete them.
     DeadLetters(DeadLettersArgs),
@@ -442,6 +445,19 @@ pub(crate) struct DeadLettersArgs {
     /// Delete the selected messages.
     #[arg(long)]
     pub(crate) delete: bool,
+}
+
+/// Parses an RFC 3339 timestamp, or a period that ends now. Returns milliseconds since 1970.
+fn parse_since(text: &str) -> Result<u64, String> {
+    let since = match OffsetDateTime::parse(text, &Rfc3339) {
+        Ok(time) => SystemTime::from(time),
+        Err(_) => {
+            let period = parse_period(text)
+                .map_err(|error| format!("{error}, or a time such as 2026-12-20T08:00:00Z"))?;
+            SystemTime::now().checked_sub(period).unwrap_or(UNIX_EPOCH)
+        }
+    };
+    Ok(since.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
 }
 
 /// Parses a number with a unit: s, m, h or d.

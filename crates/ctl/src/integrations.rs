@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -54,10 +54,8 @@ pub(crate) fn integrations(
             post_action(client, &name, "", &json!({}))?;
             output.done("restarted")
         }
-        IntegrationsCommand::Rewind { name, period } => {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            let since = now.checked_sub(period).unwrap_or(Duration::ZERO).as_millis() as u64;
-            post_action(client, &name, "/rewind", &json!({ "since": since }))?;
+        IntegrationsCommand::Rewind { name, since_ms } => {
+            post_action(client, &name, "/rewind", &json!({ "since": since_ms }))?;
             output.done("rewound")
         }
         IntegrationsCommand::DeadLetters(args) => dead_letters(client, &args, output),

@@ -193,22 +193,39 @@ const sendExample = (path, { topicFilters: [filter] }) => ask({
   },
 });
 
-const HOURS = { 1: 'the last hour', 24: 'the last day', 168: 'the last 7 days', '': 'everything that is stored' };
+const PERIODS = {
+  1: 'the last hour', 24: 'the last day', 168: 'the last 7 days', all: 'everything that is stored', time: 'since a point in time',
+};
 
-const rewind = (path, onDone) => ask({
-  title: 'Send messages again',
-  content: [
-    h('p', 'The target receives these messages a second time, with the same IDs.'),
-    field('Period', select('hours', HOURS, '1')),
-  ],
-  submit: 'Rewind',
-  async run(form) {
-    const hours = form.get('hours');
-    await request('POST', `${path}/rewind`, {}, { since: hours ? Date.now() - hours * 3_600_000 : 0 });
-    onDone();
-    return 'The messages will be sent again';
-  },
-});
+/** The start of the chosen period, in milliseconds since 1970. */
+function periodStart(form) {
+  const period = form.get('period');
+  if (period === 'all') return 0;
+  return period === 'time' ? new Date(form.get('time')).getTime() : Date.now() - period * 3_600_000;
+}
+
+function rewind(path, onDone) {
+  const time = input('time', { type: 'datetime-local', step: 1, min: '1970-01-02T00:00' });
+  const timeField = h('div.fields', { hidden: true }, field('Since', time, 'In your time zone.'));
+  const periodChanged = ({ target }) => {
+    time.required = target.value === 'time';
+    timeField.hidden = !time.required;
+  };
+  ask({
+    title: 'Send messages again',
+    content: [
+      h('p', 'The target receives these messages a second time, with the same IDs.'),
+      field('Period', select('period', PERIODS, '1', { onchange: periodChanged })),
+      timeField,
+    ],
+    submit: 'Rewind',
+    async run(form) {
+      await request('POST', `${path}/rewind`, {}, { since: periodStart(form) });
+      onDone();
+      return 'The messages will be sent again';
+    },
+  });
+}
 
 // === the form ===
 
