@@ -15,7 +15,6 @@ use sluice_server::integrations::{
     DeadLetter, Draft, Integration, IntegrationError, IntegrationState, Integrations, StatusView,
     hide_private_settings,
 };
-use sluice_server::monitoring::NodeReport;
 use sluice_storage::StorageError;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -34,6 +33,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(save))
         .routes(routes!(list))
         .routes(routes!(types))
+        .routes(routes!(topic_filters))
         .routes(routes!(check))
         .routes(routes!(show, restart, delete))
         .routes(routes!(send_example))
@@ -104,6 +104,8 @@ struct IntegrationView {
     name: String,
     r#type: String,
     enabled: bool,
+    /// When the integration was paused, in milliseconds since 1970-01-01 UTC. 0 if it is enabled.
+    disconnected_time: u64,
     #[schema(value_type = Object)]
     configuration: Value,
     #[schema(value_type = Option<Object>)]
@@ -119,6 +121,10 @@ struct IntegrationView {
 struct StatusBody {
     /// `RUNNING`, `PAUSED`, `RETRYING` or `FAILED`.
     state: &'static str,
+    /// `false` if the state is `RETRYING` or `FAILED`.
+    success: bool,
+    /// The ID of the node that runs the integration.
+    service_id: String,
     /// Why the last request failed, or why the integration cannot run.
     error: Option<String>,
     /// When the request will be retried, in milliseconds since 1970-01-01 UTC.
@@ -146,8 +152,8 @@ struct StatusBody {
     time_until_loss_ms: Option<u64>,
 }
 
-impl From<StatusView> for StatusBody {
-    fn from(status: StatusView) -> Self {
+impl StatusBody {
+    fn new(status: StatusView, node_id: &str) -> Self {
         let (state, error, next_attempt) = match status.state {
             IntegrationState::Running => ("RUNNING", None, None),
             IntegrationState::Paused => ("PAUSED", None, None),
@@ -158,6 +164,8 @@ impl From<StatusView> for StatusBody {
         };
         Self {
             state,
+            success: error.is_none(),
+            service_id: node_id.to_owned(),
             error,
             next_attempt,
             sent: status.sent,
@@ -171,6 +179,13 @@ impl From<StatusView> for StatusBody {
             time_until_loss_ms: status.time_until_loss_ms,
         }
     }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase")]
+#[into_params(parameter_in = Query)]
+struct IntegrationIdParams {
+    integration_id: String,
 }
 
 /// The point in time to rewind to.
@@ -229,20 +244,22 @@ fn view(api: &Api, integration: Integration) -> IntegrationView {
     let integrations = &api.integrations;
     // If another node runs the integration, its status is in that node's latest report.
     let reported_by_other_node = || {
-        let reports = api.monitoring.reports().into_iter();
-        let take_status = |mut report: NodeReport| report.integrations.remove(&integration.id);
-        let status = reports.filter_map(take_status).next()?;
-        serde_json::from_value::<StatusView>(status).ok()
+        api.monitoring.reports().into_iter().find_map(|report| {
+            let status = StatusView::deserialize(report.integrations.get(&integration.id)?).ok()?;
+            Some(StatusBody::new(status, &report.node_id))
+        })
     };
-    let status = integrations.status(&integration.id).or_else(reported_by_other_node);
+    let own_status = integrations.status(&integration.id);
+    let own_status = own_status.map(|status| StatusBody::new(status, api.monitoring.node_id()));
     IntegrationView {
-        status: status.map(Into::into),
+        status: own_status.or_else(reported_by_other_node),
         dead_letters: integrations.dead_letter_count(&integration.id),
         id: integration.id,
         created_time: integration.created_time,
         name: integration.name,
         r#type: integration.r#type,
         enabled: integration.enabled,
+        disconnected_time: integration.disconnected_time,
         configuration: integration.configuration,
         additional_info: integration.additional_info,
     }
@@ -325,6 +342,19 @@ async fn list(
     responses((status = 200, body = Vec<String>)))]
 async fn types(_: Viewer) -> Json<Vec<&'static str>> {
     Json(Integrations::types().to_vec())
+}
+
+/// Returns the topic filters of an integration.
+#[utoipa::path(get, path = "/api/subscription/integration", tag = "integrations",
+    params(IntegrationIdParams),
+    responses((status = 200, body = Vec<String>), (status = 404, body = ErrorBody)))]
+async fn topic_filters(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(params): QueryParams<IntegrationIdParams>,
+) -> Result<Json<Value>, ApiError> {
+    let found = api.integrations.get(&params.integration_id).ok_or(IntegrationError::NotFound)?;
+    Ok(Json(found.configuration["topicFilters"].clone()))
 }
 
 /// Connects to the target, and returns what would be sent for an example message. The message is

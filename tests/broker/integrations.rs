@@ -514,6 +514,46 @@ fn integrations_are_managed_safely() {
     });
 }
 
+/// The request has the defaults of TBMQ's form for an HTTP integration.
+#[test]
+fn the_api_has_the_paths_and_fields_of_tbmq() {
+    let service = HttpService::start(|request| {
+        (if request.body.is_empty() { 200 } else { 503 }, String::new())
+    });
+    let mut broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let client = json!({
+        "restEndpointUrl": format!("http://127.0.0.1:{}/", service.port()),
+        "sendOnlyMsgPayload": false, "requestMethod": "POST",
+        "headers": { "Content-Type": "application/json" }, "credentials": { "type": "anonymous" },
+        "readTimeoutMs": 0, "maxParallelRequestsCount": 0, "maxInMemoryBufferSizeInKb": 256,
+        "payloadContentType": "BINARY", "sendBinaryOnParseFailure": true,
+    });
+    let draft = json!({
+        "name": "warehouse", "type": "HTTP", "enabled": true, "disconnectedTime": 0, "status": null,
+        "configuration": { "topicFilters": ["a/#"], "metadata": {}, "clientConfiguration": client },
+    });
+    let path = create(&operator, &draft);
+    let filters = path.replace("/api/integration/", "/api/subscription/integration?integrationId=");
+    assert_eq!(operator.get(&filters).ok(), json!(["a/#"]));
+    broker.eventually("the integration works", |_| status(&operator, &path, "success") == true);
+    Client::connect(&broker, &Connect::v5("publisher")).publish("a/1", "1", 1);
+    broker.eventually("the integration fails", |_| status(&operator, &path, "success") == false);
+    let node_id = operator.get("/actuator/info").ok()["node"]["id"].clone();
+    assert_eq!(status(&operator, &path, "serviceId"), node_id);
+
+    let mut changed = operator.get(&path).ok();
+    assert_eq!(changed["disconnectedTime"], 0);
+    changed["enabled"] = json!(false);
+    let paused_ms = operator.post("/api/integration", &changed).ok()["disconnectedTime"].clone();
+    assert!(paused_ms.as_u64() >= changed["createdTime"].as_u64(), "{paused_ms}");
+    broker.kill_and_restart();
+    let operator = Operator::login(&broker);
+    assert_eq!(operator.post("/api/integration", &changed).ok()["disconnectedTime"], paused_ms);
+    operator.post(&format!("{path}/resume"), &json!({})).ok();
+    assert_eq!(operator.get(&path).ok()["disconnectedTime"], 0);
+}
+
 /// INT-5: an administrator cannot read a stored secret by sending it to another server.
 #[test]
 fn secrets_are_not_sent_to_a_new_address() {

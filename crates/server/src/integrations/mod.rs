@@ -529,18 +529,19 @@ impl Integrations {
         let (Some(settings), Some(target), true) = (settings, target, errors.is_empty()) else {
             return Err(IntegrationError::Invalid(errors));
         };
-        let integration = Integration {
-            id: existing.as_ref().map_or_else(new_id, |existing| existing.integration.id.clone()),
-            created_time: existing
-                .as_ref()
-                .map_or_else(clock::wall_ms, |existing| existing.integration.created_time),
+        let previous = existing.as_ref().map(|existing| &existing.integration);
+        let mut integration = Integration {
+            id: previous.map_or_else(new_id, |previous| previous.id.clone()),
+            created_time: previous.map_or_else(clock::wall_ms, |previous| previous.created_time),
             name: name.to_owned(),
             r#type: draft.r#type,
-            enabled: draft.enabled,
+            enabled: previous.is_none_or(|previous| previous.enabled),
+            disconnected_time: previous.map_or(0, |previous| previous.disconnected_time),
             configuration,
             additional_info: draft.additional_info,
-            rewind_to_ms: existing.as_ref().and_then(|existing| existing.integration.rewind_to_ms),
+            rewind_to_ms: previous.and_then(|previous| previous.rewind_to_ms),
         };
+        integration.set_enabled(draft.enabled);
         Ok(Prepared { integration, settings, target, is_new: existing.is_none() })
     }
 
@@ -623,7 +624,7 @@ impl Integrations {
         id: &str,
         enabled: bool,
     ) -> Result<Integration, IntegrationError> {
-        self.change(id, |integration| integration.enabled = enabled).await
+        self.change(id, |integration| integration.set_enabled(enabled)).await
     }
 
     /// Restarts the integration, for example after its target was repaired. Saving it unchanged is

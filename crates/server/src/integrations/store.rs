@@ -18,7 +18,7 @@ use sluice_storage::{
     AppendOutcome, Batch, Durability, MessageRef, Position, Row, StorageError, Table,
     TableObserver, TableStore, pending_append,
 };
-use sluice_telemetry::{Direction, DropReason, record_dropped};
+use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio::sync::watch;
 
 /// The maximum number and total size of one integration's dead letters. Above either limit, the
@@ -46,6 +46,9 @@ pub struct Integration {
     pub r#type: String,
     /// Whether messages are sent. While this is `false`, they wait in the queue.
     pub enabled: bool,
+    /// When the integration was paused, as Unix time in milliseconds, or 0 while it is enabled.
+    #[serde(default)]
+    pub disconnected_time: u64,
     pub configuration: Value,
     #[serde(default)]
     pub additional_info: Value,
@@ -56,6 +59,13 @@ pub struct Integration {
 }
 
 impl Integration {
+    pub(super) fn set_enabled(&mut self, enabled: bool) {
+        if enabled != self.enabled {
+            self.enabled = enabled;
+            self.disconnected_time = if enabled { 0 } else { clock::wall_ms() };
+        }
+    }
+
     pub(super) fn row(&self) -> Result<Row, StorageError> {
         let text = serde_json::to_string(self).map_err(|error| {
             StorageError::Rejected(format!("the integration cannot be stored: {error}"))
@@ -411,6 +421,7 @@ mod tests {
             name: "known".into(),
             r#type: "HTTP".into(),
             enabled: true,
+            disconnected_time: 0,
             configuration: Value::Null,
             additional_info: Value::Null,
             rewind_to_ms: None,

@@ -50,6 +50,11 @@ impl Monitoring {
         Self { node, draining, store, reports: RwLock::default(), recorder: Mutex::default() }
     }
 
+    /// The ID of this node.
+    pub fn node_id(&self) -> &str {
+        &self.node
+    }
+
     /// Returns the newest report of every node, this one first.
     pub fn reports(&self) -> Vec<NodeReport> {
         let now_ms = clock::wall_ms();
