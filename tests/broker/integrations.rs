@@ -579,6 +579,63 @@ fn secrets_are_not_sent_to_a_new_address() {
     });
 }
 
+/// INT-5
+#[test]
+fn a_wrong_password_and_an_invalid_template_are_reported_when_saving() {
+    let service = HttpService::start(|_| (401, String::new()));
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let credentials = json!({ "type": "basic", "username": "u", "password": "wrong" });
+    for (name, value, reason) in
+        [("credentials", credentials, "401"), ("body", json!("${unknown}"), "unknown")]
+    {
+        let mut draft = integration(&service, "#");
+        draft["configuration"]["clientConfiguration"]["requestFormat"] = json!("SINGLE");
+        draft["configuration"]["clientConfiguration"][name] = value;
+        let response = operator.post("/api/integration", &draft);
+        let message = response.body["message"].as_str().unwrap_or_default();
+        assert!(message.starts_with(&format!("clientConfiguration.{name}")), "{message}");
+        assert!(message.contains(reason), "{message}");
+        response.refused(400);
+    }
+}
+
+#[test]
+fn an_operator_can_forbid_requests_to_internal_addresses() {
+    let service = accepting(&Received::default());
+    let broker = operator::start().env("INTEGRATIONS_ALLOW_LOCAL_NETWORK_HOSTS", false).start();
+    let operator = Operator::login(&broker);
+    let draft = integration(&service, "#");
+    operator.post("/api/integration", &draft).refused(400);
+    // Skipping the connection test does not bypass the restriction.
+    operator.post("/api/integration?check=false", &draft).ok();
+    Client::connect(&broker, &Connect::v5("publisher")).publish("t", "1", 1);
+    broker.eventually("sending fails", |_| {
+        operator.get("/api/integrations").ok()["data"][0]["status"]["state"] == "RETRYING"
+    });
+    assert_eq!(service.connections(), 0);
+}
+
+#[test]
+fn messages_are_filtered_and_transformed() {
+    let received = Received::default();
+    let service = accepting(&received);
+    let broker = operator::start().start();
+    let mut draft = integration(&service, "#");
+    draft["configuration"]["condition"] = json!("payload.t > 20.0");
+    draft["configuration"]["fields"] =
+        json!({ "celsius": "payload.t", "oven": "levels[1]", "from": "clientId", "at": "ts" });
+    create(&Operator::login(&broker), &draft);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    publisher.publish("plant/17", r#"{"t": 19.5}"#, 1);
+    publisher.publish("plant/17", r#"{"t": 21.5, "other": 1}"#, 1);
+    broker.eventually("a message has arrived", |_| !received.0.lock().is_empty());
+    let first = received.0.lock()[0].clone();
+    assert!(first["at"].is_number(), "{first}");
+    let expected = json!({ "celsius": 21.5, "oven": "17", "from": "publisher", "at": first["at"] });
+    assert_eq!(first, expected);
+}
+
 /// INT-5: the `test` endpoint sends one message, and reports the target's response.
 #[test]
 fn an_integration_can_be_tested_with_one_message() {
