@@ -111,31 +111,56 @@ fn an_integration_survives_the_failure_of_its_node() {
     nodes[1].eventually("both messages are resent", |_| *received.lock() == [new, new].concat());
 }
 
+/// Creates a paused integration for all topics, with this size limit.
+fn create_paused(operator: &Operator, max_bytes: u64) {
+    let url = format!("http://127.0.0.1:{}/", service(&Received::default()));
+    let configuration = json!({
+        "topicFilters": ["#"],
+        "retention": { "maxBytes": max_bytes },
+        "clientConfiguration": { "restEndpointUrl": url },
+    });
+    let integration =
+        json!({ "name": "a", "type": "HTTP", "enabled": false, "configuration": configuration });
+    operator.post("/api/integration", &integration).ok();
+}
+
+/// A number in the status of the first integration.
+fn first_status(operator: &Operator, field: &str) -> Option<u64> {
+    operator.get("/api/integrations").ok()["data"][0]["status"][field].as_u64()
+}
+
 /// INT-4: every node shows when the growing backlog of a paused integration will be full, although
 /// only one node runs the integration.
 #[test]
 fn every_node_says_when_an_integration_will_lose_messages() {
     const DAY_MS: u64 = 86_400_000;
     let Some(nodes) = nodes_with(2, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]) else { return };
-    let url = format!("http://127.0.0.1:{}/", service(&Received::default()));
-    let configuration = json!({
-        "topicFilters": ["#"],
-        "retention": { "maxBytes": 100 << 20 },
-        "clientConfiguration": { "restEndpointUrl": url },
-    });
-    let integration =
-        json!({ "name": "a", "type": "HTTP", "enabled": false, "configuration": configuration });
-    Operator::login(&nodes[0]).post("/api/integration", &integration).ok();
+    create_paused(&Operator::login(&nodes[0]), 100 << 20);
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("publisher"));
     for node in &nodes {
         let operator = Operator::login(node);
         // The age limit is seven days away, so only the size limit can cause an earlier loss.
         node.eventually("a loss is expected within a day", |_| {
             publisher.publish("t", "x".repeat(10_000), 1);
-            let status = operator.get("/api/integrations").ok()["data"][0]["status"].clone();
-            status["timeUntilLossMs"].as_u64().is_some_and(|ms| (1..DAY_MS).contains(&ms))
+            first_status(&operator, "timeUntilLossMs").is_some_and(|ms| (1..DAY_MS).contains(&ms))
         });
     }
+}
+
+/// INT-4: Kafka applies the size limit to whole records, which also contain the client ID. Here,
+/// topics and payloads alone would use 0.02 % of the limit.
+#[test]
+fn headers_count_towards_the_size_of_a_backlog() {
+    let Some(nodes) = nodes_with(1, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]) else { return };
+    let operator = Operator::login(&nodes[0]);
+    create_paused(&operator, 1 << 20);
+    let mut publisher = Client::connect(&nodes[0], &Connect::v5(&"c".repeat(200)));
+    for _ in 0..100 {
+        publisher.publish("t", "1", 1);
+    }
+    nodes[0].eventually("the backlog uses 2 % of the limit", |_| {
+        first_status(&operator, "limitUsedPercent") >= Some(2)
+    });
 }
 
 /// INT-6: a bridge (an MQTT integration) drops an incoming message that is too large for the

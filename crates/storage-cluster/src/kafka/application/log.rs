@@ -171,7 +171,7 @@ impl ApplicationLog {
         }
     }
 
-    /// The approximate size of this many messages.
+    /// The approximate size of this many messages in Kafka.
     pub(super) fn estimate_bytes(&self, messages: u64) -> u64 {
         let read = self.read_messages.load(Ordering::Relaxed).max(1);
         messages.saturating_mul(self.read_bytes.load(Ordering::Relaxed) / read)
@@ -290,10 +290,10 @@ impl ApplicationLog {
                 self.counts.lock().register(record.summary());
                 self.extend_to(record.number + 1);
             }
+            self.read_messages.fetch_add(record.summary().messages as u64, Ordering::Relaxed);
+            self.read_bytes.fetch_add(record.stored_bytes as u64, Ordering::Relaxed);
             let mut state = self.state.lock();
             for (source, mut message) in record.read_from(self.numbering, &mut read_ahead.next) {
-                self.read_messages.fetch_add(1, Ordering::Relaxed);
-                self.read_bytes.fetch_add(size(&message) as u64, Ordering::Relaxed);
                 if let Some(has_pubrec) = state.register_record(message.seq, source) {
                     message.received = has_pubrec;
                     bytes += size(&message);

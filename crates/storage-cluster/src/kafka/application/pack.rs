@@ -26,6 +26,8 @@ use crate::kafka::format::damaged;
 const VERSION: u8 = 2;
 /// Enough for the headers of a typical message, even if it is alone in its run.
 const ESTIMATED_HEADER_BYTES: usize = 96;
+/// The size of Kafka's own headers for a record that is alone in its Kafka batch.
+const KAFKA_HEADER_BYTES: usize = 70;
 
 /// The fields that the messages of a run have in common.
 #[derive(Serialize, Deserialize)]
@@ -44,6 +46,8 @@ struct RunHeader<'a> {
 pub(super) struct Record {
     /// The Kafka offset plus 1.
     pub(super) number: u64,
+    /// The approximate size that counts towards the topic's retention limit.
+    pub(super) stored_bytes: usize,
     /// `None` unless the record is a pack.
     mark: Option<Mark>,
     messages: Vec<(SourceId, QueuedMessage)>,
@@ -110,16 +114,21 @@ fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, StorageError> {
 
 impl Record {
     pub(super) fn decode(number: u64, payload: Option<&[u8]>) -> Result<Self, StorageError> {
+        let stored_bytes = payload.map_or(0, <[u8]>::len) + KAFKA_HEADER_BYTES;
         let messages = match payload {
-            Some([VERSION, fields @ ..]) => return Self::decode_pack(number, fields),
+            Some([VERSION, fields @ ..]) => return Self::decode_pack(number, stored_bytes, fields),
             Some(single) => vec![record::decode(number, single)?],
             // Sluice never writes such records.
             None => Vec::new(),
         };
-        Ok(Self { number, mark: None, messages })
+        Ok(Self { number, stored_bytes, mark: None, messages })
     }
 
-    fn decode_pack(number: u64, mut rest: &[u8]) -> Result<Self, StorageError> {
+    fn decode_pack(
+        number: u64,
+        stored_bytes: usize,
+        mut rest: &[u8],
+    ) -> Result<Self, StorageError> {
         let mark = Some(take(&mut rest)?);
         let mut messages = Vec::new();
         while !rest.is_empty() {
@@ -147,7 +156,7 @@ impl Record {
                 messages.push((source, message));
             }
         }
-        Ok(Self { number, mark, messages })
+        Ok(Self { number, stored_bytes, mark, messages })
     }
 
     pub(super) fn summary(&self) -> RecordSummary {
