@@ -109,8 +109,8 @@ impl TlsListener {
         ] {
             let connect = if has_password { pump(Connect::v5(id)) } else { Connect::v5(id) };
             let mut client = self.open(&certificate).handshake(&connect);
-            let (of_valve, of_new) = (format!("own/valve/{id}"), format!("own/new/{id}"));
-            let topics = ["valves/a", "plant/a", "plant/secret/a", &of_valve, &of_new, "all"];
+            let (valve_topic, new_topic) = (format!("own/valve/{id}"), format!("own/new/{id}"));
+            let topics = ["valves/a", "plant/a", "plant/secret/a", &valve_topic, &new_topic, "all"];
             let allowed = topics.into_iter().filter(|topic| client.publish(topic, "", 1) < 0x80);
             assert_eq!(allowed.collect::<Vec<_>>(), expected, "client {id}");
         }

@@ -119,17 +119,17 @@ fn every_node_resumes_the_same_session() {
     publisher.publish("kept", "next", 1);
     assert_eq!(on_b.take().payload(), "next", "the earlier value is not sent again");
     disconnect_with_expiry(on_b, 1);
-    let lasts = Connect::v5("lasts").expiry(1);
-    disconnect_with_expiry(Client::connect(&nodes[1], &lasts), 300);
-    let ends = Client::connect(&nodes[0], &Connect::v5("ends").expiry(1));
-    ends.disconnect();
+    let extended = Connect::v5("extended").expiry(1);
+    disconnect_with_expiry(Client::connect(&nodes[1], &extended), 300);
+    let expiring = Client::connect(&nodes[0], &Connect::v5("expiring").expiry(1));
+    expiring.disconnect();
     nodes[0].eventually("the sessions expire", |_| {
         let sum = |name| nodes.iter().filter_map(|node| node.metric(name)).sum::<f64>();
         // The number of sessions is updated twice a second, so it may be outdated. Three sessions
-        // remain: `v311`, `publisher`, and `lasts`, whose DISCONNECT has set 300 s.
+        // remain: `v311`, `publisher`, and `extended`, whose DISCONNECT has set 300 s.
         sum("sessionsExpired_total") == 2.0 && sum("allClientSessions") == 3.0
     });
-    assert!(Client::connect(&nodes[0], &lasts.resume()).session_present);
+    assert!(Client::connect(&nodes[0], &extended.resume()).session_present);
     assert!(!Client::connect(&nodes[0], &persistent).session_present);
 }
 
@@ -145,36 +145,36 @@ fn wills_are_published_when_clients_move() {
     offline.subscribe("w", 2);
     offline.disconnect();
     let will = |text: &str| Will::new("w", text).qos(2);
-    let at_once = Connect::v5("1").will(will("no session").delay(3600));
-    Client::connect(&nodes[0], &at_once).reset();
+    let no_session = Connect::v5("1").will(will("no session").delay(3600));
+    Client::connect(&nodes[0], &no_session).reset();
     assert_eq!(watcher.take().payload(), "no session");
 
-    let waits = Connect::v5("2").persistent().will(will("a clean start").delay(3600));
-    Client::connect(&nodes[0], &waits).reset();
+    let delayed_will = Connect::v5("2").persistent().will(will("a clean start").delay(3600));
+    Client::connect(&nodes[0], &delayed_will).reset();
     nodes[0].await_metric("connectedSessions", 0.0);
     let clean = client(&nodes[1], "2");
     assert!(!clean.session_present);
     assert_eq!(watcher.take().payload(), "a clean start");
 
-    let mut asked = Client::connect(&nodes[0], &Connect::v5("3").will(will("asked for")));
-    asked.send(&wire::frame(0xE0, &[4]));
+    let mut requests_will = Client::connect(&nodes[0], &Connect::v5("3").will(will("asked for")));
+    requests_will.send(&wire::frame(0xE0, &[4]));
     assert_eq!(watcher.take().payload(), "asked for");
 
     let device = Connect::v5("4").will(will("offline").retain());
     let _device = Client::connect(&nodes[0], &device);
-    let mut back = client(&nodes[1], "4");
-    back.retain("w", "online");
+    let mut reconnected = client(&nodes[1], "4");
+    reconnected.retain("w", "online");
     assert_eq!(payloads(&mut watcher, 2), ["offline", "online"], "the Will is not published later");
     let mut late = client(&nodes[0], "late");
     late.subscribe("w", 1);
     assert_eq!(late.take().payload(), "online");
-    let gone = Connect::v5("5").will(Will::new("last", "kept").retain());
-    Client::connect(&nodes[1], &gone).reset();
+    let retained_will = Connect::v5("5").will(Will::new("last", "kept").retain());
+    Client::connect(&nodes[1], &retained_will).reset();
     nodes[0].eventually("the Will is retained", |node| {
         let mut later = client(node, "later");
         later.subscribe("last", 1);
         let kept = later.take_within(SECOND / 2);
-        kept.is_some_and(|one| one.retain && one.payload() == "kept")
+        kept.is_some_and(|message| message.retain && message.payload() == "kept")
     });
 
     let mut offline = Client::connect(&nodes[0], &absent);
@@ -204,7 +204,7 @@ fn a_disconnect_takes_effect_before_a_connect_to_another_node() {
         client.send(&wire::concat(&[&message, &disconnect]));
     }
     let seen = watcher.drain_at_least(ROUNDS, SECOND);
-    let wills = seen.iter().filter(|one| one.topic() == "w/will").count();
+    let wills = seen.iter().filter(|message| message.topic() == "w/will").count();
     assert_eq!((seen.len() - wills, wills, resumed), (ROUNDS, 0, 0), "messages, Wills, sessions");
 }
 
@@ -275,7 +275,8 @@ fn qos2_exchanges_continue_on_another_node() {
         }
     }
     assert_eq!(released, [first[1].id, first[2].id]);
-    let expected: Vec<_> = first[3..].iter().map(|one| (one.id, true, one.payload())).collect();
+    let expected: Vec<_> =
+        first[3..].iter().map(|message| (message.id, true, message.payload())).collect();
     assert_eq!(again, expected);
 
     publisher.send(&wire::publish(Level::V5, 4, "t", 50, &[], "cut off"));
@@ -291,5 +292,5 @@ fn qos2_exchanges_continue_on_another_node() {
     publisher.send(&wire::ack(6, 52));
     publisher.acknowledged(AckKind::Pubcomp, 52);
     let rest = [subscriber.expect_publish(), subscriber.expect_publish()];
-    assert_eq!(rest.map(|one| one.payload()), ["cut off", "its first copy was lost"]);
+    assert_eq!(rest.map(|message| message.payload()), ["cut off", "its first copy was lost"]);
 }

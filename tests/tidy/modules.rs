@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::source::{Source, is_name, words};
+use crate::source::{Source, is_identifier_char, words};
 
 /// Every `lib.rs` and `mod.rs` must begin with `//!`.
 pub(crate) fn module_docs(file: &Source) -> Vec<String> {
@@ -52,7 +52,7 @@ fn children(file: &Source, by_path: &BTreeMap<&str, &Source>) -> Vec<String> {
     };
     for at in words(&file.code, "mod") {
         let rest = file.code[at + 3..].trim_start();
-        let module: String = rest.chars().take_while(|c| is_name(*c)).collect();
+        let module: String = rest.chars().take_while(|c| is_identifier_char(*c)).collect();
         if module.is_empty() || !rest[module.len()..].trim_start().starts_with(';') {
             continue;
         }
@@ -112,7 +112,7 @@ pub(crate) fn import_cycles(files: &[Source], folder: &str) -> Vec<String> {
 
 /// The first segment of an import path, or of each path in a group such as `{a, b::c}`.
 fn names(path: &str) -> Vec<&str> {
-    let name = |path: &'_ str| path.find(|c| !is_name(c)).unwrap_or(path.len());
+    let name = |path: &'_ str| path.find(|c| !is_identifier_char(c)).unwrap_or(path.len());
     let Some(group) = path.strip_prefix('{') else { return vec![&path[..name(path)]] };
     let (mut found, mut depth, mut from) = (Vec::new(), 0, 0);
     for (at, character) in group.char_indices() {

@@ -89,11 +89,11 @@ pub(crate) fn words<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = us
     code.match_indices(word).map(|(at, _)| at).filter(move |at| {
         let before = code[..*at].chars().next_back();
         let after = code[at + word.len()..].chars().next();
-        !before.is_some_and(is_name) && !after.is_some_and(is_name)
+        !before.is_some_and(is_identifier_char) && !after.is_some_and(is_identifier_char)
     })
 }
 
-pub(crate) fn is_name(character: char) -> bool {
+pub(crate) fn is_identifier_char(character: char) -> bool {
     character.is_alphanumeric() || character == '_'
 }
 
@@ -121,13 +121,15 @@ pub(crate) fn blank(text: &str) -> String {
 /// The end of the comment or literal that begins at `at`, or `at` if none does.
 fn literal_end(bytes: &[u8], at: usize) -> usize {
     let rest = &bytes[at..];
-    let named = at > 0 && is_name(bytes[at - 1] as char);
+    let in_identifier = at > 0 && is_identifier_char(bytes[at - 1] as char);
     match rest {
         [b'/', b'/', ..] => at + rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len()),
         [b'/', b'*', ..] => block_end(bytes, at),
         [b'"', ..] => quote_end(bytes, at + 1),
-        [b'r', b'"' | b'#', ..] if !named => raw_end(bytes, at + 1).unwrap_or(at),
-        [b'b' | b'c', b'r', b'"' | b'#', ..] if !named => raw_end(bytes, at + 2).unwrap_or(at),
+        [b'r', b'"' | b'#', ..] if !in_identifier => raw_end(bytes, at + 1).unwrap_or(at),
+        [b'b' | b'c', b'r', b'"' | b'#', ..] if !in_identifier => {
+            raw_end(bytes, at + 2).unwrap_or(at)
+        }
         [b'\'', ..] => character_end(bytes, at),
         _ => at,
     }

@@ -1,6 +1,6 @@
 //! Rules for text that must not be in the repository.
 
-use crate::source::{Source, is_name};
+use crate::source::{Source, is_identifier_char};
 
 const FORBIDDEN: [(&str, &str); 6] = [
     ("todo!", "finish the code or remove it"),
@@ -15,7 +15,7 @@ pub(crate) fn forbidden(file: &Source) -> Vec<String> {
     let mut errors = Vec::new();
     for (word, instead) in FORBIDDEN {
         for (at, _) in file.code.match_indices(word) {
-            if !file.code[..at].chars().next_back().is_some_and(is_name) {
+            if !file.code[..at].chars().next_back().is_some_and(is_identifier_char) {
                 errors.push(file.error(at, &format!("`{word}`: {instead}")));
             }
         }
@@ -104,7 +104,9 @@ pub(crate) fn machine_specific(path: &str, text: &str) -> Vec<String> {
 fn absolute(line: &str, folder: &str) -> bool {
     line.match_indices(folder).any(|(at, _)| {
         let before = line[..at].chars().next_back();
-        !before.is_some_and(|c| is_name(c) || matches!(c, '.' | '/' | '-' | '}' | '~' | '*' | '>'))
+        !before.is_some_and(|c| {
+            is_identifier_char(c) || matches!(c, '.' | '/' | '-' | '}' | '~' | '*' | '>')
+        })
     })
 }
 

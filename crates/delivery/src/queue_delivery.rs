@@ -129,7 +129,7 @@ impl Outbox {
         self.queues.reserve_ids(&queue, incarnation, range, this, RESERVATION_APPEND_ID);
     }
 
-    /// Gives free buffer space to delayed messages.
+    /// Sends messages that wait in memory (see `delayed`), if the client can take them now.
     pub(super) fn send_delayed_if_possible(&self, state: &mut WriteState) {
         if state.can_send_delayed() {
             state.send_delayed(&self.config);
@@ -212,7 +212,7 @@ impl Outbox {
             Err(error) => {
                 match &error {
                     // Temporary error: the writer task reads the page again. Until storage
-                    // recovers, the queue has no use for reserved buffer space.
+                    // recovers, QoS 0 messages need not leave buffer space for the queue.
                     StorageError::Unavailable(_) | StorageError::Rejected(_) => {
                         cursor.has_priority_over_qos0 = false;
                         return;

@@ -65,6 +65,7 @@ pub(super) struct LoadReport {
     out_mib_per_second: f64,
     /// With the `churn` pattern: connections that were opened and closed.
     cycles_per_second: f64,
+    /// The wait for outstanding messages and acknowledgements after the measurement.
     drain_seconds: f64,
     /// Messages that the subscribers should have received.
     expected: u64,

@@ -265,7 +265,7 @@ impl GroupBacklogs {
     }
 
     /// Whether messages were skipped as denied, or a pass may be about to skip some.
-    pub(super) fn may_have_denied(&self) -> bool {
+    pub(super) fn may_hold_denied_messages(&self) -> bool {
         // The order matters: a pass sets `has_denied` before it marks the backlog as empty.
         self.nonempty.load(Ordering::Acquire) > 0 || self.has_denied()
     }
@@ -374,7 +374,7 @@ mod tests {
         let (backlogs, g) = (GroupBacklogs::default(), filter("g"));
         backlogs.add_record(&g, &queue_key(&g, false), at(10));
         let seen = backlogs.nonempty().remove(0);
-        assert!(backlogs.may_have_denied(), "a connecting member must cause a retry");
+        assert!(backlogs.may_hold_denied_messages(), "a connecting member must cause a retry");
         backlogs.retry_denied();
         assert!(!backlogs.skip_denied(&seen, 7));
         assert!(backlogs.skip_denied(&backlogs.nonempty().remove(0), 7), "the next pass");

@@ -315,8 +315,8 @@ impl GroupRedelivery {
     }
 
     /// Whether any backlog may hold messages that no connected member is allowed to receive.
-    pub fn may_have_denied(&self) -> bool {
-        self.dispatcher.group_state.backlogs.may_have_denied()
+    pub fn may_hold_denied_messages(&self) -> bool {
+        self.dispatcher.group_state.backlogs.may_hold_denied_messages()
     }
 
     /// Retries the messages that no connected member was allowed to receive. Call this when a
@@ -496,8 +496,8 @@ impl Dispatcher {
         let mut after = backlog.last_denied_seq;
         loop {
             // Send both requests at once. Otherwise, a group with members on other nodes would
-            // always take longer than other groups, and these would use up the capacity of any
-            // common members first.
+            // always be slower than a local group. If a client is a member of both, the faster group
+            // would use up all of its capacity.
             let page = self.queues.read(&from.queue, incarnation, after, page_size, PAGE_BYTES);
             let (page, ()) = join(page, self.update_remote_depths(&backlog.filter)).await;
             let page = match page {
@@ -1021,7 +1021,7 @@ mod tests {
         task.abort();
     }
 
-    /// SHR-1: a member connects during a pass that began behind a denied message.
+    /// SHR-1: a member connects during a pass that skips a denied message.
     #[tokio::test(start_paused = true)]
     async fn a_new_member_gets_denied_messages_before_later_ones() {
         const FILTER: &str = "$share/g/t";

@@ -58,7 +58,7 @@ pub struct Basic {
     pub client_id: Option<String>,
     pub username: Option<String>,
     /// The password hash: Argon2 as a PHC string, or a hash from another broker (see
-    /// `other_hashes`). `None`: no password is required.
+    /// `imported_hashes`). `None`: no password is required.
     pub password: Option<String>,
     pub rules: AuthRules,
 }

@@ -37,7 +37,7 @@ pub enum ImportedPassword {
     /// An empty string keeps the password of an existing credential, and is an error for a new or
     /// replaced credential.
     Plain(String),
-    /// An Argon2 hash as a PHC string, or a hash from another broker (see `other_hashes`).
+    /// An Argon2 hash as a PHC string, or a hash from another broker (see `imported_hashes`).
     Hash(String),
 }
 

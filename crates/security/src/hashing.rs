@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::config::HashingConfig;
 use super::credential::random;
-use super::other_hashes::OtherHash;
+use super::imported_hashes::ImportedHash;
 
 /// The nice value of the pool's threads, which lowers their priority. Other threads run at 0.
 const NICENESS: i32 = 5;
@@ -214,7 +214,7 @@ impl HashingPool {
         let password = password.to_vec();
         let check = move || {
             let is_correct = verify_blocking(&hash, &password);
-            if !is_correct && OtherHash::parse(&hash).is_some() {
+            if !is_correct && ImportedHash::parse(&hash).is_some() {
                 // Imported hashes can be much cheaper than Argon2. Spend as much time as for an
                 // unknown user, so that the response time does not show which users exist.
                 hash_blocking(&argon2, &password);
@@ -332,8 +332,8 @@ fn hash_blocking(argon2: &Argon2<'_>, password: &[u8]) -> Option<String> {
 
 /// Whether `password` matches `hash`. The comparison takes constant time.
 fn verify_blocking(hash: &str, password: &[u8]) -> bool {
-    if let Some(other) = OtherHash::parse(hash) {
-        return other.matches(password);
+    if let Some(imported) = ImportedHash::parse(hash) {
+        return imported.matches(password);
     }
     let Ok(hash) = PasswordHash::new(hash) else { return false };
     Argon2::default().verify_password(password, &hash).is_ok()
@@ -341,8 +341,8 @@ fn verify_blocking(hash: &str, password: &[u8]) -> bool {
 
 /// Returns why passwords cannot be checked against this hash, or `None` if they can.
 pub(super) fn hash_error(hash: &str) -> Option<String> {
-    if let Some(other) = OtherHash::parse(hash) {
-        return other.cost_error();
+    if let Some(imported) = ImportedHash::parse(hash) {
+        return imported.cost_error();
     }
     let Some(params) = argon2_params(hash) else {
         return Some(

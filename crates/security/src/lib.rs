@@ -26,10 +26,10 @@ mod durable_put;
 mod enhanced;
 mod hashing;
 mod identity;
+mod imported_hashes;
 mod management;
 #[cfg(test)]
 mod management_tests;
-mod other_hashes;
 mod provider_selection;
 mod providers;
 pub mod raw_value_key;

@@ -218,7 +218,7 @@ pub(super) fn close_and_collect_unacknowledged(
 
 /// A client has connected, and can now take messages of its groups.
 pub(super) fn client_connected(context: &Context, client_id: &ClientId) {
-    if context.groups.may_have_denied() && is_member(context, client_id) {
+    if context.groups.may_hold_denied_messages() && is_member(context, client_id) {
         context.groups.retry_denied();
     }
     context.groups.notify();

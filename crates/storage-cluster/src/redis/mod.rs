@@ -167,8 +167,7 @@ impl Redis {
         Ok(())
     }
 
-    /// Marks the send position as final again for each queue from which nothing was sent since it
-    /// was opened.
+    /// Restores the final send position of each queue that was opened but has sent nothing since.
     ///
     /// The *send position* is the sequence number below which a queue's entries were sent to the
     /// client (see [`SendPositionKind`]). An MQTT connection stores its final send position when it

@@ -22,7 +22,7 @@ use super::credential::ScramHash;
 
 /// A parsed hash. [`ScramHash`] only selects SHA-256 or SHA-512 here; SCRAM is not involved.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum OtherHash {
+pub(super) enum ImportedHash {
     /// The hash of a salt and the password.
     Digest {
         function: ScramHash,
@@ -47,7 +47,7 @@ pub(super) struct SaltAndHash {
     hash: Vec<u8>,
 }
 
-impl OtherHash {
+impl ImportedHash {
     /// Returns `None` if the text has none of the formats above.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let parts = split_fields(text.strip_prefix('$')?)?;
@@ -135,7 +135,7 @@ fn split_fields(text: &str) -> Option<Vec<&str>> {
 /// Combined length of the salt and the digest in a bcrypt string.
 const BCRYPT_HASH_CHARACTERS: usize = 53;
 
-/// The shortest hash that EMQX creates with PBKDF2.
+/// Shorter hashes are rejected, because a wrong password could match them by chance.
 const MIN_HASH_BYTES: usize = 16;
 
 impl SaltAndHash {
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn passwords_of_other_brokers_are_verified() {
         for text in [SHA512, PBKDF2].into_iter().chain(OTHERS) {
-            let hash = OtherHash::parse(text).expect("the format is known");
+            let hash = ImportedHash::parse(text).expect("the format is known");
             assert!(hash.matches(b"s3cret"), "{text}");
             assert!(!hash.matches(b"s3cre"), "{text}");
             assert_eq!(hash.cost_error(), None);
@@ -201,7 +201,7 @@ mod tests {
             "$emqx-pbkdf2-sha256$1000$$a$$\
             dff617d0a7cb5233d659b8b62ecaafed9a21559cf4a5287ae9d4a56e6f5af134",
         ] {
-            let hash = OtherHash::parse(text).expect("the format is known");
+            let hash = ImportedHash::parse(text).expect("the format is known");
             assert!(hash.matches(b"s3cret"), "{text}");
             assert!(!hash.matches(b"s3cre"), "{text}");
         }
@@ -213,7 +213,7 @@ mod tests {
         let digest = "1ec1c26b50d5d3c58d9583181af8076655fe00756bf7285940ba3670f99fcba0";
         for salt in ["", "unused"] {
             let text = format!("$emqx-sha256$disable${salt}${digest}");
-            let hash = OtherHash::parse(&text).expect("the format is known");
+            let hash = ImportedHash::parse(&text).expect("the format is known");
             assert!(hash.matches(b"s3cret"), "{text}");
             assert!(!hash.matches(b"s3cre"), "{text}");
         }
@@ -224,10 +224,10 @@ mod tests {
         let argon2 = "$argon2id$v=19$m=64,t=1,p=1$c2FsdHNhbHQ$aGFzaA";
         let short = "$6$c2FsdA==$aGFzaA==";
         for text in ["", "$6$", "$7$0$c2FsdA==$", argon2, short, &SHA512.replace("$6$", "$7$")] {
-            assert_eq!(OtherHash::parse(text), None, "{text}");
+            assert_eq!(ImportedHash::parse(text), None, "{text}");
         }
         let expensive = PBKDF2.replace("$101$", "$4000000000$");
-        let error = OtherHash::parse(&expensive).and_then(|hash| hash.cost_error());
+        let error = ImportedHash::parse(&expensive).and_then(|hash| hash.cost_error());
         assert!(error.is_some_and(|error| error.contains("iterations=4000000000")));
     }
 }
