@@ -496,7 +496,7 @@ impl Dispatcher {
         let mut after = backlog.last_denied_seq;
         loop {
             // Send both requests at once. Otherwise, a group with members on other nodes would
-            // always be slower than a local group. If a client is a member of both, the faster group
+            // always be slower than a local group. If a client is a member of both, the local group
             // would use up all of its capacity.
             let page = self.queues.read(&from.queue, incarnation, after, page_size, PAGE_BYTES);
             let (page, ()) = join(page, self.update_remote_depths(&backlog.filter)).await;
