@@ -14,7 +14,7 @@ use std::time::Duration;
 use criterion::Criterion;
 use sluice_allocator as _;
 use sluice_delivery::{SessionHandles, SessionSnapshot};
-use sluice_limits::quota::{Purpose, Quota, QuotaSettings};
+use sluice_limits::quota::{Quota, QuotaKind, QuotaSettings};
 use sluice_limits::{RateTable, RateWindows};
 use sluice_mqtt::codec::{self, Packet, Peer, Publish};
 use sluice_mqtt::{ClientId, ProtocolVersion, QoS, SubscriptionOptions, TopicFilter};
@@ -30,7 +30,7 @@ fn windows(text: &str) -> RateWindows {
 /// Limits that are never reached, so that all checks run.
 fn limits(runtime: &tokio::runtime::Runtime) -> RateLimits {
     let never_reached = windows("4294967295:1");
-    let settings = QuotaSettings::new(Purpose::Throughput, &never_reached, None, None);
+    let settings = QuotaSettings::new(QuotaKind::Throughput, &never_reached, None, None);
     let quota = Quota::new(settings, Arc::new(LocalBucket::new(&[])));
     let background_quota = Arc::clone(&quota);
     let run = async move { background_quota.run().await };

@@ -14,7 +14,8 @@ use std::time::Duration;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use sluice_allocator as _;
 use sluice_delivery::{
-    DelayedMemory, DeliveryConfig, Outbox, OutboxSettings, Outgoing, Owner, SendLimits, Socket,
+    DelayedMemory, DeliveryConfig, Outbox, OutboxOwner, OutboxSettings, Outgoing, SendLimits,
+    Socket,
 };
 use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::{ClientId, Delivery, ProtocolVersion, QoS};
@@ -34,12 +35,12 @@ impl Socket for NullSocket {
         Ok(bytes)
     }
 
-    fn start_writer(self: Arc<Self>, _: Arc<Outbox>, _: Weak<dyn Owner>) {
+    fn start_writer(self: Arc<Self>, _: Arc<Outbox>, _: Weak<dyn OutboxOwner>) {
         unreachable!("the socket accepts everything");
     }
 }
 
-impl Owner for NullSocket {
+impl OutboxOwner for NullSocket {
     fn write_side_ended(&self) {}
 }
 

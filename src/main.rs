@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use sluice::backup::{self, BackupArgs, RestoreArgs};
-use sluice::config::{self, Config, Loaded};
+use sluice::config::{self, Config, LoadedConfig};
 use sluice::import::{self, ImportArgs};
 use sluice::plan::{self, PlanArgs};
 use sluice::{admin, broker};
@@ -96,7 +96,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn with_config(file: Option<PathBuf>, run: impl FnOnce(Loaded) -> ExitCode) -> ExitCode {
+fn with_config(file: Option<PathBuf>, run: impl FnOnce(LoadedConfig) -> ExitCode) -> ExitCode {
     match config::load_for_process(file.as_deref()) {
         Ok(loaded) => run(loaded),
         Err(errors) => fail(EXIT_INVALID_CONFIG, &errors),
@@ -122,7 +122,7 @@ fn completion(shell: Shell) -> ExitCode {
     print(&String::from_utf8_lossy(&script))
 }
 
-fn check_config(loaded: &Loaded) -> ExitCode {
+fn check_config(loaded: &LoadedConfig) -> ExitCode {
     let mut text = String::from("OK\n");
     for warning in &loaded.warnings {
         text.push_str(&format!("warning: {warning}\n"));
@@ -140,7 +140,7 @@ fn health(config: &Config) -> ExitCode {
     }
 }
 
-fn serve(loaded: Loaded) -> ExitCode {
+fn serve(loaded: LoadedConfig) -> ExitCode {
     if let Err(error) = sluice_telemetry::init_logging(loaded.config.telemetry.log_format) {
         return fail(EXIT_INVALID_CONFIG, &error);
     }

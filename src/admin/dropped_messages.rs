@@ -187,7 +187,7 @@ async fn list(
 ) -> Result<Json<DroppedPage>, ApiError> {
     let search = query.validate()?;
     let others = match &api.drop_stats {
-        Some(shared) => shared.others().await.ok(),
+        Some(shared) => shared.rows_of_other_nodes().await.ok(),
         None => Some(Vec::new()),
     };
     // If Redis is unavailable, only the rows of this node are returned.

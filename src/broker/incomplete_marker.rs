@@ -14,7 +14,7 @@ const IMPORT: &[u8] = b"import";
 
 /// The command that stored the marker and did not finish.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(super) enum Incomplete {
+pub(super) enum IncompleteCommand {
     #[error("a restore is incomplete: repeat `sluice restore` with --overwrite")]
     Restore,
     #[error("an import is incomplete: repeat `sluice import`")]
@@ -23,7 +23,7 @@ pub(super) enum Incomplete {
 
 /// Looks for the marker while a node loads the settings table. Passes all other rows to `others`.
 pub(super) struct IncompleteMarker {
-    incomplete: Mutex<Option<Incomplete>>,
+    incomplete: Mutex<Option<IncompleteCommand>>,
     others: Arc<dyn TableObserver>,
 }
 
@@ -32,10 +32,10 @@ impl IncompleteMarker {
         Arc::new(Self { incomplete: Mutex::new(None), others })
     }
 
-    pub(super) fn row(command: Incomplete) -> Row {
+    pub(super) fn row(command: IncompleteCommand) -> Row {
         let value = match command {
-            Incomplete::Restore => Bytes::new(),
-            Incomplete::Import => Bytes::from_static(IMPORT),
+            IncompleteCommand::Restore => Bytes::new(),
+            IncompleteCommand::Import => Bytes::from_static(IMPORT),
         };
         Row { value: Some(value), ..Self::deletion() }
     }
@@ -45,7 +45,7 @@ impl IncompleteMarker {
         Row { table: Table::Settings, key: Bytes::from_static(KEY), value: None }
     }
 
-    pub(super) fn incomplete(&self) -> Option<Incomplete> {
+    pub(super) fn incomplete(&self) -> Option<IncompleteCommand> {
         *self.incomplete.lock()
     }
 }
@@ -54,8 +54,8 @@ impl TableObserver for IncompleteMarker {
     fn apply(&self, position: Position, row: &Row) {
         if row.key == KEY {
             let command = |value: &Bytes| match &value[..] {
-                IMPORT => Incomplete::Import,
-                _ => Incomplete::Restore,
+                IMPORT => IncompleteCommand::Import,
+                _ => IncompleteCommand::Restore,
             };
             *self.incomplete.lock() = row.value.as_ref().map(command);
         } else {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_limits::quota::{Purpose, Quota, QuotaSettings};
+use sluice_limits::quota::{Quota, QuotaKind, QuotaSettings};
 use sluice_limits::{RateTable, RateWindows};
 use sluice_routing::RateLimits;
 use sluice_storage::{Stores, Window};
@@ -22,13 +22,14 @@ pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
     let throughput = total.windows.as_ref().map(|windows| {
         let block_size = total.block_size;
         let lease_return = total.lease_return;
-        let settings = QuotaSettings::new(Purpose::Throughput, windows, block_size, lease_return);
+        let settings = QuotaSettings::new(QuotaKind::Throughput, windows, block_size, lease_return);
         Quota::new(settings, Arc::clone(&stores.bucket))
     });
     let device_queues = config.routing.device_persisted_rate.as_ref().map(|windows| {
         let block_size = None;
         let lease_return = Some(DEVICE_LEASE_RETURN_INTERVAL);
-        let settings = QuotaSettings::new(Purpose::DeviceQueues, windows, block_size, lease_return);
+        let settings =
+            QuotaSettings::new(QuotaKind::DeviceQueues, windows, block_size, lease_return);
         Quota::new(settings, Arc::clone(&stores.device_bucket))
     });
     RateLimits {

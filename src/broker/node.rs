@@ -18,7 +18,7 @@ use sluice_storage::{Committed, DurableQueues, LogConsumer, NodeId, PublishLog, 
 use tokio::task::JoinHandle;
 
 use super::BoxError;
-use super::incomplete_marker::{Incomplete, IncompleteMarker};
+use super::incomplete_marker::{IncompleteCommand, IncompleteMarker};
 use crate::config::Config;
 
 /// The publish log has only one partition.
@@ -127,7 +127,7 @@ impl Node {
 }
 
 impl LoadedNode {
-    pub(super) fn incomplete_import_or_restore(&self) -> Option<Incomplete> {
+    pub(super) fn incomplete_import_or_restore(&self) -> Option<IncompleteCommand> {
         self.incomplete_marker.incomplete()
     }
 

@@ -69,12 +69,12 @@ pub struct ServiceConfig {
 
 /// A valid configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Loaded {
+pub struct LoadedConfig {
     pub config: Config,
     pub warnings: Vec<String>,
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// The settings that differ from their defaults.
     pub fn changed(&self) -> Vec<&EffectiveSetting> {
         self.config.settings.iter().filter(|setting| !setting.is_default).collect()
@@ -87,22 +87,22 @@ pub fn schema() -> Schema {
 }
 
 /// Like [`load`], with the environment of this process.
-pub fn load_for_process(file: Option<&Path>) -> Result<Loaded, ConfigErrors> {
+pub fn load_for_process(file: Option<&Path>) -> Result<LoadedConfig, ConfigErrors> {
     load(file, &settings::process_env())
 }
 
 /// Loads the configuration from the defaults, `env` and the optional `file`. Returns all errors at
 /// once.
-pub fn load(file: Option<&Path>, env: &Env) -> Result<Loaded, ConfigErrors> {
+pub fn load(file: Option<&Path>, env: &Env) -> Result<LoadedConfig, ConfigErrors> {
     from_settings(schema().load(file, env)?)
 }
 
 /// Like [`load`], as if `file` contained `text`.
-pub fn load_text(file: &Path, text: &str, env: &Env) -> Result<Loaded, ConfigErrors> {
+pub fn load_text(file: &Path, text: &str, env: &Env) -> Result<LoadedConfig, ConfigErrors> {
     from_settings(schema().load_text(Some(file), text, env)?)
 }
 
-fn from_settings(settings: settings::Settings) -> Result<Loaded, ConfigErrors> {
+fn from_settings(settings: settings::Settings) -> Result<LoadedConfig, ConfigErrors> {
     let mut reader = Reader::new(&settings.by_key);
     let mut config = modules::read(&mut reader);
     let errors = [settings.errors, reader.errors].concat();
@@ -116,5 +116,5 @@ fn from_settings(settings: settings::Settings) -> Result<Loaded, ConfigErrors> {
         EffectiveSetting { key, value, origin, is_default }
     });
     config.settings = effective.collect();
-    Ok(Loaded { config, warnings })
+    Ok(LoadedConfig { config, warnings })
 }

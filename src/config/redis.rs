@@ -93,9 +93,9 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::config::{ConfigErrors, Loaded, load};
+    use crate::config::{ConfigErrors, LoadedConfig, load};
 
-    fn try_load(env: &[(&str, &str)]) -> Result<Loaded, ConfigErrors> {
+    fn try_load(env: &[(&str, &str)]) -> Result<LoadedConfig, ConfigErrors> {
         let env = env.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
         load(None, &env)
     }

@@ -12,14 +12,14 @@ use super::*;
 /// A configuration file of TBMQ, another MQTT broker. Sluice accepts such files unchanged.
 const TBMQ: &str = include_str!("testdata/tbmq.yml");
 
-fn try_load(yaml: &str, env: &[(&str, &str)]) -> Result<Loaded, ConfigErrors> {
+fn try_load(yaml: &str, env: &[(&str, &str)]) -> Result<LoadedConfig, ConfigErrors> {
     let mut file = NamedTempFile::new().unwrap();
     file.write_all(yaml.as_bytes()).unwrap();
     let env = env.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
     load(Some(file.path()), &env)
 }
 
-fn valid(yaml: &str, env: &[(&str, &str)]) -> Loaded {
+fn valid(yaml: &str, env: &[(&str, &str)]) -> LoadedConfig {
     try_load(yaml, env).unwrap_or_else(|errors| panic!("{errors}"))
 }
 
@@ -384,7 +384,7 @@ fn an_invalid_rate_limit_is_rejected() {
 
 /// Returns the configuration without `Config::settings`, so that comparisons ignore where each
 /// value came from.
-fn values(loaded: &Loaded) -> Config {
+fn values(loaded: &LoadedConfig) -> Config {
     Config { settings: Default::default(), ..loaded.config.clone() }
 }
 

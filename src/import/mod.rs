@@ -171,11 +171,11 @@ fn import(config_file: PathBuf, args: &ImportArgs) -> Result<(), BoxError> {
         check_data_folder(&config.storage.embedded.path, &file.path)?;
     }
     if args.dry_run {
-        return print(&(report.preview() + &next_steps::preparation(&file, &config)));
+        return print(&(report.preview() + &next_steps::before_start(&file, &config)));
     }
     let preexisting =
         file.write_and_then(&config, || store(config.clone(), import, args.overwrite))?;
-    let steps = next_steps::preparation(&file, &config) + &next_steps::start(&file, &config);
+    let steps = next_steps::before_start(&file, &config) + &next_steps::start(&file, &config);
     print(&(report.result(preexisting) + &steps))
 }
 

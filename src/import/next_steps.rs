@@ -26,7 +26,7 @@ const OTHERS_READ: u32 = 0o004;
 const OTHERS_EXECUTE: u32 = 0o001;
 
 /// Returns what the operator has to do before Sluice can start. This is usually nothing.
-pub(super) fn preparation(file: &ConfigFile, config: &Config) -> String {
+pub(super) fn before_start(file: &ConfigFile, config: &Config) -> String {
     let mut files = tls_files(config);
     let mut text = String::new();
     if file.is_for_service() {

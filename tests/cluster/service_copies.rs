@@ -28,7 +28,7 @@ fn publish(node: &Broker, payloads: std::ops::Range<usize>) {
 /// Copies of both services are consistent if they are taken while no node is running. After a
 /// restore, each session has the messages that were queued at that time.
 #[test]
-fn copies_of_kafka_and_redis_can_be_restored() {
+fn file_backups_of_kafka_and_redis_can_be_restored() {
     // This test replaces the data of Kafka and Redis, so it needs its own instances.
     if services().is_none() {
         return;

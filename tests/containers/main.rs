@@ -50,7 +50,7 @@ const STEPS: [(&str, fn()); 7] = [
 ];
 
 #[test]
-fn an_operator_can_rely_on_the_containers() {
+fn the_image_and_compose_files_work_as_documented() {
     if std::env::var_os("SLUICE_TESTS_MACHINE").is_none() {
         eprintln!("SKIPPED: `tests/run containers` starts a Docker Engine for this test");
         return;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
-use sluice_delivery::{self as delivery, Outbox, Owner, Socket};
+use sluice_delivery::{self as delivery, Outbox, OutboxOwner, Socket};
 use sluice_telemetry::task;
 use tokio::io::{AsyncWrite, WriteHalf};
 use tokio::runtime::Handle;
@@ -42,7 +42,7 @@ impl Socket for WriteSide {
         }
     }
 
-    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn Owner>) {
+    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn OutboxOwner>) {
         let runtime = self.runtime.clone();
         task::spawn_on(&runtime, "writer", delivery::write(outbox, SharedWriter(self), owner));
     }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 /// How to send a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Aliased {
+pub(super) enum AliasLookup {
     /// Without an alias.
     No,
     /// With the topic and a new alias.
@@ -31,17 +31,17 @@ impl Aliases {
     }
 
     /// Does not assign an alias, because the message may still be dropped. If the result is
-    /// [`Aliased::First`], call [`Self::remember`] once the message is buffered.
-    pub(super) fn look_up(&self, topic: &str) -> Aliased {
+    /// [`AliasLookup::First`], call [`Self::remember`] once the message is buffered.
+    pub(super) fn look_up(&self, topic: &str) -> AliasLookup {
         if topic.len() < self.min_topic_bytes {
-            return Aliased::No;
+            return AliasLookup::No;
         }
         match self.known.get(topic) {
-            Some(alias) => Aliased::Known(*alias),
+            Some(alias) => AliasLookup::Known(*alias),
             None if self.known.len() < usize::from(self.max) => {
-                Aliased::First(self.known.len() as u16 + 1)
+                AliasLookup::First(self.known.len() as u16 + 1)
             }
-            None => Aliased::No,
+            None => AliasLookup::No,
         }
     }
 
@@ -58,12 +58,12 @@ mod tests {
     #[test]
     fn aliases_stop_at_the_maximum() {
         let mut aliases = Aliases::new(2, 3).expect("allowed");
-        assert_eq!(aliases.look_up("ab"), Aliased::No);
-        assert_eq!(aliases.look_up("abc"), Aliased::First(1));
+        assert_eq!(aliases.look_up("ab"), AliasLookup::No);
+        assert_eq!(aliases.look_up("abc"), AliasLookup::First(1));
         aliases.remember("abc", 1);
-        assert_eq!(aliases.look_up("abc"), Aliased::Known(1));
+        assert_eq!(aliases.look_up("abc"), AliasLookup::Known(1));
         aliases.remember("abd", 2);
-        assert_eq!(aliases.look_up("abe"), Aliased::No);
+        assert_eq!(aliases.look_up("abe"), AliasLookup::No);
         assert!(Aliases::new(0, 3).is_none());
     }
 }

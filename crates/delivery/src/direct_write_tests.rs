@@ -14,7 +14,7 @@ use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::task;
 use tokio::io::{AsyncReadExt, AsyncWrite, DuplexStream};
 
-use super::{DelayedMemory, DeliveryConfig, Outbox, OutboxSettings, Owner, Socket};
+use super::{DelayedMemory, DeliveryConfig, Outbox, OutboxOwner, OutboxSettings, Socket};
 
 /// The socket's capacity in bytes.
 const SOCKET_BYTES: usize = 16;
@@ -39,7 +39,7 @@ impl Socket for TestSocket {
         }
     }
 
-    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn Owner>) {
+    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn OutboxOwner>) {
         self.started.fetch_add(1, Ordering::SeqCst);
         self.running.fetch_add(1, Ordering::SeqCst);
         task::spawn("writer", async move {
@@ -72,7 +72,7 @@ struct TestOwner {
     write_side_ended: AtomicUsize,
 }
 
-impl Owner for TestOwner {
+impl OutboxOwner for TestOwner {
     fn write_side_ended(&self) {
         self.write_side_ended.fetch_add(1, Ordering::SeqCst);
     }
@@ -156,7 +156,7 @@ async fn a_writer_task_runs_only_while_the_socket_is_full() {
 }
 
 /// A writer task sends the last packet and closes the connection, whether one was running before or
-/// not. The outbox's [`Owner`] is notified once.
+/// not. The outbox's [`OutboxOwner`] is notified once.
 #[tokio::test(start_paused = true)]
 async fn the_last_packet_is_sent_and_the_owner_notified() {
     for (pingresps, attach_first) in [(0, true), (40, true), (4, false)] {
@@ -181,7 +181,7 @@ async fn the_last_packet_is_sent_and_the_owner_notified() {
     }
 }
 
-/// If the [`Owner`] were not notified, the connection would stay open after its write side ends.
+/// Unless the [`OutboxOwner`] is notified, the connection stays open after its write side ends.
 #[tokio::test(start_paused = true)]
 async fn the_owner_is_notified_if_the_client_never_reads_the_last_packet() {
     let fixture = Fixture::without_socket();

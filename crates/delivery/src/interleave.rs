@@ -21,7 +21,7 @@ use sluice_storage_testing::{Memory, MemoryConfig};
 use tokio::io::AsyncWrite;
 
 use super::tests::{batch, settings};
-use super::{ClientAck, DeliveryConfig, Outbox, Outgoing, Owner, SendLimits, Socket, write};
+use super::{ClientAck, DeliveryConfig, Outbox, OutboxOwner, Outgoing, SendLimits, Socket, write};
 
 /// Interleavings per scheduler. `SLUICE_TESTS_INTERLEAVINGS` overrides it.
 const INTERLEAVINGS: usize = 300;
@@ -54,7 +54,7 @@ struct TestSocket {
     /// A writer task waiting for buffer space.
     writer_waker: Mutex<Option<Waker>>,
     /// Writer tasks to be started.
-    to_start: Mutex<VecDeque<(Arc<Outbox>, Weak<dyn Owner>)>>,
+    to_start: Mutex<VecDeque<(Arc<Outbox>, Weak<dyn OutboxOwner>)>>,
     running: AtomicUsize,
 }
 
@@ -87,7 +87,7 @@ impl Socket for TestSocket {
     }
 
     /// Called under the outbox's lock, so it leaves the task for the `writers` thread to run.
-    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn Owner>) {
+    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn OutboxOwner>) {
         self.to_start.lock().push_back((outbox, owner));
     }
 }
@@ -120,7 +120,7 @@ impl AsyncWrite for WriteHalf {
 
 struct NoOwner;
 
-impl Owner for NoOwner {
+impl OutboxOwner for NoOwner {
     fn write_side_ended(&self) {}
 }
 
@@ -215,7 +215,7 @@ fn run_connection(writer_task: WriterTask) {
         ..(*super::tests::config()).clone()
     };
     let outbox = Outbox::new(settings(RECEIVE_MAXIMUM), Arc::new(config), queues);
-    let owner: Arc<dyn Owner> = Arc::new(NoOwner);
+    let owner: Arc<dyn OutboxOwner> = Arc::new(NoOwner);
     if writer_task == WriterTask::Temporary {
         outbox.attach_socket(Arc::clone(&socket) as _, Arc::downgrade(&owner));
     } else {

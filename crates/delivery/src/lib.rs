@@ -52,7 +52,7 @@ pub use send_limits::SendLimits;
 pub use session_handles::{
     HandleId, SessionHandle, SessionHandles, SessionSnapshot, last_session_number,
 };
-pub use socket::{Owner, Socket};
+pub use socket::{OutboxOwner, Socket};
 pub use unacked_group_messages::{GroupCopy, ReturnedMessage};
 pub use writer::write;
 

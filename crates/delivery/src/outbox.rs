@@ -16,7 +16,9 @@ use super::lock::Lock;
 use super::queue_cursor::QueueCursor;
 use super::socket::DirectSocket;
 use super::write_state::WriteState;
-use super::{DeliveryConfig, OutboxSettings, Outgoing, Owner, ReturnedMessage, SendLimits, Socket};
+use super::{
+    DeliveryConfig, OutboxOwner, OutboxSettings, Outgoing, ReturnedMessage, SendLimits, Socket,
+};
 
 /// An acknowledgement of a message that the client has published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +135,7 @@ impl Outbox {
 
     /// Attaches a socket that the outbox can write to without a writer task. The outbox starts such
     /// a task when it needs one, for example because the socket is full.
-    pub fn attach_socket(&self, socket: Arc<dyn Socket>, owner: Weak<dyn Owner>) {
+    pub fn attach_socket(&self, socket: Arc<dyn Socket>, owner: Weak<dyn OutboxOwner>) {
         let mut state = self.state.lock();
         state.socket = Some(DirectSocket { socket, owner });
         state.writer_stopped = true;

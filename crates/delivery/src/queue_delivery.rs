@@ -13,11 +13,11 @@ use tokio::time::Instant;
 use super::client_acks::{RESERVATION_APPEND_ID, send_pubrel};
 use super::out_buffer::{OutBuffer, Released};
 use super::packet_ids::{InFlight, Stage};
-use super::write_state::{IdReservation, Sent, WriteState};
+use super::write_state::{IdReservation, SendOutcome, WriteState};
 use super::{Outbox, Outgoing};
 
 /// What the writer task should do next.
-pub(super) enum Work {
+pub(super) enum WriterAction {
     Write(Box<OutBuffer>),
     /// Read a page of the client's queue, with sequence numbers above `after_seq`.
     ReadQueue {
@@ -76,7 +76,7 @@ impl Outbox {
         cursor.advance_past(seq);
         let dup = false;
         match state.send(&outgoing(entry), Some(packet_id), dup) {
-            Sent::Yes => state.add_in_flight(packet_id, seq, entry.delivery),
+            SendOutcome::Sent => state.add_in_flight(packet_id, seq, entry.delivery),
             // The client can never get this message, for example because it is too large.
             unsent => {
                 state.count_unsent(unsent, &outgoing(entry));
@@ -144,7 +144,7 @@ impl Outbox {
 
     // === called by the writer task ===
 
-    pub(super) fn next_work(&self) -> Work {
+    pub(super) fn next_work(&self) -> WriterAction {
         let mut state = self.state.lock();
         self.send_delayed_if_possible(&mut state);
         // When a connection becomes writable again, delivery from the queue stays paused for a
@@ -162,22 +162,26 @@ impl Outbox {
                 cursor.page_is_buffered = false;
                 cursor.read_was_postponed |= is_read_due;
             }
-            return Work::Write(out);
+            return WriterAction::Write(out);
         }
         if state.closing {
-            return Work::Close;
+            return WriterAction::Close;
         }
         if !state.should_read_queue() {
             let next_check = state.next_pause_check();
             let reading = state.queue.as_deref().is_some_and(|cursor| cursor.reading);
             state.writer_stopped = next_check.is_none() && !reading && state.socket.is_some();
-            return if state.writer_stopped { Work::Stop } else { Work::Wait(next_check) };
+            return if state.writer_stopped {
+                WriterAction::Stop
+            } else {
+                WriterAction::Wait(next_check)
+            };
         }
         let max_messages = QUEUE_PAGE_MESSAGES.min(usize::from(state.credit.left()).max(1));
-        let Some(cursor) = state.queue.as_deref_mut() else { return Work::Wait(None) };
+        let Some(cursor) = state.queue.as_deref_mut() else { return WriterAction::Wait(None) };
         cursor.reading = true;
         cursor.read_was_postponed = false;
-        Work::ReadQueue {
+        WriterAction::ReadQueue {
             queue: cursor.queue.clone(),
             incarnation: cursor.incarnation,
             after_seq: cursor.next_seq - 1,
@@ -290,11 +294,11 @@ impl Outbox {
         let is_qos2_resend = dup && message.delivery.qos == QoS::ExactlyOnce;
         let expired = message.expires_at_ms.is_some_and(|at| at <= clock::expiry_ms());
         let sent = match expired && !is_qos2_resend {
-            true => Sent::Expired,
+            true => SendOutcome::Expired,
             false => state.send(&copy, Some(id), dup),
         };
         match sent {
-            Sent::Yes => state.add_in_flight(id, message.seq, message.delivery),
+            SendOutcome::Sent => state.add_in_flight(id, message.seq, message.delivery),
             unsent => {
                 state.count_unsent(unsent, &copy);
                 self.remove_from_queue(state, message.seq);

@@ -17,11 +17,11 @@ pub trait Socket: Send + Sync {
 
     /// Starts a task that runs [`write`](super::write) on this socket. May be called from any
     /// thread.
-    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn Owner>);
+    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn OutboxOwner>);
 }
 
 /// The connection that an outbox belongs to.
-pub trait Owner: Send + Sync {
+pub trait OutboxOwner: Send + Sync {
     /// Called when a closed outbox has written its contents, or has failed to write them.
     fn write_side_ended(&self);
 }
@@ -29,7 +29,7 @@ pub trait Owner: Send + Sync {
 /// A socket that the outbox writes to directly.
 pub(super) struct DirectSocket {
     pub(super) socket: Arc<dyn Socket>,
-    pub(super) owner: Weak<dyn Owner>,
+    pub(super) owner: Weak<dyn OutboxOwner>,
 }
 
 impl DirectSocket {

@@ -16,10 +16,10 @@ use sluice_telemetry::task;
 use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::time::Instant;
 
-use super::queue_delivery::Work;
+use super::queue_delivery::WriterAction;
 use super::{
-    ClientAck, DelayedMemory, DeliveryConfig, GroupCopy, Outbox, OutboxSettings, Outgoing, Owner,
-    SendLimits,
+    ClientAck, DelayedMemory, DeliveryConfig, GroupCopy, Outbox, OutboxOwner, OutboxSettings,
+    Outgoing, SendLimits,
 };
 
 const HIGH_WATER_MARK: usize = 8 * 1024;
@@ -81,7 +81,7 @@ fn batch_with_payload(count: usize, qos: QoS, retain: bool, payload_bytes: usize
 
 struct NoOwner;
 
-impl Owner for NoOwner {
+impl OutboxOwner for NoOwner {
     fn write_side_ended(&self) {}
 }
 
@@ -170,7 +170,9 @@ impl Fixture {
 
     /// Does the next step of the writer task, which must be a write.
     fn write_buffer(&self) {
-        let Work::Write(mut buffer) = self.outbox.next_work() else { panic!("expected a write") };
+        let WriterAction::Write(mut buffer) = self.outbox.next_work() else {
+            panic!("expected a write")
+        };
         let written = buffer.len();
         self.outbox.bytes_written(buffer.advance(written));
     }
@@ -384,7 +386,7 @@ async fn an_unreadable_queue_reserves_no_buffer_space() {
         let fixture = Fixture::new(1000).await;
         fixture.flood();
         fixture.write_buffer();
-        assert!(matches!(fixture.outbox.next_work(), Work::ReadQueue { .. }));
+        assert!(matches!(fixture.outbox.next_work(), WriterAction::ReadQueue { .. }));
         fixture.outbox.page_read(Err(error));
         fixture.offer(QoS::AtMostOnce, 6);
         assert!(fixture.outbox.buffered() > 6 * PAYLOAD_BYTES, "no message is dropped");
@@ -400,12 +402,12 @@ async fn a_qos0_burst_postpones_each_read_once() {
     fixture.offer(QoS::AtMostOnce, 5);
     fixture.write_buffer();
     fixture.offer(QoS::AtMostOnce, 5);
-    assert!(matches!(fixture.outbox.next_work(), Work::ReadQueue { .. }));
+    assert!(matches!(fixture.outbox.next_work(), WriterAction::ReadQueue { .. }));
 
     fixture.outbox.page_read(Err(StorageError::Unavailable("down".into())));
     fixture.write_buffer();
     fixture.offer(QoS::AtMostOnce, 5);
-    assert!(matches!(fixture.outbox.next_work(), Work::ReadQueue { .. }));
+    assert!(matches!(fixture.outbox.next_work(), WriterAction::ReadQueue { .. }));
 }
 
 /// RM-2: delayed messages get buffer space before new QoS 0 messages do.
@@ -457,7 +459,7 @@ async fn the_byte_limits_of_unacknowledged_and_delayed_messages_count_the_client
         let mut tokens = TokenReservation::UNLIMITED;
         let mut limits = SendLimits { subscriber: None, tokens: &mut tokens };
         drop(outbox.offer([copy].into_iter(), &mut limits));
-        while let Work::Write(mut buffer) = outbox.next_work() {
+        while let WriterAction::Write(mut buffer) = outbox.next_work() {
             let written = buffer.len();
             outbox.bytes_written(buffer.advance(written));
         }
@@ -478,7 +480,7 @@ async fn unacknowledged_group_messages_have_a_byte_limit() {
     let live = Some(GroupCopy { source, from_backlog: false });
     let from_backlog = Some(GroupCopy { source, from_backlog: true });
     let read_all = || {
-        while let Work::Write(mut buffer) = outbox.next_work() {
+        while let WriterAction::Write(mut buffer) = outbox.next_work() {
             let written = buffer.len();
             outbox.bytes_written(buffer.advance(written));
         }
@@ -698,7 +700,7 @@ async fn a_replay_continues_when_all_delayed_messages_have_expired() {
     assert!(outbox.status().delayed > 0);
 
     // Run the writer task's steps by hand, so that the replay checks the outbox between them.
-    let Work::Write(mut buffer) = outbox.next_work() else {
+    let WriterAction::Write(mut buffer) = outbox.next_work() else {
         panic!("messages are buffered");
     };
     tokio::time::sleep(config().delayed_ttl * 2).await;

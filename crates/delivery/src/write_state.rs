@@ -8,7 +8,7 @@ use sluice_storage::{Batch, PacketIdRange, QueueKey};
 use sluice_telemetry::{ConnectionDrops, CountGuard, DropReason, clock, metrics};
 use tokio::time::Instant;
 
-use super::alias::{Aliased, Aliases};
+use super::alias::{AliasLookup, Aliases};
 use super::connection_metrics::ConnectionMetrics;
 use super::credit::Credit;
 use super::delayed::DelayedMessages;
@@ -76,8 +76,8 @@ pub(super) struct IdReservation {
 
 /// The result of sending one copy of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sent {
-    Yes,
+pub(super) enum SendOutcome {
+    Sent,
     TooLarge,
     Expired,
     /// The client is not authorized to receive messages on this topic.
@@ -345,7 +345,7 @@ impl WriteState {
         };
         let dup = false;
         let sent = self.send(copy, Some(id), dup);
-        if sent == Sent::Yes {
+        if sent == SendOutcome::Sent {
             self.add_in_flight(id, 0, copy.delivery);
             self.unacked_group_messages.sent(id, copy);
         }
@@ -374,18 +374,23 @@ impl WriteState {
 
     /// Encodes one PUBLISH into the buffer. Checks only permissions, size and expiry. A QoS 2
     /// message is retransmitted even if it has expired (QOS-8).
-    pub(super) fn send(&mut self, copy: &Outgoing<'_>, id: Option<PacketId>, dup: bool) -> Sent {
+    pub(super) fn send(
+        &mut self,
+        copy: &Outgoing<'_>,
+        id: Option<PacketId>,
+        dup: bool,
+    ) -> SendOutcome {
         let view = copy.batch.view(copy.index);
         let permissions = self.settings.permissions.as_ref();
         if permissions.is_some_and(|permissions| !permissions(view.topic)) {
-            return Sent::Denied;
+            return SendOutcome::Denied;
         }
         let is_qos2_resend = dup && copy.delivery.qos == QoS::ExactlyOnce;
         // A Message Expiry Interval follows the wall clock, even if that clock jumps forward.
         let expiry_s = match copy.batch.expires_at_ms(copy.index) {
             None => None,
             Some(at_ms) => match at_ms.saturating_sub(clock::wall_ms()) {
-                0 if !is_qos2_resend => return Sent::Expired,
+                0 if !is_qos2_resend => return SendOutcome::Expired,
                 // At least 1: an interval of 0 would tell the client that the message has expired,
                 // which is not allowed for a retransmission (MQTT-4.3.3-7).
                 left_ms => Some(u32::try_from(left_ms.div_ceil(1000).max(1)).unwrap_or(u32::MAX)),
@@ -394,18 +399,18 @@ impl WriteState {
         let v5 = self.settings.version.is_v5();
         let mut aliased = match &self.aliases {
             Some(aliases) => aliases.look_up(view.topic),
-            None => Aliased::No,
+            None => AliasLookup::No,
         };
         let mut header = PublishHeader {
             version: self.settings.version,
             dup,
             qos: copy.delivery.qos,
             retain: copy.delivery.retain,
-            topic: if matches!(aliased, Aliased::Known(_)) { "" } else { view.topic },
+            topic: if matches!(aliased, AliasLookup::Known(_)) { "" } else { view.topic },
             packet_id: id,
             alias: match aliased {
-                Aliased::No => None,
-                Aliased::First(alias) | Aliased::Known(alias) => Some(alias),
+                AliasLookup::No => None,
+                AliasLookup::First(alias) | AliasLookup::Known(alias) => Some(alias),
             },
             expiry_s: if v5 { expiry_s } else { None },
             subscription_ids: if v5 { copy.subscription_ids } else { &[] },
@@ -416,10 +421,10 @@ impl WriteState {
             && header.wire_len() > max as usize
         {
             // A new alias makes the packet larger, so it may still fit without one.
-            aliased = Aliased::No;
+            aliased = AliasLookup::No;
             header = PublishHeader { topic: view.topic, alias: None, ..header };
             if header.wire_len() > max as usize {
-                return Sent::TooLarge;
+                return SendOutcome::TooLarge;
             }
         }
         let share_payload = view.payload.len() > MAX_COPIED_PAYLOAD_BYTES;
@@ -432,7 +437,7 @@ impl WriteState {
         });
         if !encoded {
             // The only possible error: properties have made the packet larger than MQTT allows.
-            return Sent::TooLarge;
+            return SendOutcome::TooLarge;
         }
         self.bytes_buffered(bytes);
         if share_payload {
@@ -440,14 +445,14 @@ impl WriteState {
             let held = self.buffer().push_shared(copy.batch.payload(copy.index), memory);
             self.bytes_buffered(held);
         }
-        if let (Aliased::First(alias), Some(aliases)) = (aliased, &mut self.aliases) {
+        if let (AliasLookup::First(alias), Some(aliases)) = (aliased, &mut self.aliases) {
             aliases.remember(view.topic, alias);
         }
         self.metrics.count_sent(copy.delivery.qos);
         // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
         tracing::trace!(step = 10, client = %self.settings.client_id, topic = view.topic,
             qos = copy.delivery.qos.bits(), id = id.map(PacketId::get), dup, "encoded");
-        Sent::Yes
+        SendOutcome::Sent
     }
 
     /// The messages of shared groups that a client without a queue has not acknowledged, oldest
@@ -490,12 +495,12 @@ impl WriteState {
     }
 
     /// Counts the copy as dropped, unless it was sent.
-    pub(super) fn count_unsent(&mut self, sent: Sent, copy: &Outgoing<'_>) {
+    pub(super) fn count_unsent(&mut self, sent: SendOutcome, copy: &Outgoing<'_>) {
         match sent {
-            Sent::Yes => {}
-            Sent::TooLarge => self.count_dropped(DropReason::PacketTooLarge, copy),
-            Sent::Expired => self.count_dropped(DropReason::MessageExpired, copy),
-            Sent::Denied => {
+            SendOutcome::Sent => {}
+            SendOutcome::TooLarge => self.count_dropped(DropReason::PacketTooLarge, copy),
+            SendOutcome::Expired => self.count_dropped(DropReason::MessageExpired, copy),
+            SendOutcome::Denied => {
                 metrics::AUTHORIZATION_DELIVER.inc();
                 self.count_dropped(DropReason::NotAuthorized, copy);
             }

@@ -15,8 +15,8 @@ use tokio::io::AsyncWrite;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::out_buffer::OutBuffer;
-use super::queue_delivery::Work;
-use super::{Outbox, Owner};
+use super::queue_delivery::WriterAction;
+use super::{Outbox, OutboxOwner};
 
 /// How long a closing connection may take to accept the buffered bytes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,11 @@ enum WriterExit {
 /// Writes the contents of the outbox, and reads the session's queue as capacity allows. No write
 /// waits for the read side of the connection (INV-10). Ends when the socket fails, when the outbox
 /// is closed and empty, or when there is nothing to do and the outbox can start another task.
-pub async fn write<W: AsyncWrite + Unpin>(outbox: Arc<Outbox>, mut io: W, owner: Weak<dyn Owner>) {
+pub async fn write<W: AsyncWrite + Unpin>(
+    outbox: Arc<Outbox>,
+    mut io: W,
+    owner: Weak<dyn OutboxOwner>,
+) {
     let exit = run(&outbox, &mut io).await.unwrap_or(WriterExit::Failed);
     if exit == WriterExit::Idle {
         return;
@@ -73,11 +77,11 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
     let mut reading: Option<ReadPage> = None;
     loop {
         match outbox.next_work() {
-            Work::Write(buffer) => {
+            WriterAction::Write(buffer) => {
                 let write = Box::pin(write_all(outbox, io, buffer));
                 read_during(write, &mut reading, |page| outbox.page_read(page)).await?;
             }
-            Work::ReadQueue { queue, incarnation, after_seq, max_messages } => {
+            WriterAction::ReadQueue { queue, incarnation, after_seq, max_messages } => {
                 let queues = outbox.queues();
                 reading = Some(Box::pin(async move {
                     let started = Instant::now();
@@ -90,9 +94,9 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
                     page
                 }));
             }
-            Work::Close => return Ok(WriterExit::Closed),
-            Work::Stop => return Ok(WriterExit::Idle),
-            Work::Wait(until) => {
+            WriterAction::Close => return Ok(WriterExit::Closed),
+            WriterAction::Stop => return Ok(WriterExit::Idle),
+            WriterAction::Wait(until) => {
                 let Some(read_page) = reading.as_mut() else {
                     wait_for_work(outbox, until).await;
                     continue;

@@ -13,10 +13,10 @@ use rustls::pki_types::ServerName;
 const TICKETS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
-pub(super) struct SessionTickets(Mutex<Stored>);
+pub(super) struct SessionTickets(Mutex<TicketCache>);
 
 #[derive(Debug, Default)]
-struct Stored {
+struct TicketCache {
     key_exchange_group: Option<NamedGroup>,
     tls12: Option<Tls12ClientSessionValue>,
     /// Each ticket can be used only once.

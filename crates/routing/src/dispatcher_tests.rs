@@ -9,7 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use sluice_delivery::{
-    self as delivery, HandleId, Outbox, OutgoingAck, Owner, SessionSnapshot, Socket,
+    self as delivery, HandleId, Outbox, OutboxOwner, OutgoingAck, SessionSnapshot, Socket,
 };
 use sluice_mqtt::codec::AckKind;
 use sluice_mqtt::{
@@ -271,12 +271,12 @@ impl Socket for CountingSocket {
         Ok(bytes)
     }
 
-    fn start_writer(self: Arc<Self>, _: Arc<Outbox>, _: Weak<dyn Owner>) {
+    fn start_writer(self: Arc<Self>, _: Arc<Outbox>, _: Weak<dyn OutboxOwner>) {
         unreachable!("everything is written at once");
     }
 }
 
-impl Owner for CountingSocket {
+impl OutboxOwner for CountingSocket {
     fn write_side_ended(&self) {}
 }
 
@@ -337,7 +337,7 @@ impl Socket for SocketWithoutWriter {
         Ok(slices.iter().map(|slice| slice.len()).sum())
     }
 
-    fn start_writer(self: Arc<Self>, _: Arc<Outbox>, _: Weak<dyn Owner>) {}
+    fn start_writer(self: Arc<Self>, _: Arc<Outbox>, _: Weak<dyn OutboxOwner>) {}
 }
 
 /// A member that would drop a QoS 0 message to leave space for its queue is slow for that message.

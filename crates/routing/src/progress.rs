@@ -46,7 +46,7 @@ impl Progress {
     }
 
     /// Returns once a task waits for messages that are not stored yet. Cancel safe: yes.
-    pub(super) async fn storing_is_awaited(&self) {
+    pub(super) async fn wait_for_store_waiter(&self) {
         loop {
             let changed = self.awaited_changed.notified();
             if self.awaited.load(Ordering::Acquire) > self.stored_offset() {

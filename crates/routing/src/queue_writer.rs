@@ -239,7 +239,7 @@ impl QueueWriter {
             tokio::select! {
                 biased;
                 () = tokio::time::sleep_until(deadline) => return,
-                () = progress.storing_is_awaited() => return,
+                () = progress.wait_for_store_waiter() => return,
                 () = check => {}
             }
         }

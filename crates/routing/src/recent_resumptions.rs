@@ -19,22 +19,22 @@ const MAX_RESUMPTIONS: usize = 4096;
 const RETENTION: Duration = Duration::from_secs(600);
 
 /// Identifies a session by its incarnation and a hash of its client ID, which can be long.
-type Session = (u64, u64);
+type SessionKey = (u64, u64);
 
-fn session_of(publisher: &Publisher) -> Session {
+fn session_of(publisher: &Publisher) -> SessionKey {
     (publisher.incarnation, xxh3_64(publisher.client_id.as_str().as_bytes()))
 }
 
 /// The stored form of [`RecentResumptions`]: sessions with their epochs, oldest first.
-pub(crate) type StoredResumptions = Vec<(Session, u64)>;
+pub(crate) type StoredResumptions = Vec<(SessionKey, u64)>;
 
 /// The connections that have recently resumed a session and then finished a QoS 2 exchange.
 #[derive(Debug, Default)]
 pub(crate) struct RecentResumptions {
     /// The session and epoch of each such connection, and when it was recorded. Oldest first.
-    connections: VecDeque<(Session, u64, Instant)>,
+    connections: VecDeque<(SessionKey, u64, Instant)>,
     /// The highest epoch of each session in `connections`.
-    epochs: HashMap<Session, u64, ahash::RandomState>,
+    epochs: HashMap<SessionKey, u64, ahash::RandomState>,
 }
 
 impl RecentResumptions {
@@ -67,7 +67,7 @@ impl RecentResumptions {
         }
     }
 
-    fn insert(&mut self, session: Session, epoch: u64) {
+    fn insert(&mut self, session: SessionKey, epoch: u64) {
         if self.epochs.get(&session).is_some_and(|&known| known >= epoch) {
             return;
         }

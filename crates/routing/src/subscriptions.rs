@@ -194,7 +194,7 @@ impl Subscriptions {
     }
 
     /// The number of the session's subscriptions whose filter contains `+`.
-    pub fn count_plus(&self, handle: HandleId) -> usize {
+    pub fn count_plus_filters(&self, handle: HandleId) -> usize {
         self.state.read().filters.get(&handle).map_or(0, |filters| filters.with_plus)
     }
 

@@ -112,7 +112,7 @@ enum LoginSource {
 }
 
 impl LoginSource {
-    fn both(username: &str, address: Option<IpAddr>) -> [LoginSource; 2] {
+    fn for_attempt(username: &str, address: Option<IpAddr>) -> [LoginSource; 2] {
         // Account names are limited to `RULE_BYTES`. Count all longer names as the empty name, so
         // that an attacker cannot fill the memory with them.
         let username = if username.len() > limits::RULE_BYTES { "" } else { username };
@@ -237,7 +237,7 @@ impl Accounts {
     /// is called.
     pub(super) fn begin_login(&self, username: &str, address: Option<IpAddr>, now_ms: u64) -> bool {
         let mut failed_logins = self.failed_logins.lock();
-        let sources = LoginSource::both(username, address);
+        let sources = LoginSource::for_attempt(username, address);
         let is_over_limit = |source: &LoginSource| {
             let recent = failed_logins.get(source).filter(|failed| failed.is_recent(now_ms));
             recent.is_some_and(|failed| failed.count >= source.limit())
@@ -266,7 +266,7 @@ impl Accounts {
 
     pub(super) fn login_succeeded(&self, username: &str, address: Option<IpAddr>) {
         let mut failed_logins = self.failed_logins.lock();
-        let [account_and_address, address] = LoginSource::both(username, address);
+        let [account_and_address, address] = LoginSource::for_attempt(username, address);
         failed_logins.remove(&account_and_address);
         if let Some(failed) = failed_logins.get_mut(&address) {
             failed.count = failed.count.saturating_sub(1);

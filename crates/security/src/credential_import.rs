@@ -68,7 +68,7 @@ pub struct ImportReport {
 
 /// What an import does with an existing credential of the same name.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Existing {
+enum OnConflict {
     Merge,
     Replace,
 }
@@ -94,7 +94,7 @@ impl Security {
         credentials: Vec<ImportedCredential>,
         check_only: bool,
     ) -> Result<ImportReport, ManageError> {
-        self.import_all(source, credentials, Existing::Merge, check_only).await
+        self.import_all(source, credentials, OnConflict::Merge, check_only).await
     }
 
     /// Like [`Self::import_credentials`], but an existing credential keeps only its ID and its
@@ -104,14 +104,14 @@ impl Security {
         credentials: Vec<ImportedCredential>,
     ) -> Result<ImportReport, ManageError> {
         let check_only = false;
-        self.import_all(None, credentials, Existing::Replace, check_only).await
+        self.import_all(None, credentials, OnConflict::Replace, check_only).await
     }
 
     async fn import_all(
         &self,
         source: Option<IpAddr>,
         credentials: Vec<ImportedCredential>,
-        existing: Existing,
+        existing: OnConflict,
         check_only: bool,
     ) -> Result<ImportReport, ManageError> {
         let _guard = self.writes.lock().await;
@@ -168,12 +168,12 @@ impl Security {
     async fn check_imported(
         &self,
         imported: ImportedCredential,
-        existing: Existing,
+        existing: OnConflict,
     ) -> Result<CredentialChange, ManageError> {
         let ImportedCredential { username, client_id, .. } = imported;
         let name = imported.name.unwrap_or_else(|| default_name(&username, &client_id));
         let old = self.credentials.find_by_name(name.trim());
-        let merges = existing == Existing::Merge && old.is_some();
+        let merges = existing == OnConflict::Merge && old.is_some();
         let mut basic = match old.as_deref().map(|old| &old.value) {
             Some(CredentialValue::Basic(basic)) if merges => basic.clone(),
             Some(CredentialValue::Scram(_) | CredentialValue::Certificate(_)) => {

@@ -223,7 +223,7 @@ impl Checkpointer {
         // A running backup keeps log segments from being removed, and so may fill the disk.
         if let Some(backup) = self.progress.lock().retention.hold.upgrade() {
             let can_write = result.is_ok() && self.wal.problem().is_none();
-            backup.cancel_if_harmful(self.wal.end(), can_write);
+            backup.cancel_on_disk_pressure(self.wal.end(), can_write);
         }
         let text = result.as_ref().err().map(|error| format!("cannot write a checkpoint: {error}"));
         let mut problem = self.problem.lock();

@@ -63,10 +63,10 @@ impl QueueState {
 /// Unacknowledged messages that members have returned to their shared groups during a backup. They
 /// are collected separately, because they may move to a queue that the backup has already read.
 #[derive(Debug, Default)]
-pub struct ReturnedMessages(Mutex<Collected>);
+pub struct ReturnedMessages(Mutex<ReturnedMessagesState>);
 
 #[derive(Debug, Default)]
-struct Collected {
+struct ReturnedMessagesState {
     /// Each message with the hash of its group's filter.
     messages: Vec<(u64, MessageRef)>,
     /// The queue and the sequence number of each entry collected so far. This detects duplicates:

@@ -813,7 +813,7 @@ pub trait DropStats: Send + Sync {
     ) -> BoxFuture<'a, Result<bool, StorageError>>;
 
     /// Returns the rows of all other nodes.
-    fn others(&self) -> BoxFuture<'_, Result<Vec<DropStatsRow>, StorageError>>;
+    fn rows_of_other_nodes(&self) -> BoxFuture<'_, Result<Vec<DropStatsRow>, StorageError>>;
 
     /// Deletes the rows of all nodes in the store. The other nodes find out through [`Self::put`]
     /// and clear their local copies. The caller must clear its own copy.

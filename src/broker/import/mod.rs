@@ -17,7 +17,7 @@ use sluice_storage::cluster::Members;
 use sluice_storage::{Peers, QueueKey, StorageError, Stores, Table};
 use tokio::time::timeout;
 
-use super::incomplete_marker::{Incomplete, IncompleteMarker};
+use super::incomplete_marker::{IncompleteCommand, IncompleteMarker};
 use super::startup::WaitingFor;
 use super::storage::StorageEngine;
 use super::{BoxError, Node, as_folder_owner};
@@ -108,7 +108,7 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
     let open_storage = async || StorageEngine::open(config, &WaitingFor::default()).await;
     let (engine, stores) = open_storage().await?;
     if let Some(peers) = &stores.peers
-        && let Err(error) = wait_until_alone(peers).await
+        && let Err(error) = wait_until_only_node(peers).await
     {
         // Leave the cluster cleanly. As long as this process is a member, the running nodes expect
         // it to do part of the work.
@@ -130,7 +130,7 @@ async fn open(config: &Config) -> Result<(StorageEngine, Stores), BoxError> {
 /// Waits until this process is the only node of the cluster. Fails if another node is running,
 /// because that node would route the imported messages, too. A node that has crashed counts as
 /// running until it is declared failed.
-async fn wait_until_alone(peers: &Peers) -> Result<(), BoxError> {
+async fn wait_until_only_node(peers: &Peers) -> Result<(), BoxError> {
     let mut members = peers.watch();
     let is_other = |name: &&str| *name != &**peers.node();
     let other_node =
@@ -160,8 +160,8 @@ async fn store(
     security.load(Arc::clone(&marker) as _)?;
     let is_repeated = match marker.incomplete() {
         None => false,
-        Some(Incomplete::Import) => true,
-        Some(restore @ Incomplete::Restore) => return Err(restore.into()),
+        Some(IncompleteCommand::Import) => true,
+        Some(restore @ IncompleteCommand::Restore) => return Err(restore.into()),
     };
     let names = credentials.iter().map(name_of);
     let names = names.chain(other_credentials.iter().map(|draft| draft.name.as_str()));
@@ -190,7 +190,7 @@ async fn store(
     // `process_log` fails if the log still contains unrouted messages. Call it before storing the
     // marker, because the marker would prevent the broker from starting and routing them.
     writer.process_log().await?;
-    writer.put(vec![IncompleteMarker::row(Incomplete::Import)]).await?;
+    writer.put(vec![IncompleteMarker::row(IncompleteCommand::Import)]).await?;
     let names: Vec<String> =
         credentials.iter().map(|credential| name_of(credential).to_owned()).collect();
     let report = security.replace_credentials(credentials).await.map_err(add_advice)?;

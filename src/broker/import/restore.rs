@@ -17,7 +17,7 @@ use super::restored_queues::RestoredQueues;
 use super::writer::{ImportWriter, ROW_OVERHEAD, retained_without_epoch};
 use super::{CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores};
 use crate::broker::BoxError;
-use crate::broker::incomplete_marker::{Incomplete, IncompleteMarker};
+use crate::broker::incomplete_marker::{IncompleteCommand, IncompleteMarker};
 use crate::broker::record_limit::max_record_bytes;
 use crate::cluster_backup::{NON_SESSION_TABLES, decode_message, decode_queue};
 use crate::config::Config;
@@ -159,10 +159,10 @@ async fn replace_all(
     mut loaded: BackupTables,
     file: File,
 ) -> Result<(), BoxError> {
-    writer.append_rows(vec![IncompleteMarker::row(Incomplete::Restore)]).await?;
+    writer.append_rows(vec![IncompleteMarker::row(IncompleteCommand::Restore)]).await?;
     // The marker keeps nodes from starting until the restore is complete, so `replace_tables` must
     // not delete it.
-    loaded.rows.push(IncompleteMarker::row(Incomplete::Restore));
+    loaded.rows.push(IncompleteMarker::row(IncompleteCommand::Restore));
     writer.discard_log().await?;
     // Delete the queues of the existing sessions.
     stores.tables.load(Table::Sessions, &mut |_, key, value| {

@@ -25,11 +25,11 @@ impl Quota {
             }
             tokio::select! {
                 biased;
-                () = sleep_until_some(next_probe) => {
+                () = sleep_until_or_forever(next_probe) => {
                     next_probe = None;
                     self.draw().await;
                 }
-                () = sleep_until_some(next_return) => {
+                () = sleep_until_or_forever(next_return) => {
                     next_return = period.map(|period| Instant::now() + period);
                     self.return_unused(has_drawn).await;
                     has_drawn = false;
@@ -133,7 +133,7 @@ impl Quota {
     }
 }
 
-async fn sleep_until_some(time: Option<Instant>) {
+async fn sleep_until_or_forever(time: Option<Instant>) {
     match time {
         Some(time) => sleep_until(time).await,
         None => std::future::pending().await,

@@ -49,7 +49,7 @@ const MAX_BACK_OFF: Duration = Duration::from_secs(1);
 
 /// What a bucket limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum QuotaKind {
     /// PUBLISH packets, inbound and outbound (QUO-1).
     Throughput,
     /// Messages stored in the queues of DEVICE clients (DEV-7).
@@ -58,7 +58,7 @@ pub enum Purpose {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuotaSettings {
-    pub purpose: Purpose,
+    pub purpose: QuotaKind,
     /// The number of tokens up to which a draw normally fills the lease (QUO-6).
     pub block: u64,
     /// The *back-off*, or pause, after a draw that found the bucket empty: the time that the bucket
@@ -79,7 +79,7 @@ impl QuotaSettings {
     /// `block_size` is the operator's setting. By default, a block is a tenth of the per-second
     /// rate, and at least 1.
     pub fn new(
-        purpose: Purpose,
+        purpose: QuotaKind,
         windows: &RateWindows,
         block_size: Option<u64>,
         lease_return: Option<Duration>,
@@ -111,7 +111,7 @@ impl Charge {
 /// The result of an attempt to take tokens without waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
-pub enum Attempt {
+pub enum QuotaDecision {
     Admitted(Charge),
     Refused,
     /// The lease has too few tokens, but the bucket may have more: call [`Quota::take`].
@@ -192,10 +192,10 @@ impl Quota {
     }
 
     /// Takes `n` tokens if this is possible without waiting.
-    pub fn attempt(&self, n: u64) -> Attempt {
+    pub fn attempt(&self, n: u64) -> QuotaDecision {
         if self.lease.take(n) {
             self.draw_ahead();
-            return Attempt::Admitted(Charge(n));
+            return QuotaDecision::Admitted(Charge(n));
         }
         self.attempt_without_tokens(1)
     }
@@ -208,9 +208,9 @@ impl Quota {
             tokio::pin!(drawn);
             drawn.as_mut().enable();
             match self.attempt(n) {
-                Attempt::Admitted(charge) => return Some(charge),
-                Attempt::Refused => return None,
-                Attempt::Wait => self.request_draw(n),
+                QuotaDecision::Admitted(charge) => return Some(charge),
+                QuotaDecision::Refused => return None,
+                QuotaDecision::Wait => self.request_draw(n),
             }
             drawn.await;
         }
@@ -235,12 +235,12 @@ impl Quota {
                 return reservation;
             }
             match self.attempt_without_tokens(missing) {
-                Attempt::Admitted(_) => {
+                QuotaDecision::Admitted(_) => {
                     reservation.free = missing;
                     return reservation;
                 }
-                Attempt::Refused => return reservation,
-                Attempt::Wait => self.request_draw(missing),
+                QuotaDecision::Refused => return reservation,
+                QuotaDecision::Wait => self.request_draw(missing),
             }
             drawn.await;
         }
@@ -251,28 +251,30 @@ impl Quota {
     /// message is refused.
     pub fn take_now(&self, n: u64) -> Option<Charge> {
         match self.attempt(n) {
-            Attempt::Admitted(charge) => Some(charge),
-            Attempt::Refused => None,
-            Attempt::Wait => match self.bucket.draw_now(n.saturating_sub(self.lease.tokens())) {
-                Some(drawn) => {
-                    self.lease.add(drawn);
-                    if self.lease.take(n) {
-                        return Some(Charge(n));
+            QuotaDecision::Admitted(charge) => Some(charge),
+            QuotaDecision::Refused => None,
+            QuotaDecision::Wait => {
+                match self.bucket.draw_now(n.saturating_sub(self.lease.tokens())) {
+                    Some(drawn) => {
+                        self.lease.add(drawn);
+                        if self.lease.take(n) {
+                            return Some(Charge(n));
+                        }
+                        self.on_bucket_empty();
+                        None
                     }
-                    self.on_bucket_empty();
-                    None
+                    None => {
+                        self.add_to_deficit(n);
+                        Some(Charge(0))
+                    }
                 }
-                None => {
-                    self.add_to_deficit(n);
-                    Some(Charge(0))
-                }
-            },
+            }
         }
     }
 
     fn on_bucket_empty(&self) {
         self.state.lock().back_off_until = Some(Instant::now() + self.settings.back_off);
-        if self.settings.purpose == Purpose::Throughput {
+        if self.settings.purpose == QuotaKind::Throughput {
             self.alert.raise();
         }
     }
@@ -317,27 +319,31 @@ impl Quota {
     }
 
     /// Decides whether to admit messages for which the lease has no tokens.
-    fn attempt_without_tokens(&self, message_count: u64) -> Attempt {
+    fn attempt_without_tokens(&self, message_count: u64) -> QuotaDecision {
         let now = Instant::now();
         let state = self.state.lock();
         if let Some(since) = state.unavailable_since {
             drop(state);
-            if self.settings.purpose == Purpose::Throughput {
+            if self.settings.purpose == QuotaKind::Throughput {
                 metrics::QUOTA_DEGRADED.add(message_count);
             }
             // A refusal after the grace period raises no alert, because the quota may not have been
             // exceeded (QUO-8).
             let in_grace = now.duration_since(since) < GRACE;
-            return if in_grace { Attempt::Admitted(Charge(0)) } else { Attempt::Refused };
+            return if in_grace {
+                QuotaDecision::Admitted(Charge(0))
+            } else {
+                QuotaDecision::Refused
+            };
         }
         if state.back_off_until.is_none_or(|until| until <= now) {
-            return Attempt::Wait;
+            return QuotaDecision::Wait;
         }
         drop(state);
-        if self.settings.purpose == Purpose::Throughput {
+        if self.settings.purpose == QuotaKind::Throughput {
             self.alert.raise();
         }
-        Attempt::Refused
+        QuotaDecision::Refused
     }
 
     /// Requests a draw before the lease is empty, so that a steady stream never has to wait.

@@ -86,7 +86,7 @@ impl Node {
     fn new(bucket: &Arc<FaultyBucket>, rate: u64, block: Option<u64>) -> Self {
         let windows = RateWindows::of_messages(rate, 1);
         let lease_return = Some(Duration::from_secs(1));
-        let settings = QuotaSettings::new(Purpose::Throughput, &windows, block, lease_return);
+        let settings = QuotaSettings::new(QuotaKind::Throughput, &windows, block, lease_return);
         Self::with(bucket, settings)
     }
 
@@ -116,7 +116,7 @@ async fn sleep(seconds: f64) {
 fn the_block_is_a_tenth_of_the_sustained_rate() {
     let settings = |text: &str, block| {
         let windows = RateWindows::parse(text).expect("valid windows");
-        QuotaSettings::new(Purpose::Throughput, &windows, block, None)
+        QuotaSettings::new(QuotaKind::Throughput, &windows, block, None)
     };
     // The lower rate is 50,000 per minute, or 833 per second.
     let by_default = settings("1000:1,50000:60", None);
@@ -175,7 +175,7 @@ async fn an_empty_draw_is_followed_by_a_pause() {
     for _ in 0..10_000 {
         sleep(0.001).await;
         for _ in 0..3 {
-            admitted += u64::from(matches!(node.quota.attempt(1), Attempt::Admitted(_)));
+            admitted += u64::from(matches!(node.quota.attempt(1), QuotaDecision::Admitted(_)));
             admitted += u64::from(node.admits(1).await);
         }
     }
@@ -341,7 +341,7 @@ async fn the_deficit_is_limited_to_one_window() {
 async fn a_local_bucket_is_never_unavailable() {
     let window = Window { capacity: 3, period: Duration::from_secs(1_000_000) };
     let settings = QuotaSettings {
-        purpose: Purpose::Throughput,
+        purpose: QuotaKind::Throughput,
         block: 1,
         back_off: Duration::from_secs(1),
         pauses_while_scarce: false,
@@ -441,13 +441,13 @@ async fn random_operations_match_the_model() {
         model.refill();
         match operation {
             0..=9 => match nodes[node].quota.attempt(n) {
-                Attempt::Admitted(charge) => {
+                QuotaDecision::Admitted(charge) => {
                     model.spend(n);
                     admitted += n;
                     held.push((node, charge, n));
                 }
-                Attempt::Refused => refused += 1,
-                Attempt::Wait => {
+                QuotaDecision::Refused => refused += 1,
+                QuotaDecision::Wait => {
                     if let Some(charge) = nodes[node].quota.take(n).await {
                         model.refill();
                         model.spend(n);

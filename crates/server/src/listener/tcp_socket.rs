@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 use parking_lot::Mutex;
-use sluice_delivery::{self as delivery, Outbox, Owner, Socket};
+use sluice_delivery::{self as delivery, Outbox, OutboxOwner, Socket};
 use sluice_telemetry::task;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -67,7 +67,7 @@ impl Socket for TcpSocket {
         }
     }
 
-    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn Owner>) {
+    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn OutboxOwner>) {
         let write = delivery::write(outbox, self.half(), owner);
         task::spawn_on(&self.hibernation.runtime, "writer", write);
     }

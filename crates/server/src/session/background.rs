@@ -44,7 +44,7 @@ pub(super) fn start(context: &Arc<Context>) -> Vec<JoinHandle<()>> {
     if context.is_cluster() {
         tasks.push(task::spawn_essential("session ownership", cluster::run(Arc::clone(context))));
     }
-    tasks.push(task::spawn_essential("unstored sessions", store_again(Arc::clone(context))));
+    tasks.push(task::spawn_essential("unstored sessions", retry_row_writes(Arc::clone(context))));
     tasks
 }
 
@@ -57,10 +57,10 @@ async fn session_timers(context: Arc<Context>) {
 }
 
 /// Retries failed writes of session rows.
-async fn store_again(context: Arc<Context>) {
+async fn retry_row_writes(context: Arc<Context>) {
     loop {
         let (client_id, row) = context.unstored_sessions.next().await;
-        lifecycle::store_again(&context, &client_id, row).await;
+        lifecycle::retry_unstored_row(&context, &client_id, row).await;
         // Avoid a busy loop while storage is unavailable and every attempt fails.
         tokio::time::sleep(WRITE_RETRY_DELAY).await;
     }

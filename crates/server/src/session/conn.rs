@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_delivery::{self as delivery, Outbox, Owner, Socket};
+use sluice_delivery::{self as delivery, Outbox, OutboxOwner, Socket};
 use sluice_mqtt::codec::{DecodeError, Disconnect};
 use sluice_mqtt::{ClientId, ProtocolVersion, ReasonCode};
 use sluice_security::Grant;
@@ -136,8 +136,8 @@ pub(super) struct Conn {
     /// intervals. An active connection *hibernates* (waits for its socket without a session task)
     /// only while the log polls the sockets.
     is_active: AtomicBool,
-    /// Set by [`Self::keep_task`].
-    keeps_task: AtomicBool,
+    /// Set by [`Self::prevent_polling`].
+    is_polling_prevented: AtomicBool,
     /// When the oldest unconfirmed append began, in milliseconds since `started`, plus one. 0 means
     /// that there is none.
     oldest_append_ms: AtomicU64,
@@ -175,7 +175,7 @@ impl ApplicationGauges {
     }
 }
 
-impl Owner for Conn {
+impl OutboxOwner for Conn {
     /// Ends the session task after the outbox was closed. The task could otherwise keep waiting for
     /// a client that does not close its socket. This is not called if the socket fails while the
     /// outbox is open: the task then notices the failure after it has read the remaining packets,
@@ -214,7 +214,7 @@ impl Conn {
             last_packet_ms: AtomicU64::new(0),
             read_paused: AtomicBool::new(false),
             is_active: AtomicBool::new(false),
-            keeps_task: AtomicBool::new(false),
+            is_polling_prevented: AtomicBool::new(false),
             oldest_append_ms: AtomicU64::new(0),
             read_requests: AtomicU32::new(0),
             completed_read_requests: AtomicU32::new(0),
@@ -345,14 +345,14 @@ impl Conn {
     }
 
     /// Keeps an active connection from being polled, until the next keep-alive check.
-    pub(super) fn keep_task(&self) {
-        self.keeps_task.store(true, Ordering::Relaxed);
+    pub(super) fn prevent_polling(&self) {
+        self.is_polling_prevented.store(true, Ordering::Relaxed);
     }
 
-    /// Undoes [`Self::keep_task`], and makes the connection idle if its client has been silent for
-    /// long enough.
+    /// Undoes [`Self::prevent_polling`], and makes the connection idle if its client has been
+    /// silent for long enough.
     pub(super) fn update_activity(&self) {
-        self.keeps_task.store(false, Ordering::Relaxed);
+        self.is_polling_prevented.store(false, Ordering::Relaxed);
         if self.is_active.load(Ordering::Relaxed) && self.silence_ms() >= IDLE_AFTER_MS {
             self.is_active.store(false, Ordering::Relaxed);
             self.wake_reader();
@@ -361,7 +361,7 @@ impl Conn {
 
     /// Whether neither the client nor another task needs the session task.
     pub(super) fn can_hibernate(&self, log_is_polling: bool) -> bool {
-        let can_be_polled = log_is_polling && !self.keeps_task.load(Ordering::Relaxed);
+        let can_be_polled = log_is_polling && !self.is_polling_prevented.load(Ordering::Relaxed);
         (can_be_polled || !self.is_active.load(Ordering::Relaxed))
             && !self.is_ended()
             && self.completed_read_requests.load(Ordering::SeqCst)

@@ -46,7 +46,7 @@ where
     let connect = tokio::select! {
         biased;
         // The listener has evicted this connection, because `listener.max_handshakes` is reached.
-        () = &mut evicted => Err(NoConnect::from(RejectReason::Evicted)),
+        () = &mut evicted => Err(ReadConnectError::from(RejectReason::Evicted)),
         connect = timeout_at(connect_by, read_connect(stream)) => {
             connect.unwrap_or(Err(RejectReason::Timeout.into()))
         }
@@ -74,7 +74,7 @@ where
                 }
             }
         }
-        Err(NoConnect { reason, connack }) => {
+        Err(ReadConnectError { reason, connack }) => {
             drop(evicted);
             peer.listener.connection_rejected(reason);
             tracing::debug!(%peer, reason = reason.text(), "connection rejected before CONNECT");
@@ -229,24 +229,26 @@ fn connack(
 }
 
 /// The client sent no valid CONNECT.
-struct NoConnect {
+struct ReadConnectError {
     reason: RejectReason,
     /// The response, or `None` if the connection is closed without one.
     connack: Option<ErrorConnack>,
 }
 
-impl From<RejectReason> for NoConnect {
+impl From<RejectReason> for ReadConnectError {
     fn from(reason: RejectReason) -> Self {
         Self { reason, connack: None }
     }
 }
 
-async fn read_connect<R, W>(stream: &mut HandshakeStream<R, W>) -> Result<Box<Connect>, NoConnect>
+async fn read_connect<R, W>(
+    stream: &mut HandshakeStream<R, W>,
+) -> Result<Box<Connect>, ReadConnectError>
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let malformed = |unread: &[u8], error| NoConnect {
+    let malformed = |unread: &[u8], error| ReadConnectError {
         reason: RejectReason::InvalidConnect,
         connack: connack_for_malformed(unread, error),
     };

@@ -372,7 +372,11 @@ fn store_end(context: &Context, client_id: &ClientId, epoch: u64) {
 }
 
 /// Retries a failed write of a session's row.
-pub(super) async fn store_again(context: &Arc<Context>, client_id: &ClientId, row: UnstoredRow) {
+pub(super) async fn retry_unstored_row(
+    context: &Arc<Context>,
+    client_id: &ClientId,
+    row: UnstoredRow,
+) {
     if !context.is_cluster() {
         return restore_row(context, client_id).await;
     }

@@ -90,7 +90,7 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
     ) -> bool {
         let is_done = self.session.read_and_handle(|into| try_read(&self.read, into));
         if !is_done {
-            self.session.conn.keep_task();
+            self.session.conn.prevent_polling();
         }
         is_done
     }
@@ -113,7 +113,7 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
 
     pub(crate) fn postpone_hibernation(&self) {
         self.session.conn.set_active();
-        self.session.conn.keep_task();
+        self.session.conn.prevent_polling();
     }
 }
 

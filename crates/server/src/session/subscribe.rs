@@ -146,7 +146,8 @@ impl SubscribeHandler<'_> {
         let free_bytes = max_bytes.saturating_sub(subscriptions.bytes_of(handle.id()));
         Allowance {
             subscriptions: max_count.saturating_sub(count),
-            plus_filters: max_plus_filters.saturating_sub(subscriptions.count_plus(handle.id())),
+            plus_filters: max_plus_filters
+                .saturating_sub(subscriptions.count_plus_filters(handle.id())),
             shared_filters: max_shared.saturating_sub(subscriptions.count_shared(handle.id())),
             bytes: free_bytes.min(self.context.free_bytes()),
             // If too many replays are waiting, subscriptions that need a replay are refused.

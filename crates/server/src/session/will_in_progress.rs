@@ -12,12 +12,12 @@ pub(super) struct WillInProgress {
     pub(super) epoch: u64,
     pub(super) batch: Arc<Batch>,
     pub(super) is_retained: bool,
-    pub(super) retry: Mutex<Retry>,
+    pub(super) retry: Mutex<WillRetry>,
     /// Wakes the task when a take-over has retried the append for it.
     pub(super) retried_early: Notify,
 }
 
-pub(super) enum Retry {
+pub(super) enum WillRetry {
     /// The last attempt is not known to have failed.
     NotNeeded,
     /// The last attempt has failed.

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::context::Context;
 use super::registry::Session;
 use super::rows::{PendingWill, WillRow};
-use super::will_in_progress::{Retry, WillInProgress};
+use super::will_in_progress::{WillInProgress, WillRetry};
 
 /// Pause before a Will that could not be stored is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -92,8 +92,8 @@ pub(super) fn inherit(session: &mut Session, old: &Session) -> bool {
 pub(super) fn retry_now(context: &Context, session: &Session) {
     for will in &session.wills_in_progress {
         let mut retry = will.retry.lock();
-        if matches!(*retry, Retry::Needed) {
-            *retry = Retry::Appended(append(context, &will.batch, will.is_retained, identity));
+        if matches!(*retry, WillRetry::Needed) {
+            *retry = WillRetry::Appended(append(context, &will.batch, will.is_retained, identity));
             will.retried_early.notify_one();
         }
     }
@@ -101,13 +101,13 @@ pub(super) fn retry_now(context: &Context, session: &Session) {
 
 /// Returns the appends of the next attempt, which is made after a pause, or by [`retry_now`].
 async fn next_attempt(context: &Context, will: &WillInProgress) -> Vec<PendingAppend> {
-    *will.retry.lock() = Retry::Needed;
+    *will.retry.lock() = WillRetry::Needed;
     drop(timeout(RETRY_DELAY, will.retried_early.notified()).await);
     // Hold the lock during the append, so that a take-over cannot overtake it.
     let mut retry = will.retry.lock();
-    match std::mem::replace(&mut *retry, Retry::NotNeeded) {
-        Retry::Appended(appends) => appends,
-        Retry::NotNeeded | Retry::Needed => {
+    match std::mem::replace(&mut *retry, WillRetry::NotNeeded) {
+        WillRetry::Appended(appends) => appends,
+        WillRetry::NotNeeded | WillRetry::Needed => {
             append(context, &will.batch, will.is_retained, identity)
         }
     }
@@ -136,7 +136,7 @@ pub(super) fn publish(
         metrics::WILLS_PUBLISHED.inc();
         appends = append(context, &batch, is_retained, identity);
     }
-    let retry = Mutex::new(Retry::NotNeeded);
+    let retry = Mutex::new(WillRetry::NotNeeded);
     let in_progress =
         Arc::new(WillInProgress { epoch, batch, is_retained, retry, retried_early: Notify::new() });
     let will = Arc::clone(&in_progress);

@@ -11,7 +11,7 @@ use super::connection::{MasterConnection, refused, unavailable};
 use super::entry::encode;
 use super::keys::RedisKeys;
 use super::pipeline::{Reply, script_call};
-use super::recent_writes::{QueueBefore, RecentWrite};
+use super::recent_writes::{PriorQueueState, RecentWrite};
 use super::script::Script;
 use super::shards::{ConnectionPurpose, Shard, Shards};
 use crate::redis_settings::RedisKind;
@@ -202,7 +202,7 @@ impl Appender {
                                 false => (first_seq.saturating_sub(skipped as u64).max(1), 0),
                             };
                             let incarnation = append.request.incarnation;
-                            let queue_before = Some(QueueBefore { incarnation, next_seq });
+                            let queue_before = Some(PriorQueueState { incarnation, next_seq });
                             executed.push(RecentWrite { queue_before, repeated, ..write });
                         }
                     }

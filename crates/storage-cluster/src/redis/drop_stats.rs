@@ -134,7 +134,7 @@ impl DropStats for ClusterDropStats {
         Box::pin(self.put_rows(replace_all, rows))
     }
 
-    fn others(&self) -> BoxFuture<'_, Result<Vec<DropStatsRow>, StorageError>> {
+    fn rows_of_other_nodes(&self) -> BoxFuture<'_, Result<Vec<DropStatsRow>, StorageError>> {
         Box::pin(self.rows_of_others())
     }
 

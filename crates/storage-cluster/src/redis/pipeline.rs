@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::connection::{MasterConnection, MasterTerm, refused, unavailable};
 use super::keys::{KeyKind, RedisKeys};
 use super::open_queues::OpenQueues;
-use super::recent_writes::{QueueBefore, RecentWrite};
+use super::recent_writes::{PriorQueueState, RecentWrite};
 use super::script::Script;
 use super::sentinel;
 use super::shards::{ConnectionPurpose, Shard, Shards};
@@ -318,7 +318,7 @@ impl Call {
             command: command.clone(),
             // `if_executed` replaces the 0 with the sequence number from the reply.
             queue_before: is_open
-                .then_some(QueueBefore { incarnation: self.incarnation, next_seq: 0 }),
+                .then_some(PriorQueueState { incarnation: self.incarnation, next_seq: 0 }),
             repeated: 0,
             removes_entries: matches!(
                 self.operation,
@@ -622,7 +622,8 @@ impl RecentWrite {
             // Field 3 of the reply to `Open` is the next sequence number (`lua/open.lua`).
             (Value::Array(fields), Some(before)) => match fields.get(3) {
                 Some(Value::Int(next_seq)) => {
-                    let queue_before = Some(QueueBefore { next_seq: *next_seq as u64, ..before });
+                    let queue_before =
+                        Some(PriorQueueState { next_seq: *next_seq as u64, ..before });
                     Some(Self { queue_before, ..self })
                 }
                 Some(_) | None => None,

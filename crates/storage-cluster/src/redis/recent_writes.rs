@@ -32,7 +32,7 @@ pub(super) struct RecentWrite {
     pub(super) keys: Arc<RedisKeys>,
     pub(super) command: Cmd,
     /// Set only for writes that open a queue or append to it.
-    pub(super) queue_before: Option<QueueBefore>,
+    pub(super) queue_before: Option<PriorQueueState>,
     /// How many entries the append contained, if all of them were already in the queue; otherwise
     /// 0. The reply to such an append does not show which sequence numbers the entries have.
     pub(super) repeated: u64,
@@ -46,7 +46,7 @@ pub(super) struct RecentWrite {
 
 /// The state of a queue before a write. A replay restores it if the new master has lost it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct QueueBefore {
+pub(super) struct PriorQueueState {
     pub(super) incarnation: u64,
     pub(super) next_seq: u64,
 }
@@ -178,7 +178,7 @@ pub(super) fn first_seqs(
 ) -> HashMap<(u128, u64), ReplayStart> {
     let mut first_seqs = HashMap::new();
     for (_, write) in writes.iter().rev().filter(|(_, write)| !write.opens_backlog) {
-        let Some(QueueBefore { incarnation, next_seq }) = write.queue_before else { continue };
+        let Some(PriorQueueState { incarnation, next_seq }) = write.queue_before else { continue };
         let start = first_seqs.entry((write.keys.tag, incarnation));
         start.or_insert(ReplayStart::new(next_seq)).include(next_seq, write.repeated);
     }
@@ -229,7 +229,7 @@ mod tests {
     #[tokio::test]
     async fn repeated_entries_keep_their_sequence_numbers_in_a_replay() {
         let appended = |next_seq, repeated| {
-            let queue_before = Some(QueueBefore { incarnation: 1, next_seq });
+            let queue_before = Some(PriorQueueState { incarnation: 1, next_seq });
             (Instant::now(), Arc::new(RecentWrite { queue_before, repeated, ..write(1) }))
         };
         let first_seq =
@@ -247,7 +247,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_falls_behind_replays_entries_with_their_old_sequence_numbers() {
         let writes = [2, 4].map(|next_seq| {
-            let queue_before = Some(QueueBefore { incarnation: 1, next_seq });
+            let queue_before = Some(PriorQueueState { incarnation: 1, next_seq });
             (Instant::now(), Arc::new(RecentWrite { queue_before, repeated: 1, ..write(1) }))
         });
         let starts: Vec<_> = first_seqs(&writes).into_values().collect();
@@ -257,7 +257,7 @@ mod tests {
     /// Other nodes have stored the entries 1 to 3 of a backlog, and this node opens it afterwards.
     #[tokio::test]
     async fn opening_a_backlog_does_not_determine_where_a_replay_starts() {
-        let queue_before = Some(QueueBefore { incarnation: 1, next_seq: 4 });
+        let queue_before = Some(PriorQueueState { incarnation: 1, next_seq: 4 });
         let open = RecentWrite { queue_before, opens_backlog: true, ..write(0) };
         assert!(first_seqs(&[(Instant::now(), Arc::new(open))]).is_empty());
     }

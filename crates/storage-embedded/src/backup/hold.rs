@@ -36,7 +36,7 @@ impl LogHold {
 
     /// Cancels the backup if the log has grown too much, or if writes to storage fail: the segments
     /// that the backup holds may have filled the disk.
-    pub(crate) fn cancel_if_harmful(&self, log_end: u64, can_write: bool) {
+    pub(crate) fn cancel_on_disk_pressure(&self, log_end: u64, can_write: bool) {
         let is_copying = self.needed_from() != u64::MAX;
         if !can_write || (is_copying && log_end - self.log_end_at_start > GROWTH_MAX) {
             self.is_cancelled.store(true, Ordering::Release);

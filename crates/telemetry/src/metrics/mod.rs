@@ -196,9 +196,9 @@ catalogue! {
         Counter SENT_BYTES;
 
     "flowControl_total",
-    "Messages that were dropped because too many were waiting because the client had reached its \
-     Receive Maximum (dropsOverflow), or because they had waited in memory for too long \
-     (dropsTtl), and acknowledgements for unknown messages (unknownAcks)." =>
+    "Messages that were dropped because too many were waiting for a client at its Receive Maximum \
+     (dropsOverflow) or because they had waited in memory for too long (dropsTtl), and \
+     acknowledgements for unknown messages (unknownAcks)." =>
         Counter FLOW_DROPS_OVERFLOW ["statsName" = "dropsOverflow"],
         Counter FLOW_DROPS_TTL ["statsName" = "dropsTtl"],
         Counter FLOW_UNKNOWN_ACKS ["statsName" = "unknownAcks"];

@@ -51,7 +51,7 @@ const RATE_LIMIT_V3: DecodeError =
     DecodeError::protocol("rate limit exceeded; MQTT 3.x has no reason code for this")
         .with_reason(ReasonCode::QuotaExceeded);
 
-type PacketIds = HashSet<PacketId, ahash::RandomState>;
+type PacketIdSet = HashSet<PacketId, ahash::RandomState>;
 
 /// Receives the messages of one connection. Owned by its session task.
 pub(super) struct Inbound {
@@ -81,7 +81,7 @@ pub(super) struct Inbound {
     releases_left: u16,
     /// The packet IDs whose QoS 2 message has been repeated on this connection, and was not skipped
     /// as a duplicate. Allocated on first use.
-    repeated_ids: Option<Box<PacketIds>>,
+    repeated_ids: Option<Box<PacketIdSet>>,
 }
 
 /// The result of a PUBLISH.
@@ -97,7 +97,7 @@ pub(super) enum PublishResult {
 
 /// What happens to a repeated QoS 2 message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Repeat {
+enum DuplicateAction {
     Store,
     /// The message is acknowledged without being stored again.
     Skip,
@@ -190,7 +190,7 @@ impl Inbound {
         };
         if let Some(id) = publish.packet_id {
             if let Some(state) = exchange
-                && self.record_repeat(id, state, publish.retain) == Repeat::Skip
+                && self.record_repeat(id, state, publish.retain) == DuplicateAction::Skip
             {
                 // A repeated message before PUBREL is acknowledged without checking limits
                 // (QOS-1).
@@ -234,19 +234,24 @@ impl Inbound {
     /// Records that a QoS 2 message was repeated, and decides whether to store it again. Rate
     /// limits do not apply to repeats, so a connection stores at most one repeat of each message,
     /// unless the message is in doubt.
-    fn record_repeat(&mut self, id: PacketId, state: ExchangeState, retain: bool) -> Repeat {
+    fn record_repeat(
+        &mut self,
+        id: PacketId,
+        state: ExchangeState,
+        retain: bool,
+    ) -> DuplicateAction {
         // If the first copy is in the log, a duplicate is stored only if it has the RETAIN flag. In
         // that case, the client may have just resent an earlier QoS 1 message, which replaced the
         // retained message with an older value. Storing the duplicate restores the newer value.
         let is_stored = matches!(state, ExchangeState::Received | ExchangeState::Releasing);
         if is_stored && !retain {
-            return Repeat::Skip;
+            return DuplicateAction::Skip;
         }
         let is_first_repeat = self.repeated_ids.get_or_insert_default().insert(id);
         if is_first_repeat || state == ExchangeState::InDoubt {
-            Repeat::Store
+            DuplicateAction::Store
         } else {
-            Repeat::Skip
+            DuplicateAction::Skip
         }
     }
 

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::OnceLock;
 
 use sluice_limits::RateKey;
-use sluice_limits::quota::{Attempt, Charge};
+use sluice_limits::quota::{Charge, QuotaDecision};
 use sluice_mqtt::codec::Publish;
 use sluice_mqtt::{ClientId, QoS};
 use sluice_routing::{RateLimits, Subscriptions};
@@ -93,9 +93,9 @@ impl PublishLimiter {
             return LimitDecision::Allowed(quota.charge(cost));
         }
         match quota.attempt(cost) {
-            Attempt::Admitted(charge) => LimitDecision::Allowed(charge),
-            Attempt::Refused => rejected_by_quota(),
-            Attempt::Wait => {
+            QuotaDecision::Admitted(charge) => LimitDecision::Allowed(charge),
+            QuotaDecision::Refused => rejected_by_quota(),
+            QuotaDecision::Wait => {
                 self.waiting = Some(WaitingPacket { cost, answer: None });
                 LimitDecision::Wait
             }
