@@ -91,13 +91,13 @@ fn main() {
     let mut criterion = Criterion::default().configure_from_args();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime");
-    let on = limits(&runtime);
+    let all_limits = limits(&runtime);
     let mut group = criterion.benchmark_group("admission");
     let cases = [
         ("off", &RateLimits::default(), subscribed(0, "none"), 1),
-        ("all on", &on, subscribed(0, "none"), 1),
-        ("all on, varying topics", &on, subscribed(1000, "other/+"), 1000),
-        ("all on, fan-out of 1000", &on, subscribed(1000, "site/#"), 1),
+        ("all on", &all_limits, subscribed(0, "none"), 1),
+        ("all on, varying topics", &all_limits, subscribed(1000, "other/+"), 1000),
+        ("all on, fan-out of 1000", &all_limits, subscribed(1000, "site/#"), 1),
     ];
     for (name, limits, subscriptions, topics) in cases {
         let frames = frames(topics);

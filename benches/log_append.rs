@@ -84,11 +84,11 @@ fn log_append(criterion: &mut Criterion) {
             bench.bench_function(name, |bencher| {
                 bencher.iter_custom(|frames| {
                     let before = groups.load(Ordering::Relaxed);
-                    let took = append(&wal, &body, frames, in_flight);
+                    let elapsed = append(&wal, &body, frames, in_flight);
                     let in_groups = groups.load(Ordering::Relaxed) - before;
                     samples.push_back(frames as f64 / in_groups.max(1) as f64);
                     wal.remove_before(wal.end()).expect("removes");
-                    took
+                    elapsed
                 });
             });
             let mean = samples.iter().sum::<f64>() / samples.len().max(1) as f64;

@@ -89,8 +89,8 @@ fn lookup(index: &Index, topic: &str) -> usize {
     let (mut plain, mut shared) = (0, 0);
     index.matches(
         topic,
-        &mut |one| {
-            black_box(one);
+        &mut |subscriber| {
+            black_box(subscriber);
             plain += 1;
         },
         &mut |group| {
@@ -107,17 +107,17 @@ fn resident_bytes() -> f64 {
     pages * 4096.0
 }
 
-fn record(times: &mut Histogram<u64>, took: Duration) {
-    times.record(took.as_nanos() as u64).expect("the histogram grows");
+fn record(times: &mut Histogram<u64>, elapsed: Duration) {
+    times.record(elapsed.as_nanos() as u64).expect("the histogram grows");
 }
 
 fn rate(count: usize, start: Instant) -> f64 {
     count as f64 / start.elapsed().as_secs_f64()
 }
 
-fn print_times(what: &str, times: &Histogram<u64>) {
+fn print_times(label: &str, times: &Histogram<u64>) {
     println!(
-        "{what:<44} p50 {:>8.2} us   p99 {:>8.2} us   p99.9 {:>8.2} us   max {:>8.1} us",
+        "{label:<44} p50 {:>8.2} us   p99 {:>8.2} us   p99.9 {:>8.2} us   max {:>8.1} us",
         times.value_at_quantile(0.5) as f64 / 1e3,
         times.value_at_quantile(0.99) as f64 / 1e3,
         times.value_at_quantile(0.999) as f64 / 1e3,
@@ -125,32 +125,32 @@ fn print_times(what: &str, times: &Histogram<u64>) {
     );
 }
 
-fn lookup_times(what: &str, index: &Index, count: usize) {
+fn lookup_times(label: &str, index: &Index, count: usize) {
     let mut random = Random(11);
     let topics: Vec<String> = (0..count).map(|_| topic(&mut random)).collect();
     let mut times = Histogram::new(3).expect("three digits are valid");
-    let (mut small_lookups, mut most, mut found) = (0, 0, 0);
+    let (mut small_lookups, mut max_matched, mut found) = (0, 0, 0);
     for topic in &topics {
         let start = Instant::now();
         let matched = lookup(index, topic);
-        let took = start.elapsed();
-        most = most.max(matched);
+        let elapsed = start.elapsed();
+        max_matched = max_matched.max(matched);
         found += matched;
         if matched <= 20 {
             small_lookups += 1;
-            record(&mut times, took);
+            record(&mut times, elapsed);
         }
     }
-    print_times(what, &times);
+    print_times(label, &times);
     println!(
-        "    {small_lookups} of {count} lookups matched <= 20; mean {:.1}, most {most}",
+        "    {small_lookups} of {count} lookups matched <= 20; mean {:.1}, most {max_matched}",
         found as f64 / count as f64
     );
 }
 
-fn report_index(what: &str, filter: impl Fn(usize) -> String) {
+fn report_index(label: &str, filter: impl Fn(usize) -> String) {
     const COUNT: usize = 1_000_000;
-    println!("\n{what}");
+    println!("\n{label}");
     let before = resident_bytes();
     let mut random = Random(5);
     let start = Instant::now();
@@ -158,14 +158,14 @@ fn report_index(what: &str, filter: impl Fn(usize) -> String) {
     let mut times = Histogram::new(3).expect("three digits are valid");
     for n in 0..COUNT {
         let filter = parse_filter(&filter(n));
-        let one = Instant::now();
+        let call_start = Instant::now();
         index.subscribe(&filter, n as u32, entry());
-        record(&mut times, one.elapsed());
+        record(&mut times, call_start.elapsed());
     }
     println!("subscribe, filling                           {:>10.0} /s", rate(COUNT, start));
-    let per = (resident_bytes() - before) / COUNT as f64;
+    let mean_bytes = (resident_bytes() - before) / COUNT as f64;
     println!(
-        "memory per subscription                      {per:>10.0} bytes ({} nodes)",
+        "memory per subscription                      {mean_bytes:>10.0} bytes ({} nodes)",
         index.nodes()
     );
     print_times("one subscribe while filling", &times);
@@ -258,9 +258,9 @@ fn page_times(store: &Retained<[u64; 2]>, filter: &str, max: usize) {
             break;
         }
     }
-    let whole = start.elapsed().as_secs_f64() * 1e3;
+    let total_ms = start.elapsed().as_secs_f64() * 1e3;
     print_times(&format!("{filter}, pages of {max}"), &times);
-    println!("    {found} topics in {} pages, {whole:.1} ms in all", times.len());
+    println!("    {found} topics in {} pages, {total_ms:.1} ms in all", times.len());
 }
 
 fn report_retained() {
@@ -286,10 +286,10 @@ fn report_retained() {
     println!("set again, with expiry                       {:>10.0} /s", rate(COUNT, start));
     let start = Instant::now();
     let expired = store.next_expired(u64::MAX, usize::MAX, |_| false);
-    let gone = expired.iter().filter_map(|topic| store.remove(topic)).count();
+    let removed = expired.iter().filter_map(|topic| store.remove(topic)).count();
     println!(
-        "expire                                       {:>10.0} /s ({gone} topics)",
-        rate(gone, start)
+        "expire                                       {:>10.0} /s ({removed} topics)",
+        rate(removed, start)
     );
     drop(store);
     println!(

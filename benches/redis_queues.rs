@@ -132,16 +132,20 @@ struct Phase {
 }
 
 async fn phase(server: &Server, work: impl Future<Output = ()>) -> Phase {
-    let (wall, own, redis) = (Instant::now(), own_cpu(), server.cpu());
+    let (wall, own_cpu_time, redis) = (Instant::now(), own_cpu(), server.cpu());
     work.await;
-    Phase { wall: wall.elapsed().as_secs_f64(), own: own_cpu() - own, redis: server.cpu() - redis }
+    Phase {
+        wall: wall.elapsed().as_secs_f64(),
+        own: own_cpu() - own_cpu_time,
+        redis: server.cpu() - redis,
+    }
 }
 
 async fn connect(server: &Server, prefix: &str) -> Redis {
-    let at = RedisAddress { host: "127.0.0.1".into(), port: server.port };
+    let address = RedisAddress { host: "127.0.0.1".into(), port: server.port };
     let prefix = prefix.into();
     let settings =
-        RedisSettings { kind: RedisKind::Standalone(at), prefix, ..RedisSettings::default() };
+        RedisSettings { kind: RedisKind::Standalone(address), prefix, ..RedisSettings::default() };
     Redis::connect(settings).await.expect("a running Redis")
 }
 
@@ -174,9 +178,9 @@ async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
             // This read completes only after the acknowledgements before it.
             queues.read(&key(0), 1, u64::MAX >> 12, 1, 1).await.expect("reads");
         });
-        for (at, phase) in [appended, read, acked.await].into_iter().enumerate() {
+        for (index, phase) in [appended, read, acked.await].into_iter().enumerate() {
             for (part, value) in [phase.wall, phase.own, phase.redis].into_iter().enumerate() {
-                sums[at * 3 + part] += value;
+                sums[index * 3 + part] += value;
             }
         }
     }

@@ -111,11 +111,11 @@ fn retain(stream: &mut TcpStream) {
     }
 }
 
-fn timed_start(folder: &Path, what: &str) -> Child {
+fn timed_start(folder: &Path, label: &str) -> Child {
     let (port, started) = (free_port(), Instant::now());
     let broker = start(folder, port);
     drop(connect(port, "probe"));
-    println!("start after {what}: {:.2} s to the first CONNACK", started.elapsed().as_secs_f64());
+    println!("start after {label}: {:.2} s to the first CONNACK", started.elapsed().as_secs_f64());
     broker
 }
 

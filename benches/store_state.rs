@@ -185,10 +185,10 @@ fn consumer(criterion: &mut Criterion) {
                         append_id,
                     );
                 }
-                let mut got = 0;
-                while got < BATCHES + 1 {
+                let mut received = 0;
+                while received < BATCHES + 1 {
                     let next = consumer.next().await.expect("reads");
-                    got += next.items.len() as u64;
+                    received += next.items.len() as u64;
                     consumer.commit(next.end, &mut Vec::new);
                 }
             });

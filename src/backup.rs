@@ -167,9 +167,9 @@ struct Tee<R, W> {
 }
 
 impl<R: Read, W: Write> Read for Tee<R, W> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let count = self.source.read(into)?;
-        self.copy.write_all(&into[..count])?;
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buf)?;
+        self.copy.write_all(&buf[..count])?;
         Ok(count)
     }
 }
@@ -225,7 +225,8 @@ impl ProgressIndicator {
     }
 
     fn show(&mut self, bytes: u64) {
-        let is_due = self.last_shown.is_none_or(|shown| shown.elapsed() >= PROGRESS_INTERVAL);
+        let is_due =
+            self.last_shown.is_none_or(|last_shown| last_shown.elapsed() >= PROGRESS_INTERVAL);
         if self.is_terminal && is_due {
             self.last_shown = Some(Instant::now());
             let expected = self.expected_bytes.max(bytes) / MEGABYTE;

@@ -167,7 +167,7 @@ struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        let _gone = self.0.kill();
+        let _result = self.0.kill();
         let _reaped = self.0.wait();
     }
 }

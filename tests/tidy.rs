@@ -128,11 +128,11 @@ fn links_between_documents_resolve() {
 #[test]
 fn every_mutation_patch_applies() {
     let list = source::read("docs/mutations.md").unwrap();
-    let named = |(path, text): (String, String)| {
+    let to_source = |(path, text): (String, String)| {
         let name = path.strip_prefix("tests/mutations/")?.strip_suffix(".patch")?.to_owned();
         Some((name, text))
     };
-    let patches: Vec<_> = tracked_files().into_iter().filter_map(named).collect();
+    let patches: Vec<_> = tracked_files().into_iter().filter_map(to_source).collect();
     assert_none(mutations::check(&list, &patches, &rust_files(&CODE)));
 }
 

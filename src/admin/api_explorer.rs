@@ -41,8 +41,10 @@ fn extract(archive: &[u8], suffix: &str) -> Option<bytes::Bytes> {
     // The sizes of the fixed parts of two zip records.
     const DIRECTORY_ENTRY_SIZE: usize = 46;
     const LOCAL_HEADER_SIZE: usize = 30;
-    let u16_at = |at: usize| Some(u16::from_le_bytes(*archive.get(at..)?.first_chunk()?) as usize);
-    let u32_at = |at: usize| Some(u32::from_le_bytes(*archive.get(at..)?.first_chunk()?) as usize);
+    let u16_at =
+        |offset: usize| Some(u16::from_le_bytes(*archive.get(offset..)?.first_chunk()?) as usize);
+    let u32_at =
+        |offset: usize| Some(u32::from_le_bytes(*archive.get(offset..)?.first_chunk()?) as usize);
 
     // Walk the archive's central directory. The offsets are those of the zip specification.
     let end_of_directory = archive.windows(4).rposition(|bytes| bytes == b"PK\x05\x06")?;

@@ -171,13 +171,13 @@ async fn list_accounts(
         (status = 409, description = "This is the last administrator", body = ErrorBody)))]
 async fn save_account(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<AccountBody>,
 ) -> Result<Json<AccountView>, ApiError> {
     let AccountBody { username, password, role } = body;
     let account = api.security.put_account(address, &username, &password, role).await?;
-    by.log_change("account saved", &format!("{} ({role:?})", account.username));
+    administrator.log_change("account saved", &format!("{} ({role:?})", account.username));
     Ok(Json((&account).into()))
 }
 
@@ -187,10 +187,10 @@ async fn save_account(
     responses((status = 200), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
 async fn delete_account(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     Path(username): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     api.security.delete_account(&username).await?;
-    by.log_change("account deleted", &username);
+    administrator.log_change("account deleted", &username);
     Ok(StatusCode::OK)
 }

@@ -84,20 +84,23 @@ async fn list(
     responses((status = 200), (status = 400, body = ErrorBody)))]
 async fn select(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     JsonBody(body): JsonBody<SelectionBody>,
 ) -> Result<StatusCode, ApiError> {
     api.security.select_providers(&body.enabled).await?;
-    by.log_change("authentication providers selected", &body.enabled.join(", "));
+    administrator.log_change("authentication providers selected", &body.enabled.join(", "));
     Ok(StatusCode::OK)
 }
 
 /// Reverts to the authentication providers in the settings of each node.
 #[utoipa::path(delete, path = "/api/mqtt/auth/providers", tag = "providers",
     responses((status = 200)))]
-async fn reset(State(api): State<Arc<Api>>, by: Administrator) -> Result<StatusCode, ApiError> {
+async fn reset(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+) -> Result<StatusCode, ApiError> {
     api.security.reset_providers().await?;
-    by.log_change("authentication providers reset to the settings", "");
+    administrator.log_change("authentication providers reset to the settings", "");
     Ok(StatusCode::OK)
 }
 
@@ -108,11 +111,11 @@ async fn reset(State(api): State<Arc<Api>>, by: Administrator) -> Result<StatusC
     responses((status = 200), (status = 400, body = ErrorBody)))]
 async fn enable(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     api.security.enable_provider(&id, true).await?;
-    by.log_change("authentication provider enabled", &id);
+    administrator.log_change("authentication provider enabled", &id);
     Ok(StatusCode::OK)
 }
 
@@ -122,10 +125,10 @@ async fn enable(
     responses((status = 200), (status = 400, body = ErrorBody)))]
 async fn disable(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     api.security.enable_provider(&id, false).await?;
-    by.log_change("authentication provider disabled", &id);
+    administrator.log_change("authentication provider disabled", &id);
     Ok(StatusCode::OK)
 }

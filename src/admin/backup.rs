@@ -51,7 +51,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
         (status = 503, body = ErrorBody)))]
 async fn create(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
 ) -> Result<Response, ApiError> {
     let write = match api.backups.clone() {
@@ -64,7 +64,7 @@ async fn create(
             Box::new(move |out: &mut BodyWriter| write(out))
         }
     };
-    by.log_change("backup started", "all data");
+    administrator.log_change("backup started", "all data");
     let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let out = BodyWriter { sender, runtime: Handle::current(), stop: api.stop.clone() };
     // If the connection is closed, the next write fails, which ends the thread.

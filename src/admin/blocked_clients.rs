@@ -121,7 +121,7 @@ impl From<&UnauthorizedClient> for UnauthorizedView {
     responses((status = 200, body = BlockView), (status = 400, body = ErrorBody)))]
 async fn block(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     JsonBody(body): JsonBody<BlockBody>,
 ) -> Result<Json<BlockView>, ApiError> {
     let block = Block {
@@ -133,7 +133,7 @@ async fn block(
         created_ms: clock::wall_ms(),
     };
     api.security.block(block.clone()).await?;
-    by.log_change("clients blocked", &format!("{:?} {}", block.kind, block.value));
+    administrator.log_change("clients blocked", &format!("{:?} {}", block.kind, block.value));
     Ok(Json((&block).into()))
 }
 
@@ -143,11 +143,11 @@ async fn block(
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn unblock(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     QueryParams(params): QueryParams<BlockParams>,
 ) -> Result<StatusCode, ApiError> {
     api.security.unblock(params.r#type, &params.value).await?;
-    by.log_change("clients unblocked", &format!("{:?} {}", params.r#type, params.value));
+    administrator.log_change("clients unblocked", &format!("{:?} {}", params.r#type, params.value));
     Ok(StatusCode::OK)
 }
 
@@ -232,7 +232,7 @@ fn unauthorized_page(
     params(UnauthorizedClientParams), responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn forget(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     QueryParams(UnauthorizedClientParams { client_id }): QueryParams<UnauthorizedClientParams>,
 ) -> Result<StatusCode, ApiError> {
     match &client_id {
@@ -240,6 +240,6 @@ async fn forget(
         Some(client_id) if api.security.remove_unauthorized(client_id) => {}
         Some(_) => return Err(ApiError::not_found("unauthorized client")),
     }
-    by.log_change("unauthorized clients cleared", &client_id.unwrap_or_default());
+    administrator.log_change("unauthorized clients cleared", &client_id.unwrap_or_default());
     Ok(StatusCode::OK)
 }

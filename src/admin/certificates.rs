@@ -57,14 +57,17 @@ async fn list(State(api): State<Arc<Api>>, _: Viewer) -> Json<CertificatesBody> 
 /// certificates, and the response contains all errors.
 #[utoipa::path(post, path = "/api/certificates/reload", tag = "certificates",
     responses((status = 200), (status = 400, body = ErrorBody), (status = 403, body = ErrorBody)))]
-async fn reload(State(api): State<Arc<Api>>, by: Administrator) -> Result<StatusCode, ApiError> {
+async fn reload(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+) -> Result<StatusCode, ApiError> {
     let certificates = api.certificates.clone();
     let result = tokio::task::spawn_blocking(move || certificates.reload()).await?;
     if let Err(errors) = result {
         // The listeners whose files are valid now use them.
-        by.log_change("certificates reloaded with errors", "");
+        administrator.log_change("certificates reloaded with errors", "");
         return Err(ApiError::invalid(errors.join("; ")));
     }
-    by.log_change("certificates reloaded", "");
+    administrator.log_change("certificates reloaded", "");
     Ok(StatusCode::OK)
 }

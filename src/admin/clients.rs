@@ -334,9 +334,9 @@ fn parse_session_id(session_id: Option<&String>) -> Result<Option<u64>, ApiError
     session_id.map(parse).transpose()
 }
 
-fn session_error(error: SessionError, what: &str) -> ApiError {
+fn session_error(error: SessionError, resource: &str) -> ApiError {
     match error {
-        SessionError::NotFound => ApiError::not_found(what),
+        SessionError::NotFound => ApiError::not_found(resource),
         SessionError::Unavailable => ApiError::storage(),
     }
 }
@@ -347,13 +347,13 @@ fn session_error(error: SessionError, what: &str) -> ApiError {
     responses((status = 200), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn disconnect(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     QueryParams(params): QueryParams<SessionParams>,
 ) -> Result<StatusCode, ApiError> {
     let session_id = parse_session_id(params.session_id.as_ref())?;
     let disconnected = api.sessions.disconnect(&params.client_id, session_id).await;
     disconnected.map_err(|error| session_error(error, "connection"))?;
-    by.log_change("client disconnected", &params.client_id);
+    administrator.log_change("client disconnected", &params.client_id);
     Ok(StatusCode::OK)
 }
 
@@ -364,13 +364,13 @@ async fn disconnect(
     responses((status = 200), (status = 404, body = ErrorBody), (status = 503, body = ErrorBody)))]
 async fn remove(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     QueryParams(params): QueryParams<SessionParams>,
 ) -> Result<StatusCode, ApiError> {
     let session_id = parse_session_id(params.session_id.as_ref())?;
     let removed = api.sessions.remove(&params.client_id, session_id).await;
     removed.map_err(|error| session_error(error, "session"))?;
-    by.log_change("session removed", &params.client_id);
+    administrator.log_change("session removed", &params.client_id);
     Ok(StatusCode::OK)
 }
 
@@ -387,8 +387,8 @@ async fn groups_or_subscriptions(
 ) -> Result<Response, ApiError> {
     Ok(match filter.client_id {
         Some(client_id) => {
-            let all = api.sessions.subscriptions(&client_id).into_iter();
-            Json(all.map(Into::into).collect::<Vec<SubscriptionBody>>()).into_response()
+            let subscriptions = api.sessions.subscriptions(&client_id).into_iter();
+            Json(subscriptions.map(Into::into).collect::<Vec<SubscriptionBody>>()).into_response()
         }
         None => Json(shares::groups(api, paging).await?).into_response(),
     })

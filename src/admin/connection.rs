@@ -92,11 +92,11 @@ impl Connections {
     /// connection that has sent only part of a request counts as idle.
     ///
     /// The returned receiver resolves if the new connection is later evicted.
-    fn add(all: &Arc<Self>, address: IpAddr) -> (ConnectionGuard, oneshot::Receiver<()>) {
+    fn add(connections: &Arc<Self>, address: IpAddr) -> (ConnectionGuard, oneshot::Receiver<()>) {
         let source = source_of(address);
         let (_evict_on_drop, evicted) = oneshot::channel();
         let activity = Arc::new(Activity::default());
-        let mut open = all.open.lock();
+        let mut open = connections.open.lock();
         let source_connections =
             open.iter().filter(|connection| connection.source == source).count();
         let source_is_full = source_connections >= limits::ADMIN_CONNECTIONS_PER_ADDRESS;
@@ -115,7 +115,7 @@ impl Connections {
             }
         }
         open.push(OpenConnection { source, activity: Arc::clone(&activity), _evict_on_drop });
-        (ConnectionGuard { connections: Arc::clone(all), activity }, evicted)
+        (ConnectionGuard { connections: Arc::clone(connections), activity }, evicted)
     }
 }
 
@@ -359,10 +359,10 @@ mod tests {
 
     impl Client {
         /// Connects from 10.0.0.`host`, later than all previous clients.
-        async fn connect(all: &Arc<Connections>, host: usize) -> Client {
+        async fn connect(connections: &Arc<Connections>, host: usize) -> Client {
             tokio::time::advance(Duration::from_millis(1)).await;
             let address = SocketAddr::from(([10, 0, 0, host as u8], 1));
-            let (guard, evicted) = Connections::add(all, address.ip());
+            let (guard, evicted) = Connections::add(connections, address.ip());
             let info = ConnectionInfo { address, activity: Arc::clone(&guard.activity) };
             Client { info, evicted, _guard: guard }
         }
@@ -375,13 +375,13 @@ mod tests {
     /// Opens `connections` connections, spread over `addresses` addresses. Each has an anonymous
     /// request that never ends, like a login that waits for its password check.
     async fn flood(
-        all: &Arc<Connections>,
+        registry: &Arc<Connections>,
         addresses: usize,
         connections: usize,
     ) -> Vec<(RequestGuard, Client)> {
         let mut logins = Vec::new();
         for number in 0..connections {
-            let client = Client::connect(all, 1 + number % addresses).await;
+            let client = Client::connect(registry, 1 + number % addresses).await;
             logins.push((client.info.start_request(), client));
         }
         logins
@@ -393,12 +393,12 @@ mod tests {
         // With `LIMIT` addresses, each has one connection, so the oldest connection is evicted. In
         // that case, the second flood must be too short to make the health check the oldest.
         for (addresses, later_logins) in [(16, 2 * LIMIT), (LIMIT, LIMIT / 2)] {
-            let all = Arc::new(Connections::default());
-            let _earlier = flood(&all, addresses, LIMIT).await;
-            let mut health_check = Client::connect(&all, 0).await;
-            let _later = flood(&all, addresses, later_logins).await;
+            let connections = Arc::new(Connections::default());
+            let _earlier = flood(&connections, addresses, LIMIT).await;
+            let mut health_check = Client::connect(&connections, 0).await;
+            let _later = flood(&connections, addresses, later_logins).await;
             assert!(health_check.is_open(), "{addresses} addresses");
-            assert_eq!(all.open.lock().len(), LIMIT);
+            assert_eq!(connections.open.lock().len(), LIMIT);
         }
     }
 
@@ -406,15 +406,15 @@ mod tests {
     async fn an_authenticated_request_is_protected_until_it_ends() {
         const LIMIT: usize = limits::ADMIN_CONNECTIONS;
         for addresses in [1, 16, LIMIT] {
-            let all = Arc::new(Connections::default());
+            let connections = Arc::new(Connections::default());
             // A long download. The flood also comes from its address.
-            let mut download = Client::connect(&all, 1).await;
+            let mut download = Client::connect(&connections, 1).await;
             let request = download.info.start_request();
             download.info.mark_authenticated(Role::Viewer);
-            let _earlier = flood(&all, addresses, 2 * LIMIT).await;
+            let _earlier = flood(&connections, addresses, 2 * LIMIT).await;
             assert!(download.is_open(), "{addresses} addresses");
             drop(request);
-            let _later = flood(&all, addresses, 2 * LIMIT).await;
+            let _later = flood(&connections, addresses, 2 * LIMIT).await;
             assert!(!download.is_open(), "{addresses} addresses");
         }
     }

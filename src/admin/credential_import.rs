@@ -103,7 +103,7 @@ struct ImportResult {
     responses((status = 200, body = ImportResult), (status = 400, body = ErrorBody)))]
 async fn import(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<ImportBody>,
 ) -> Result<Json<ImportResult>, ApiError> {
@@ -143,7 +143,8 @@ async fn import(
     let updated = report.updated;
     let unchanged = report.unchanged;
     if !check_only && created + updated > 0 {
-        by.log_change("credentials imported", &format!("{created} new, {updated} changed"));
+        administrator
+            .log_change("credentials imported", &format!("{created} new, {updated} changed"));
     }
     Ok(Json(ImportResult { created, updated, unchanged, ..ImportResult::default() }))
 }

@@ -258,12 +258,12 @@ fn credentials_id(key: &CredentialKey) -> String {
         (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
 async fn save(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<CredentialBody>,
 ) -> Result<Json<CredentialView>, ApiError> {
     let saved = api.security.save_credential(address, body.into_draft()?).await?;
-    by.log_change("credential saved", &saved.name);
+    administrator.log_change("credential saved", &saved.name);
     Ok(Json((&*saved).into()))
 }
 
@@ -347,13 +347,15 @@ fn page(
     responses((status = 200, body = Totals)))]
 async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<Totals>, ApiError> {
     blocking(api, |api| {
-        let all = api.security.credentials();
-        let devices =
-            all.iter().filter(|credential| credential.client_type == ClientType::Device).count();
+        let credentials = api.security.credentials();
+        let devices = credentials
+            .iter()
+            .filter(|credential| credential.client_type == ClientType::Device)
+            .count();
         Json(Totals {
             device_credentials_count: devices,
-            application_credentials_count: all.len() - devices,
-            total_count: all.len(),
+            application_credentials_count: credentials.len() - devices,
+            total_count: credentials.len(),
         })
     })
     .await
@@ -378,12 +380,12 @@ async fn show(
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn delete(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let found = api.security.credential(&id).ok_or_else(|| ApiError::not_found("credential"))?;
     api.security.delete_credential(&id).await?;
-    by.log_change("credential deleted", &found.name);
+    administrator.log_change("credential deleted", &found.name);
     Ok(StatusCode::OK)
 }
 
@@ -395,7 +397,7 @@ async fn delete(
         (status = 404, body = ErrorBody)))]
 async fn change_password(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     ClientAddress(address): ClientAddress,
     Path(id): Path<String>,
     JsonBody(body): JsonBody<CredentialPasswordBody>,
@@ -403,6 +405,6 @@ async fn change_password(
     let current = body.current_password.as_deref();
     let new = &body.new_password;
     let changed = api.security.change_credential_password(address, &id, current, new).await?;
-    by.log_change("credential password changed", &changed.name);
+    administrator.log_change("credential password changed", &changed.name);
     Ok(Json((&*changed).into()))
 }

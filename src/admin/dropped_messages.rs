@@ -195,12 +195,12 @@ async fn list(
     let others = others.unwrap_or_default();
     // This searches all drop statistics, so it runs on a thread that may block.
     let reply = blocking(api, move |_| {
-        let own = drop_stats::matching_rows(search.query.row_filter());
+        let local_rows = drop_stats::matching_rows(search.query.row_filter());
         let rows = match others.is_empty() {
-            true => own,
+            true => local_rows,
             false => {
                 let remote = others.iter().filter_map(DroppedRow::from_pair);
-                drop_stats::merged(own.into_iter().chain(remote))
+                drop_stats::merged(local_rows.into_iter().chain(remote))
             }
         };
         search.reply(rows, partial)
@@ -211,12 +211,15 @@ async fn list(
 /// Clears the list of dropped messages on all nodes. The Prometheus counters are not reset.
 #[utoipa::path(delete, path = "/api/dropped-messages", tag = "dropped messages",
     responses((status = 200)))]
-async fn clear(by: Administrator, State(api): State<Arc<Api>>) -> Result<StatusCode, ApiError> {
+async fn clear(
+    administrator: Administrator,
+    State(api): State<Arc<Api>>,
+) -> Result<StatusCode, ApiError> {
     if let Some(shared) = &api.drop_stats {
         shared.delete().await.map_err(|_| ApiError::storage())?;
     }
     tokio::task::spawn_blocking(drop_stats::clear).await?;
-    by.log_change("dropped messages cleared", "");
+    administrator.log_change("dropped messages cleared", "");
     Ok(StatusCode::OK)
 }
 

@@ -42,10 +42,10 @@ async fn throughput(_: Viewer, State(api): State<Arc<Api>>) -> Json<Value> {
 /// Acknowledges the alert that the throughput quota was exceeded, which resets `reached`.
 #[utoipa::path(post, path = "/api/license/throughput/acknowledge", tag = "throughput",
     responses((status = 200)))]
-async fn acknowledge(by: Administrator, State(api): State<Arc<Api>>) -> StatusCode {
+async fn acknowledge(administrator: Administrator, State(api): State<Arc<Api>>) -> StatusCode {
     if let Some(quota) = &api.throughput {
         quota.alert().acknowledge();
-        by.log_change("throughput alert acknowledged", "");
+        administrator.log_change("throughput alert acknowledged", "");
     }
     StatusCode::OK
 }

@@ -37,10 +37,10 @@ async fn show(_: Viewer) -> Json<LogLevelBody> {
     responses((status = 200, body = LogLevelBody), (status = 400, body = ErrorBody)))]
 async fn change(
     State(_): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     JsonBody(body): JsonBody<LogLevelBody>,
 ) -> Result<Json<LogLevelBody>, ApiError> {
     set_log_filter(&body.level).map_err(|error| ApiError::invalid(error.to_string()))?;
-    by.log_change("log level changed", &body.level);
+    administrator.log_change("log level changed", &body.level);
     Ok(Json(LogLevelBody { level: log_filter() }))
 }

@@ -102,7 +102,7 @@ struct PublishReply {
         (status = 503, body = ErrorBody)))]
 async fn publish(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     JsonBody(body): JsonBody<PublishBody>,
 ) -> Result<Response, ApiError> {
     let qos = QoS::from_bits(body.qos.unwrap_or(1));
@@ -127,7 +127,7 @@ async fn publish(
     // Only retained messages are recorded in the audit log. Other messages are ordinary traffic,
     // and a script that publishes them would flood the audit log.
     if body.retain {
-        by.log_change("retained message published", &body.topic);
+        administrator.log_change("retained message published", &body.topic);
     }
     let (status, reason_code) = if has_subscribers {
         (StatusCode::OK, SUCCESS)

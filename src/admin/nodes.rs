@@ -33,7 +33,7 @@ struct DrainOptions {
     responses((status = 200), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
 async fn drain(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     Path(id): Path<String>,
     QueryParams(options): QueryParams<DrainOptions>,
 ) -> Result<StatusCode, ApiError> {
@@ -49,7 +49,7 @@ async fn drain(
         return Err(ApiError::new(StatusCode::CONFLICT, message));
     }
     set_draining(&api, &id, true).await?;
-    by.log_change("node drained", &id);
+    administrator.log_change("node drained", &id);
     Ok(StatusCode::OK)
 }
 
@@ -59,11 +59,11 @@ async fn drain(
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn resume(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     set_draining(&api, &id, false).await?;
-    by.log_change("node resumed", &id);
+    administrator.log_change("node resumed", &id);
     Ok(StatusCode::OK)
 }
 

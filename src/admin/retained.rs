@@ -187,7 +187,7 @@ async fn scan(
     responses((status = 200), (status = 404, body = ErrorBody)))]
 async fn delete(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     QueryParams(params): QueryParams<RetainedTopicParams>,
 ) -> Result<StatusCode, ApiError> {
     api.sessions.wait_for_retained().await;
@@ -197,6 +197,6 @@ async fn delete(
     if !api.sessions.delete_retained(&params.topic_name).await {
         return Err(ApiError::storage());
     }
-    by.log_change("retained message deleted", &params.topic_name);
+    administrator.log_change("retained message deleted", &params.topic_name);
     Ok(StatusCode::OK)
 }

@@ -163,8 +163,8 @@ fn parse_draft(fields: &JsonObject) -> Result<ShareDraft, ApiError> {
     };
     let partitions = match fields.get("partitions") {
         None | Some(Value::Null) => None,
-        Some(given) => {
-            let number = given.as_u64();
+        Some(value) => {
+            let number = value.as_u64();
             Some(number.ok_or_else(|| ApiError::invalid("partitions must be an integer"))?)
         }
     };
@@ -185,11 +185,11 @@ fn parse_draft(fields: &JsonObject) -> Result<ShareDraft, ApiError> {
         (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
 async fn save(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     JsonBody(fields): JsonBody<JsonObject>,
 ) -> Result<Json<ShareView>, ApiError> {
     let saved = api.sessions.save_share(parse_draft(&fields)?).await?;
-    by.log_change("shared subscription saved", &saved.name);
+    administrator.log_change("shared subscription saved", &saved.name);
     Ok(Json((&*saved).into()))
 }
 
@@ -204,19 +204,19 @@ async fn list(
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(query): QueryParams<ShareQuery>,
 ) -> Result<Response, ApiError> {
-    let all = api.sessions.shares();
+    let shares = api.sessions.shares();
     Ok(match query.topic {
         Some(topic) => {
-            let found = all.iter().find(|share| share.filter.as_str() == topic);
+            let found = shares.iter().find(|share| share.filter.as_str() == topic);
             let found = found.ok_or_else(|| ApiError::not_found("shared subscription"))?;
             Json(ShareView::from(&**found)).into_response()
         }
-        None => Json(page(&all, &paging)?).into_response(),
+        None => Json(page(&shares, &paging)?).into_response(),
     })
 }
 
 fn page(
-    all: &[Arc<SharedSubscription>],
+    shares: &[Arc<SharedSubscription>],
     paging: &PageParams,
 ) -> Result<PageData<ShareView>, ApiError> {
     let mut pager = Pager::<&Arc<SharedSubscription>>::new(
@@ -228,7 +228,7 @@ fn page(
             ("partitions", |share| SortKey::Number(u64::from(share.partitions))),
         ],
     )?;
-    for share in all {
+    for share in shares {
         if pager.matches_search(&[&share.name, share.filter.as_str()]) {
             pager.push(share.id.to_string(), share);
         }
@@ -265,13 +265,13 @@ async fn show(
     responses((status = 200), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
 async fn delete(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let found = api.sessions.share(&id);
     let found = found.ok_or_else(|| ApiError::not_found("shared subscription"))?;
     api.sessions.delete_share(&id).await?;
-    by.log_change("shared subscription deleted", &found.name);
+    administrator.log_change("shared subscription deleted", &found.name);
     Ok(StatusCode::OK)
 }
 
@@ -281,11 +281,11 @@ async fn delete(
     responses((status = 200, body = Vec<String>), (status = 503, body = ErrorBody)))]
 async fn remove_topics(
     State(api): State<Arc<Api>>,
-    by: Administrator,
+    administrator: Administrator,
 ) -> Result<Json<Vec<String>>, ApiError> {
     let Some(topics) = &api.topics else { return Ok(Json(Vec::new())) };
     // Record the request first, because it can fail after it has deleted some topics.
-    by.log_change("deletion of unused Kafka topics requested", "");
+    administrator.log_change("deletion of unused Kafka topics requested", "");
     let removed = api.sessions.remove_orphan_topics(&**topics).await;
     let failed =
         |error: StorageError| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string());

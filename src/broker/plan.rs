@@ -90,9 +90,9 @@ mod tests {
             let until_ms = config.session.new_sessions_until_ms;
             assert_eq!(until_ms, Some((1_900_000_000 + 72 * 3600) * 1000));
         }
-        let mut fewer = config(&[("MQTT_SESSIONS_LIMIT", "10")]);
-        set_limits(&mut fewer, &plan(None));
-        assert_eq!(fewer.session.sessions_limit, Some(10));
+        let mut lower_limit = config(&[("MQTT_SESSIONS_LIMIT", "10")]);
+        set_limits(&mut lower_limit, &plan(None));
+        assert_eq!(lower_limit.session.sessions_limit, Some(10));
     }
 
     #[test]

@@ -19,9 +19,9 @@ fn machine_bytes(meminfo: &str) -> Option<u64> {
 
 /// The limits of the process's cgroup and of its parents, which apply as well.
 fn cgroup_limits(root: &Path) -> Vec<u64> {
-    let own = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    let own_cgroups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let mut limits = Vec::new();
-    for line in own.lines() {
+    for line in own_cgroups.lines() {
         // hierarchy:controllers:path; version 2 lists no controllers.
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
@@ -71,14 +71,17 @@ mod tests {
 
     #[test]
     fn cgroup_v2_limits_apply_at_every_level() {
-        let own = "sys/fs/cgroup/a/b.service/memory.max";
+        let limit_file = "sys/fs/cgroup/a/b.service/memory.max";
         let parent = "sys/fs/cgroup/a/memory.max";
         let line = "0::/a/b.service\n";
-        assert_eq!(detected_bytes(line, &[(own, "1000000\n")]), Some(1_000_000));
-        assert_eq!(detected_bytes(line, &[(own, "max\n")]), Some(MACHINE));
-        assert_eq!(detected_bytes(line, &[(own, "max\n"), (parent, "2000000\n")]), Some(2_000_000));
+        assert_eq!(detected_bytes(line, &[(limit_file, "1000000\n")]), Some(1_000_000));
+        assert_eq!(detected_bytes(line, &[(limit_file, "max\n")]), Some(MACHINE));
         assert_eq!(
-            detected_bytes(line, &[(own, "1000000\n"), (parent, "2000000\n")]),
+            detected_bytes(line, &[(limit_file, "max\n"), (parent, "2000000\n")]),
+            Some(2_000_000)
+        );
+        assert_eq!(
+            detected_bytes(line, &[(limit_file, "1000000\n"), (parent, "2000000\n")]),
             Some(1_000_000)
         );
         assert_eq!(detected_bytes("0::/\n", &[("sys/fs/cgroup/memory.max", "7000\n")]), Some(7000));
@@ -87,9 +90,9 @@ mod tests {
     #[test]
     fn cgroup_v1_limits_apply_in_a_container_that_sees_only_its_own_cgroup() {
         let lines = "5:cpu,cpuacct:/docker/1f\n4:memory:/docker/1f\n0::/system.slice\n";
-        let own = "sys/fs/cgroup/memory/docker/1f/memory.limit_in_bytes";
+        let limit_file = "sys/fs/cgroup/memory/docker/1f/memory.limit_in_bytes";
         let root = "sys/fs/cgroup/memory/memory.limit_in_bytes";
-        assert_eq!(detected_bytes(lines, &[(own, "1000000\n")]), Some(1_000_000));
+        assert_eq!(detected_bytes(lines, &[(limit_file, "1000000\n")]), Some(1_000_000));
         assert_eq!(detected_bytes(lines, &[(root, "1000000\n")]), Some(1_000_000));
         assert_eq!(
             detected_bytes(lines, &[(root, "9223372036854771712\n")]),

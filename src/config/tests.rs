@@ -321,7 +321,7 @@ fn all_errors_are_reported_together() {
                 listener:\n  write_buffer_low_water_mark: 2000\n  read_ahead: many\n";
     let found = errors(yaml, &[("HTTP_BIND_PORT", "99999"), ("STATS_ENABLED", "maybe")]);
     assert_eq!(found.len(), 6, "{found:#?}");
-    let whole = found.join("\n");
+    let text = found.join("\n");
     for part in [
         "nonsense-key",
         "mqtt.max-in-flight-msgs = \"0\"",
@@ -331,7 +331,7 @@ fn all_errors_are_reported_together() {
         "server.port = \"99999\" (from environment variable HTTP_BIND_PORT): expected a number",
         "stats.enabled = \"maybe\" (from environment variable STATS_ENABLED): expected true or false",
     ] {
-        assert!(whole.contains(part), "{part:?} is not in\n{whole}");
+        assert!(text.contains(part), "{part:?} is not in\n{text}");
     }
 }
 
@@ -426,17 +426,17 @@ fn the_retention_of_application_queues_is_read_from_topic_properties() {
     let default = valid("", &[]).config.storage.application;
     assert_eq!(default.bytes, Some(1_048_576_000));
     assert_eq!(default.ttl, Some(Duration::from_secs(604_800)));
-    let given = retention("retention.ms:-1;retention.bytes:5;segment.bytes:7");
-    assert_eq!((given.bytes, given.ttl), (Some(5), None));
+    let configured = retention("retention.ms:-1;retention.bytes:5;segment.bytes:7");
+    assert_eq!((configured.bytes, configured.ttl), (Some(5), None));
     assert_error("", &[(name, "retention.ms:week")], &["retention.ms", "tbmq.msg.app", "week"]);
     let name = "TB_KAFKA_APP_PERSISTED_MSG_SHARED_TOPIC_PROPERTIES";
-    let both = valid("", &[(name, "retention.ms:5000;retention.bytes:6")]).config.storage;
-    let group_retention = both.application_shared;
+    let storage = valid("", &[(name, "retention.ms:5000;retention.bytes:6")]).config.storage;
+    let group_retention = storage.application_shared;
     assert_eq!(
         (group_retention.bytes, group_retention.ttl),
         (Some(6), Some(Duration::from_secs(5)))
     );
-    assert_eq!(both.application, default, "clients have their own retention");
+    assert_eq!(storage.application, default, "clients have their own retention");
     assert_error("", &[(name, "retention.bytes:x")], &["retention.bytes", "tbmq.msg.app.shared"]);
 }
 

@@ -220,8 +220,12 @@ enum OpenMode {
 /// user owns. That user could otherwise make the import append to any file.
 fn open(path: &Path, access: OpenMode) -> io::Result<File> {
     let append = access == OpenMode::ReadAndAppend;
-    let link_owner =
-        |path: &Path| path.symlink_metadata().ok().filter(|it| it.is_symlink()).map(|it| it.uid());
+    let link_owner = |path: &Path| {
+        path.symlink_metadata()
+            .ok()
+            .filter(|metadata| metadata.is_symlink())
+            .map(|metadata| metadata.uid())
+    };
     // `NOFOLLOW` makes the open fail if someone replaces the file with a link after this check.
     let flags = if link_owner(path).is_some() { OFlags::empty() } else { OFlags::NOFOLLOW };
     if geteuid().is_root() && path.ancestors().filter_map(link_owner).any(|user| user != 0) {
@@ -230,20 +234,22 @@ fn open(path: &Path, access: OpenMode) -> io::Result<File> {
     OpenOptions::new().read(true).append(append).custom_flags(flags.bits().cast_signed()).open(path)
 }
 
-/// Whether keeping the operator's `own` value would give clients more access than the old broker
-/// did, or lock the imported users out.
-fn breaks_access_control(key: &str, own: &str, imported: &str) -> bool {
+/// Whether keeping the operator's `existing` value would give clients more access than the old
+/// broker did, or lock the imported users out.
+fn breaks_access_control(key: &str, existing: &str, imported: &str) -> bool {
     let address = |text: &str| text.parse::<IpAddr>().ok();
     match key.rsplit('.').next().unwrap_or_default() {
         "enabled" if key.starts_with("security.") => imported == "true",
         "enabled" if key.starts_with("listener.") => imported == "false",
-        "allow-anonymous" | "allow_anonymous" => imported != "true" && own != "false",
+        "allow-anonymous" | "allow_anonymous" => imported != "true" && existing != "false",
         "client_auth" => imported == "required",
         // Compare contents: the operator may have copied the file to a folder that Sluice can read.
-        "ca_file" | "crl_file" => own.is_empty() || fs::read(own).ok() != fs::read(imported).ok(),
+        "ca_file" | "crl_file" => {
+            existing.is_empty() || fs::read(existing).ok() != fs::read(imported).ok()
+        }
         "bind_address" => {
-            !address(imported).is_some_and(|it| it.is_unspecified())
-                && !address(own).is_some_and(|it| it.is_loopback())
+            !address(imported).is_some_and(|ip| ip.is_unspecified())
+                && !address(existing).is_some_and(|ip| ip.is_loopback())
         }
         _ => false,
     }

@@ -145,12 +145,14 @@ impl User {
         let target = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
         let folders = file.ancestors().skip(1).chain(target.ancestors().skip(1));
         let needed = folders.map(|folder| (folder, OTHERS_EXECUTE, 'x'));
-        let lacks = |path: &Path, bit: u32| {
-            fs::metadata(path).is_ok_and(|it| it.mode() & bit == 0 && it.uid() != self.owner.user)
+        let lacks_permission = |path: &Path, bit: u32| {
+            fs::metadata(path).is_ok_and(|metadata| {
+                metadata.mode() & bit == 0 && metadata.uid() != self.owner.user
+            })
         };
         needed
             .chain([(target.as_path(), OTHERS_READ, 'r')])
-            .filter(|(path, bit, _)| lacks(path, *bit))
+            .filter(|(path, bit, _)| lacks_permission(path, *bit))
             .map(|(path, _, letter)| {
                 format!("sudo setfacl -m u:{}:{letter} {}", self.name, shell_word(path))
             })

@@ -33,17 +33,17 @@ fn a_signed_plan_can_be_verified() {
 fn an_invalid_signature_is_rejected() {
     let (token, public) = (sign(&plan(), &key(1)).unwrap(), key(1).public());
     assert_eq!(token::verify(&token, &key(2).public()), Err(PlanError::InvalidSignature));
-    for at in 0..token.len() {
+    for index in 0..token.len() {
         for other in ['A', 'b', '.', '-'] {
             let mut bytes = token.clone().into_bytes();
-            if bytes[at] == other as u8 {
+            if bytes[index] == other as u8 {
                 continue;
             }
-            bytes[at] = other as u8;
+            bytes[index] = other as u8;
             let changed = String::from_utf8(bytes).unwrap();
-            assert!(token::verify(&changed, &public).is_err(), "{other} at {at}");
+            assert!(token::verify(&changed, &public).is_err(), "{other} at {index}");
         }
-        assert!(token::verify(&token[..at], &public).is_err(), "cut at {at}");
+        assert!(token::verify(&token[..index], &public).is_err(), "cut at {index}");
     }
     assert!(token::verify(&format!("{token}A"), &public).is_err());
 }

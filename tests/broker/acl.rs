@@ -148,12 +148,12 @@ fn placeholder_values_cannot_widen_a_rule() {
             client.send(&as_u(Level::V5, id).bytes());
             assert!(matches!(client.recv(), Packet::Connack { code: 0x87, .. }), "{id}: {rules}");
         }
-        let mut own = Client::connect(&broker, &as_u(Level::V5, "a.*"));
+        let mut wildcard_client = Client::connect(&broker, &as_u(Level::V5, "a.*"));
         for other in ["dev/other/#", "dev/abc/#", "dev/+/#", "dev/#"] {
-            assert_eq!(own.subscribe(other, 0), 0x87, "{other} with {rules}");
+            assert_eq!(wildcard_client.subscribe(other, 0), 0x87, "{other} with {rules}");
         }
         let prefix = if rules.to_string().contains("username") { "x-u-" } else { "" };
-        assert_eq!(own.subscribe(format!("dev/{prefix}a.*/#"), 0), 0, "{rules}");
+        assert_eq!(wildcard_client.subscribe(format!("dev/{prefix}a.*/#"), 0), 0, "{rules}");
     }
 }
 
@@ -344,9 +344,9 @@ fn shared_groups_skip_members_without_permission() {
             publisher.publish("s/c/secret/z", number.to_string(), number % 3);
         }
         publish(&mut publisher, "s/c/open", 1, 0..20);
-        let mut got = Received::default();
-        got.collect(&mut members, 60);
-        got.assert_no_duplicates();
+        let mut received = Received::default();
+        received.collect(&mut members, 60);
+        received.assert_no_duplicates();
         assert_eq!(broker.dropped("Not authorized"), 0, "{policy}");
     }
 }
@@ -396,7 +396,7 @@ fn changed_rules_apply_to_messages_of_shared_groups() {
     publish(&mut publisher, "s/c/secret/z", 1, 5..10);
     restricted.expect_silence(QUIET);
     operator.change_credential(&id, "u", &json!({ "userName": "u" }));
-    let mut got = Received::default();
-    got.collect(&mut [restricted], 5);
+    let mut received = Received::default();
+    received.collect(&mut [restricted], 5);
     broker.await_dropped("Not authorized", 5);
 }

@@ -166,8 +166,8 @@ fn credentials_are_managed_through_the_rest_api() {
     let pages = |query: &str| operator.get(&format!("{path}?{query}")).ok();
     let page = pages("pageSize=10&page=2&sortProperty=name&sortOrder=DESC");
     let names = |page: &Value| -> Vec<String> {
-        let all = page["data"].as_array().unwrap();
-        all.iter().map(|one| one["name"].as_str().unwrap().to_owned()).collect()
+        let items = page["data"].as_array().unwrap();
+        items.iter().map(|credential| credential["name"].as_str().unwrap().to_owned()).collect()
     };
     assert_eq!(names(&page), ["n12", "n11", "n10", "n1", "n0"]);
     let counted = (&page["totalElements"], &page["totalPages"], &page["hasNext"]);
@@ -180,9 +180,10 @@ fn credentials_are_managed_through_the_rest_api() {
     assert_eq!(names(&operator.get(v2).ok()), ["n0"]);
     assert_eq!(operator.get(&format!("{path}?name=n7")).ok()["credentialsId"], "client_id|c7");
     let id = first["id"].as_str().unwrap();
-    let one = operator.get(&format!("{path}/{id}")).ok();
-    let shown = [pages("pageSize=1000"), one, first.clone()].map(|v| v.to_string()).concat();
-    assert!(!shown.contains("secret-pw") && !shown.contains("argon2"), "{shown}");
+    let credential = operator.get(&format!("{path}/{id}")).ok();
+    let output =
+        [pages("pageSize=1000"), credential, first.clone()].map(|v| v.to_string()).concat();
+    assert!(!output.contains("secret-pw") && !output.contains("argon2"), "{output}");
     for invalid in ["pageSize=0", "pageSize=1001", "sortProperty=x", "sortOrder=x", "page=x"] {
         operator.get(&format!("{path}?{invalid}")).refused(400);
     }
@@ -222,15 +223,15 @@ fn sessions_can_be_listed_disconnected_and_removed() {
     offline.subscribe("c", 1);
     offline.disconnect();
     broker.await_metric("connectedSessions", 1.0);
-    let shown = operator.get("/api/client-session?clientId=online").ok();
-    assert_eq!(shown["connectionState"], "CONNECTED");
-    assert_eq!(shown["subscriptions"].as_array().unwrap().len(), 2);
-    assert_eq!((&shown["keepAliveSeconds"], &shown["mqttVersion"]), (&json!(60), &json!(5)));
+    let session = operator.get("/api/client-session?clientId=online").ok();
+    assert_eq!(session["connectionState"], "CONNECTED");
+    assert_eq!(session["subscriptions"].as_array().unwrap().len(), 2);
+    assert_eq!((&session["keepAliveSeconds"], &session["mqttVersion"]), (&json!(60), &json!(5)));
     operator.get("/api/client-session?clientId=unknown").refused(404);
     let ids = |query: &str| -> Vec<String> {
         let page = operator.get(query).ok();
-        let all = page["data"].as_array().unwrap();
-        all.iter().map(|one| one["clientId"].as_str().unwrap().to_owned()).collect()
+        let items = page["data"].as_array().unwrap();
+        items.iter().map(|session| session["clientId"].as_str().unwrap().to_owned()).collect()
     };
     assert_eq!(ids("/api/client-session?pageSize=10"), ["offline", "online"]);
     assert_eq!(ids("/api/client-session?textSearch=ONL"), ["online"]);
@@ -238,15 +239,15 @@ fn sessions_can_be_listed_disconnected_and_removed() {
     assert_eq!(ids("/api/v2/client-session?connectedStatusList=DISCONNECTED"), ["offline"]);
     let totals = operator.get("/api/client-session/info").ok();
     assert_eq!((&totals["connectedCount"], &totals["totalCount"]), (&json!(1), &json!(2)));
-    let of_online = operator.get("/api/subscription?clientId=online").ok();
-    assert_eq!(of_online.as_array().unwrap().len(), 2);
+    let subscriptions = operator.get("/api/subscription?clientId=online").ok();
+    assert_eq!(subscriptions.as_array().unwrap().len(), 2);
     let filters =
         operator.get("/api/subscription/all?sortProperty=topicFilter&sortOrder=DESC").ok();
     assert_eq!(filters["data"][0]["topicFilter"], "c");
     assert_eq!(filters["totalElements"], 3);
     let path = "/api/client-session/disconnect?clientId=online";
     operator.delete(&format!("{path}&sessionId=1")).refused(404);
-    let session = shown["sessionId"].as_str().unwrap();
+    let session = session["sessionId"].as_str().unwrap();
     operator.delete(&format!("{path}&sessionId={session}")).ok();
     online.expect_disconnect(&[0x98]);
     broker.await_metric("connectedSessions", 0.0);
@@ -278,8 +279,8 @@ fn retained_messages_can_be_listed_and_deleted() {
     }
     let page = operator.get("/api/retained-msg?topicFilter=a/%23&sortOrder=DESC").ok();
     assert_eq!((&page["totalElements"], &page["data"][0]["topicName"]), (&json!(2), &json!("a/2")));
-    let one = operator.get("/api/retained-msg?topicName=a/1").ok();
-    assert_eq!((&one["payload"], &one["qos"]), (&json!("b2YgYS8x"), &json!(1)));
+    let message = operator.get("/api/retained-msg?topicName=a/1").ok();
+    assert_eq!((&message["payload"], &message["qos"]), (&json!("b2YgYS8x"), &json!(1)));
     operator.get("/api/retained-msg?topicFilter=a/%23/b").refused(400);
     operator.delete("/api/retained-msg?topicName=a/1").ok();
     operator.delete("/api/retained-msg?topicName=a/1").refused(404);
@@ -301,10 +302,13 @@ fn all_sessions_and_retained_messages_can_be_scanned() {
         let connect = Connect::v5(format!("client-{number:02}")).persistent();
         Client::connect(&broker, &connect).disconnect();
     }
-    let all = scan(&operator, "/api/client-session/scan?pageSize=10", "clientId");
-    assert_eq!(all, (0..25).map(|number| format!("client-{number:02}")).collect::<Vec<_>>());
+    let client_ids = scan(&operator, "/api/client-session/scan?pageSize=10", "clientId");
+    assert_eq!(client_ids, (0..25).map(|number| format!("client-{number:02}")).collect::<Vec<_>>());
     let path = "/api/client-session/scan?pageSize=10&connectedStatusList=DISCONNECTED";
-    assert_eq!(scan(&operator, &format!("{path}&textSearch=ENT-1"), "clientId"), all[10..20]);
+    assert_eq!(
+        scan(&operator, &format!("{path}&textSearch=ENT-1"), "clientId"),
+        client_ids[10..20]
+    );
     operator.get("/api/client-session/scan?pageSize=0").refused(400);
 
     // One response contains at most 256 messages.

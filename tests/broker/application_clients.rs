@@ -147,8 +147,8 @@ fn only_unacknowledged_messages_are_sent_again() {
         for publish in sent[..7].iter().chain([&sent[9], &sent[8]]) {
             client.send(&wire::ack(4, publish.id));
         }
-        let more: Vec<Publish> = (0..9).map(|_| client.expect_publish()).collect();
-        assert_eq!(more[8].payload(), (next + 28).to_string());
+        let next_messages: Vec<Publish> = (0..9).map(|_| client.expect_publish()).collect();
+        assert_eq!(next_messages[8].payload(), (next + 28).to_string());
         client.ping();
         match round {
             0 => client.reset(),
@@ -163,7 +163,7 @@ fn only_unacknowledged_messages_are_sent_again() {
         }
         client = Client::connect(&broker, &connect());
         assert!(client.session_present);
-        let unacknowledged = [&sent[7..8], &sent[10..], &more].concat();
+        let unacknowledged = [&sent[7..8], &sent[10..], &next_messages].concat();
         if round == 2 {
             // After a crash, acknowledged messages may be sent again, too.
             unacknowledged_at_crash = unacknowledged;
@@ -181,13 +181,14 @@ fn only_unacknowledged_messages_are_sent_again() {
     while rest.last().is_none_or(|last| last.payload() != "99") {
         rest.push(client.take());
     }
-    let numbers: Vec<usize> = rest.iter().map(|one| one.payload().parse().unwrap()).collect();
+    let numbers: Vec<usize> =
+        rest.iter().map(|publish| publish.payload().parse().unwrap()).collect();
     assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
     assert!(numbers.ends_with(&(next + 29..100).collect::<Vec<_>>()), "{numbers:?}");
     for earlier in &unacknowledged_at_crash {
-        let resent = rest.iter().find(|one| one.payload == earlier.payload);
+        let resent = rest.iter().find(|publish| publish.payload == earlier.payload);
         assert_eq!(
-            resent.map(|one| (one.id, one.dup)),
+            resent.map(|publish| (publish.id, publish.dup)),
             Some((earlier.id, true)),
             "packet ID and DUP of message {} in {numbers:?}",
             earlier.payload()

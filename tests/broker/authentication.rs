@@ -55,15 +55,15 @@ fn basic_authentication_requires_a_credential() {
         }
     }
     let unauthorized = operator.get("/api/unauthorized/client?pageSize=10").ok();
-    let of = |id: &str| {
-        let all = unauthorized["data"].as_array().unwrap();
-        all.iter().find(|one| one["clientId"] == id).cloned().unwrap_or_default()
+    let entry_for = |id: &str| {
+        let items = unauthorized["data"].as_array().unwrap();
+        items.iter().find(|entry| entry["clientId"] == id).cloned().unwrap_or_default()
     };
-    assert_eq!(of("d")["username"], "v");
-    assert_eq!(of("d")["passwordProvided"], true);
-    assert_eq!(of("x")["ipAddress"], "127.0.0.1");
-    let all = [unauthorized.to_string(), broker.log(), broker.scrape()].join("\n");
-    assert!(!all.contains("wrong-pw") && !all.contains("secret-pw"), "{all}");
+    assert_eq!(entry_for("d")["username"], "v");
+    assert_eq!(entry_for("d")["passwordProvided"], true);
+    assert_eq!(entry_for("x")["ipAddress"], "127.0.0.1");
+    let output = [unauthorized.to_string(), broker.log(), broker.scrape()].join("\n");
+    assert!(!output.contains("wrong-pw") && !output.contains("secret-pw"), "{output}");
     operator.delete("/api/unauthorized/client?clientId=d").ok();
     operator.get("/api/unauthorized/client?clientId=d").refused(404);
     assert_eq!(broker.metric("unauthorizedClients"), Some(1.0));
@@ -269,8 +269,9 @@ fn providers_can_be_selected_while_the_broker_runs() {
     let operator = Operator::login(&broker);
     let enabled = |operator: &Operator| -> Vec<String> {
         let page = operator.get(PROVIDERS).ok();
-        let enabled = page["data"].as_array().unwrap().iter().filter(|one| one["enabled"] == true);
-        enabled.map(|one| one["type"].as_str().unwrap().to_owned()).collect()
+        let enabled =
+            page["data"].as_array().unwrap().iter().filter(|provider| provider["enabled"] == true);
+        enabled.map(|provider| provider["type"].as_str().unwrap().to_owned()).collect()
     };
     assert_eq!(enabled(&operator), ["MQTT_BASIC"]);
     operator.credential("c", &json!({ "userName": "u", "password": "p" }));
@@ -319,14 +320,16 @@ fn non_loopback_address() -> Option<std::net::IpAddr> {
 /// which setting changes this.
 #[test]
 fn anonymous_access_is_limited_to_local_clients_by_default() {
-    let everywhere = || Start::new().env("LISTENER_TCP_BIND_ADDRESS", "0.0.0.0");
-    let by_default =
-        everywhere().allow_log("anonymous access").allow_log("rejecting remote client").start();
+    let on_all_interfaces = || Start::new().env("LISTENER_TCP_BIND_ADDRESS", "0.0.0.0");
+    let by_default = on_all_interfaces()
+        .allow_log("anonymous access")
+        .allow_log("rejecting remote client")
+        .start();
     by_default.eventually("the setting is logged", |broker| {
         broker.log().contains("SECURITY_ALLOW_ANONYMOUS")
     });
     Client::connect(&by_default, &Connect::v5("local").user("any").password("any")).disconnect();
-    let enabled = everywhere().env("SECURITY_ALLOW_ANONYMOUS", "true");
+    let enabled = on_all_interfaces().env("SECURITY_ALLOW_ANONYMOUS", "true");
     let enabled = enabled.allow_log("anonymous access").start();
     let disabled = Start::new().env("SECURITY_ALLOW_ANONYMOUS", "false");
     let disabled = disabled.allow_log("no client can connect").start();
@@ -403,8 +406,9 @@ fn blocked_clients_are_rejected_and_disconnected() {
     operator.delete("/api/blockedClient?type=CLIENT_ID&value=blocked").refused(404);
     Client::connect(&broker, &connect("blocked")).disconnect();
     let mut all = Client::connect(&broker, &connect("all"));
-    let soon = now_ms() + 1500;
-    let by_address = json!({ "type": "IP_ADDRESS", "value": "127.0.0.1", "expirationTime": soon });
+    let expires_ms = now_ms() + 1500;
+    let by_address =
+        json!({ "type": "IP_ADDRESS", "value": "127.0.0.1", "expirationTime": expires_ms });
     operator.post("/api/blockedClient", &by_address).ok();
     all.expect_disconnect(&[0x98]);
     broker.eventually("the block expires", |broker| {
@@ -477,15 +481,15 @@ fn token_claims_apply_until_the_token_expires() {
     refused(&broker, &Connect::v5("c").user("any").password(forged), 0x86);
     refused(&broker, &Connect::v5("c").user("any").password("not a token"), 0x86);
     refused(&broker, &Connect::v5("c"), 0x87);
-    let shown = [broker.log(), broker.scrape()].join("\n");
-    assert!(!shown.contains("eyJ") && !shown.contains(SECRET), "{shown}");
+    let output = [broker.log(), broker.scrape()].join("\n");
+    assert!(!output.contains("eyJ") && !output.contains(SECRET), "{output}");
 }
 
 /// If the first provider rejects a client, the broker does not try the next one. If the first
 /// provider does not know the client, the next one decides.
 #[test]
 fn providers_are_tried_in_the_configured_order() {
-    let both = |order: &str| {
+    let start_with_order = |order: &str| {
         operator::start_basic()
             .env("SECURITY_MQTT_JWT_ENABLED", "true")
             .env("SECURITY_MQTT_JWT_SECRET", SECRET)
@@ -494,7 +498,7 @@ fn providers_are_tried_in_the_configured_order() {
     };
     let with_token = Connect::v5("c").user("u").password(token(&json!({})));
     for (order, is_accepted) in [("basic,jwt", false), ("jwt,basic", true)] {
-        let broker = both(order);
+        let broker = start_with_order(order);
         Operator::login(&broker).credential("u", &json!({ "userName": "u", "password": "p" }));
         Client::connect(&broker, &Connect::v5("c").user("u").password("p")).disconnect();
         match is_accepted {

@@ -72,10 +72,10 @@ fn acknowledged_messages_survive_a_crash() {
     client.subscribe("t", 1);
     client.disconnect();
     let mut publisher = publisher(&broker);
-    let all: Vec<u8> = (1..=900)
+    let packets: Vec<u8> = (1..=900)
         .flat_map(|id| wire::publish(Level::V5, 2, "t", id, &[], id.to_string()))
         .collect();
-    publisher.send(&all);
+    publisher.send(&packets);
     let mut acknowledged = 0;
     while acknowledged < 300 {
         match publisher.recv() {
@@ -88,9 +88,10 @@ fn acknowledged_messages_survive_a_crash() {
     }
     broker.kill_and_restart();
     let mut client = Client::connect(&broker, &session);
-    let got = client.drain_at_least(acknowledged.into(), QUIET);
-    let got: Vec<u16> = got.iter().map(|publish| publish.payload().parse().unwrap()).collect();
-    assert!(got.iter().copied().eq(1..=got.len() as u16), "in order, without a gap");
+    let received = client.drain_at_least(acknowledged.into(), QUIET);
+    let received: Vec<u16> =
+        received.iter().map(|publish| publish.payload().parse().unwrap()).collect();
+    assert!(received.iter().copied().eq(1..=received.len() as u16), "in order, without a gap");
 }
 
 /// IN-4: the broker reads from fast publishers only as fast as it can process their messages, so
@@ -135,11 +136,11 @@ fn tcp_backpressure_slows_fast_publishers() {
         drop(stop_monitor);
         monitor.join().unwrap()
     });
-    let grown = peak.saturating_sub(before);
-    assert!(grown < 48 * 1024, "grew by {grown} KiB for {} KiB sent", PUBLISHERS * MESSAGES * 60);
-    let got = client.drain(QUIET).len();
+    let growth = peak.saturating_sub(before);
+    assert!(growth < 48 * 1024, "grew by {growth} KiB for {} KiB sent", PUBLISHERS * MESSAGES * 60);
+    let received = client.drain(QUIET).len();
     let dropped = broker.dropped("Channel not writable");
-    assert_eq!(got + dropped, PUBLISHERS * MESSAGES, "delivered or counted as dropped");
+    assert_eq!(received + dropped, PUBLISHERS * MESSAGES, "delivered or counted as dropped");
     // Each message counts in two series, for all messages and for successful ones.
     assert_eq!(broker.metric("incomingPublishMsg_consumed_total"), Some(4000.0));
 }
@@ -232,19 +233,19 @@ fn messages_for_unwritable_connections_are_dropped_and_counted() {
     }
     broker.await_metric("nonWritableClients", 3.0);
     let dropped = broker.dropped("Channel not writable");
-    let mut got = 0;
+    let mut received = 0;
     for client in &mut slow[..2] {
         let numbers = receive_all(client);
         assert!(numbers.is_sorted(), "in order");
         assert!((5..MESSAGES / 2).contains(&numbers.len()), "{}", numbers.len());
-        got += numbers.len();
+        received += numbers.len();
     }
     broker.eventually("two connections are writable again", |broker| {
         broker.metric("nonWritableClients") == Some(1.0)
     });
     let numbers = receive_all(&mut slow[2]);
-    got += numbers.len();
-    assert_eq!(got + dropped, 3 * MESSAGES, "delivered or counted as dropped");
+    received += numbers.len();
+    assert_eq!(received + dropped, 3 * MESSAGES, "delivered or counted as dropped");
     assert_eq!(broker.metric("droppedMsgs_total"), Some(dropped as f64), "no other drop reason");
     // Closed connections do not count as unwritable.
     fast.disconnect();
@@ -275,8 +276,8 @@ fn slow_subscribers_use_limited_memory() {
     publish_large(&mut publisher, 0..50, 1);
     let before = broker.rss_kib();
     publish_large(&mut publisher, 0..1000, 1);
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 16 * 1024, "grew by {grown} KiB for {SLOW} subscribers and 4 MB sent");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 16 * 1024, "grew by {growth} KiB for {SLOW} subscribers and 4 MB sent");
     // Half of the subscribers stay writable: their Receive Maximum is 1, and one message does not
     // fill the buffer.
     broker.await_metric("nonWritableClients", SLOW as f64 / 2.0);
@@ -304,11 +305,11 @@ fn slow_persistent_subscribers_receive_everything() {
     publish_large(&mut publisher, MESSAGES / 2..MESSAGES, 1);
     let mut next = None;
     while next != Some(MESSAGES) {
-        let got = client.take();
-        let number = number(&got.payload());
+        let received = client.take();
+        let number = number(&received.payload());
         // The crash may lose the last acknowledgements. Then messages are sent again with DUP.
         assert!(number <= 100 || next == Some(number), "{number}, not {next:?}");
-        assert!(number >= 100 || got.dup, "{number} is sent again without DUP");
+        assert!(number >= 100 || received.dup, "{number} is sent again without DUP");
         next = Some(number + 1);
     }
     assert_eq!(broker.metric("droppedMsgs_total"), Some(0.0));
@@ -362,7 +363,7 @@ fn a_full_queue_drops_its_oldest_messages() {
     let queued = "deviceProcessor_total{consumerId=\"0\",statsName=\"successfulMsgs\"}";
     broker.await_metric(queued, 20.0);
     let first = [client.expect_publish(), client.expect_publish()];
-    assert_eq!(first.each_ref().map(|one| one.payload()), ["0", "1"]);
+    assert_eq!(first.each_ref().map(|publish| publish.payload()), ["0", "1"]);
     client.send(&wire::ack(4, first[0].id));
     client.send(&wire::ack(5, first[1].id));
     assert_eq!(client.acknowledged(AckKind::Pubrel, first[1].id), 0);
@@ -414,9 +415,9 @@ fn a_full_queue_keeps_the_messages_in_flight() {
         client.reset();
         let mut client = Client::connect(&broker, &session);
         for (number, packet_id) in packet_ids.into_iter().enumerate() {
-            let again = client.expect_publish();
-            assert_eq!(again.payload(), number.to_string(), "QoS {qos}");
-            assert_eq!((again.id, again.dup), (packet_id, true), "QoS {qos}");
+            let resent = client.expect_publish();
+            assert_eq!(resent.payload(), number.to_string(), "QoS {qos}");
+            assert_eq!((resent.id, resent.dup), (packet_id, true), "QoS {qos}");
         }
     }
 }

@@ -142,11 +142,11 @@ fn a_backup_under_load_contains_all_queued_messages() {
             }
         });
         let queued_before: Vec<usize> =
-            published.iter().map(|one| one.load(Ordering::Relaxed)).collect();
-        let made = back_up(&broker, &file);
+            published.iter().map(|counter| counter.load(Ordering::Relaxed)).collect();
+        let output = back_up(&broker, &file);
         drop(stop_load);
         load.join().unwrap();
-        succeeds(&made);
+        succeeds(&output);
         queued_before
     });
 
@@ -423,8 +423,8 @@ fn a_backup_shows_its_progress_in_a_terminal() {
     let terminal = ioctl_tiocgptpeer(&master, flags).unwrap();
     let file = broker.folder().join("backup");
     succeeds(&backup_command(&broker, &file).stderr(terminal).output().unwrap());
-    let mut shown = String::new();
+    let mut output = String::new();
     // Reading from a closed terminal ends with an error.
-    drop(fs::File::from(master).read_to_string(&mut shown));
-    assert!(shown.contains("MB of about"), "{shown:?}");
+    drop(fs::File::from(master).read_to_string(&mut output));
+    assert!(output.contains("MB of about"), "{output:?}");
 }

@@ -60,8 +60,12 @@ fn mosquitto_bridges_connect_with_default_settings() {
         local.subscribe("in/#", 1);
         assert_eq!(local.take().payload(), "open", "{settings}");
         local.publish("out/pump", "on", 1);
-        let got = remote.take();
-        assert_eq!((got.topic(), got.payload()), ("out/pump".into(), "on".into()), "{settings}");
+        let received = remote.take();
+        assert_eq!(
+            (received.topic(), received.payload()),
+            ("out/pump".into(), "on".into()),
+            "{settings}"
+        );
 
         drop(mosquitto);
         assert_eq!(remote.take().payload(), "0", "the bridge's Will; {settings}");
@@ -115,18 +119,18 @@ fn an_integration_sends_and_receives_without_loops() {
     let properties = [prop::user("unit", "C"), prop::text(3, "text/plain")].concat();
     for qos in 0..3 {
         local.publish_with("out", format!("from Sluice {qos}"), qos << 1, &properties);
-        let (sent, got) = (local.take(), remote.take());
-        assert_eq!((got.payload(), got.qos), (sent.payload(), qos));
-        assert_eq!(got.properties.user()[0], ("unit".into(), "C".into()));
-        assert_eq!(got.properties.bytes(3), Some(&b"text/plain"[..]));
+        let (sent, received) = (local.take(), remote.take());
+        assert_eq!((received.payload(), received.qos), (sent.payload(), qos));
+        assert_eq!(received.properties.user()[0], ("unit".into(), "C".into()));
+        assert_eq!(received.properties.bytes(3), Some(&b"text/plain"[..]));
         remote.publish_with("in", format!("from Mosquitto {qos}"), qos << 1, &properties);
-        let (sent, got) = (remote.take(), local.take());
+        let (sent, received) = (remote.take(), local.take());
         assert_eq!(
-            (got.topic(), got.payload(), got.qos),
+            (received.topic(), received.payload(), received.qos),
             ("remote/in".into(), sent.payload(), qos)
         );
-        assert_eq!(got.properties.user()[0], ("unit".into(), "C".into()));
-        assert_eq!(got.properties.bytes(3), Some(&b"text/plain"[..]));
+        assert_eq!(received.properties.user()[0], ("unit".into(), "C".into()));
+        assert_eq!(received.properties.bytes(3), Some(&b"text/plain"[..]));
     }
 
     broker.kill();

@@ -79,17 +79,18 @@ fn clients_authenticate_by_common_name() {
             "authRulesMapping": { "valve-1": allow("one"), "valve": allow("others") } }),
     );
     let device = |cn: &str| tls.authority.device(cn, 7);
-    let (pump, one, two) = (device("pump-1"), device("valve-1"), device("valve-2"));
+    let (pump, valve_1, valve_2) = (device("pump-1"), device("valve-1"), device("valve-2"));
     let mut client = tls.connect(&pump, &Connect::v5("p"));
     assert_eq!(client.publish("d/pump-1/t", "m", 1), 0);
     assert_eq!(client.publish("d/pump-2/t", "m", 1), 0x87);
-    for (certificate, own, other) in [(&one, "one", "others"), (&two, "others", "one")] {
+    for (certificate, own_name, other) in [(&valve_1, "one", "others"), (&valve_2, "others", "one")]
+    {
         let mut client = tls.connect(certificate, &Connect::v5("v"));
-        assert_eq!(client.publish(own, "m", 1), 0);
+        assert_eq!(client.publish(own_name, "m", 1), 0);
         assert_eq!(client.publish(other, "m", 1), 0x87);
         // Another device cannot take over the session.
-        let another = if own == "one" { &two } else { &one };
-        assert_eq!(tls.connack(Some(another), &Connect::v5("v")), Some(0x87));
+        let other_certificate = if own_name == "one" { &valve_2 } else { &valve_1 };
+        assert_eq!(tls.connack(Some(other_certificate), &Connect::v5("v")), Some(0x87));
         client.disconnect();
     }
     let connect = Connect::v5("x");
@@ -97,10 +98,10 @@ fn clients_authenticate_by_common_name() {
         assert_eq!(tls.connack(Some(&device(cn)), &connect), Some(0x87), "{cn}");
     }
     assert_eq!(tls.connack(None, &connect), Some(0x87));
-    let named = Connect::v5("pump-1").user("pump-1").password("pump-1");
-    assert_eq!(tls.connack(None, &named), Some(0x86), "a user name is not enough");
-    let shown = tls.operator.get("/api/client-session?clientId=p").ok();
-    assert_eq!(shown["authProvider"], "X_509", "{shown}");
+    let with_credentials = Connect::v5("pump-1").user("pump-1").password("pump-1");
+    assert_eq!(tls.connack(None, &with_credentials), Some(0x86), "a user name is not enough");
+    let session = tls.operator.get("/api/client-session?clientId=p").ok();
+    assert_eq!(session["authProvider"], "X_509", "{session}");
 }
 
 /// SEC-10: a certificate with a new key and the same common name resumes the session. Another

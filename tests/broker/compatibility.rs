@@ -28,12 +28,12 @@ fn overlapping_filters_deliver_one_copy() {
                 hub = Client::connect(&broker, &connect);
                 assert!(hub.session_present);
             }
-            let mut got = hub.take();
+            let mut received = hub.take();
             // After a crash, messages that were acknowledged shortly before may be sent again.
-            while got.dup && round == "after a crash" && got.payload() != round {
-                got = hub.take();
+            while received.dup && round == "after a crash" && received.payload() != round {
+                received = hub.take();
             }
-            assert_eq!((got.payload().as_str(), got.qos), (round, 1));
+            assert_eq!((received.payload().as_str(), received.qos), (round, 1));
             hub.ping();
             hub.expect_silence(Duration::from_millis(50));
         }
@@ -69,9 +69,9 @@ fn sparkplug_birth_and_death_messages_alternate() {
         Client::connect(&broker, &Connect::v311(name)).disconnect();
         for sequence in 0..40 {
             for kind in ["NBIRTH", "NDEATH"] {
-                let got = host.take();
+                let received = host.take();
                 let expected = (format!("spBv1.0/g/{kind}/edge"), sequence.to_string());
-                assert_eq!((got.topic(), got.payload()), expected, "level {level}");
+                assert_eq!((received.topic(), received.payload()), expected, "level {level}");
             }
         }
         host.ping();

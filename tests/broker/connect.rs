@@ -120,15 +120,15 @@ fn client_ids_may_differ_after_23_bytes() {
     let broker = Broker::start();
     for level in Level::ALL {
         let id = |end: &str| format!("{}{end}", "p".repeat(23));
-        let mut one = Client::connect(&broker, &Connect::new(level, id("one")));
-        let mut two = Client::connect(&broker, &Connect::new(level, id("two")));
-        one.subscribe("to/one", 1);
-        two.subscribe("to/two", 1);
-        one.publish("to/two", "2", 1);
-        two.publish("to/one", "1", 1);
-        assert_eq!((one.take().payload(), two.take().payload()), ("1".into(), "2".into()));
-        one.ping();
-        two.ping();
+        let mut first = Client::connect(&broker, &Connect::new(level, id("one")));
+        let mut second = Client::connect(&broker, &Connect::new(level, id("two")));
+        first.subscribe("to/one", 1);
+        second.subscribe("to/two", 1);
+        first.publish("to/two", "2", 1);
+        second.publish("to/one", "1", 1);
+        assert_eq!((first.take().payload(), second.take().payload()), ("1".into(), "2".into()));
+        first.ping();
+        second.ping();
     }
 }
 
@@ -207,8 +207,8 @@ fn the_announced_length_allocates_no_memory() {
     let _incomplete: Vec<Client> = (0..200).map(|_| open("10f0ff03 0004 4d515454 04")).collect();
     closed.iter_mut().for_each(|client| client.expect_bytes_then_close(&[]));
     Client::connect(&broker, &Connect::v311("after")).ping();
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 8 * 1024, "400 connections use {grown} KiB");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 8 * 1024, "400 connections use {growth} KiB");
 }
 
 /// CON-8, MQTT-3.1.0-2: after a second CONNECT, the broker closes the connection and publishes the

@@ -451,8 +451,8 @@ fn settings_and_the_log_level_are_shown() {
     let operator = Operator::login(&broker);
     let settings = operator.get("/api/settings").ok();
     let setting = |key: &str| {
-        let all = settings["data"].as_array().unwrap();
-        all.iter().find(|setting| setting["key"] == key).cloned().unwrap_or_default()
+        let settings = settings["data"].as_array().unwrap();
+        settings.iter().find(|setting| setting["key"] == key).cloned().unwrap_or_default()
     };
     let port = setting("listener.tcp.bind_port");
     assert_eq!(port["value"], broker.address().port().to_string());

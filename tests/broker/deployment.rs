@@ -130,8 +130,8 @@ fn the_dashboard_uses_existing_metrics() {
         for target in panel["targets"].as_array().unwrap() {
             let expression = target["expr"].as_str().unwrap();
             let words = expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-            let named = words.filter(|word| word.chars().any(|c| c.is_ascii_alphabetic()));
-            for metric in named.filter(|word| !NOT_METRICS.contains(word)) {
+            let names = words.filter(|word| word.chars().any(|c| c.is_ascii_alphabetic()));
+            for metric in names.filter(|word| !NOT_METRICS.contains(word)) {
                 let declared = metric.strip_suffix("_bucket").unwrap_or(metric);
                 let line = format!("# TYPE {declared} ");
                 assert!(

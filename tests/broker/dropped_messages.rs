@@ -50,8 +50,8 @@ fn the_list_of_dropped_messages_matches_the_counter() {
         operator::start().env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", 4).start();
     publish_undeliverable(&broker);
     broker.await_metric("droppedMsgs_total", 12.0);
-    let all = dropped_messages(&broker, "pageSize=1000");
-    assert_eq!(all["totalCount"].as_f64(), broker.metric("droppedMsgs_total"), "{all}");
+    let all_rows = dropped_messages(&broker, "pageSize=1000");
+    assert_eq!(all_rows["totalCount"].as_f64(), broker.metric("droppedMsgs_total"), "{all_rows}");
     let queries = [
         (
             "reason=No%20subscribers&sortProperty=count",

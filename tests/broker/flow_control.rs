@@ -63,8 +63,8 @@ fn receive_exactly(client: &mut Client, count: usize) -> Vec<Publish> {
     messages
 }
 
-fn payloads(got: &[Publish]) -> Vec<String> {
-    got.iter().map(Publish::payload).collect()
+fn payloads(received: &[Publish]) -> Vec<String> {
+    received.iter().map(Publish::payload).collect()
 }
 
 /// FLO-1, RM-4, MQTT-4.9.0-1: the Receive Maximum in CONNECT determines the credit of a
@@ -79,16 +79,19 @@ fn each_connection_starts_with_its_own_receive_maximum() {
     client.reset();
     publish_numbers(&mut publisher, 1..5, 1);
     let mut client = Client::connect(&broker, &session(4));
-    let got = receive_exactly(&mut client, 4);
-    assert_eq!(payloads(&got), ["0", "1", "2", "3"]);
-    assert_eq!(got.iter().map(|one| one.dup).collect::<Vec<_>>(), [true, false, false, false]);
+    let received = receive_exactly(&mut client, 4);
+    assert_eq!(payloads(&received), ["0", "1", "2", "3"]);
+    assert_eq!(
+        received.iter().map(|publish| publish.dup).collect::<Vec<_>>(),
+        [true, false, false, false]
+    );
     client.reset();
     let mut client = Client::connect(&broker, &session(1));
     for number in 0..5 {
-        let got = receive_exactly(&mut client, 1);
-        assert_eq!(payloads(&got), [number.to_string()]);
-        assert_eq!(got[0].dup, number < 4);
-        client.send(&wire::ack(4, got[0].id));
+        let received = receive_exactly(&mut client, 1);
+        assert_eq!(payloads(&received), [number.to_string()]);
+        assert_eq!(received[0].dup, number < 4);
+        client.send(&wire::ack(4, received[0].id));
     }
     client.expect_silence(QUIET);
 }
@@ -128,20 +131,22 @@ fn duplicate_and_unknown_acks_add_no_credit() {
                 }
             }
             assert!(in_flight.len() <= 2, "{} in flight", in_flight.len());
-            let one = in_flight.remove(0);
+            let publish = in_flight.remove(0);
             client
                 .send(&[wire::ack(4, 60_000), wire::ack(7, 60_001), wire::ack(5, 60_002)].concat());
-            if one.qos == 1 {
-                client.send(&[wire::ack(4, one.id), wire::ack(4, one.id)].concat());
+            if publish.qos == 1 {
+                client.send(&[wire::ack(4, publish.id), wire::ack(4, publish.id)].concat());
                 continue;
             }
-            client.send(&[wire::ack(5, one.id), wire::ack(5, one.id)].concat());
+            client.send(&[wire::ack(5, publish.id), wire::ack(5, publish.id)].concat());
             let pubrel = |packet: &Packet| match packet {
-                Packet::Ack { kind: AckKind::Pubrel, id, code, .. } => *id == one.id && *code == 0,
+                Packet::Ack { kind: AckKind::Pubrel, id, code, .. } => {
+                    *id == publish.id && *code == 0
+                }
                 _ => false,
             };
             client.wait_for(pubrel);
-            client.send(&[wire::ack(7, one.id), wire::ack(7, one.id)].concat());
+            client.send(&[wire::ack(7, publish.id), wire::ack(7, publish.id)].concat());
         }
     }
 }
@@ -159,12 +164,16 @@ fn the_wrong_type_of_acknowledgement_closes_the_connection() {
             let connect = Connect::new(level, "s").persistent();
             let mut client = subscriber(&broker, &connect, 2);
             publisher.publish("t", "m", qos);
-            let one = client.expect_publish();
-            client.send(&wire::ack(kind, one.id));
+            let publish = client.expect_publish();
+            client.send(&wire::ack(kind, publish.id));
             client.expect_disconnect(&[0x82]);
             let mut client = Client::connect(&broker, &connect.resume());
             let resent = client.take();
-            assert_eq!((resent.id, resent.dup), (one.id, true), "QoS {qos}, packet type {kind}");
+            assert_eq!(
+                (resent.id, resent.dup),
+                (publish.id, true),
+                "QoS {qos}, packet type {kind}"
+            );
             client.disconnect();
             Client::connect(&broker, &Connect::new(level, "s")).disconnect();
         }
@@ -234,9 +243,9 @@ fn packet_ids_wrap_around_and_skip_unacknowledged_ones() {
         scope.spawn(|| {
             let ids: BTreeSet<u16> = (0..COUNT)
                 .map(|number| {
-                    let got = non_persistent.take();
-                    assert_eq!(got.payload(), number.to_string());
-                    got.id
+                    let received = non_persistent.take();
+                    assert_eq!(received.payload(), number.to_string());
+                    received.id
                 })
                 .collect();
             assert!(ids.into_iter().eq(1..=u16::MAX), "all packet IDs are used");
@@ -253,16 +262,16 @@ fn packet_ids_wrap_around_and_skip_unacknowledged_ones() {
                     (unacknowledged.id, true, unacknowledged.payload())
                 );
             }
-            let got = loop {
+            let received = loop {
                 // Messages that were in flight before the reconnect may be sent again.
-                let got = client.take();
-                if !got.dup || got.payload() == number.to_string() {
-                    break got;
+                let received = client.take();
+                if !received.dup || received.payload() == number.to_string() {
+                    break received;
                 }
             };
-            assert_eq!(got.payload(), number.to_string());
-            assert_ne!(got.id, unacknowledged.id, "message {number} has the ID of message 0");
-            ids.insert(got.id);
+            assert_eq!(received.payload(), number.to_string());
+            assert_ne!(received.id, unacknowledged.id, "message {number} has the ID of message 0");
+            ids.insert(received.id);
         }
         assert!(ids.into_iter().eq(1..=u16::MAX), "all packet IDs are used");
         client.send(&wire::ack(4, unacknowledged.id));
@@ -280,12 +289,12 @@ fn a_resumed_session_reuses_no_packet_id_in_flight() {
     let mut payloads: BTreeMap<u16, String> = BTreeMap::new();
     let mut released = BTreeSet::new();
     for number in 0..10 {
-        let got = client.expect_publish();
-        payloads.insert(got.id, got.payload());
+        let received = client.expect_publish();
+        payloads.insert(received.id, received.payload());
         if number < 5 {
-            client.send(&wire::ack(5, got.id));
-            assert_eq!(client.acknowledged(AckKind::Pubrel, got.id), 0);
-            released.insert(got.id);
+            client.send(&wire::ack(5, received.id));
+            assert_eq!(client.acknowledged(AckKind::Pubrel, received.id), 0);
+            released.insert(received.id);
         }
     }
     client.reset();
@@ -293,11 +302,11 @@ fn a_resumed_session_reuses_no_packet_id_in_flight() {
     let mut done: BTreeSet<String> = BTreeSet::new();
     while done.len() < 110 {
         match client.recv() {
-            Packet::Publish(got) => {
-                assert!(!released.contains(&got.id), "sent again after PUBREC: {got:?}");
-                let known = payloads.insert(got.id, got.payload());
-                assert!(known.is_none_or(|known| known == got.payload() && got.dup));
-                client.send(&wire::ack(5, got.id));
+            Packet::Publish(received) => {
+                assert!(!released.contains(&received.id), "sent again after PUBREC: {received:?}");
+                let known = payloads.insert(received.id, received.payload());
+                assert!(known.is_none_or(|known| known == received.payload() && received.dup));
+                client.send(&wire::ack(5, received.id));
             }
             Packet::Ack { kind: AckKind::Pubrel, id, .. } => {
                 client.send(&wire::ack(7, id));
@@ -329,8 +338,8 @@ fn dup_is_set_only_on_resends() {
     broker.await_metric("connectedSessions", 2.0);
     publisher.publish("t", "2", 1);
     let mut client = Client::connect(&broker, &session(10));
-    let got = receive_exactly(&mut client, 3);
-    let seen: Vec<_> = got.iter().map(|one| (one.payload(), one.dup)).collect();
+    let received = receive_exactly(&mut client, 3);
+    let seen: Vec<_> = received.iter().map(|publish| (publish.payload(), publish.dup)).collect();
     let expected = [("0", true), ("1", true), ("2", false)];
     assert_eq!(seen, expected.map(|(text, dup)| (text.to_owned(), dup)));
 }
@@ -345,16 +354,16 @@ fn control_packets_and_qos_0_are_sent_without_credit() {
         let mut publisher = publisher(&broker);
         publish_numbers(&mut publisher, 0..3, 2);
         for number in 0..3 {
-            let got = client.expect_publish();
-            assert_eq!(got.payload(), number.to_string());
+            let received = client.expect_publish();
+            assert_eq!(received.payload(), number.to_string());
             client.ping();
             assert_eq!(client.subscribe("qos-0", 0), 0);
             publisher.publish("qos-0", "m", 0);
             assert_eq!(client.take().payload(), "m");
-            client.send(&wire::ack(5, got.id));
-            assert_eq!(client.acknowledged(AckKind::Pubrel, got.id), 0);
+            client.send(&wire::ack(5, received.id));
+            assert_eq!(client.acknowledged(AckKind::Pubrel, received.id), 0);
             client.expect_silence(Duration::from_millis(50));
-            client.send(&wire::ack(7, got.id));
+            client.send(&wire::ack(7, received.id));
         }
     }
 }
@@ -384,10 +393,10 @@ fn an_error_acknowledgement_ends_the_exchange() {
         publisher.publish("t", number.to_string(), 1 + (number % 2) as u8);
     }
     for number in 0..50 {
-        let got = client.expect_publish();
-        assert_eq!(got.payload(), number.to_string());
-        let kind = if got.qos == 1 { 0x40 } else { 0x50 };
-        client.send(&wire::frame(kind, &[&got.id.to_be_bytes()[..], &[0x80]].concat()));
+        let received = client.expect_publish();
+        assert_eq!(received.payload(), number.to_string());
+        let kind = if received.qos == 1 { 0x40 } else { 0x50 };
+        client.send(&wire::frame(kind, &[&received.id.to_be_bytes()[..], &[0x80]].concat()));
     }
     client.ping();
     client.expect_silence(QUIET);
@@ -422,9 +431,9 @@ fn v3_clients_have_a_configured_receive_maximum() {
     for connect in [Connect::v311("s"), Connect::v311("s").persistent()] {
         let mut client = subscriber(&broker, &connect, 1);
         publish_numbers(&mut publisher(&broker), 0..5, 1);
-        let got = receive_exactly(&mut client, 3);
-        assert_eq!(payloads(&got), ["0", "1", "2"]);
-        client.send(&wire::ack(4, got[0].id));
+        let received = receive_exactly(&mut client, 3);
+        assert_eq!(payloads(&received), ["0", "1", "2"]);
+        client.send(&wire::ack(4, received[0].id));
         assert_eq!(client.take().payload(), "3");
     }
 }
@@ -443,15 +452,15 @@ fn the_number_of_messages_waiting_for_credit_is_limited() {
     publish_numbers(&mut publisher, 0..20, 1);
     broker
         .eventually("2 messages are sent, 10 wait", |broker| broker.dropped(WINDOW_EXCEEDED) == 8);
-    let mut got = vec![client.expect_publish(), client.expect_publish()];
-    assert_eq!(payloads(&got), ["0", "1"]);
+    let mut received = vec![client.expect_publish(), client.expect_publish()];
+    assert_eq!(payloads(&received), ["0", "1"]);
     client.expect_silence(QUIET);
     assert_eq!(broker.metric("flowControl_inflightCount"), Some(2.0));
     assert_eq!(broker.metric("flowControl_delayedQueueSize"), Some(10.0));
     for number in 2..12 {
-        client.send(&wire::ack(4, got.remove(0).id));
-        got.push(client.expect_publish());
-        assert_eq!(got[1].payload(), number.to_string());
+        client.send(&wire::ack(4, received.remove(0).id));
+        received.push(client.expect_publish());
+        assert_eq!(received[1].payload(), number.to_string());
     }
     publish_numbers(&mut publisher, 20..23, 1);
     broker.await_metric("flowControl_delayedQueueSize", 3.0);
@@ -472,11 +481,11 @@ fn messages_that_wait_too_long_for_credit_are_dropped() {
     let mut client = subscriber(&broker, &connect, 1);
     let mut publisher = publisher(&broker);
     publish_numbers(&mut publisher, 0..2, 1);
-    let got = [client.expect_publish(), client.expect_publish()];
+    let received = [client.expect_publish(), client.expect_publish()];
     publish_numbers(&mut publisher, 2..7, 1);
     broker.await_metric("flowControl_delayedQueueSize", 5.0);
     std::thread::sleep(Duration::from_millis(1100));
-    got.iter().for_each(|one| client.send(&wire::ack(4, one.id)));
+    received.iter().for_each(|publish| client.send(&wire::ack(4, publish.id)));
     broker.eventually("five messages are dropped", |broker| broker.dropped(WINDOW_EXCEEDED) == 5);
     publish_numbers(&mut publisher, 7..8, 1);
     assert_eq!(client.take().payload(), "7");
@@ -526,7 +535,7 @@ fn the_size_of_messages_waiting_for_credit_is_limited() {
             .env("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 64)
             .env("NETTY_WRITE_BUFFER_LOW_WATER_MARK", 32)
             .start();
-        let mut got = 0;
+        let mut received = 0;
         for round in 1..=2 {
             let connect = Connect::v5("s").with(prop::receive_maximum(1));
             let mut client = subscriber(&broker, &connect, 1);
@@ -535,11 +544,11 @@ fn the_size_of_messages_waiting_for_credit_is_limited() {
                 || broker.metric("flowControl_delayedQueueSize").unwrap_or_default() as usize;
             // One message is in flight.
             broker.eventually("all other messages wait or are dropped", |broker| {
-                got + 1 + waiting() + broker.dropped(WINDOW_EXCEEDED) == round * MESSAGES
+                received + 1 + waiting() + broker.dropped(WINDOW_EXCEEDED) == round * MESSAGES
             });
             let waiting = waiting();
             assert!((30..45).contains(&waiting), "{waiting} messages wait with {name}");
-            got += waiting + 1;
+            received += waiting + 1;
             for number in 0..=waiting {
                 assert_eq!(client.take().payload().trim_end(), number.to_string());
             }

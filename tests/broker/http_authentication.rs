@@ -86,10 +86,10 @@ fn an_http_service_authenticates_clients() {
     assert!(service.connections() <= 2, "{} connections", service.connections());
     let session = operator.get("/api/client-session?clientId=id%20of%20%22valid%22").ok();
     assert_eq!(session["authProvider"], "HTTP");
-    let shown = [broker.log(), broker.scrape()].join("\n");
-    assert!(!shown.contains("secret-pw") && !shown.contains("service-secret"), "{shown}");
+    let output = [broker.log(), broker.scrape()].join("\n");
+    assert!(!output.contains("secret-pw") && !output.contains("service-secret"), "{output}");
     let counted = r#"authentications_total{provider="HTTP",result="success"} 3"#;
-    assert!(shown.contains(counted), "{shown}");
+    assert!(output.contains(counted), "{output}");
 }
 
 /// The broker rejects blocked clients without a request to the service.

@@ -27,7 +27,7 @@ pub(crate) struct HttpRequest {
 
 impl HttpRequest {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find(|(own, _)| own == name).map(|(_, value)| value.as_str())
+        self.headers.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 }
 
@@ -76,13 +76,13 @@ impl HttpService {
         authority: &Authority,
         respond: impl Fn(&HttpRequest) -> (u16, String) + Send + Sync + 'static,
     ) -> HttpService {
-        let (own, mut roots) = (authority.server(), RootCertStore::empty());
+        let (server, mut roots) = (authority.server(), RootCertStore::empty());
         roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
-        let key = PrivateKeyDer::try_from(own.key.serialize_der()).unwrap();
-        let chain = vec![CertificateDer::from_pem_slice(own.pem.as_bytes()).unwrap()];
+        let key = PrivateKeyDer::try_from(server.key.serialize_der()).unwrap();
+        let chain = vec![CertificateDer::from_pem_slice(server.pem.as_bytes()).unwrap()];
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -141,7 +141,7 @@ impl Drop for HttpService {
     fn drop(&mut self) {
         self.shared.stopped.store(true, Ordering::SeqCst);
         for stream in self.shared.open.lock().drain(..) {
-            let _gone = stream.shutdown(Shutdown::Both);
+            let _result = stream.shutdown(Shutdown::Both);
         }
         // Wakes the accepting thread.
         let _woken = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port));

@@ -249,27 +249,27 @@ fn a_key_set_that_is_unavailable_at_startup_is_loaded_later() {
 /// authenticates itself with a client certificate, a password and headers.
 #[test]
 fn key_sets_are_loaded_only_from_a_trusted_server() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
+    let (trusted, untrusted) = (Authority::new(), Authority::new());
     let (good, forged) =
         (Issuer::new(Algorithm::ES256, Some("k")), Issuer::new(Algorithm::ES256, Some("new")));
     let set =
         |issuer: &Issuer| serde_json::to_string(&JwkSet { keys: vec![issuer.public()] }).unwrap();
     let claims = json!({ "sub": "c", "exp": seconds_from_now(600) });
-    let device = ours.device("the broker", 5);
+    let device = trusted.device("the broker", 5);
     let start = start()
         .env("SECURITY_MQTT_JWT_JWKS_REFRESH_MS", 1000)
-        .env("SECURITY_MQTT_JWT_JWKS_CA_FILE", ours.path("ca.pem").display())
-        .env("SECURITY_MQTT_JWT_JWKS_CERT_FILE", ours.write("own.pem", &device.pem).display())
+        .env("SECURITY_MQTT_JWT_JWKS_CA_FILE", trusted.path("ca.pem").display())
+        .env("SECURITY_MQTT_JWT_JWKS_CERT_FILE", trusted.write("own.pem", &device.pem).display())
         .env(
             "SECURITY_MQTT_JWT_JWKS_KEY_FILE",
-            ours.write("own_key.pem", &device.key.serialize_pem()).display(),
+            trusted.write("own_key.pem", &device.key.serialize_pem()).display(),
         )
         .env("SECURITY_MQTT_JWT_JWKS_USERNAME", "broker")
         .env("SECURITY_MQTT_JWT_JWKS_PASSWORD", "service-secret")
         .env("SECURITY_MQTT_JWT_JWKS_HEADERS", "X-Tenant:blue")
         .allow_log("cannot load the JWT key set");
     let first = set(&good);
-    let service = HttpService::start_tls(&ours, move |_| (200, first.clone()));
+    let service = HttpService::start_tls(&trusted, move |_| (200, first.clone()));
     let port = service.port();
     let url = format!("https://localhost:{port}/keys");
     let broker = start.clone().env("SECURITY_MQTT_JWT_JWKS_URL", &url).start();
@@ -281,7 +281,7 @@ fn key_sets_are_loaded_only_from_a_trusted_server() {
     drop(service);
     // Another server at the same address, with a certificate from another authority.
     let second = set(&forged);
-    let service = HttpService::start_tls_at(port, &theirs, move |_| (200, second.clone()));
+    let service = HttpService::start_tls_at(port, &untrusted, move |_| (200, second.clone()));
     broker.eventually("the broker connects to the other server", |_| service.connections() > 1);
     refused(&broker, &connect_with(forged.token(&claims)), 0x86);
     Client::connect(&broker, &connect_with(good.token(&claims))).disconnect();

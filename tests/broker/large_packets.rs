@@ -50,8 +50,8 @@ fn incomplete_large_packets_share_a_memory_limit() {
     for client in &mut incomplete {
         client.send_until_stuck(&packet[..packet.len() - 1], 1, Duration::from_millis(100));
     }
-    let grown = broker.rss_kib().saturating_sub(before) as usize * 1024;
-    assert!(grown < 3 * BUDGET, "memory grew by {grown} bytes");
+    let growth = broker.rss_kib().saturating_sub(before) as usize * 1024;
+    assert!(growth < 3 * BUDGET, "memory grew by {growth} bytes");
     let mut client = Client::connect(&broker, &Connect::v311("client"));
     assert_eq!(client.publish("t", "small", 1), 0, "small messages do not wait");
 }
@@ -78,7 +78,7 @@ fn a_large_message_for_many_clients_is_in_memory_once() {
         })
         .collect();
     broker.await_metric("flowControl_inflightCount", CLIENTS as f64);
-    let grown = broker.rss_kib().saturating_sub(before) as usize / 1024;
-    assert!(grown < 100, "memory grew by {grown} MiB for {CLIENTS} subscribers");
+    let growth = broker.rss_kib().saturating_sub(before) as usize / 1024;
+    assert!(growth < 100, "memory grew by {growth} MiB for {CLIENTS} subscribers");
     assert!(clients[0].take().payload == payload, "the message differs");
 }

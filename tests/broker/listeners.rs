@@ -452,7 +452,7 @@ fn closed_tls_connections_free_their_memory() {
     connects(150);
     let before = listeners.broker.rss_kib();
     connects(600);
-    let grown = listeners.broker.rss_kib().saturating_sub(before);
+    let growth = listeners.broker.rss_kib().saturating_sub(before);
     // The buffers of one handshake take tens of KiB, so 600 leaks would take more than 20 MiB.
-    assert!(grown < 6 * 1024, "memory grew by {grown} KiB");
+    assert!(growth < 6 * 1024, "memory grew by {growth} KiB");
 }

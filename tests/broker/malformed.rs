@@ -49,8 +49,8 @@ fn bad_variable_byte_integers_end_the_connection() {
     }
     let spent = broker.cpu_ticks() - cpu;
     assert!(spent < 200, "{spent} ticks of CPU for a few malformed packets");
-    let grown = broker.rss_kib().saturating_sub(rss);
-    assert!(grown < 8 * 1024, "memory grew by {grown} KiB");
+    let growth = broker.rss_kib().saturating_sub(rss);
+    assert!(growth < 8 * 1024, "memory grew by {growth} KiB");
 }
 
 /// PAR-3, MQTT-4.12.0-7: packets that only a server may send are a protocol error, and the Will is
@@ -88,17 +88,17 @@ fn crafted_input_does_not_inflate_memory() {
     let mut held = Vec::new();
     for number in 0..100 {
         let id = format!("{number}-{}", "i".repeat(60_000));
-        let mut named = Client::open(&broker, Level::V5);
-        named.send(&Connect::v5(&id).user("u".repeat(60_000)).bytes());
+        let mut long_names = Client::open(&broker, Level::V5);
+        long_names.send(&Connect::v5(&id).user("u".repeat(60_000)).bytes());
         let mut unfinished = Client::connect(&broker, &Connect::v5(format!("u{number}")));
         unfinished.try_send(&hex("30 80 80 20"));
         unfinished.try_send(&[0, 1, b'a', 0]);
-        held.extend([named, unfinished]);
+        held.extend([long_names, unfinished]);
     }
     healthy.publish("healthy", "alive", 1);
     assert_eq!(healthy.take().payload(), "alive");
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 96 * 1024, "200 clients used {grown} KiB");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 96 * 1024, "200 clients used {growth} KiB");
     drop(held);
 
     let filters: Vec<Vec<u8>> = (0..60_000).map(|n| format!("f/{n}").into_bytes()).collect();
@@ -108,8 +108,8 @@ fn crafted_input_does_not_inflate_memory() {
         client.try_send(&wire::subscribe(level, 1, &[], &filters));
         client.expect_disconnect(&[0x97, 0x95, 0x82]);
     }
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 128 * 1024, "memory grew by {grown} KiB");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 128 * 1024, "memory grew by {growth} KiB");
     healthy.publish("healthy", "still", 1);
     assert_eq!(healthy.take().payload(), "still");
 }
@@ -127,8 +127,8 @@ fn a_packet_over_the_announced_limit_is_refused() {
     assert_eq!(packet.len(), limit, "the largest packet that is allowed");
     client.send(&packet);
     assert_eq!(client.take().payload.len(), fitting.len());
-    let over = wire::publish(Level::V5, 2, "t", 2, &[], vec![b'm'; limit]);
-    client.try_send(&over[..100]);
+    let oversized = wire::publish(Level::V5, 2, "t", 2, &[], vec![b'm'; limit]);
+    client.try_send(&oversized[..100]);
     client.expect_disconnect(&[0x95]);
 }
 
@@ -137,16 +137,16 @@ fn a_packet_over_the_announced_limit_is_refused() {
 #[test]
 fn bad_publish_flags_end_the_connection() {
     let broker = Broker::start();
-    let mut everything = Client::connect(&broker, &Connect::v5("everything"));
-    everything.subscribe("#", 2);
+    let mut catch_all = Client::connect(&broker, &Connect::v5("everything"));
+    catch_all.subscribe("#", 2);
     for level in Level::ALL {
         for first in [0x06, 0x07, 0x08, 0x09, 0x0E, 0x0F] {
             let bytes = wire::publish(level, first, "t", 7, &[], "bad");
             assert_refused(&broker, level, &bytes, &MALFORMED);
         }
     }
-    everything.publish("good", "good", 1);
-    assert_eq!(everything.take().payload(), "good");
+    catch_all.publish("good", "good", 1);
+    assert_eq!(catch_all.take().payload(), "good");
 }
 
 /// PAR-9, section 4.7.2: a PUBLISH to a topic that begins with `$` is refused or treated like any
@@ -154,8 +154,8 @@ fn bad_publish_flags_end_the_connection() {
 #[test]
 fn publishing_to_reserved_topics_does_no_harm() {
     let broker = Broker::start();
-    let mut everything = Client::connect(&broker, &Connect::v5("everything"));
-    assert_eq!(everything.subscribe_with(&[(b"#", 1), (b"+/#", 1)], &[]), [1, 1]);
+    let mut catch_all = Client::connect(&broker, &Connect::v5("everything"));
+    assert_eq!(catch_all.subscribe_with(&[(b"#", 1), (b"+/#", 1)], &[]), [1, 1]);
     let topics = ["$", "$x", "$SYS", "$SYS/a", "$share", "$share/g/t", "$queue/t", "$delayed/1/t"];
     for level in [Level::V311, Level::V5] {
         for topic in topics {
@@ -167,8 +167,8 @@ fn publishing_to_reserved_topics_does_no_harm() {
             }
         }
     }
-    everything.publish("plain", "plain", 1);
-    assert_eq!(everything.take().payload(), "plain");
+    catch_all.publish("plain", "plain", 1);
+    assert_eq!(catch_all.take().payload(), "plain");
 }
 
 /// After a PUBLISH and a PINGREQ, the broker must send a valid response or close the connection.
@@ -198,8 +198,8 @@ fn refused_connects_do_not_leak_memory() {
     refuse(100);
     let before = broker.rss_kib();
     refuse(1000);
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 4 * 1024, "memory grew by {grown} KiB");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 4 * 1024, "memory grew by {growth} KiB");
 }
 
 /// PAR-1, PAR-8: packets can arrive byte by byte.
@@ -235,15 +235,15 @@ fn removing_many_filters_does_not_delay_other_clients() {
     let mut greedy = Client::connect(&broker, &Connect::v5("greedy"));
     let filters: Vec<Vec<u8>> = (0..FILTERS).map(|n| format!("f/{n}").into_bytes()).collect();
     let start = broker.cpu_ticks();
-    for some in filters.chunks(BATCH_SIZE) {
+    for chunk in filters.chunks(BATCH_SIZE) {
         let requested: Vec<(&[u8], u8)> =
-            some.iter().map(|filter| (filter.as_slice(), 1)).collect();
+            chunk.iter().map(|filter| (filter.as_slice(), 1)).collect();
         assert!(greedy.subscribe_with(&requested, &[]).iter().all(|code| *code == 1));
     }
     let added = broker.cpu_ticks() - start;
-    for some in filters.chunks(BATCH_SIZE) {
-        let named: Vec<&[u8]> = some.iter().map(Vec::as_slice).collect();
-        assert!(greedy.unsubscribe(&named).iter().all(|code| *code == 0));
+    for chunk in filters.chunks(BATCH_SIZE) {
+        let filter_slices: Vec<&[u8]> = chunk.iter().map(Vec::as_slice).collect();
+        assert!(greedy.unsubscribe(&filter_slices).iter().all(|code| *code == 0));
         healthy.publish("healthy", "alive", 1);
         assert_eq!(healthy.take().payload(), "alive");
     }

@@ -35,22 +35,22 @@ fn a_backlog_is_sent_at_the_clients_pace() {
     let before = broker.rss_kib();
     let mut client = Client::connect(&broker, &slow.resume());
     let mut outstanding: Vec<u16> = Vec::new();
-    let mut got = 0;
-    while got < BACKLOG {
+    let mut received = 0;
+    while received < BACKLOG {
         // The whole window arrives before the first acknowledgement.
-        while outstanding.len() < 20.min(BACKLOG - got) {
+        while outstanding.len() < 20.min(BACKLOG - received) {
             outstanding.push(client.expect_publish().id);
         }
-        if got % 2000 == 0 {
+        if received % 2000 == 0 {
             client.ping();
             assert!(client.recv_within(Duration::from_millis(50)).is_none(), "window exceeded");
         }
-        got += outstanding.len();
+        received += outstanding.len();
         let acks: Vec<u8> = outstanding.drain(..).flat_map(|id| wire::ack(4, id)).collect();
         client.send(&acks);
     }
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 12 * MIB, "{grown} KiB for a backlog of 16 MB");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 12 * MIB, "{growth} KiB for a backlog of 16 MB");
     client.ping();
 }
 
@@ -84,11 +84,11 @@ fn queues_of_offline_clients_are_limited() {
             b.dropped("Queue limit exceeded") as f64 == expected(from + 500)
         });
     }
-    let grown = broker.rss_kib().saturating_sub(before);
+    let growth = broker.rss_kib().saturating_sub(before);
     // 180 000 copies of 1 KB were queued and dropped. The publish log keeps 32 MiB in memory. In a
     // cluster, the Kafka client (16 MiB) and the Redis client have their own buffers.
     let bound = if crate::services().is_empty() { 48 } else { 160 };
-    assert!(grown < bound * MIB, "{grown} KiB");
+    assert!(growth < bound * MIB, "{growth} KiB");
     let mut client = Client::connect(&broker, &Connect::v5("away7").persistent().resume());
     (0..50).for_each(|_| drop(client.take()));
     client.expect_silence(Duration::from_millis(100));
@@ -112,9 +112,9 @@ fn ended_sessions_release_their_memory() {
     (0..20).for_each(|n| round(&mut publisher, n));
     let before = broker.rss_kib();
     (20..80).for_each(|n| round(&mut publisher, n));
-    let grown = broker.rss_kib().saturating_sub(before);
+    let growth = broker.rss_kib().saturating_sub(before);
     // 60 MB were in flight and queued in these rounds. The publish log keeps 32 MiB in memory.
-    assert!(grown < 40 * MIB, "{grown} KiB");
+    assert!(growth < 40 * MIB, "{growth} KiB");
     let mut last = Client::connect(&broker, &Connect::v5("slow"));
     last.ping();
     broker.await_metric("flowControl_inflightCount", 0.0);
@@ -152,8 +152,8 @@ fn refused_retained_messages_use_no_memory() {
     assert_eq!((0..100).filter(|n| retain(*n) == 0).count(), 10);
     let before = broker.rss_kib();
     assert!((100..1100).all(|n| retain(n) == 0x97));
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 32 * MIB, "memory grew by {grown} KiB after refusing 100 MB");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 32 * MIB, "memory grew by {growth} KiB after refusing 100 MB");
 }
 
 /// QTA-2: a client that sends oversized packets and reconnects at once is told the reason each

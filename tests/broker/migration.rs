@@ -152,21 +152,21 @@ fn everything_is_imported_from_mosquitto() {
     broker.stop();
     let is_root = chown(broker.data(), Some(NOBODY), Some(NOBODY)).is_ok();
     let output = import(&broker, &mosquitto, &["--dry-run"]);
-    let shown = text(&output);
-    assert!(output.status.success() && shown.contains("Would import:\n  users: 2"), "{shown}");
+    let report = text(&output);
+    assert!(output.status.success() && report.contains("Would import:\n  users: 2"), "{report}");
     let output = import(&broker, &mosquitto, &[]);
-    let shown = text(&output);
-    assert!(output.status.success(), "{shown}");
+    let report = text(&output);
+    assert!(output.status.success(), "{report}");
     for line in ["users: 2", "persistent sessions: 3", "subscriptions: 2", "retained messages: 1"] {
-        assert!(shown.contains(line), "{line} is missing in: {shown}");
+        assert!(report.contains(line), "{line} is missing in: {report}");
     }
-    check_settings(&shown);
+    check_settings(&report);
     if let Ok(state) = fs::metadata(broker.data().join("state")) {
         assert!(!is_root || state.uid() == NOBODY, "the owner of the data has changed");
     }
     let output = import(&broker, &mosquitto, &[]);
-    let shown = text(&output);
-    assert!(!output.status.success() && shown.contains("--overwrite"), "{shown}");
+    let report = text(&output);
+    assert!(!output.status.success() && report.contains("--overwrite"), "{report}");
     broker.start_again();
 
     // The QoS 2 exchange continues.
@@ -182,8 +182,8 @@ fn everything_is_imported_from_mosquitto() {
         other => panic!("expected PUBREL, but got {other:?}"),
     }
     client.send(&wire::ack(7, received));
-    let again = client.take();
-    assert_eq!((again.payload(), again.id, again.dup), ("sent".into(), sent, true));
+    let resent = client.take();
+    assert_eq!((resent.payload(), resent.id, resent.dup), ("sent".into(), sent, true));
     let expected: Vec<String> = (0..40)
         .map(|number| number.to_string())
         .chain(["with properties", "retained", "once"].map(str::to_owned))
@@ -207,16 +207,16 @@ fn everything_is_imported_from_mosquitto() {
     check_access(&broker);
 }
 
-fn check_settings(shown: &str) {
-    let (settings, notes) = settings_and_notes(shown);
+fn check_settings(report: &str) {
+    let (settings, notes) = settings_and_notes(report);
     assert!(settings.contains(".limit: 5020\n"), "{settings}");
     assert!(settings.contains(".ttl: 1209600\n"), "{settings}");
     assert!(notes.contains("retain_available: Sluice has no such setting"), "{notes}");
 }
 
 /// Splits an import report into the part with the settings, and the notes about differences.
-pub(crate) fn settings_and_notes(shown: &str) -> (&str, &str) {
-    shown.split_once("\nDifferent in Sluice").unwrap()
+pub(crate) fn settings_and_notes(report: &str) -> (&str, &str) {
+    report.split_once("\nDifferent in Sluice").unwrap()
 }
 
 fn check_access(broker: &Broker) {
@@ -252,8 +252,8 @@ fn a_dry_run_reports_users_that_the_import_would_refuse() {
         let config = write_config(broker.folder(), &passwords, &acl);
         for options in [&["--dry-run"][..], &[]] {
             let output = run_import(&broker, "mosquitto", &config, options);
-            let shown = text(&output);
-            assert!(!output.status.success() && shown.contains(expected), "{options:?}: {shown}");
+            let report = text(&output);
+            assert!(!output.status.success() && report.contains(expected), "{options:?}: {report}");
         }
     }
     broker.start_again();
@@ -279,15 +279,15 @@ fn the_session_of_a_connected_client_is_imported() {
 
     let mut broker = Broker::start();
     broker.stop();
-    let shown = text(&import(&broker, &mosquitto, &[]));
+    let report = text(&import(&broker, &mosquitto, &[]));
     for line in ["persistent sessions: 1\n", "queued messages: 30\n", ".limit: 30\n"] {
-        assert!(shown.contains(line), "{line} is missing in: {shown}");
+        assert!(report.contains(line), "{line} is missing in: {report}");
     }
     // The imported queue limit fits the longest queue, even if Mosquitto's own limit is lower.
     let config = fs::read_to_string(mosquitto.config_file()).unwrap();
     fs::write(mosquitto.config_file(), config + "max_queued_messages 1\n").unwrap();
-    let shown = text(&import(&broker, &mosquitto, &["--dry-run", "--config", "new.yml"]));
-    assert!(shown.contains(".limit: 30\n"), "{shown}");
+    let report = text(&import(&broker, &mosquitto, &["--dry-run", "--config", "new.yml"]));
+    assert!(report.contains(".limit: 30\n"), "{report}");
     broker.start_again();
     let mut client = Client::connect(&broker, &connect);
     assert!(client.session_present);

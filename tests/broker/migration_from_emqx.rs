@@ -125,9 +125,10 @@ fn retained(topic: &str, payload: &[u8], expires_at_ms: u64) -> Encoded {
 }
 
 fn banned(client_id: &str, until: Encoded) -> Encoded {
-    let who = tuple([atom("clientid"), binary(client_id)]);
-    let (by, reason, at) = (binary("mgmt_api"), binary("test"), number(1_700_823_620));
-    tuple([atom("emqx_banned"), who, by, reason, at, until])
+    let subject = tuple([atom("clientid"), binary(client_id)]);
+    let (banned_by, reason, banned_at) =
+        (binary("mgmt_api"), binary("test"), number(1_700_823_620));
+    tuple([atom("emqx_banned"), subject, banned_by, reason, banned_at, until])
 }
 
 /// Creates an archive with the users `pump`, whose password is `s3cret`, and `root`. `replaced`
@@ -166,15 +167,15 @@ fn everything_is_imported_from_an_emqx_export() {
     let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
     broker.stop();
     let output = run_import(&broker, "emqx", &archive, &["--dry-run"]);
-    let shown = text(&output);
-    assert!(output.status.success() && shown.contains("Would import:\n  users: 2"), "{shown}");
+    let report = text(&output);
+    assert!(output.status.success() && report.contains("Would import:\n  users: 2"), "{report}");
     let output = run_import(&broker, "emqx", &archive, &[]);
-    let shown = text(&output);
-    assert!(output.status.success(), "{shown}");
+    let report = text(&output);
+    assert!(output.status.success(), "{report}");
     for line in ["users: 2", "blocked clients: 1", "retained messages: 1"] {
-        assert!(shown.contains(line), "{line} is missing in: {shown}");
+        assert!(report.contains(line), "{line} is missing in: {report}");
     }
-    let (settings, notes) = settings_and_notes(&shown);
+    let (settings, notes) = settings_and_notes(&report);
     assert!(settings.contains("allow-anonymous: false"), "{settings}");
     assert!(settings.contains("ttl: 86400"), "{settings}");
     for note in ["API keys: 1", "rule_engine (rules)", "without a password: former", "sessions"] {
@@ -192,7 +193,7 @@ fn everything_is_imported_from_an_emqx_export() {
 fn a_name_with_whitespace_does_not_replace_another_user() {
     let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();
     broker.stop();
-    let named = |name: &str| user(name, &"ab".repeat(32), "salt", "false");
+    let user_named = |name: &str| user(name, &"ab".repeat(32), "salt", "false");
     let import_users = |users: Vec<u8>| {
         let folder = TempDir::new().unwrap();
         let no_messages = table([]);
@@ -202,12 +203,12 @@ fn a_name_with_whitespace_does_not_replace_another_user() {
         ];
         text(&run_import(&broker, "emqx", export(folder.path(), &replaced), &[]))
     };
-    let shown = import_users(table([named("pump"), named("pump ")]));
-    assert!(shown.contains("differ only in whitespace"), "{shown}");
-    let shown = import_users(table([named("pump")]));
-    assert!(shown.contains("Imported:\n  users: 1"), "{shown}");
-    let shown = import_users(table([named("pump ")]));
-    assert!(shown.contains("1 of the users already exist"), "{shown}");
+    let report = import_users(table([user_named("pump"), user_named("pump ")]));
+    assert!(report.contains("differ only in whitespace"), "{report}");
+    let report = import_users(table([user_named("pump")]));
+    assert!(report.contains("Imported:\n  users: 1"), "{report}");
+    let report = import_users(table([user_named("pump ")]));
+    assert!(report.contains("1 of the users already exist"), "{report}");
 }
 
 fn check_clients(broker: &Broker) {
@@ -265,11 +266,11 @@ fn users_stay_isolated_if_their_names_replace_the_client_ids() {
 #[test]
 fn denied_topics_stay_denied() {
     let rules = r##"{deny,all,all,["secret/#",{eq,"#"},"eq exact","%u"]}. {allow,all}."##;
-    let (broker, shown) = import(&with_rules(rules), &[]);
+    let (broker, report) = import(&with_rules(rules), &[]);
     let mut pump = connect_pump(&broker);
     let codes = ["secret/a", "exact", "%u", "pump"].map(|topic| pump.subscribe(topic, 1));
     assert_eq!(codes, [0x87, 0x87, 0x87, 1]);
-    assert!(shown.contains(r##"{deny, all, all, {eq, "#"}}"##), "{shown}");
+    assert!(report.contains(r##"{deny, all, all, {eq, "#"}}"##), "{report}");
 }
 
 #[test]
@@ -295,10 +296,10 @@ fn topics_that_an_external_source_may_deny_are_denied() {
     let config = with_rules("{allow,all}.")
         .replace("no_match = deny", "no_match = allow")
         .replace("{type = built_in_database}", "{type = http}");
-    let (broker, shown) = import(&config, &[]);
+    let (broker, report) = import(&config, &[]);
     let mut pump = connect_pump(&broker);
     assert_eq!([pump.subscribe("other", 1), pump.publish("other", "", 1)], [0x87; 2]);
-    assert!(shown.contains("topic rules of type http"), "{shown}");
+    assert!(report.contains("topic rules of type http"), "{report}");
 }
 
 #[test]
@@ -322,14 +323,17 @@ fn a_user_with_a_long_pbkdf2_hash_can_connect() {
 
 #[test]
 fn a_user_with_too_many_rules_is_listed_and_does_not_stop_the_import() {
-    let (_, shown) = import(&with_rules(&r#"{allow,{user,"pump"},all,["a"]}."#.repeat(129)), &[]);
-    assert!(shown.contains("users: 1") && shown.contains("user pump: rules has more"), "{shown}");
+    let (_, report) = import(&with_rules(&r#"{allow,{user,"pump"},all,["a"]}."#.repeat(129)), &[]);
+    assert!(
+        report.contains("users: 1") && report.contains("user pump: rules has more"),
+        "{report}"
+    );
 }
 
 #[test]
 fn settings_with_the_value_zero_are_not_copied() {
-    let (_, shown) = import("mqtt {max_mqueue_len = 0, session_expiry_interval = 0s}", &[]);
-    let (_, notes) = settings_and_notes(&shown);
+    let (_, report) = import("mqtt {max_mqueue_len = 0, session_expiry_interval = 0s}", &[]);
+    let (_, notes) = settings_and_notes(&report);
     assert!(notes.contains("max_mqueue_len, session_expiry_interval"), "{notes}");
 }
 
@@ -337,20 +341,20 @@ fn settings_with_the_value_zero_are_not_copied() {
 /// there are users, the import therefore assumes that EMQX required authentication.
 #[test]
 fn anonymous_clients_are_allowed_only_without_users() {
-    let (_, shown) = import("", &[]);
-    assert!(shown.contains("allow-anonymous: false"), "{shown}");
+    let (_, report) = import("", &[]);
+    assert!(report.contains("allow-anonymous: false"), "{report}");
     let config = with_rules("{allow,all}.").replace("user_id_type = username", "enable = false");
-    let (_, shown) = import(&config, &[("emqx_authn_mnesia", &table([]))]);
-    assert!(shown.contains("allow-anonymous: true") && shown.contains("emqx.conf"), "{shown}");
+    let (_, report) = import(&config, &[("emqx_authn_mnesia", &table([]))]);
+    assert!(report.contains("allow-anonymous: true") && report.contains("emqx.conf"), "{report}");
 }
 
 #[test]
 fn without_authorization_settings_topics_without_a_rule_are_denied() {
     let (authentication, _) = CONFIG.split_once("authorization {").unwrap();
-    let (broker, shown) = import(authentication, &[]);
+    let (broker, report) = import(authentication, &[]);
     let mut pump = connect_pump(&broker);
     assert_eq!(["plant/a", "other"].map(|topic| pump.subscribe(topic, 1)), [1, 0x87]);
-    assert!(shown.contains("authorization settings: "), "{shown}");
+    assert!(report.contains("authorization settings: "), "{report}");
 }
 
 /// Returns the report for an export without users and rules.
@@ -373,8 +377,8 @@ fn listeners_stay_disabled_and_keep_requiring_certificates() {
     broker.stop();
     let archive = export(broker.folder(), &[("../cluster.hocon", config.as_bytes())]);
     let output = run_import(&broker, "emqx", &archive, &[]);
-    let shown = text(&output);
-    assert!(output.status.code() == Some(2) && shown.contains("pem.cert_file: "), "{shown}");
+    let report = text(&output);
+    assert!(output.status.code() == Some(2) && report.contains("pem.cert_file: "), "{report}");
 
     let authority = Authority::new();
     let files = [("cert", "server.pem"), ("key", "server_key.pem"), ("ca", "ca.pem")];
@@ -393,12 +397,12 @@ fn listeners_stay_disabled_and_keep_requiring_certificates() {
 
 #[test]
 fn restrictions_of_listeners_are_listed_and_keep_anonymous_clients_out() {
-    let shown =
+    let report =
         report_for_listeners(r#"tcp {default {access_rules = ["allow all"], mountpoint = ""}}"#);
-    assert!(shown.contains("allow-anonymous: true"), "{shown}");
-    let shown =
+    assert!(report.contains("allow-anonymous: true"), "{report}");
+    let report =
         report_for_listeners(r#"tcp {default {access_rules = ["deny all"], mountpoint = "a/"}}"#);
     for part in ["allow-anonymous: false", "default.access_rules", "default.mountpoint"] {
-        assert!(shown.contains(part), "{part} is missing in: {shown}");
+        assert!(report.contains(part), "{part} is missing in: {report}");
     }
 }

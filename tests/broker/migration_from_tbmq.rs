@@ -15,33 +15,34 @@ use crate::third_party_clients::text;
 const HASH: &str = "$2b$04$abcdefghijklmnopqrstuuLZYjhNQAOdpbzt4WxWlUHjv1wsyH5DG";
 
 fn credentials() -> Vec<Value> {
-    let all = json!({ "pubAuthRulePatterns": [".*"], "subAuthRulePatterns": [".*"] });
-    let own = json!({ "pubAuthRulePatterns": ["plant/.*"], "subAuthRulePatterns": ["plant/.*"] });
+    let allow_all = json!({ "pubAuthRulePatterns": [".*"], "subAuthRulePatterns": [".*"] });
+    let plant_rules =
+        json!({ "pubAuthRulePatterns": ["plant/.*"], "subAuthRulePatterns": ["plant/.*"] });
     let key = "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIzNDU2Nzg5MDE=";
     let values = [
         (
             "pumps",
             "MQTT_BASIC",
             json!({ "clientId": null, "userName": "pump", "password": HASH,
-            "authRules": own }),
+            "authRules": plant_rules }),
         ),
         (
             "without password",
             "MQTT_BASIC",
             json!({ "clientId": "open", "userName": "",
-            "password": null, "authRules": all }),
+            "password": null, "authRules": allow_all }),
         ),
         (
             "scram",
             "SCRAM",
             json!({ "userName": "scram", "salt": "c2FsdA==", "serverKey": key,
-            "storedKey": key, "algorithm": "SHA_256", "authRules": all }),
+            "storedKey": key, "algorithm": "SHA_256", "authRules": allow_all }),
         ),
         (
             "certificates",
             "X_509",
             json!({ "certCnPattern": "device-.*", "certCnIsRegex": true,
-            "authRulesMapping": { "device": all } }),
+            "authRulesMapping": { "device": allow_all } }),
         ),
         (
             "invalid",
@@ -52,7 +53,7 @@ fn credentials() -> Vec<Value> {
         (
             "TBMQ WebSockets MQTT Credentials",
             "MQTT_BASIC",
-            json!({ "userName": "tbmq_websockets_username", "authRules": all }),
+            json!({ "userName": "tbmq_websockets_username", "authRules": allow_all }),
         ),
     ];
     let credential = |(name, kind, value): (&str, &str, Value)| {
@@ -77,7 +78,7 @@ fn respond(request: &HttpRequest, hides_passwords: bool) -> (u16, String) {
     }
     assert_eq!(request.header("authorization"), Some("Bearer t"));
     if let Some(id) = path.strip_prefix("/api/mqtt/client/credentials/") {
-        let mut found = credentials().into_iter().find(|one| one["id"] == id).unwrap();
+        let mut found = credentials().into_iter().find(|entry| entry["id"] == id).unwrap();
         if hides_passwords && id == "pumps" {
             let value = found["credentialsValue"].as_str().unwrap();
             found["credentialsValue"] = value.replace(&format!("\"{HASH}\""), "null").into();
@@ -140,15 +141,15 @@ fn everything_is_imported_from_the_tbmq_rest_api() {
     broker.stop();
     let refused = text(&import(&broker, &service, "wrong", &[]));
     assert!(refused.contains("Invalid username or password"), "{refused}");
-    let shown = text(&import(&broker, &service, "sysadmin", &[]));
+    let report = text(&import(&broker, &service, "sysadmin", &[]));
     for line in [
         "Imported:\n  users: 3\n  certificate credentials: 1",
         "blocked clients: 1",
         "retained messages: 1",
     ] {
-        assert!(shown.contains(line), "{line} is missing in: {shown}");
+        assert!(report.contains(line), "{line} is missing in: {report}");
     }
-    let (settings, notes) = settings_and_notes(&shown);
+    let (settings, notes) = settings_and_notes(&report);
     assert!(settings.contains("auth-order: jwt,basic,x509,http"), "{settings}");
     for note in ["credential invalid: ", "payloads, which", "plant/binary", "with JWT", "sessions"]
     {
@@ -178,8 +179,8 @@ fn credentials_without_their_password_hash_are_not_imported() {
     let service = HttpService::start(|request| respond(request, true));
     let mut broker = Start::new().start();
     broker.stop();
-    let shown = text(&import(&broker, &service, "sysadmin", &["--dry-run"]));
-    assert!(shown.contains("users: 2") && shown.contains("not imported: pumps; add"), "{shown}");
+    let report = text(&import(&broker, &service, "sysadmin", &["--dry-run"]));
+    assert!(report.contains("users: 2") && report.contains("not imported: pumps; add"), "{report}");
 
     let row = json!({ "id": "1", "created_time": 1, "name": "pumps", "client_type": "APPLICATION",
         "credentials_id": "username|pump", "credentials_type": "MQTT_BASIC",
@@ -189,8 +190,8 @@ fn credentials_without_their_password_hash_are_not_imported() {
     let file = folder.path().join("credentials.json");
     std::fs::write(&file, format!("{row}\n")).unwrap();
     let options = ["--dry-run", "--credentials", file.to_str().unwrap()];
-    let shown = text(&import(&broker, &service, "sysadmin", &options));
-    assert!(shown.contains("users: 1") && !shown.contains("add --credentials"), "{shown}");
+    let report = text(&import(&broker, &service, "sysadmin", &options));
+    assert!(report.contains("users: 1") && !report.contains("add --credentials"), "{report}");
 }
 
 /// Stops the broker, imports these credentials (name, type and value), and starts it again. Returns
@@ -252,19 +253,19 @@ fn unsupported_expressions_are_listed_and_do_not_stop_the_import() {
     let block = json!({ "type": "REGEX", "expirationTime": 0, "value": "(?=d)",
         "regexMatchTarget": "BY_CLIENT_ID" });
     let resources = json!({ "/api/blockedClient": { "data": [block], "hasNext": false } });
-    let shown = import_rows(&mut Start::new().start(), &rows, resources);
+    let report = import_rows(&mut Start::new().start(), &rows, resources);
     assert!(
-        shown.contains("users: 0\n  certificate credentials: 0\n  blocked clients: 0"),
-        "{shown}"
+        report.contains("users: 0\n  certificate credentials: 0\n  blocked clients: 0"),
+        "{report}"
     );
-    assert_eq!(shown.matches("; not imported").count(), 4, "{shown}");
+    assert_eq!(report.matches("; not imported").count(), 4, "{report}");
 }
 
 #[test]
 fn certificates_of_tbmq_2_1_are_imported_and_enabled() {
     let value = json!({ "certCnPattern": "pump", "authRulesMapping": { ".*": {} } });
-    let shown = import_rows(&mut Start::new().start(), &[("pump", "SSL", value)], json!({}));
-    assert!(shown.contains("credentials: 1") && shown.contains("ssl.enabled: true"), "{shown}");
+    let report = import_rows(&mut Start::new().start(), &[("pump", "SSL", value)], json!({}));
+    assert!(report.contains("credentials: 1") && report.contains("ssl.enabled: true"), "{report}");
 }
 
 #[test]
@@ -272,16 +273,16 @@ fn credentials_that_tbmq_ignores_are_not_imported() {
     let rows = ["clientId", "userName"].map(|key| (key, "MQTT_BASIC", json!({ key: "a" })));
     let provider = json!({ "configuration": { "authStrategy": "USERNAME" } });
     let resources = json!({ "/api/mqtt/auth/provider/type/MQTT_BASIC": provider });
-    let shown = import_rows(&mut Start::new().start(), &rows, resources);
-    assert!(shown.contains("users: 1") && shown.contains("not imported: clientId"), "{shown}");
+    let report = import_rows(&mut Start::new().start(), &rows, resources);
+    assert!(report.contains("users: 1") && report.contains("not imported: clientId"), "{report}");
 }
 
 #[test]
 fn without_an_enabled_provider_everybody_can_connect() {
     let page = json!({ "data": [{ "type": "MQTT_BASIC", "enabled": false }], "hasNext": false });
-    let shown =
+    let report =
         import_rows(&mut Start::new().start(), &[], json!({ "/api/mqtt/auth/providers": page }));
-    assert!(shown.contains("allow-anonymous: true"), "{shown}");
+    assert!(report.contains("allow-anonymous: true"), "{report}");
 }
 
 /// TBMQ's rules are regular expressions, even if they look like topic filters.
@@ -291,8 +292,8 @@ fn rules_that_look_like_filters_allow_no_more_than_in_tbmq() {
     let rules = json!({ "pubAuthRulePatterns": ["cmd/#"],
         "subAuthRulePatterns": ["cmd/#", "a/+/b", "devices/[^/]+/#"] });
     let rows = [("pump", "MQTT_BASIC", json!({ "clientId": "p", "authRules": rules }))];
-    let shown = import_rows(&mut broker, &rows, json!({}));
-    assert!(shown.contains("not its messages: devices/[^/]+/# of pump;"), "{shown}");
+    let report = import_rows(&mut broker, &rows, json!({}));
+    assert!(report.contains("not its messages: devices/[^/]+/# of pump;"), "{report}");
     let mut client = Client::connect(&broker, &Connect::v5("p"));
     assert_eq!(client.publish("cmd/a", "", 1), 0x87);
     assert_eq!(["cmd/#", "a//b", "a/x/b"].map(|filter| client.subscribe(filter, 1)), [1, 1, 0x87]);
@@ -306,8 +307,8 @@ fn a_filter_with_an_escaped_dot_needs_no_note_and_allows_no_publishing() {
     let rules = json!({ "pubAuthRulePatterns": [r"v1\.0/#"],
         "subAuthRulePatterns": [r"v1\.0/#", r"a\.b/+/c"] });
     let rows = [("pump", "MQTT_BASIC", json!({ "clientId": "p", "authRules": rules }))];
-    let shown = import_rows(&mut broker, &rows, json!({}));
-    assert!(!shown.contains("not its messages"), "{shown}");
+    let report = import_rows(&mut broker, &rows, json!({}));
+    assert!(!report.contains("not its messages"), "{report}");
     let mut client = Client::connect(&broker, &Connect::v5("p"));
     assert_eq!(client.publish("v1.0/a", "", 1), 0x87);
     assert_eq!(["v1.0/#", "a.b/x/c"].map(|filter| client.subscribe(filter, 1)), [1, 0x87]);
@@ -316,8 +317,11 @@ fn a_filter_with_an_escaped_dot_needs_no_note_and_allows_no_publishing() {
 #[test]
 fn integrations_and_administrators_are_listed() {
     let page = json!({ "data": [{ "name": "billing" }], "hasNext": false });
-    let shown = import_rows(&mut Start::new().start(), &[], json!({ "/api/integrations": page }));
-    assert!(shown.contains("not imported: billing") && shown.contains("administrators"), "{shown}");
+    let report = import_rows(&mut Start::new().start(), &[], json!({ "/api/integrations": page }));
+    assert!(
+        report.contains("not imported: billing") && report.contains("administrators"),
+        "{report}"
+    );
 }
 
 fn certificate_row(name: &str) -> (&str, &str, Value) {

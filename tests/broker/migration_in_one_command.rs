@@ -57,7 +57,7 @@ impl Sluice {
 
 impl Drop for Sluice {
     fn drop(&mut self) {
-        let _gone = self.0.kill();
+        let _result = self.0.kill();
         let _reaped = self.0.wait();
     }
 }
@@ -187,21 +187,28 @@ fn the_settings_and_comments_of_the_operator_are_kept() {
     let folder = TempDir::new().unwrap();
     let (folder, file) = (folder.path(), folder.path().join("own.yml"));
     let conf = write_config_with(folder, "listener 1884\nmax_connections 5\n");
-    let own = "# My settings\nlistener:\n  tcp:\n    bind_port: 1999 # not the usual one";
-    fs::write(&file, own).unwrap();
+    let existing = "# My settings\nlistener:\n  tcp:\n    bind_port: 1999 # not the usual one";
+    fs::write(&file, existing).unwrap();
     fs::set_permissions(&file, Permissions::from_mode(0o640)).unwrap();
     let _only_as_root = chown(&file, None, Some(NOBODY));
-    let owner_and_mode = || fs::metadata(&file).map(|it| (it.uid(), it.gid(), it.mode())).unwrap();
+    let owner_and_mode = || {
+        fs::metadata(&file)
+            .map(|metadata| (metadata.uid(), metadata.gid(), metadata.mode()))
+            .unwrap()
+    };
     let before = owner_and_mode();
     let run = |option: &[&str]| import(folder, &conf, &[&["--config", "own.yml"], option].concat());
 
     assert!(run(&["--dry-run"]).status.success());
-    assert!(fs::read_to_string(&file).unwrap() == own && !folder.join("data").exists());
+    assert!(fs::read_to_string(&file).unwrap() == existing && !folder.join("data").exists());
 
-    let shown = text(&run(&[]));
-    assert!(shown.contains(r#"listener.tcp.bind_port stays "1999""#), "{shown}");
+    let report = text(&run(&[]));
+    assert!(report.contains(r#"listener.tcp.bind_port stays "1999""#), "{report}");
     let merged = fs::read_to_string(&file).unwrap();
-    assert!(merged.starts_with(own) && merged.contains("tcp.max_connections: 5\n"), "{merged}");
+    assert!(
+        merged.starts_with(existing) && merged.contains("tcp.max_connections: 5\n"),
+        "{merged}"
+    );
     assert_eq!(owner_and_mode(), before);
 
     assert!(run(&["--overwrite"]).status.success());
@@ -213,8 +220,8 @@ fn the_settings_and_comments_of_the_operator_are_kept() {
 
     // Sluice keeps a user who was deleted in Mosquitto after the first import, and reports that.
     fs::write(folder.join("passwd"), "").unwrap();
-    let shown = text(&run(&["--overwrite"]));
-    assert!(shown.contains("removed from the old broker:\n  pump\n"), "{shown}");
+    let report = text(&run(&["--overwrite"]));
+    assert!(report.contains("removed from the old broker:\n  pump\n"), "{report}");
 }
 
 #[test]
@@ -224,18 +231,18 @@ fn existing_settings_that_change_who_has_access_stop_the_import() {
     let conf = write_config_with(folder, &format!("listener 1\n{}", tls.mosquitto_settings()));
     let other_ca = other.path("ca.pem").display().to_string();
     let other_ca = format!("listener.ssl.config.credentials.pem.ca_file: {other_ca}");
-    for (own, expected) in [
+    for (existing, expected) in [
         ("listener.tcp.allow_anonymous: true", "allow_anonymous is \"true\""),
         ("listener.ssl.bind_address: 0.0.0.0", "but must be \"127.0.0.1\""),
         (&other_ca, "ca_file is"),
         (include_str!("../../config/sluice.yml"), "basic.enabled is \"false\""),
         ("{server: {port: 2}}", "add the settings above by hand"),
     ] {
-        fs::write(&file, own).unwrap();
+        fs::write(&file, existing).unwrap();
         let output = import(folder, &conf, &[]);
-        let shown = text(&output);
-        assert!(!output.status.success() && shown.contains(expected), "{shown}");
-        assert!(fs::read_to_string(&file).unwrap() == own && !folder.join("data").exists());
+        let report = text(&output);
+        assert!(!output.status.success() && report.contains(expected), "{report}");
+        assert!(fs::read_to_string(&file).unwrap() == existing && !folder.join("data").exists());
     }
 }
 
@@ -245,8 +252,8 @@ fn the_import_refuses_unknown_files_and_unsafe_links() {
     let (folder, file) = (folder.path(), folder.path().join("sluice.yml"));
     let conf = write_config_with(folder, "");
     let assert_refused = |expected: &str| {
-        let shown = text(&import(folder, &conf, &[]));
-        assert!(shown.contains(expected) && !folder.join("data/LOCK").exists(), "{shown}");
+        let report = text(&import(folder, &conf, &[]));
+        assert!(report.contains(expected) && !folder.join("data/LOCK").exists(), "{report}");
     };
     fs::create_dir_all(folder.join("data/lost+found")).unwrap();
     fs::write(folder.join("data/mosquitto.db"), "").unwrap();
@@ -299,8 +306,8 @@ fn nothing_is_written_if_the_settings_are_invalid_or_cannot_be_saved() {
     ] {
         let conf = write_config_with(folder.path(), settings);
         let output = import(folder.path(), &conf, &["--config", file]);
-        let shown = text(&output);
-        assert!(!output.status.success() && shown.contains(expected), "{shown}");
+        let report = text(&output);
+        assert!(!output.status.success() && report.contains(expected), "{report}");
         assert!(!folder.path().join(file).exists() && !folder.path().join("data").exists());
     }
 }
@@ -326,8 +333,8 @@ fn a_key_that_the_broker_cannot_read_is_reported() {
     ] {
         fs::set_permissions(&key, Permissions::from_mode(key_mode)).unwrap();
         fs::set_permissions(key_folder, Permissions::from_mode(folder_mode)).unwrap();
-        let shown = text(&import(folder.path(), &conf, &["--dry-run"]));
-        assert_eq!(shown.matches("sudo setfacl").count(), expected.iter().count(), "{shown}");
-        assert!(shown.contains(&expected.unwrap_or("Would import".into())), "{shown}");
+        let report = text(&import(folder.path(), &conf, &["--dry-run"]));
+        assert_eq!(report.matches("sudo setfacl").count(), expected.iter().count(), "{report}");
+        assert!(report.contains(&expected.unwrap_or("Would import".into())), "{report}");
     }
 }

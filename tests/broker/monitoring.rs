@@ -83,8 +83,8 @@ fn a_clean_restart_keeps_stored_data() {
     assert_eq!([client.take().payload(), client.take().payload()], ["kept", "queued"]);
     let mut late = Client::connect(&broker, &Connect::v5("late"));
     late.subscribe("t/#", 1);
-    let got = late.take();
-    assert_eq!((got.payload().as_str(), got.retain), ("kept", true));
+    let received = late.take();
+    assert_eq!((received.payload().as_str(), received.retain), ("kept", true));
 }
 
 /// WIL-3, MQTT-3.1.2-8: a delayed Will is published at the latest when the session ends. Here,

@@ -200,7 +200,7 @@ fn every_disconnect_is_logged_with_its_reason() {
     let _second = connect("twice");
     let mut faulty = connect("faulty");
     faulty.send(&[0, 0]);
-    let _stays = connect("stays");
+    let _connected = connect("stays");
     let logged = |broker: &Broker, id: &str, reason: &str| {
         let log = broker.log();
         let mut lines = log.lines().filter(|line| line.contains("client disconnected"));

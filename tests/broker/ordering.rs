@@ -120,16 +120,16 @@ fn resends_keep_their_order_and_ids() {
     let first: Vec<_> = (0..WINDOW).map(|_| fields(sub.expect_publish())).collect();
     sub.ping();
     sub.expect_silence(Duration::from_millis(50));
-    for how in ["reconnect", "kill"] {
+    for interruption in ["reconnect", "kill"] {
         sub.reset();
-        if how == "kill" {
+        if interruption == "kill" {
             broker.kill_and_restart();
         }
         sub = Client::connect(&broker, &connect);
-        let again: Vec<Publish> = (0..WINDOW).map(|_| sub.expect_publish()).collect();
-        assert!(again.iter().all(|publish| publish.dup), "{how}: DUP=1");
-        let again: Vec<_> = again.into_iter().map(fields).collect();
-        assert_eq!(again, first, "{how}");
+        let resent: Vec<Publish> = (0..WINDOW).map(|_| sub.expect_publish()).collect();
+        assert!(resent.iter().all(|publish| publish.dup), "{interruption}: DUP=1");
+        let resent: Vec<_> = resent.into_iter().map(fields).collect();
+        assert_eq!(resent, first, "{interruption}");
     }
 }
 
@@ -144,8 +144,8 @@ fn a_subscription_is_active_when_suback_arrives() {
         let topic = format!("g/{round}/x");
         sub.subscribe(format!("g/{round}/#"), (round % 3) as u8);
         publisher.publish(&topic, round.to_string(), (round % 2) as u8);
-        let got = sub.take();
-        assert_eq!((got.topic(), got.payload()), (topic, round.to_string()));
+        let received = sub.take();
+        assert_eq!((received.topic(), received.payload()), (topic, round.to_string()));
     }
     for round in 0..100_u16 {
         let topic = format!("h/{round}");
@@ -179,8 +179,8 @@ fn acknowledgements_and_deliveries_are_in_packet_order() {
     }
     for id in 1..=MESSAGES {
         match publisher.recv() {
-            crate::support::Packet::Ack { kind: AckKind::Puback, id: got, .. } => {
-                assert_eq!(got, id, "PUBACK in the order of PUBLISH");
+            crate::support::Packet::Ack { kind: AckKind::Puback, id: acked_id, .. } => {
+                assert_eq!(acked_id, id, "PUBACK in the order of PUBLISH");
             }
             other => panic!("unexpected {other:?}"),
         }

@@ -36,31 +36,33 @@ fn messages_above_the_clients_packet_size_are_dropped() {
             }
         }
     };
-    let fits: Vec<usize> = vec![98, 99, 98, 99, 98, 99];
+    let fitting_sizes: Vec<usize> = vec![98, 99, 98, 99, 98, 99];
     let size = |qos: u8, payload: usize| payload + 6 + usize::from(qos > 0) * 2;
     let sizes = |client: &mut Client, count: usize| -> Vec<usize> {
-        let got = client.drain_at_least(count, QUIET);
-        let mut sizes: Vec<_> = got.iter().map(|one| (one.qos, one.payload.len())).collect();
+        let received = client.drain_at_least(count, QUIET);
+        let mut sizes: Vec<_> =
+            received.iter().map(|publish| (publish.qos, publish.payload.len())).collect();
         sizes.sort_by_key(|(qos, _)| *qos);
         sizes.into_iter().map(|(qos, payload)| size(qos, payload)).collect()
     };
     publish_round(&mut publisher);
     assert_eq!(large.drain_at_least(12, QUIET).len(), 12);
-    clients.iter_mut().for_each(|client| assert_eq!(sizes(client, 6), fits));
+    clients.iter_mut().for_each(|client| assert_eq!(sizes(client, 6), fitting_sizes));
     broker.await_dropped("Packet too large", 12);
     let [client, persistent_client] = clients;
     persistent_client.disconnect();
     client.disconnect();
     publish_round(&mut publisher);
     let mut persistent_client = Client::connect(&broker, &queued);
-    assert_eq!(sizes(&mut persistent_client, 4), fits[2..], "QoS 0 is not queued");
+    assert_eq!(sizes(&mut persistent_client, 4), fitting_sizes[2..], "QoS 0 is not queued");
     broker.await_dropped("Packet too large", 12 + 4);
     for (total, topic) in [(90, "r/fits"), (200, "r/large"), (90, "r/last")] {
         publisher.retain(topic, "x".repeat(total - 20));
     }
     let mut late = Client::connect(&broker, &session);
     late.subscribe("r/#", 1);
-    let topics: Vec<String> = late.drain_at_least(2, QUIET).iter().map(|one| one.topic()).collect();
+    let topics: Vec<String> =
+        late.drain_at_least(2, QUIET).iter().map(|publish| publish.topic()).collect();
     assert_eq!(topics, ["r/fits", "r/last"]);
     late.ping();
 }
@@ -79,12 +81,12 @@ fn the_packet_size_includes_topic_and_properties() {
         publisher.publish(&topic, "x".repeat(length), 1);
     }
     publisher.publish(&topic, "x", 1);
-    let got = client.drain_at_least(1, QUIET);
-    let largest = got.iter().map(|one| one.payload.len()).max().unwrap();
+    let received = client.drain_at_least(1, QUIET);
+    let largest = received.iter().map(|publish| publish.payload.len()).max().unwrap();
     // With an alias, the packet has no topic, and 13 bytes besides the payload.
     assert!((50..60).contains(&largest), "{largest}");
-    assert!(got.iter().all(|one| one.properties.subscription_ids() == [300]));
-    broker.await_dropped("Packet too large", 61 - got.len());
+    assert!(received.iter().all(|publish| publish.properties.subscription_ids() == [300]));
+    broker.await_dropped("Packet too large", 61 - received.len());
 }
 
 /// PRP-1: the broker leaves out a new topic alias if the message fits only without it.
@@ -100,10 +102,10 @@ fn a_topic_alias_does_not_make_a_message_too_large() {
     for length in [33, 30] {
         publisher.publish(&topic, "x".repeat(length), 1);
     }
-    let got = client.drain_at_least(2, QUIET);
-    let aliases: Vec<_> = got.iter().map(|one| one.properties.number(0x23)).collect();
+    let received = client.drain_at_least(2, QUIET);
+    let aliases: Vec<_> = received.iter().map(|publish| publish.properties.number(0x23)).collect();
     assert_eq!(aliases, [None, Some(1)]);
-    assert!(got.iter().all(|one| one.topic() == topic));
+    assert!(received.iter().all(|publish| publish.topic() == topic));
 }
 
 /// PRP-3, MQTT-3.2.2-19, -20, MQTT-3.4.2-2, MQTT-3.9.2-1: no response exceeds the client's Maximum
@@ -181,8 +183,8 @@ fn oversized_packets_are_refused_before_they_are_read() {
         fast.send(&[0x30, 0xFF, 0xFF, 0xFF, 0x7F]);
         while fast.try_send(&[0; 64 * 1024]) {}
     }
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 16 * 1024, "{grown} KiB");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 16 * 1024, "{growth} KiB");
 }
 
 /// PRP-5, MQTT-3.3.2-7, -8, -9, -12: topic aliases are valid until the connection ends, and can be
@@ -210,7 +212,8 @@ fn inbound_topic_aliases_are_resolved() {
     }
     let mut late = Client::connect(&broker, &Connect::v5("late"));
     late.subscribe("#", 1);
-    let topics: Vec<String> = late.drain_at_least(3, QUIET).iter().map(|one| one.topic()).collect();
+    let topics: Vec<String> =
+        late.drain_at_least(3, QUIET).iter().map(|publish| publish.topic()).collect();
     assert_eq!(topics, ["t", "u", "v"], "retained messages");
     client.disconnect();
     for (topic, number, code) in [
@@ -248,15 +251,15 @@ fn outbound_topic_aliases_respect_the_clients_maximum() {
                 publisher.publish(topic, topic, 1);
             }
             for topic in &topics {
-                let got = client.take();
-                assert_eq!(&got.payload(), topic);
-                let alias = got.properties.number(0x23);
+                let received = client.take();
+                assert_eq!(&received.payload(), topic);
+                let alias = received.properties.number(0x23);
                 assert!(
                     alias.unwrap_or(0) <= alias_maximum.unwrap_or(0).into(),
                     "alias {alias:?} exceeds the maximum {alias_maximum:?}"
                 );
                 let alias = alias.map(|alias| alias as usize);
-                match (got.topic(), alias) {
+                match (received.topic(), alias) {
                     (text, None) => assert_eq!(&text, topic),
                     (text, Some(alias)) if text.is_empty() => {
                         assert_eq!(known[alias].as_ref(), Some(topic));
@@ -276,8 +279,8 @@ fn outbound_topic_aliases_respect_the_clients_maximum() {
         // A new connection knows none of the old aliases, so a queued message has its topic.
         publisher.publish(&topics[0], "queued", 1);
         let mut client = Client::connect(&broker, &connect);
-        let got = client.take();
-        assert_eq!((got.topic(), got.payload().as_str()), (topics[0].clone(), "queued"));
+        let received = client.take();
+        assert_eq!((received.topic(), received.payload().as_str()), (topics[0].clone(), "queued"));
         client.disconnect();
     }
 }
@@ -310,14 +313,17 @@ fn expired_messages_are_counted() {
     std::thread::sleep(Duration::from_millis(1300));
     let mut client = Client::connect(&broker, &session);
     for number in [1, 3, 5, 7, 9] {
-        let got = client.take();
-        assert_eq!(got.payload(), number.to_string());
+        let received = client.take();
+        assert_eq!(received.payload(), number.to_string());
         let expected = 30 - start.elapsed().as_secs() as u32;
-        let left = got.properties.number(2).expect("an expiry");
+        let left = received.properties.number(2).expect("an expiry");
         assert!(left.abs_diff(expected) <= 1 && left < 30, "{left} s left, not {expected}");
     }
-    let got = client.take();
-    assert_eq!((got.payload().as_str(), got.properties.number(2)), ("without expiry", None));
+    let received = client.take();
+    assert_eq!(
+        (received.payload().as_str(), received.properties.number(2)),
+        ("without expiry", None)
+    );
     client.expect_silence(QUIET);
     broker.await_dropped("Message expired", 5);
 }
@@ -367,13 +373,13 @@ fn properties_arrive_unaltered_on_every_path() {
     let mut broker = Broker::start();
     let (properties, pairs) = all_properties();
     let check = |client: &mut Client| {
-        let got = client.take();
-        assert_eq!(got.payload(), "m");
-        assert_eq!(got.properties.number(0x01), Some(1));
-        assert_eq!(got.properties.bytes(0x08), Some(b"answer/here".as_slice()));
-        assert_eq!(got.properties.bytes(0x09), Some([0, 1, 255].as_slice()));
-        assert_eq!(got.properties.bytes(0x03), Some("text/plain; x=\u{fc}".as_bytes()));
-        assert_eq!(got.properties.user(), pairs);
+        let received = client.take();
+        assert_eq!(received.payload(), "m");
+        assert_eq!(received.properties.number(0x01), Some(1));
+        assert_eq!(received.properties.bytes(0x08), Some(b"answer/here".as_slice()));
+        assert_eq!(received.properties.bytes(0x09), Some([0, 1, 255].as_slice()));
+        assert_eq!(received.properties.bytes(0x03), Some("text/plain; x=\u{fc}".as_bytes()));
+        assert_eq!(received.properties.user(), pairs);
     };
     let connect = |broker: &Broker, id: &str| {
         let mut client = Client::connect(broker, &Connect::v5(id).persistent());

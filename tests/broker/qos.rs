@@ -29,8 +29,8 @@ fn subscriber(broker: &Broker, level: Level) -> Client {
 /// Expects exactly these payloads.
 #[track_caller]
 fn assert_receives(subscriber: &mut Client, expected: &[&str]) {
-    let got: Vec<String> = expected.iter().map(|_| subscriber.take().payload()).collect();
-    assert_eq!(got, expected);
+    let received: Vec<String> = expected.iter().map(|_| subscriber.take().payload()).collect();
+    assert_eq!(received, expected);
     subscriber.ping();
     subscriber.expect_silence(Duration::from_millis(50));
 }
@@ -64,12 +64,12 @@ fn a_repeated_qos2_publish_is_answered_each_time_and_delivered_once() {
         assert_eq!(release(&mut publisher, 1), 0);
         publisher.publish("t", "next", 2);
         let mut sub = Client::connect(&broker, &Connect::new(level, "sub").persistent());
-        let got: Vec<String> = sub
+        let received: Vec<String> = sub
             .drain_at_least(1, Duration::from_millis(300))
             .iter()
             .map(Publish::payload)
             .collect();
-        assert_eq!(got, ["next"], "{level:?}: a completed QoS 2 message was delivered again");
+        assert_eq!(received, ["next"], "{level:?}: a completed QoS 2 message was delivered again");
     }
 }
 
@@ -87,8 +87,8 @@ fn a_dup_of_an_unknown_id_is_a_new_message() {
         publisher.send(&wire::publish(level, DUP | 2, "t", 10, &[], "one"));
         publisher.acknowledged(AckKind::Puback, 10);
         for expected in ["two", "one"] {
-            let got = sub.take();
-            assert_eq!((got.payload().as_str(), got.dup), (expected, false));
+            let received = sub.take();
+            assert_eq!((received.payload().as_str(), received.dup), (expected, false));
         }
         sub.ping();
         sub.expect_silence(Duration::from_millis(50));
@@ -154,12 +154,12 @@ fn completed_deliveries_stay_completed_after_a_kill() {
         sub.subscribe("t", qos);
         sub.disconnect();
         let mut publisher = Client::connect(&broker, &Connect::v311("pub"));
-        let many: Vec<u8> = (1..=MESSAGES as u16)
+        let packets: Vec<u8> = (1..=MESSAGES as u16)
             .flat_map(|id| wire::publish(Level::V311, 2, "t", id, &[], id.to_string()))
             .collect();
         // A message is delivered at QoS 2 only if it was published at QoS 2.
-        let many = if qos == 1 { many } else { qos2_packets(MESSAGES) };
-        publisher.send(&many);
+        let packets = if qos == 1 { packets } else { qos2_packets(MESSAGES) };
+        publisher.send(&packets);
         let kind = if qos == 1 { AckKind::Puback } else { AckKind::Pubrec };
         publisher.acknowledged_all(kind, 1..=MESSAGES as u16);
 
@@ -177,11 +177,11 @@ fn completed_deliveries_stay_completed_after_a_kill() {
             .iter()
             .map(Publish::payload)
             .collect();
-        let all: BTreeSet<&String> = done.iter().chain(&rest).collect();
-        assert_eq!(all.len(), MESSAGES, "QoS {qos}: nothing is lost");
-        let again = done.len() + rest.len() - MESSAGES;
+        let distinct: BTreeSet<&String> = done.iter().chain(&rest).collect();
+        assert_eq!(distinct.len(), MESSAGES, "QoS {qos}: nothing is lost");
+        let repeated = done.len() + rest.len() - MESSAGES;
         let limit = if qos == 2 { 0 } else { 2 * WINDOW };
-        assert!(again <= limit, "QoS {qos}: {again} messages were repeated");
+        assert!(repeated <= limit, "QoS {qos}: {repeated} messages were repeated");
     }
 }
 
@@ -223,9 +223,9 @@ fn expiry_does_not_end_a_started_exchange() {
     let mut sub = Client::connect(&broker, &connect);
     assert_eq!(sub.acknowledged(AckKind::Pubrel, started.id), 0, "PUBREL is repeated");
     sub.send(&wire::ack(7, started.id));
-    let again = sub.take();
+    let resent = sub.take();
     assert_eq!(
-        (again.id, again.dup),
+        (resent.id, resent.dup),
         (waiting.id, true),
         "a message that was sent before it expired"
     );
@@ -255,11 +255,11 @@ fn every_message_is_delivered_or_counted_as_dropped() {
     probe.publish("probe", "", 1);
     probe.take();
     let mut sub = Client::connect(&broker, &connect);
-    let got = sub.drain_at_least(LIMIT, Duration::from_millis(300));
+    let received = sub.drain_at_least(LIMIT, Duration::from_millis(300));
     let expected: Vec<String> =
         (MESSAGES - LIMIT..MESSAGES).map(|number| number.to_string()).collect();
-    let got: Vec<String> = got.iter().map(Publish::payload).collect();
-    assert_eq!(got, expected, "the newest are kept");
+    let received: Vec<String> = received.iter().map(Publish::payload).collect();
+    assert_eq!(received, expected, "the newest are kept");
     let page = broker.scrape();
     let is_queue_limit = |line: &&str| {
         line.starts_with("droppedMsgs_by_reason_total") && line.contains("Queue limit exceeded")
@@ -297,8 +297,8 @@ fn endless_repeats_of_one_id_use_no_memory() {
     let before = broker.rss_kib();
     let repeat = wire::publish(Level::V5, QOS2 | DUP, "t", 1, &[], "again and again");
     let sent = repeating.send_until_stuck(&repeat.repeat(1000), 1000, Duration::from_secs(2));
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 24 * 1024, "memory grew by {grown} KiB after {sent} bytes");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 24 * 1024, "memory grew by {growth} KiB after {sent} bytes");
     // Other clients are not affected.
     let mut sub = subscriber(&broker, Level::V5);
     Client::connect(&broker, &Connect::v5("pub")).publish("t", "fine", 2);
@@ -327,8 +327,8 @@ fn completed_exchanges_release_their_state() {
     round(&mut clients);
     let before = broker.rss_kib();
     (0..4).for_each(|_| round(&mut clients));
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 16 * 1024, "memory grew by {grown} KiB after 20 000 exchanges");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 16 * 1024, "memory grew by {growth} KiB after 20 000 exchanges");
     // Every packet ID is free: otherwise this would be a repeated message, and not delivered.
     let mut sub = subscriber(&broker, Level::V5);
     publish_qos2(&mut clients[0], 0, 1, "a new message");

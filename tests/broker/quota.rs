@@ -73,13 +73,13 @@ fn a_publish_is_charged_for_its_whole_fan_out() {
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     let codes = publish(&mut publisher, "t/x", 8);
     assert_eq!(codes, [0, 0, 0, 0, 0, 0x97, 0x97, 0x97], "each message costs four tokens");
-    let payload = |one: &Publish| String::from_utf8(one.payload.clone()).unwrap();
-    let all = ["0", "1", "2", "3", "4"];
-    assert_eq!(take(&mut online, 5).iter().map(payload).collect::<Vec<_>>(), all);
+    let payload = |publish: &Publish| String::from_utf8(publish.payload.clone()).unwrap();
+    let expected = ["0", "1", "2", "3", "4"];
+    assert_eq!(take(&mut online, 5).iter().map(payload).collect::<Vec<_>>(), expected);
     broker.eventually("messages are delivered", |broker| delivered(broker) == 10);
     assert_eq!(members.iter_mut().map(sent_so_far).sum::<usize>(), 5);
-    let mut back = Client::connect(&broker, &offline.resume());
-    assert_eq!(take(&mut back, 5).iter().map(payload).collect::<Vec<_>>(), all);
+    let mut reconnected = Client::connect(&broker, &offline.resume());
+    assert_eq!(take(&mut reconnected, 5).iter().map(payload).collect::<Vec<_>>(), expected);
     broker.await_dropped("Rate limits", 3);
     let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
     v3_client.send(&wire::publish(Level::V311, 0, "t/x", 0, &[], "m"));
@@ -93,8 +93,8 @@ fn a_publish_is_charged_for_its_whole_fan_out() {
 fn copies_for_non_persistent_subscribers_are_charged_when_sent() {
     let broker = with_tokens(30).start();
     let mut subscribers = ["a", "b"].map(|id| Client::connect(&broker, &Connect::v5(id)));
-    for one in &mut subscribers {
-        one.subscribe("t/#", 1);
+    for subscriber in &mut subscribers {
+        subscriber.subscribe("t/#", 1);
     }
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     let codes = publish(&mut publisher, "t/x", 40);
@@ -150,9 +150,9 @@ fn wills_are_charged() {
         attempts += 1;
         assert_eq!(publish(&mut publisher, "t/x", 1), [0x97]);
         disconnect_with_will(&format!("attempt {attempts}"));
-        let all = 2 * attempts + 1;
+        let total = 2 * attempts + 1;
         broker.eventually("the Will is published or dropped", |broker| {
-            wills(broker) + broker.dropped("Rate limits") == all
+            wills(broker) + broker.dropped("Rate limits") == total
         });
         assert!(attempts < 10, "Wills are published above the quota");
     }
@@ -248,9 +248,12 @@ fn copies_into_persistent_queues_are_rate_limited() {
     let got_second_message = connects.into_iter().filter(|connect| {
         let mut client = Client::connect(&broker, &connect.clone().resume());
         assert_eq!(client.take().payload, b"0");
-        let more = client.drain(Duration::from_secs(1));
-        assert!(more.len() <= 1 && more.iter().all(|one| one.payload == b"1"), "{more:?}");
-        !more.is_empty()
+        let extra = client.drain(Duration::from_secs(1));
+        assert!(
+            extra.len() <= 1 && extra.iter().all(|publish| publish.payload == b"1"),
+            "{extra:?}"
+        );
+        !extra.is_empty()
     });
     assert_eq!(got_second_message.count(), 2);
 }

@@ -44,21 +44,21 @@ impl RandomTest {
     }
 
     fn step(&mut self, number: usize) {
-        let at = self.random.below(CLIENTS);
+        let index = self.random.below(CLIENTS);
         match self.random.below(20) {
-            0..6 => self.subscribe(at),
-            6..9 => self.unsubscribe(at),
+            0..6 => self.subscribe(index),
+            6..9 => self.unsubscribe(index),
             9..17 => self.publish(number),
-            17 => self.reconnect(at, false),
-            18 => self.reconnect(at, true),
-            _ => self.peers[at].client.ping(),
+            17 => self.reconnect(index, false),
+            18 => self.reconnect(index, true),
+            _ => self.peers[index].client.ping(),
         }
     }
 
-    fn subscribe(&mut self, at: usize) {
-        let all: Vec<&str> = FILTERS.iter().chain(&SHARED).copied().collect();
-        let filter = (*self.random.pick(&all)).to_owned();
-        let peer = &mut self.peers[at];
+    fn subscribe(&mut self, index: usize) {
+        let filters: Vec<&str> = FILTERS.iter().chain(&SHARED).copied().collect();
+        let filter = (*self.random.pick(&filters)).to_owned();
+        let peer = &mut self.peers[index];
         assert!(peer.client.subscribe(&filter, 1) < 0x80, "{filter}");
         if !peer.filters.contains(&filter) {
             peer.filters.push(filter);
@@ -67,9 +67,9 @@ impl RandomTest {
 
     /// Waits for in-flight messages first, because the model does not know which member of a
     /// group receives them.
-    fn unsubscribe(&mut self, at: usize) {
+    fn unsubscribe(&mut self, index: usize) {
         self.check();
-        let peer = &mut self.peers[at];
+        let peer = &mut self.peers[index];
         if peer.filters.is_empty() {
             return;
         }
@@ -100,9 +100,9 @@ impl RandomTest {
     }
 
     /// Disconnects, normally or by an invalid packet, and connects with a new session.
-    fn reconnect(&mut self, at: usize, with_error: bool) {
+    fn reconnect(&mut self, index: usize, with_error: bool) {
         self.check();
-        let peer = &mut self.peers[at];
+        let peer = &mut self.peers[index];
         if with_error {
             peer.client.try_send(&hex(self.random.pick::<&str>(&INVALID_PACKETS)));
             peer.client.expect_close();
@@ -110,7 +110,7 @@ impl RandomTest {
             peer.client.send(&wire::DISCONNECT);
             peer.client.expect_close();
         }
-        peer.client = Client::connect(&self.broker, &ModelClient::options(at));
+        peer.client = Client::connect(&self.broker, &ModelClient::options(index));
         peer.filters.clear();
     }
 
@@ -141,9 +141,9 @@ impl RandomTest {
         let state = self.describe();
         for peer in &mut self.peers {
             for due in peer.expected.drain(..) {
-                let at = peer.received.iter().position(|payload| *payload == due);
-                let at = at.unwrap_or_else(|| panic!("{due} is missing: {state}"));
-                peer.received.swap_remove(at);
+                let index = peer.received.iter().position(|payload| *payload == due);
+                let index = index.unwrap_or_else(|| panic!("{due} is missing: {state}"));
+                peer.received.swap_remove(index);
             }
             peer.received.drain(..).for_each(|payload| *remaining.entry(payload).or_default() += 1);
         }
@@ -191,7 +191,7 @@ fn random_sequences_match_the_model() {
             peer.client.ping();
             peer.client.expect_silence(Duration::from_millis(5));
         }
-        let grown = test.broker.rss_kib().saturating_sub(before);
-        assert!(grown < 32 * 1024, "memory grew by {grown} KiB");
+        let growth = test.broker.rss_kib().saturating_sub(before);
+        assert!(growth < 32 * 1024, "memory grew by {growth} KiB");
     }
 }

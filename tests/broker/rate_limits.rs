@@ -42,13 +42,13 @@ fn publish_burst(client: &mut Client, qos: u8) -> Vec<u8> {
 fn take_until_end(broker: &Broker, subscriber: &mut Client) -> Vec<Publish> {
     let mut publisher = Client::connect(broker, &Connect::v5("last"));
     publisher.publish("t/end", "", 1);
-    let mut got = Vec::new();
+    let mut received = Vec::new();
     loop {
-        let one = subscriber.take();
-        if one.topic() == "t/end" {
-            return got;
+        let publish = subscriber.take();
+        if publish.topic() == "t/end" {
+            return received;
         }
-        got.push(one);
+        received.push(publish);
     }
 }
 
@@ -68,8 +68,8 @@ fn v5_clients_are_told_of_each_publish_over_the_limit() {
         }
         client.ping();
     }
-    let got = take_until_end(&broker, &mut subscriber);
-    let count = |topic: &str| got.iter().filter(|one| one.topic() == topic).count();
+    let received = take_until_end(&broker, &mut subscriber);
+    let count = |topic: &str| received.iter().filter(|publish| publish.topic() == topic).count();
     assert_eq!((count("t/1"), count("t/2"), count("t/0")), (10, 10, 10));
     broker.await_dropped("Rate limits", 270);
     assert_eq!(broker.metric("rateLimited_total"), Some(270.0));
@@ -185,8 +185,9 @@ fn outgoing_qos_0_messages_are_limited_per_subscriber() {
         publisher.publish("t/1", n.to_string(), 1);
     }
     for client in [&mut non_persistent, &mut persistent] {
-        let got = take_until_end(&broker, client);
-        let count = |topic: &str| got.iter().filter(|one| one.topic() == topic).count();
+        let received = take_until_end(&broker, client);
+        let count =
+            |topic: &str| received.iter().filter(|publish| publish.topic() == topic).count();
         assert_eq!((count("t/0"), count("t/1")), (5, 20));
     }
     broker.await_dropped("Rate limits", 30);

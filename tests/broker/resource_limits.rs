@@ -35,8 +35,11 @@ fn the_number_of_retained_messages_is_limited() {
     broker.await_dropped("Quota exceeded", 5);
     let mut subscriber = Client::connect(&broker, &Connect::v5("subscriber"));
     subscriber.subscribe("#", 1);
-    let got = subscriber.drain_at_least(3, Duration::from_millis(150));
-    assert_eq!(got.iter().map(|one| one.topic()).collect::<Vec<_>>(), ["t/1", "t/3", "t/9"]);
+    let received = subscriber.drain_at_least(3, Duration::from_millis(150));
+    assert_eq!(
+        received.iter().map(|publish| publish.topic()).collect::<Vec<_>>(),
+        ["t/1", "t/3", "t/9"]
+    );
 }
 
 /// At the size limit, a retained message can only be replaced by one of the same size or smaller.
@@ -115,14 +118,14 @@ fn the_number_of_filters_with_a_plus_is_limited_by_default() {
         levels.join("/")
     };
     let filters: Vec<String> = (1..=2001).map(filter).collect();
-    let requested: Vec<(&[u8], u8)> = filters.iter().map(|one| (one.as_bytes(), 0)).collect();
+    let requested: Vec<(&[u8], u8)> = filters.iter().map(|filter| (filter.as_bytes(), 0)).collect();
     let codes = client.subscribe_with(&requested, &[]);
     assert_eq!(codes, [vec![0; 2000], vec![0x97]].concat());
     let others = ["b/+", "$share/g/+", "b", "b/#", &filters[0]];
-    assert_eq!(others.map(|one| client.subscribe(one, 1)), [0x97, 0x97, 1, 1, 1]);
+    assert_eq!(others.map(|filter| client.subscribe(filter, 1)), [0x97, 0x97, 1, 1, 1]);
     assert_eq!(Client::connect(&broker, &Connect::v5("other")).subscribe("b/+", 1), 1);
     client.unsubscribe(&[filters[0].as_bytes()]);
-    assert_eq!(["b/+", "c/+"].map(|one| client.subscribe(one, 1)), [1, 0x97]);
+    assert_eq!(["b/+", "c/+"].map(|filter| client.subscribe(filter, 1)), [1, 0x97]);
 }
 
 /// INV-5: a client gets a copy of a message for each of its groups, and routing needs memory for
@@ -132,12 +135,15 @@ fn the_number_of_shared_subscriptions_is_limited_by_default() {
     let broker = Broker::start();
     let mut client = Client::connect(&broker, &Connect::v5("s"));
     let filters: Vec<String> = (0..=256).map(|n| format!("$share/g{n}/t")).collect();
-    let requested: Vec<(&[u8], u8)> = filters.iter().map(|one| (one.as_bytes(), 0)).collect();
+    let requested: Vec<(&[u8], u8)> = filters.iter().map(|filter| (filter.as_bytes(), 0)).collect();
     assert_eq!(client.subscribe_with(&requested, &[]), [vec![0; 256], vec![0x97]].concat());
     assert_eq!(Client::connect(&broker, &Connect::v5("other")).subscribe("$share/a/t", 1), 1);
-    assert_eq!(["$share/a/t", "t", &filters[0]].map(|one| client.subscribe(one, 1)), [0x97, 1, 1]);
+    assert_eq!(
+        ["$share/a/t", "t", &filters[0]].map(|filter| client.subscribe(filter, 1)),
+        [0x97, 1, 1]
+    );
     client.unsubscribe(&[filters[0].as_bytes()]);
-    assert_eq!(["$share/a/t", "$share/b/t"].map(|one| client.subscribe(one, 1)), [1, 0x97]);
+    assert_eq!(["$share/a/t", "$share/b/t"].map(|filter| client.subscribe(filter, 1)), [1, 0x97]);
 }
 
 /// At the limit, filters and sessions are rejected if they do not fit. Smaller sessions are

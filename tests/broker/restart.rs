@@ -35,9 +35,9 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
 
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher").persistent());
     assert!(publisher.session_present);
-    let mut again = open;
-    again[0] |= 8;
-    publisher.send(&again);
+    let mut resent = open;
+    resent[0] |= 8;
+    publisher.send(&resent);
     assert_eq!(publisher.acknowledged(AckKind::Pubrec, id), 0);
     publisher.send(&wire::ack(6, id));
     assert_eq!(publisher.acknowledged(AckKind::Pubcomp, id), 0);
@@ -122,12 +122,12 @@ fn kills_while_publishing_lose_nothing() {
     }
     let mut client = Client::connect(&broker, &connect);
     assert!(client.session_present);
-    let mut got: Vec<String> = Vec::new();
+    let mut received: Vec<String> = Vec::new();
     while let Some(publish) = client.take_within(SECOND) {
-        got.push(publish.payload());
+        received.push(publish.payload());
     }
-    got.retain(|payload| !payload.contains("open"));
-    assert_eq!(got, acked, "every acknowledged message once, in order");
+    received.retain(|payload| !payload.contains("open"));
+    assert_eq!(received, acked, "every acknowledged message once, in order");
 }
 
 /// INV-2, DEV-5: when a subscriber has acknowledged many messages, an early checkpoint stores the
@@ -150,13 +150,13 @@ fn subscriber_acknowledgements_are_stored_promptly() {
         client.ping();
         sleep(pause);
         broker.kill_and_restart();
-        let again = Client::connect(&broker, &connect).drain(SECOND / 4).len();
-        if again < MESSAGES / 2 {
+        let repeated = Client::connect(&broker, &connect).drain(SECOND / 4).len();
+        if repeated < MESSAGES / 2 {
             break;
         }
         // On a busy machine the early checkpoint takes longer, so retry with a longer pause.
         pause *= 3;
-        assert!(pause < 10 * SECOND, "{again} messages were repeated");
+        assert!(pause < 10 * SECOND, "{repeated} messages were repeated");
     }
 }
 
@@ -239,12 +239,12 @@ fn a_replay_delivers_no_message_older_than_the_subscription() {
     broker.kill_and_restart();
     for (connect, expected) in connects.iter().zip([vec!["0", "1"], vec!["1"]]) {
         let mut client = Client::connect(&broker, connect);
-        let got: Vec<String> = client
+        let received: Vec<String> = client
             .drain_at_least(expected.len(), SECOND / 4)
             .iter()
             .map(|publish| publish.payload())
             .collect();
-        assert_eq!(got, expected);
+        assert_eq!(received, expected);
     }
 }
 
@@ -303,20 +303,20 @@ fn wills_are_published_and_sessions_expire_after_a_kill() {
     };
     let ids = ["lost", "back", "delayed", "disconnected"];
     let clients = ids.map(|id| Client::connect(&broker, &connect(id, 0)));
-    let [_lost, _back, _delayed, disconnected] = clients;
+    let [_lost, _returning, _delayed, disconnected] = clients;
     disconnected.disconnect();
     let plain = Will::new("w/plain", "gone").qos(1);
     let _plain = Client::connect(&broker, &Connect::v311("plain").will(plain));
     let _ending = Client::connect(&broker, &Connect::v5("ending").expiry(1));
     broker.kill_and_restart();
-    let back = Client::connect(&broker, &connect("back", 0));
-    assert!(back.session_present);
+    let reconnected = Client::connect(&broker, &connect("back", 0));
+    assert!(reconnected.session_present);
     drop(Client::connect(&broker, &connect("delayed", 600)));
     sleep(5 * SECOND);
     broker.kill_and_restart();
     let restarted = Instant::now();
     let mut watcher = Client::connect(&broker, &Connect::v5("watcher").persistent());
-    let _back = Client::connect(&broker, &connect("back", 0));
+    let _reconnected = Client::connect(&broker, &connect("back", 0));
     let mut topics = [watcher.take().topic(), watcher.take().topic()];
     topics.sort_unstable();
     assert_eq!(topics, ["w/lost", "w/plain"]);

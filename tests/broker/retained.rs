@@ -23,7 +23,8 @@ fn client(broker: &Broker, id: &str) -> Client {
 fn retained_topics(broker: &Broker, id: &str, filter: &str) -> Vec<String> {
     let mut client = client(broker, id);
     client.subscribe(filter, 1);
-    let mut topics: Vec<String> = client.drain(QUIET).iter().map(|one| one.topic()).collect();
+    let mut topics: Vec<String> =
+        client.drain(QUIET).iter().map(|publish| publish.topic()).collect();
     topics.sort();
     topics
 }
@@ -54,8 +55,8 @@ fn live_messages_keep_retain_only_with_retain_as_published() {
     clients.into_iter().for_each(Client::disconnect);
     publisher.retain("t", "queued");
     for (connect, _, retain) in &connects {
-        let got = Client::connect(&broker, connect).take();
-        assert_eq!((got.payload().as_str(), got.retain), ("queued", *retain));
+        let received = Client::connect(&broker, connect).take();
+        assert_eq!((received.payload().as_str(), received.retain), ("queued", *retain));
     }
 }
 
@@ -69,8 +70,8 @@ fn retained_messages_are_sent_with_the_retain_flag() {
     live.subscribe("t", 2);
     let mut publisher = publisher(&broker);
     assert_eq!(publisher.publish_with("t", "r", 2 << 1 | 1, &[]), 0);
-    let got = live.take();
-    assert_eq!((got.payload().as_str(), got.retain, got.qos), ("r", false, 2));
+    let received = live.take();
+    assert_eq!((received.payload().as_str(), received.retain, received.qos), ("r", false, 2));
     for level in Level::ALL {
         for qos in 0..3 {
             for options in [qos, qos | RAP] {
@@ -79,8 +80,11 @@ fn retained_messages_are_sent_with_the_retain_flag() {
                 }
                 let mut late = Client::connect(&broker, &Connect::new(level, "late"));
                 late.subscribe("t", options);
-                let got = late.take();
-                assert_eq!((got.payload().as_str(), got.retain, got.qos), ("r", true, qos));
+                let received = late.take();
+                assert_eq!(
+                    (received.payload().as_str(), received.retain, received.qos),
+                    ("r", true, qos)
+                );
             }
         }
     }
@@ -100,8 +104,8 @@ fn an_empty_payload_clears_the_retained_message() {
     live.subscribe("t", 1);
     assert_eq!(live.take().payload(), "a");
     publisher.retain("t", "");
-    let got = live.take();
-    assert_eq!((got.payload().as_str(), got.retain), ("", false));
+    let received = live.take();
+    assert_eq!((received.payload().as_str(), received.retain), ("", false));
     live.expect_silence(QUIET);
     assert!(retained_topics(&broker, "late", "t").is_empty());
     assert_eq!(broker.metric("retainedMessages"), Some(0.0));
@@ -157,7 +161,7 @@ fn each_pipelined_subscribe_receives_the_retained_message() {
         for _ in 0..20 {
             client.wait_for(|packet| matches!(packet, Packet::Suback { .. }));
         }
-        assert_eq!((0..20).map(|_| client.take()).filter(|got| got.retain).count(), 20);
+        assert_eq!((0..20).map(|_| client.take()).filter(|publish| publish.retain).count(), 20);
     }
 }
 
@@ -180,11 +184,11 @@ fn a_second_subscribe_sends_the_retained_message_again() {
     }
     client.wait_for(|packet| matches!(packet, Packet::Suback { .. }));
     while live.len() < 200 || kept == 0 {
-        let got = client.take();
-        if got.retain {
+        let received = client.take();
+        if received.retain {
             kept += 1;
         } else {
-            live.push(got.payload());
+            live.push(received.payload());
         }
     }
     assert!(live.iter().map(|text| text.parse::<usize>().unwrap()).eq(0..200));
@@ -204,8 +208,8 @@ fn shared_subscriptions_receive_no_retained_messages() {
     }
     members.iter_mut().for_each(|member| member.expect_silence(QUIET));
     publisher.retain("t", "live");
-    let got: Vec<_> = members.iter_mut().flat_map(|member| member.drain(QUIET)).collect();
-    assert_eq!(got.iter().map(|one| one.payload()).collect::<Vec<_>>(), ["live"]);
+    let received: Vec<_> = members.iter_mut().flat_map(|member| member.drain(QUIET)).collect();
+    assert_eq!(received.iter().map(|publish| publish.payload()).collect::<Vec<_>>(), ["live"]);
 }
 
 /// RET-9, MQTT-3.3.2-5, -6: a retained message is sent with its remaining expiry time, and deleted
@@ -262,9 +266,9 @@ fn message_expiry_survives_a_restart() {
     let mut late = client(&broker, "late");
     late.subscribe("r/#", 1);
     for mut client in [late, Client::connect(&broker, &session)] {
-        let got = client.take();
-        assert!(got.topic().ends_with("/long"), "{}", got.topic());
-        let left = got.properties.number(2).expect("an expiry");
+        let received = client.take();
+        assert!(received.topic().ends_with("/long"), "{}", received.topic());
+        let left = received.properties.number(2).expect("an expiry");
         assert!((40..=58).contains(&left), "{left} s left");
         client.expect_silence(QUIET);
     }
@@ -297,12 +301,12 @@ fn a_wildcard_returns_every_retained_message() {
         let mut client = Client::open_with_small_buffer(&broker, Level::V5).handshake(&connect);
         client.subscribe("many/#", qos);
         std::thread::sleep(QUIET);
-        let got: BTreeSet<String> = (0..TOPICS).map(|_| client.take().topic()).collect();
-        assert_eq!(got.len(), TOPICS);
+        let received: BTreeSet<String> = (0..TOPICS).map(|_| client.take().topic()).collect();
+        assert_eq!(received.len(), TOPICS);
         client.expect_silence(QUIET);
     }
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 32 * 1024, "sending the retained messages used {grown} KiB");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 32 * 1024, "sending the retained messages used {growth} KiB");
     assert_eq!(broker.dropped("Channel not writable"), 0);
     assert_eq!(broker.dropped("Queue limit exceeded"), 0);
 }
@@ -342,10 +346,10 @@ fn retained_messages_do_not_displace_queued_ones() {
         client.wait_for(|packet| matches!(packet, Packet::Suback { .. }));
     }
     std::thread::sleep(QUIET);
-    let got: Vec<_> = (0..LIVE + 20 * 50).map(|_| client.take()).collect();
-    let (retained, live): (Vec<_>, Vec<_>) = got.iter().partition(|one| one.retain);
-    assert!(live.iter().map(|one| one.payload().parse::<usize>().unwrap()).eq(0..LIVE));
-    let topics: BTreeSet<String> = retained.iter().map(|one| one.topic()).collect();
+    let received: Vec<_> = (0..LIVE + 20 * 50).map(|_| client.take()).collect();
+    let (retained, live): (Vec<_>, Vec<_>) = received.iter().partition(|publish| publish.retain);
+    assert!(live.iter().map(|publish| publish.payload().parse::<usize>().unwrap()).eq(0..LIVE));
+    let topics: BTreeSet<String> = retained.iter().map(|publish| publish.topic()).collect();
     assert_eq!(topics.len(), 20 * 50);
     client.expect_silence(QUIET);
     assert_eq!(broker.dropped("Queue limit exceeded"), 0);
@@ -446,8 +450,8 @@ fn an_earlier_replay_does_not_hide_a_retained_message() {
     client.subscribe("t", 0);
     client.send(&wire::ack(4, unacknowledged.id));
     assert_eq!(client.take().topic(), "a/2");
-    let again = client.take();
-    assert!(again.retain && again.topic() == "t");
+    let resent = client.take();
+    assert!(resent.retain && resent.topic() == "t");
 }
 
 fn start_with_small_buffers() -> Broker {
@@ -457,25 +461,25 @@ fn start_with_small_buffers() -> Broker {
         .start()
 }
 
-/// Publishes `each` retained QoS 1 messages under each of `groups` prefixes `many/<group>/`.
-fn retain_many(publisher: &mut Client, groups: usize, each: usize, payload: &str) {
-    let numbers: Vec<usize> = (0..groups * each).collect();
-    for some in numbers.chunks(500) {
-        for (id, number) in (1..).zip(some) {
+/// Publishes `per_group` retained QoS 1 messages under each of `groups` prefixes `many/<group>/`.
+fn retain_many(publisher: &mut Client, groups: usize, per_group: usize, payload: &str) {
+    let numbers: Vec<usize> = (0..groups * per_group).collect();
+    for chunk in numbers.chunks(500) {
+        for (id, number) in (1..).zip(chunk) {
             let topic = format!("many/{}/{number}", number % groups);
             publisher.send(&wire::publish(Level::V5, 3, topic, id, &[], payload));
         }
-        publisher.acknowledged_all(AckKind::Puback, 1..=some.len() as u16);
+        publisher.acknowledged_all(AckKind::Puback, 1..=chunk.len() as u16);
     }
 }
 
 /// Encodes one SUBSCRIBE for each topic prefix of `retain_many`.
 fn many_subscribes(groups: u16, qos: u8) -> Vec<u8> {
-    let one = |group: u16| {
+    let subscribe = |group: u16| {
         let filter = format!("many/{group}/#");
         wire::subscribe(Level::V5, group + 1, &[], &[(filter.as_bytes(), qos)])
     };
-    (0..groups).flat_map(one).collect()
+    (0..groups).flat_map(subscribe).collect()
 }
 
 /// RET-14: memory depends on the number of topics, not on the number of updates.
@@ -496,7 +500,7 @@ fn updates_replace_the_retained_message() {
     };
     round(&mut publisher, "0000");
     broker.eventually("the first messages are retained", |broker| gauges(broker).0 == 200.0);
-    let once = gauges(&broker);
+    let first_gauges = gauges(&broker);
     for number in 0..50 {
         round(&mut publisher, &format!("{number:04}"));
     }
@@ -504,7 +508,7 @@ fn updates_replace_the_retained_message() {
     broker.eventually("all messages are processed", |broker| gauges(broker).0 == 201.0);
     publisher.retain("last", "");
     broker.eventually("the gauges are the same as after the first round", |broker| {
-        gauges(broker) == once
+        gauges(broker) == first_gauges
     });
     round(&mut publisher, "");
     broker.eventually("nothing is retained", |broker| gauges(broker) == (0.0, 0.0));
@@ -527,8 +531,9 @@ fn retained_lookup_matches_like_live_routing() {
     topics.retain(|topic| !topic.is_empty() && !topic.starts_with('$'));
     let choices = ["", "a", "b", "my", "$x", "+", "+"];
     let mut filters: BTreeSet<String> = (0..40).map(|_| word(&mut random, &choices)).collect();
-    let under: Vec<String> = filters.iter().take(15).map(|filter| format!("{filter}/#")).collect();
-    filters.extend(under);
+    let subtree_filters: Vec<String> =
+        filters.iter().take(15).map(|filter| format!("{filter}/#")).collect();
+    filters.extend(subtree_filters);
     filters.extend(["my/topic/#", "+", "#", "a/+/b", "+/x"].map(String::from));
     filters.retain(|filter| !filter.is_empty());
     let mut live: Vec<(String, Client)> = Vec::new();
@@ -544,32 +549,33 @@ fn retained_lookup_matches_like_live_routing() {
     for (filter, mut subscriber) in live {
         let expected: Vec<&str> =
             topics.iter().map(String::as_str).filter(|topic| matches(&filter, topic)).collect();
-        let ends = usize::from(matches(&filter, END));
-        assert_eq!(topics_until_end(&mut subscriber, ends), expected, "live, {filter}");
+        let end_markers = usize::from(matches(&filter, END));
+        assert_eq!(topics_until_end(&mut subscriber, end_markers), expected, "live, {filter}");
         let mut late = client(&broker, "late");
         late.subscribe_with(&[(filter.as_bytes(), 0), (END.as_bytes(), 0)], &[]);
-        assert_eq!(topics_until_end(&mut late, 1 + ends), expected, "retained, {filter}");
+        assert_eq!(topics_until_end(&mut late, 1 + end_markers), expected, "retained, {filter}");
     }
 }
 
 /// The topic of the marker message, which is published last.
 const END: &str = "z/the/last/of/all";
 
-/// Collects topics until the `END` marker has arrived `ends` times. If `ends` is 0, collects only
-/// the messages that have already been sent.
-fn topics_until_end(client: &mut Client, ends: usize) -> Vec<String> {
-    let (mut got, mut seen) = (BTreeSet::new(), 0);
-    if ends == 0 {
+/// Collects topics until the `END` marker has arrived `end_markers` times. If `end_markers` is 0,
+/// collects only the messages that have already been sent.
+fn topics_until_end(client: &mut Client, end_markers: usize) -> Vec<String> {
+    let (mut received, mut seen) = (BTreeSet::new(), 0);
+    if end_markers == 0 {
         client.ping();
-        got.extend(client.drain(Duration::from_millis(20)).iter().map(|one| one.topic()));
+        received
+            .extend(client.drain(Duration::from_millis(20)).iter().map(|publish| publish.topic()));
     }
-    while seen < ends {
+    while seen < end_markers {
         match client.take().topic() {
             topic if topic == END => seen += 1,
-            topic => drop(got.insert(topic)),
+            topic => drop(received.insert(topic)),
         }
     }
-    got.into_iter().collect()
+    received.into_iter().collect()
 }
 
 /// RET-18, MQTT-3.3.1-5: with many concurrent publishers, no payload is ever delivered under the
@@ -610,13 +616,17 @@ fn read_in_order(broker: &Broker, reader: usize) {
     let deadline = Instant::now() + Duration::from_secs(3);
     while Instant::now() < deadline {
         client.subscribe("race/#", (reader % 2) as u8);
-        for got in client.drain(Duration::from_millis(5)) {
-            let (topic, payload) = (got.topic(), got.payload());
-            let (named, number) = payload.split_once(' ').expect("topic and number");
-            assert_eq!(named, topic, "the payload belongs to the topic");
+        for publish in client.drain(Duration::from_millis(5)) {
+            let (topic, payload) = (publish.topic(), publish.payload());
+            let (payload_topic, number) = payload.split_once(' ').expect("topic and number");
+            assert_eq!(payload_topic, topic, "the payload belongs to the topic");
             let number = number.parse().unwrap();
             let before = newest.insert(topic.clone(), number).unwrap_or(0);
-            assert!(before <= number, "{topic}: {number} after {before}, retain {}", got.retain);
+            assert!(
+                before <= number,
+                "{topic}: {number} after {before}, retain {}",
+                publish.retain
+            );
         }
         if reader == 0 {
             client.unsubscribe(&[b"race/#"]);
@@ -655,10 +665,10 @@ fn retained_messages_survive_a_kill() {
     late.subscribe("k/#", 2);
     let mut seen = BTreeSet::new();
     for _ in 0..TOPICS {
-        let got = late.take();
-        let number: u16 = got.topic()[2..].parse().unwrap();
-        assert_eq!((got.qos, got.retain), ((1 + number % 2) as u8, true));
-        assert_eq!(got.properties.user(), [("n".to_owned(), number.to_string())]);
+        let received = late.take();
+        let number: u16 = received.topic()[2..].parse().unwrap();
+        assert_eq!((received.qos, received.retain), ((1 + number % 2) as u8, true));
+        assert_eq!(received.properties.user(), [("n".to_owned(), number.to_string())]);
         seen.insert(number);
     }
     assert_eq!(seen.len(), usize::from(TOPICS));

@@ -139,14 +139,14 @@ fn secrets_do_not_appear_in_any_output() {
     connect_clients(&broker, (&token, &forged));
     let (responses, succeeded) = all_responses(&operator, &id);
     assert!(succeeded > 10, "only {succeeded} successful responses: {responses}");
-    let shown = [
+    let output = [
         ("the log", broker.log()),
         ("metrics", broker.scrape()),
         ("REST", responses),
         ("check-config", check_config(&settings, folder.path())),
     ];
     assert!(
-        shown[0].1.contains("from-file") && shown[2].1.contains("from-file"),
+        output[0].1.contains("from-file") && output[2].1.contains("from-file"),
         "the log and the responses contain user names"
     );
     let secrets = [
@@ -168,7 +168,7 @@ fn secrets_do_not_appear_in_any_output() {
         forged.rsplit('.').next().unwrap(),
         "$argon2id$",
     ];
-    for (output, text) in &shown {
+    for (output, text) in &output {
         for secret in secrets {
             assert_eq!(line_with(text, secret), None, "{output} contains {secret}");
         }

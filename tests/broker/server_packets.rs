@@ -17,12 +17,12 @@ fn every_server_packet_is_well_formed() {
         assert_eq!(client.subscribe_with(&[(b"t/#", 2), (b"u", 0)], &[]), [2, 0]);
         for qos in 0..3 {
             assert!(client.publish("t/a", [qos], qos) < 0x80);
-            let got = client.take();
+            let received = client.take();
             assert_eq!(
-                (got.qos, got.dup, got.retain, got.topic()),
+                (received.qos, received.dup, received.retain, received.topic()),
                 (qos, false, false, "t/a".into())
             );
-            assert_eq!(got.payload, [qos]);
+            assert_eq!(received.payload, [qos]);
         }
         let codes = client.unsubscribe(&[b"u", b"never"]);
         assert_eq!(codes, if v5 { vec![0x00, 0x11] } else { vec![] });
@@ -50,16 +50,16 @@ fn mqtt_3_1_1_responses_are_well_formed() {
     client.ping();
     client.send(&wire::DISCONNECT);
     let closed = client.expect_close();
-    let has = |wanted: &Packet| closed.packets.contains(wanted);
+    let has_packet = |expected: &Packet| closed.packets.contains(expected);
     let ack = |kind, id| Packet::Ack { kind, id, code: 0, properties: Default::default() };
     assert_eq!(closed.packets.len(), 7, "{closed:?}");
-    assert!(has(&ack(AckKind::Puback, 7)), "{closed:?}");
-    assert!(has(&ack(AckKind::Pubrec, 8)), "{closed:?}");
-    assert!(has(&ack(AckKind::Pubcomp, 8)), "{closed:?}");
-    assert!(has(&Packet::Pingresp), "{closed:?}");
+    assert!(has_packet(&ack(AckKind::Puback, 7)), "{closed:?}");
+    assert!(has_packet(&ack(AckKind::Pubrec, 8)), "{closed:?}");
+    assert!(has_packet(&ack(AckKind::Pubcomp, 8)), "{closed:?}");
+    assert!(has_packet(&Packet::Pingresp), "{closed:?}");
     let suback = Packet::Suback { id: 10, codes: vec![0, 1, 2], properties: Default::default() };
     let unsuback = Packet::Unsuback { id: 11, codes: vec![], properties: Default::default() };
-    assert!(has(&suback) && has(&unsuback), "{closed:?}");
+    assert!(has_packet(&suback) && has_packet(&unsuback), "{closed:?}");
 }
 
 #[test]

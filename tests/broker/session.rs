@@ -110,14 +110,14 @@ fn disconnect_cannot_set_an_expiry_if_connect_had_none() {
 #[test]
 fn the_maximum_session_expiry_applies_to_connect_and_disconnect() {
     let broker = Start::new().env("MQTT_CLIENT_SESSION_EXPIRY_MAX_EXPIRY_INTERVAL", 2).start();
-    for asked in [3, 300, u32::MAX] {
-        let client = Client::connect(&broker, &Connect::v5("x").expiry(asked));
-        assert_eq!(client.connack.number(0x11), Some(2), "asked for {asked}");
-        close_with(client, &disconnect_with_expiry(asked));
-        let again = Client::connect(&broker, &Connect::v5("x").resume().expiry(2));
-        assert!(again.session_present);
-        assert_eq!(again.connack.number(0x11), None, "the requested expiry is accepted");
-        close_with(again, &disconnect_with_expiry(asked));
+    for requested in [3, 300, u32::MAX] {
+        let client = Client::connect(&broker, &Connect::v5("x").expiry(requested));
+        assert_eq!(client.connack.number(0x11), Some(2), "requested expiry: {requested}");
+        close_with(client, &disconnect_with_expiry(requested));
+        let reconnected = Client::connect(&broker, &Connect::v5("x").resume().expiry(2));
+        assert!(reconnected.session_present);
+        assert_eq!(reconnected.connack.number(0x11), None, "the requested expiry is accepted");
+        close_with(reconnected, &disconnect_with_expiry(requested));
     }
     broker.await_metric("sessionsExpired_total", 1.0);
     assert!(!is_present(&broker, "x"));
@@ -157,8 +157,11 @@ fn a_resumed_session_receives_missed_messages() {
             let mut client = Client::connect(&broker, &resumed);
             // MQTT 3.1 has no Session Present.
             assert_eq!(client.session_present, connect.level != Level::V31);
-            let got = client.take();
-            assert_eq!((got.payload(), got.qos, got.dup), ("missed".into(), qos, false));
+            let received = client.take();
+            assert_eq!(
+                (received.payload(), received.qos, received.dup),
+                ("missed".into(), qos, false)
+            );
             publisher.publish("t", "live", qos);
             assert_eq!(client.take().payload(), "live");
             client.disconnect();
@@ -330,8 +333,8 @@ fn resuming_sends_no_retained_message() {
         client.ping();
         client.expect_silence(SECOND);
         client.subscribe("t", 1);
-        let got = client.take();
-        assert_eq!((got.payload(), got.retain), ("r".into(), true));
+        let received = client.take();
+        assert_eq!((received.payload(), received.retain), ("r".into(), true));
         client.disconnect();
     }
 }
@@ -348,9 +351,9 @@ fn without_an_expiry_a_session_ends_with_its_connection() {
         client.subscribe("t", 1);
         client.reset();
         broker.await_metric("connectedSessions", 0.0);
-        let again = Client::connect(&broker, &connect);
-        assert_eq!(again.session_present, present);
-        again.disconnect();
+        let reconnected = Client::connect(&broker, &connect);
+        assert_eq!(reconnected.session_present, present);
+        reconnected.disconnect();
     }
 }
 
@@ -399,12 +402,12 @@ fn slow_acknowledgements_across_reconnects_skip_nothing() {
         }
         let mut slow = Client::connect(&broker, &connect);
         assert!(slow.session_present);
-        let got: Vec<_> = (next..ALL.min(next + 10)).map(|_| slow.expect_publish()).collect();
-        for (number, publish) in (next..).zip(&got) {
+        let received: Vec<_> = (next..ALL.min(next + 10)).map(|_| slow.expect_publish()).collect();
+        for (number, publish) in (next..).zip(&received) {
             assert_eq!(publish.payload(), number.to_string());
         }
-        got.iter().take(7).for_each(|publish| slow.send(&wire::ack(4, publish.id)));
-        next += got.len().min(7);
+        received.iter().take(7).for_each(|publish| slow.send(&wire::ack(4, publish.id)));
+        next += received.len().min(7);
         slow.ping();
         slow.reset();
     }

@@ -40,19 +40,19 @@ pub(crate) fn refused(broker: &Broker, connect: &Connect) {
 fn another_user_cannot_take_over_a_session() {
     let (mut broker, operator) = start(false);
     for level in Level::ALL {
-        let mine = connect(level, "owner").persistent();
-        let theirs = [connect(level, "other"), connect(level, "other").persistent()];
-        let mut client = Client::connect(&broker, &mine);
+        let owner = connect(level, "owner").persistent();
+        let other_users = [connect(level, "other"), connect(level, "other").persistent()];
+        let mut client = Client::connect(&broker, &owner);
         client.subscribe("t", 1);
-        theirs.iter().for_each(|connect| refused(&broker, connect));
+        other_users.iter().for_each(|connect| refused(&broker, connect));
         client.publish("t", "live", 1);
         assert_eq!(client.take().payload(), "live");
         client.ping();
         client.disconnect();
         let mut publisher = Client::connect(&broker, &Connect::v5("p").user("other").password("p"));
         publisher.publish("t", "queued", 1);
-        theirs.iter().for_each(|connect| refused(&broker, connect));
-        let mut client = Client::connect(&broker, &mine);
+        other_users.iter().for_each(|connect| refused(&broker, connect));
+        let mut client = Client::connect(&broker, &owner);
         assert_eq!(client.take().payload(), "queued");
         client.ping();
         client.disconnect();
@@ -61,8 +61,8 @@ fn another_user_cannot_take_over_a_session() {
     let listed = operator.get("/api/unauthorized/client?clientId=c").ok();
     assert_eq!(listed["username"], "other", "{listed}");
     assert_eq!(listed["reason"], "the session with this client ID belongs to another user");
-    let shown = operator.get("/api/client-session?clientId=c").ok();
-    assert_eq!(shown["owner"], "user:owner", "{shown}");
+    let session = operator.get("/api/client-session?clientId=c").ok();
+    assert_eq!(session["owner"], "user:owner", "{session}");
     broker.kill_and_restart();
     refused(&broker, &connect(Level::V5, "other"));
     let operator = Operator::login(&broker);
@@ -76,8 +76,8 @@ fn another_user_cannot_take_over_a_session() {
 #[test]
 fn another_user_cannot_lock_the_owner_out() {
     let (broker, _operator) = start(false);
-    let mine = connect(Level::V5, "owner").persistent();
-    let mut stalled = Client::open_with_small_buffer(&broker, Level::V5).handshake(&mine);
+    let owner = connect(Level::V5, "owner").persistent();
+    let mut stalled = Client::open_with_small_buffer(&broker, Level::V5).handshake(&owner);
     stalled.subscribe("t", 0);
     stalled.publish("t", vec![0; 9 << 20], 0);
     broker.await_metric("nonWritableClients", 1.0);
@@ -91,7 +91,7 @@ fn another_user_cannot_lock_the_owner_out() {
         let connack = client.recv();
         assert!(matches!(connack, Packet::Connack { code: 0x87, .. }), "{connack:?}");
     }
-    assert!(Client::connect(&broker, &mine).session_present);
+    assert!(Client::connect(&broker, &owner).session_present);
 }
 
 /// SEC-10: when a session has ended, any user can use its client ID.

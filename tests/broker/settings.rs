@@ -29,8 +29,8 @@ fn each_setting_at(value: &str) {
             Ok(mut broker) => exchange_messages(&mut broker, &name, value),
             Err((status, log)) => {
                 assert_eq!(status.code(), Some(2), "{name}={value}: {status}\n{log}");
-                let named = log.contains(&name) || log.contains(&key);
-                assert!(named, "{name}={value}: the error does not contain the name:\n{log}");
+                let is_named = log.contains(&name) || log.contains(&key);
+                assert!(is_named, "{name}={value}: the error does not contain the name:\n{log}");
             }
         }
     }

@@ -61,29 +61,29 @@ pub(crate) struct Received {
     /// The received numbers for each member and topic, in order of arrival.
     by_member: BTreeMap<(usize, String), Vec<usize>>,
     /// How often each topic and number was received.
-    pub(crate) all: BTreeMap<(String, usize), usize>,
+    pub(crate) counts: BTreeMap<(String, usize), usize>,
     /// The number of messages with DUP.
     repeated: usize,
 }
 
 impl Received {
-    fn record(&mut self, member: usize, one: &Publish) {
-        let number: usize = one.payload().parse().unwrap();
-        let topic = one.topic();
-        self.repeated += usize::from(one.dup);
+    fn record(&mut self, member: usize, publish: &Publish) {
+        let number: usize = publish.payload().parse().unwrap();
+        let topic = publish.topic();
+        self.repeated += usize::from(publish.dup);
         self.by_member.entry((member, topic.clone())).or_default().push(number);
-        *self.all.entry((topic, number)).or_default() += 1;
+        *self.counts.entry((topic, number)).or_default() += 1;
     }
 
     /// Receives until `total` distinct messages have arrived.
     pub(crate) fn collect(&mut self, members: &mut [Client], total: usize) {
-        self.collect_until(members, total, |got| got.all.len());
+        self.collect_until(members, total, |received| received.counts.len());
     }
 
     /// Receives until `total` messages have arrived, including duplicates.
     #[allow(dead_code, reason = "only the cluster tests use it")]
     pub(crate) fn collect_copies(&mut self, members: &mut [Client], total: usize) {
-        self.collect_until(members, total, |got| got.all.values().sum());
+        self.collect_until(members, total, |received| received.counts.values().sum());
     }
 
     fn collect_until(
@@ -94,9 +94,9 @@ impl Received {
     ) {
         let mut deadline = Instant::now() + TIMEOUT;
         while count(self) < total {
-            for (at, member) in members.iter_mut().enumerate() {
-                while let Some(one) = member.take_within(POLL) {
-                    self.record(at, &one);
+            for (index, member) in members.iter_mut().enumerate() {
+                while let Some(publish) = member.take_within(POLL) {
+                    self.record(index, &publish);
                     deadline = Instant::now() + TIMEOUT;
                 }
             }
@@ -121,19 +121,19 @@ impl Received {
     }
 
     pub(crate) fn count_of(&self, member: usize) -> usize {
-        let own = self.by_member.iter().filter(|((id, _), _)| *id == member);
-        own.map(|(_, numbers)| numbers.len()).sum()
+        let member_streams = self.by_member.iter().filter(|((id, _), _)| *id == member);
+        member_streams.map(|(_, numbers)| numbers.len()).sum()
     }
 
     pub(crate) fn assert_order(&self) {
         for ((member, topic), numbers) in &self.by_member {
-            let at = numbers.windows(2).find(|pair| pair[0] >= pair[1]);
-            assert_eq!(at, None, "member {member} got {topic} out of order");
+            let out_of_order = numbers.windows(2).find(|pair| pair[0] >= pair[1]);
+            assert_eq!(out_of_order, None, "member {member} got {topic} out of order");
         }
     }
 
     pub(crate) fn assert_no_duplicates(&self) {
-        let twice: Vec<_> = self.all.iter().filter(|(_, times)| **times != 1).collect();
+        let twice: Vec<_> = self.counts.iter().filter(|(_, times)| **times != 1).collect();
         assert!(twice.is_empty(), "received more than once: {twice:?}");
     }
 }
@@ -142,7 +142,7 @@ impl Received {
 /// members that connect, in the order of each publisher, and before live messages.
 #[test]
 fn the_first_members_receive_the_group_backlog() {
-    const BEFORE: usize = 2500;
+    const BACKLOG: usize = 2500;
     const LIVE: usize = 500;
     const LIMIT: &str = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT";
     let broker = Start::new().env(LIMIT, 30_000).start();
@@ -150,33 +150,33 @@ fn the_first_members_receive_the_group_backlog() {
     let mut publishers: Vec<Client> =
         ["p", "q"].iter().map(|id| Client::connect(&broker, &Connect::v5(id))).collect();
     for (publisher, topic) in publishers.iter_mut().zip(["p/x", "q/x"]) {
-        publish(publisher, topic, 1, 0..BEFORE);
+        publish(publisher, topic, 1, 0..BACKLOG);
     }
     let mut members = vec![Client::connect(&broker, &member("a"))];
-    let mut got = Received::default();
-    got.collect(&mut members, 300);
+    let mut received = Received::default();
+    received.collect(&mut members, 300);
     members.push(Client::connect(&broker, &member("b")));
     for step in 0..LIVE / 50 {
         for (publisher, topic) in publishers.iter_mut().zip(["p/x", "q/x"]) {
-            let from = BEFORE + step * 50;
+            let from = BACKLOG + step * 50;
             publish(publisher, topic, 1, from..from + 50);
         }
-        for (at, member) in members.iter_mut().enumerate() {
-            while let Some(one) = member.take_within(POLL) {
-                got.record(at, &one);
+        for (index, member) in members.iter_mut().enumerate() {
+            while let Some(publish) = member.take_within(POLL) {
+                received.record(index, &publish);
             }
         }
     }
-    got.collect(&mut members, 2 * (BEFORE + LIVE));
-    got.assert_no_duplicates();
-    got.assert_order();
-    assert_eq!(got.repeated, 0);
+    received.collect(&mut members, 2 * (BACKLOG + LIVE));
+    received.assert_no_duplicates();
+    received.assert_order();
+    assert_eq!(received.repeated, 0);
     // The backlog is empty: messages are distributed in turn again.
-    let before = [got.count_of(0), got.count_of(1)];
-    let end = BEFORE + LIVE;
+    let before = [received.count_of(0), received.count_of(1)];
+    let end = BACKLOG + LIVE;
     publish(&mut publishers[0], "p/x", 1, end..end + 20);
-    got.collect(&mut members, 2 * end + 20);
-    let shares = [got.count_of(0) - before[0], got.count_of(1) - before[1]];
+    received.collect(&mut members, 2 * end + 20);
+    let shares = [received.count_of(0) - before[0], received.count_of(1) - before[1]];
     assert!(shares.iter().all(|share| *share > 0), "{shares:?}");
 }
 
@@ -188,18 +188,18 @@ fn qos_0_members_get_no_duplicates_and_resumed_members_get_messages() {
     ["a", "b", "c"].iter().for_each(|id| subscribe_and_disconnect(&broker, id, "$share/g/t"));
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     publish(&mut publisher, "t", 1, 0..100);
-    let mut got = Received::default();
+    let mut received = Received::default();
     let mut members = vec![Client::connect(&broker, &member("a"))];
-    got.collect(&mut members, 10);
+    received.collect(&mut members, 10);
     let mut first = members.remove(0);
     // The member changes to QoS 0. It still acknowledges the messages that were sent at QoS 1.
     assert_eq!(first.subscribe("$share/g/t", 0), 0);
-    while let Some(one) = first.take_within(QUIET) {
-        got.record(0, &one);
+    while let Some(publish) = first.take_within(QUIET) {
+        received.record(0, &publish);
     }
     publish(&mut publisher, "t", 1, 100..110);
-    while let Some(one) = first.take_within(QUIET) {
-        got.record(0, &one);
+    while let Some(publish) = first.take_within(QUIET) {
+        received.record(0, &publish);
     }
     first.ping();
     first.reset();
@@ -208,17 +208,17 @@ fn qos_0_members_get_no_duplicates_and_resumed_members_get_messages() {
     assert!(members[0].session_present);
     publish(&mut publisher, "t", 1, 110..120);
     let deadline = Instant::now() + TIMEOUT;
-    while !(110..120).all(|number| got.all.contains_key(&("t".to_owned(), number))) {
+    while !(110..120).all(|number| received.counts.contains_key(&("t".to_owned(), number))) {
         assert!(Instant::now() < deadline, "a resumed member receives nothing");
-        while let Some(one) = members[0].take_within(POLL) {
-            got.record(1, &one);
+        while let Some(publish) = members[0].take_within(POLL) {
+            received.record(1, &publish);
         }
     }
     members[0].expect_silence(QUIET);
     let missing: Vec<usize> =
-        (0..120).filter(|n| !got.all.contains_key(&("t".to_owned(), *n))).collect();
+        (0..120).filter(|n| !received.counts.contains_key(&("t".to_owned(), *n))).collect();
     assert_eq!(missing, Vec::<usize>::new());
-    got.assert_no_duplicates();
+    received.assert_no_duplicates();
 }
 
 /// SHR-3, DEV-8: when the session of a group's last member ends, the group's backlog is dropped and
@@ -256,22 +256,22 @@ fn the_group_backlog_survives_crashes_during_delivery() {
     }
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     publish(&mut publisher, "t", 2, 0..MESSAGES);
-    let mut got = Received::default();
+    let mut received = Received::default();
     let slow = |id: &str| member(id).with(prop::receive_maximum(10));
     for round in 1..=3 {
         let mut members = vec![Client::connect(&broker, &slow("a"))];
         members.push(Client::connect(&broker, &slow("b")));
-        got.collect(&mut members, round * MESSAGES / 5);
+        received.collect(&mut members, round * MESSAGES / 5);
         broker.kill_and_restart();
     }
     let mut members = vec![Client::connect(&broker, &slow("a"))];
     members.push(Client::connect(&broker, &slow("b")));
-    got.collect(&mut members, MESSAGES);
+    received.collect(&mut members, MESSAGES);
     // If a crash lost the completion of an exchange, the broker repeats PUBREL. Answer those.
-    for (at, member) in members.iter_mut().enumerate() {
-        member.drain(QUIET).iter().for_each(|one| got.record(at, one));
+    for (index, member) in members.iter_mut().enumerate() {
+        member.drain(QUIET).iter().for_each(|publish| received.record(index, publish));
     }
-    got.assert_no_duplicates();
+    received.assert_no_duplicates();
 }
 
 /// SHR-19, SHR-5: when a persistent member disconnects, its unsent messages go to the other
@@ -289,16 +289,17 @@ fn unsent_messages_of_a_disconnected_member_go_to_the_others() {
     members[1].subscribe("$share/g/t", 1);
     members[1].expect_silence(QUIET);
     members.remove(0).reset();
-    let mut got = Received::default();
-    got.collect(&mut members, 95);
-    got.assert_no_duplicates();
-    got.assert_order();
-    let mut back = Client::connect(&broker, &slow);
-    let again: Vec<Publish> = (0..5).map(|_| back.take()).collect();
-    let payloads = |of: &[Publish]| of.iter().map(Publish::payload).collect::<Vec<_>>();
-    assert_eq!(payloads(&sent), payloads(&again));
-    assert!(again.iter().all(|one| one.dup));
-    back.expect_silence(QUIET);
+    let mut received = Received::default();
+    received.collect(&mut members, 95);
+    received.assert_no_duplicates();
+    received.assert_order();
+    let mut reconnected = Client::connect(&broker, &slow);
+    let resent: Vec<Publish> = (0..5).map(|_| reconnected.take()).collect();
+    let payloads =
+        |publishes: &[Publish]| publishes.iter().map(Publish::payload).collect::<Vec<_>>();
+    assert_eq!(payloads(&sent), payloads(&resent));
+    assert!(resent.iter().all(|publish| publish.dup));
+    reconnected.expect_silence(QUIET);
     members[0].expect_silence(QUIET);
 }
 
@@ -325,7 +326,7 @@ fn an_ended_session_returns_its_messages_except_sent_qos_2() {
         publish(&mut publisher, "one", 1, 2..20);
         publish(&mut publisher, "two", 2, 4..20);
         let sent: Vec<Publish> = (0..6).map(|_| a.expect_publish()).collect();
-        let exchange = sent.iter().find(|one| one.qos == 2).unwrap();
+        let exchange = sent.iter().find(|publish| publish.qos == 2).unwrap();
         a.send(&wire::ack(5, exchange.id));
         a.acknowledged(AckKind::Pubrel, exchange.id);
         let mut members = vec![Client::connect(&broker, &member("b"))];
@@ -334,9 +335,9 @@ fn an_ended_session_returns_its_messages_except_sent_qos_2() {
             End::Expired => a.reset(),
             End::CleanStart => {
                 a.reset();
-                let mut again = Client::connect(&broker, &Connect::v5("a"));
-                assert!(!again.session_present);
-                again.expect_silence(QUIET);
+                let mut reconnected = Client::connect(&broker, &Connect::v5("a"));
+                assert!(!reconnected.session_present);
+                reconnected.expect_silence(QUIET);
             }
             End::Disconnect => {
                 a.send(&wire::frame(0xE0, &[&[0, 5][..], &prop::session_expiry(0)].concat()));
@@ -347,11 +348,11 @@ fn an_ended_session_returns_its_messages_except_sent_qos_2() {
                 operator.delete("/api/client-session/remove?clientId=a").ok();
             }
         }
-        let mut got = Received::default();
-        got.collect(&mut members, 36);
-        got.assert_no_duplicates();
-        assert!((0..20).all(|number| got.all.contains_key(&("one".to_owned(), number))));
-        assert!((0..4).all(|number| !got.all.contains_key(&("two".to_owned(), number))));
+        let mut received = Received::default();
+        received.collect(&mut members, 36);
+        received.assert_no_duplicates();
+        assert!((0..20).all(|number| received.counts.contains_key(&("one".to_owned(), number))));
+        assert!((0..4).all(|number| !received.counts.contains_key(&("two".to_owned(), number))));
         members[0].expect_silence(QUIET);
     }
 }
@@ -374,8 +375,8 @@ fn a_started_qos_2_exchange_stays_with_its_member() {
     let mut a = Client::connect(&broker, &member("a"));
     a.acknowledged(AckKind::Pubrel, first.id);
     a.send(&wire::ack(7, first.id));
-    let again = a.take();
-    assert!(again.dup && again.id == second.id && again.payload() == "1");
+    let resent = a.take();
+    assert!(resent.dup && resent.id == second.id && resent.payload() == "1");
     b.expect_silence(QUIET);
 }
 
@@ -395,9 +396,9 @@ fn an_unsubscribed_member_returns_its_messages_on_disconnect() {
     members[0].subscribe("$share/g/t", 1);
     a.unsubscribe(&[b"$share/g/t"]);
     a.reset();
-    let mut got = Received::default();
-    got.collect(&mut members, 20);
-    got.assert_no_duplicates();
+    let mut received = Received::default();
+    received.collect(&mut members, 20);
+    received.assert_no_duplicates();
     let mut a = Client::connect(&broker, &member("a"));
     assert_eq!(a.take().topic(), "plain");
     a.expect_silence(QUIET);
@@ -407,7 +408,7 @@ fn an_unsubscribed_member_returns_its_messages_on_disconnect() {
 /// other member receives the messages, whether or not the former member's session then ends.
 #[test]
 fn an_unsubscribed_member_returns_its_messages_after_a_restart() {
-    for (crashes, ends) in [(true, true), (true, false), (false, true)] {
+    for (crashes, session_ends) in [(true, true), (true, false), (false, true)] {
         let mut broker = Broker::start();
         subscribe_and_disconnect(&broker, "b", "$share/g/t");
         let mut a = Client::connect(&broker, &member("a").with(prop::receive_maximum(5)));
@@ -421,13 +422,13 @@ fn an_unsubscribed_member_returns_its_messages_after_a_restart() {
         } else {
             broker.restart();
         }
-        if ends {
+        if session_ends {
             assert!(!Client::connect(&broker, &Connect::v5("a")).session_present);
         }
         let mut members = [Client::connect(&broker, &member("b"))];
-        let mut got = Received::default();
-        got.collect(&mut members, 20);
-        got.assert_no_duplicates();
+        let mut received = Received::default();
+        received.collect(&mut members, 20);
+        received.assert_no_duplicates();
         assert_eq!(broker.dropped("Session ended"), 0);
     }
 }
@@ -446,13 +447,13 @@ fn the_first_members_receive_the_backlog_of_an_application_group() {
     publish(&mut publisher, "t", 1, 0..400);
     let slow = member("a").user("app").with(prop::receive_maximum(5));
     let mut members = vec![Client::connect(&broker, &slow)];
-    let mut got = Received::default();
-    got.collect(&mut members, 50);
+    let mut received = Received::default();
+    received.collect(&mut members, 50);
     members.push(app(&broker, "b"));
     publish(&mut publisher, "t", 1, 400..450);
-    got.collect(&mut members, 450);
-    got.assert_no_duplicates();
-    got.assert_order();
+    received.collect(&mut members, 450);
+    received.assert_no_duplicates();
+    received.assert_order();
     members.remove(1).disconnect();
     broker.await_metric("connectedSessions", 2.0);
     publish(&mut publisher, "t", 1, 450..500);
@@ -461,8 +462,8 @@ fn the_first_members_receive_the_backlog_of_an_application_group() {
     assert!(kept.into_iter().eq(450..455));
     members.remove(0).reset();
     members.push(app(&broker, "b"));
-    got.collect(&mut members, 495);
-    got.assert_no_duplicates();
+    received.collect(&mut members, 495);
+    received.assert_no_duplicates();
     members[0].expect_silence(QUIET);
 }
 
@@ -476,17 +477,17 @@ fn constantly_reconnecting_members_lose_nothing() {
     publish(&mut publisher, "t", 1, 0..MESSAGES - 200);
     let slow = |id: &str| Client::connect(&broker, &member(id).with(prop::receive_maximum(20)));
     let mut members = vec![slow("a"), slow("b")];
-    let mut got = Received::default();
+    let mut received = Received::default();
     for round in 0..10 {
         let from = MESSAGES - 200 + round * 20;
-        let target = from.min(got.all.len() + 60);
-        got.collect(&mut members, target);
+        let target = from.min(received.counts.len() + 60);
+        received.collect(&mut members, target);
         publish(&mut publisher, "t", 1, from..from + 20);
         let id = if round % 2 == 0 { "a" } else { "b" };
         let old = std::mem::replace(&mut members[round % 2], slow(id));
         drop(old);
     }
-    got.collect(&mut members, MESSAGES);
+    received.collect(&mut members, MESSAGES);
 }
 
 /// When the last member leaves a group, its unacknowledged messages count as dropped, because no

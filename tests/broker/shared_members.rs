@@ -24,21 +24,24 @@ fn every_member_gets_its_share_of_many_topics() {
     const MESSAGES: usize = 1000;
     let broker = Broker::start();
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
-    let mut all = members(&broker, 0..2, "$share/g/#");
+    let mut group = members(&broker, 0..2, "$share/g/#");
     for (round, count) in [2, 6].into_iter().enumerate() {
-        all.extend(members(&broker, all.len()..count, "$share/g/#"));
+        group.extend(members(&broker, group.len()..count, "$share/g/#"));
         for topic in 0..10 {
             let topic = format!("{round}/{topic}");
             publish(&mut publisher, &topic, 1, 0..MESSAGES / 10);
         }
-        let mut got = Received::default();
-        got.collect(&mut all, MESSAGES);
-        got.assert_no_duplicates();
-        got.assert_order();
+        let mut received = Received::default();
+        received.collect(&mut group, MESSAGES);
+        received.assert_no_duplicates();
+        received.assert_order();
         for member in 0..count {
-            let share = got.count_of(member);
-            let even = MESSAGES / count;
-            assert!((even - 1..=even + 1).contains(&share), "{member} of {count} got {share}");
+            let share = received.count_of(member);
+            let even_share = MESSAGES / count;
+            assert!(
+                (even_share - 1..=even_share + 1).contains(&share),
+                "{member} of {count} got {share}"
+            );
         }
     }
 }
@@ -67,27 +70,27 @@ fn a_hundred_members_share_evenly_while_some_come_and_go() {
     const MESSAGES: usize = 2000;
     let broker = Broker::start();
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
-    let mut all = members(&broker, 0..MEMBERS, "$share/g/t");
+    let mut group = members(&broker, 0..MEMBERS, "$share/g/t");
     publish(&mut publisher, "t", 1, 0..MESSAGES);
-    let mut got = Received::default();
-    got.collect(&mut all, MESSAGES);
-    got.assert_no_duplicates();
+    let mut received = Received::default();
+    received.collect(&mut group, MESSAGES);
+    received.assert_no_duplicates();
     for member in 0..MEMBERS {
-        let share = got.count_of(member);
+        let share = received.count_of(member);
         assert!((19..=21).contains(&share), "member {member} got {share} of {MESSAGES}");
     }
     // Some members disconnect before they have acknowledged their messages.
     for step in 0..10 {
         let from = MESSAGES + step * 50;
         publish(&mut publisher, "t", 1, from..from + 50);
-        let leaving: Vec<Client> = all.drain(..5).collect();
-        for (at, member) in leaving.into_iter().enumerate() {
-            if at % 2 == 0 { member.reset() } else { member.disconnect() }
+        let leaving: Vec<Client> = group.drain(..5).collect();
+        for (index, member) in leaving.into_iter().enumerate() {
+            if index % 2 == 0 { member.reset() } else { member.disconnect() }
         }
         let first = MEMBERS + step * 5;
-        all.extend(members(&broker, first..first + 5, "$share/g/t"));
+        group.extend(members(&broker, first..first + 5, "$share/g/t"));
     }
-    got.collect(&mut all, MESSAGES + 500);
+    received.collect(&mut group, MESSAGES + 500);
 }
 
 /// SHR-5: when a new connection takes over the client ID of a non-persistent member, the messages
@@ -99,7 +102,7 @@ fn a_takeover_of_a_non_persistent_member_loses_nothing() {
     let broker = Broker::start();
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     let mut staying = members(&broker, 0..1, "$share/g/t");
-    let mut got = Received::default();
+    let mut received = Received::default();
     for round in 0..ROUNDS {
         let _replaced = members(&broker, 1..2, "$share/g/t");
         let numbers = round * PER_ROUND..(round + 1) * PER_ROUND;
@@ -107,7 +110,7 @@ fn a_takeover_of_a_non_persistent_member_loses_nothing() {
             scope.spawn(|| publish(&mut publisher, "t", 1, numbers.clone()));
             Client::connect(&broker, &Connect::v5("m1"));
         });
-        got.collect(&mut staying, numbers.end);
+        received.collect(&mut staying, numbers.end);
     }
 }
 
@@ -131,14 +134,14 @@ fn unacknowledged_messages_of_a_non_persistent_member_go_to_the_others() {
         } else {
             slow.disconnect()
         }
-        let mut got = Received::default();
-        got.collect(&mut others, 45);
-        got.assert_no_duplicates();
-        got.assert_order();
-        assert!(!got.all.contains_key(&("t".to_owned(), 4)));
+        let mut received = Received::default();
+        received.collect(&mut others, 45);
+        received.assert_no_duplicates();
+        received.assert_order();
+        assert!(!received.counts.contains_key(&("t".to_owned(), 4)));
         publish(&mut publisher, "t", 1, 50..60);
-        got.collect(&mut others, 55);
-        got.assert_no_duplicates();
+        received.collect(&mut others, 55);
+        received.assert_no_duplicates();
         others.iter_mut().for_each(|other| other.expect_silence(QUIET));
         assert_eq!(broker.dropped("Session ended"), 0);
     }
@@ -158,10 +161,10 @@ fn qos_2_messages_sent_to_a_non_persistent_member_end_with_its_session() {
     let mut others = [Client::connect(&broker, &Connect::v5("other"))];
     others[0].subscribe("$share/g/t", 2);
     slow.reset();
-    let mut got = Received::default();
-    got.collect(&mut others, 17);
-    got.assert_no_duplicates();
-    assert!((3..20).all(|number| got.all.contains_key(&("t".to_owned(), number))));
+    let mut received = Received::default();
+    received.collect(&mut others, 17);
+    received.assert_no_duplicates();
+    assert!((3..20).all(|number| received.counts.contains_key(&("t".to_owned(), number))));
     others[0].expect_silence(QUIET);
 }
 
@@ -192,14 +195,14 @@ fn messages_that_a_member_does_not_read_are_delivered_later() {
         });
         let mut others = members(&broker, 0..1, "$share/g/t");
         not_reading.reset();
-        let mut got = Received::default();
+        let mut received = Received::default();
         if persistent {
             // Messages that were already sent to the persistent member wait until it reconnects.
             others.push(Client::connect(&broker, &connect));
         }
         // Returned messages can arrive after newer ones (docs/decisions/010).
-        got.collect(&mut others, MESSAGES);
-        got.assert_no_duplicates();
+        received.collect(&mut others, MESSAGES);
+        received.assert_no_duplicates();
     }
 }
 
@@ -212,7 +215,7 @@ fn a_session_that_ends_with_an_empty_queue_loses_nothing() {
     let broker = Broker::start();
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     let mut staying = members(&broker, 0..1, "$share/g/t");
-    let mut got = Received::default();
+    let mut received = Received::default();
     for round in 0..ROUNDS {
         let client_id = format!("ending-{round}");
         let mut ending = Client::connect(&broker, &Connect::v5(&client_id).persistent());
@@ -230,6 +233,6 @@ fn a_session_that_ends_with_an_empty_queue_loses_nothing() {
             ending.send(&wire::frame(0xE0, &[&[0, 5][..], &prop::session_expiry(0)].concat()));
         }
         publisher.acknowledged_all(AckKind::Puback, ids);
-        got.collect(&mut staying, (round + 1) * PER_ROUND);
+        received.collect(&mut staying, (round + 1) * PER_ROUND);
     }
 }

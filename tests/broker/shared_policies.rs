@@ -44,18 +44,18 @@ fn entity(operator: &Operator, filter: &str, processing_type: Option<&str>) -> V
 /// group can arrive after those of plain subscriptions, so an end marker would not work.)
 #[track_caller]
 fn receive_all(members: &mut [Client], total: usize) -> Vec<Vec<(String, String)>> {
-    let mut got = vec![Vec::new(); members.len()];
+    let mut received = vec![Vec::new(); members.len()];
     let deadline = Instant::now() + TIMEOUT;
-    while got.iter().map(Vec::len).sum::<usize>() < total {
-        for (member, got) in members.iter_mut().zip(&mut got) {
-            while let Some(one) = member.take_within(POLL) {
-                got.push((one.topic(), one.payload()));
+    while received.iter().map(Vec::len).sum::<usize>() < total {
+        for (member, received) in members.iter_mut().zip(&mut received) {
+            while let Some(publish) = member.take_within(POLL) {
+                received.push((publish.topic(), publish.payload()));
             }
         }
-        let counts: Vec<usize> = got.iter().map(Vec::len).collect();
+        let counts: Vec<usize> = received.iter().map(Vec::len).collect();
         assert!(Instant::now() < deadline, "the members received {counts:?} of {total} messages");
     }
-    got
+    received
 }
 
 /// SHR-4: entities can be created, read, listed, changed and deleted. Errors contain the name of
@@ -72,13 +72,13 @@ fn shared_subscription_entities_can_be_managed() {
     let other = operator.post(ENTITIES, &other).ok();
     assert_eq!((&other["partitions"], &other["processingType"]), (&json!(12), &Value::Null));
     let id = created["id"].as_str().unwrap().to_owned();
-    let one = format!("{ENTITIES}/{id}");
-    assert_eq!(operator.get(&one).ok(), created);
+    let entity_path = format!("{ENTITIES}/{id}");
+    assert_eq!(operator.get(&entity_path).ok(), created);
     assert_eq!(operator.get(&format!("{ENTITIES}?topic=$share/g/a/b")).ok(), created);
     operator.get(&format!("{ENTITIES}?topic=a/b")).refused(404);
     let list = operator.get(&format!("{ENTITIES}?sortProperty=name&textSearch=A/")).ok();
     let names = |list: &Value| -> Vec<Value> {
-        list["data"].as_array().unwrap().iter().map(|one| one["name"].clone()).collect()
+        list["data"].as_array().unwrap().iter().map(|entity| entity["name"].clone()).collect()
     };
     assert_eq!(names(&list), [json!("all groups"), json!("n")]);
     let page = operator.get(&format!("{ENTITIES}?pageSize=1&page=1&sortProperty=partitions")).ok();
@@ -115,10 +115,10 @@ fn shared_subscription_entities_can_be_managed() {
     operator.post(&format!("{ENTITIES}/createTopics"), &json!({})).ok();
     broker.kill_and_restart();
     let operator = Operator::login(&broker);
-    assert_eq!(operator.get(&one).ok(), changed, "the entity survives a crash");
-    operator.delete(&one).ok();
-    operator.delete(&one).refused(404);
-    operator.get(&one).refused(404);
+    assert_eq!(operator.get(&entity_path).ok(), changed, "the entity survives a crash");
+    operator.delete(&entity_path).ok();
+    operator.delete(&entity_path).refused(404);
+    operator.get(&entity_path).refused(404);
 }
 
 /// SHR-4: as in TBMQ, a setting can require an entity for each shared subscription of a persistent
@@ -130,9 +130,9 @@ fn application_clients_can_be_required_to_have_an_entity() {
     let mut client = app(&broker, "a");
     let v3_client = Connect::v311("old").user("app").persistent();
     let mut v3_client = Client::connect(&broker, &v3_client);
-    let asked: [(&[u8], u8); 2] = [(b"$share/g/t", 1), (b"t", 1)];
-    assert_eq!(client.subscribe_with(&asked, &[]), [0x8F, 1]);
-    assert_eq!(v3_client.subscribe_with(&asked, &[]), [0x80, 1]);
+    let requested: [(&[u8], u8); 2] = [(b"$share/g/t", 1), (b"t", 1)];
+    assert_eq!(client.subscribe_with(&requested, &[]), [0x8F, 1]);
+    assert_eq!(v3_client.subscribe_with(&requested, &[]), [0x80, 1]);
     assert_eq!(dev(&broker, "d").subscribe("$share/g/t", 1), 1);
     let not_persistent = Connect::v5("not persistent").user("app");
     assert_eq!(
@@ -168,13 +168,13 @@ fn shared_subscriptions_can_be_disabled() {
     client.send(&wire::subscribe(Level::V5, 7, &[], &[(b"u", 1), (b"$share/g/t", 1)]));
     client.expect_disconnect(&[0x9E]);
     let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
-    let asked: [(&[u8], u8); 2] = [(b"$share/g/t", 1), (b"t", 1)];
-    assert_eq!(v3_client.subscribe_with(&asked, &[]), [0x80, 1]);
+    let requested: [(&[u8], u8); 2] = [(b"$share/g/t", 1), (b"t", 1)];
+    assert_eq!(v3_client.subscribe_with(&requested, &[]), [0x80, 1]);
     Client::connect(&broker, &Connect::v5("p")).publish("t", "m", 1);
     assert_eq!(v3_client.take().payload(), "m");
     let other = Broker::start();
-    let on = Client::connect(&other, &Connect::v5("c"));
-    assert_eq!(on.connack.number(0x2A), None, "enabled by default");
+    let client = Client::connect(&other, &Connect::v5("c"));
+    assert_eq!(client.connack.number(0x2A), None, "enabled by default");
 }
 
 /// SHR-1: a group uses the processing type of its entity, or else the default from the broker's
@@ -194,18 +194,20 @@ fn a_group_uses_its_processing_type() {
         }
         receive_all(members, 60)
     };
-    let counts = |got: &[Vec<(String, String)>]| got.iter().map(Vec::len).collect::<Vec<_>>();
+    let counts =
+        |received: &[Vec<(String, String)>]| received.iter().map(Vec::len).collect::<Vec<_>>();
     assert_eq!(counts(&round(&mut members)), [60, 0, 0], "sticky");
     let created = entity(&operator, "t/+", Some("HASH_TOPIC"));
-    let got = round(&mut members);
+    let received = round(&mut members);
     let mut members_by_topic: BTreeMap<&str, BTreeSet<usize>> = BTreeMap::new();
-    for (member, got) in got.iter().enumerate() {
-        got.iter()
+    for (member, received) in received.iter().enumerate() {
+        received
+            .iter()
             .for_each(|(topic, _)| _ = members_by_topic.entry(topic).or_default().insert(member));
-        let numbers: Vec<u32> = got.iter().map(|(_, text)| text.parse().unwrap()).collect();
+        let numbers: Vec<u32> = received.iter().map(|(_, text)| text.parse().unwrap()).collect();
         assert!(numbers.is_sorted(), "in order");
     }
-    assert_eq!(counts(&got).iter().sum::<usize>(), 60);
+    assert_eq!(counts(&received).iter().sum::<usize>(), 60);
     assert!(
         members_by_topic.len() == 20 && members_by_topic.values().all(|members| members.len() == 1)
     );
@@ -215,9 +217,9 @@ fn a_group_uses_its_processing_type() {
         operator.post(ENTITIES, &change).ok();
     };
     set_processing_type("hash_client");
-    let mut one = counts(&round(&mut members));
-    one.sort_unstable();
-    assert_eq!(one, [0, 0, 60], "all messages of a publisher go to one member");
+    let mut sorted_counts = counts(&round(&mut members));
+    sorted_counts.sort_unstable();
+    assert_eq!(sorted_counts, [0, 0, 60], "all messages of a publisher go to one member");
     set_processing_type("ROUND_ROBIN");
     assert_eq!(counts(&round(&mut members)), [20, 20, 20]);
     set_processing_type("LEAST_INFLIGHT");
@@ -228,9 +230,9 @@ fn a_group_uses_its_processing_type() {
     assert_eq!(group["processingType"], "LEAST_INFLIGHT");
     assert_eq!((&group["entityId"], &group["application"]), (&created["id"], &json!(false)));
     let names: Vec<&Value> =
-        group["members"].as_array().unwrap().iter().map(|one| &one["clientId"]).collect();
+        group["members"].as_array().unwrap().iter().map(|member| &member["clientId"]).collect();
     assert_eq!(names, ["m0", "m1", "m2"]);
-    assert!(group["members"].as_array().unwrap().iter().all(|one| one["connected"] == true));
+    assert!(group["members"].as_array().unwrap().iter().all(|member| member["connected"] == true));
     assert_eq!(operator.get("/api/subscription?textSearch=nothing").ok()["totalElements"], 0);
 }
 
@@ -275,14 +277,15 @@ fn every_member_of_an_application_group_gets_its_share() {
         for number in 0..600 {
             publisher.publish("t", number.to_string(), 1);
         }
-        let mut all: Vec<u32> = Vec::new();
-        for got in receive_all(&mut members, 600) {
-            let got: Vec<u32> = got.iter().map(|(_, text)| text.parse().unwrap()).collect();
-            assert!(got.len() == 100 && got.is_sorted(), "{share}: {}", got.len());
-            all.extend(got);
+        let mut all_numbers: Vec<u32> = Vec::new();
+        for received in receive_all(&mut members, 600) {
+            let received: Vec<u32> =
+                received.iter().map(|(_, text)| text.parse().unwrap()).collect();
+            assert!(received.len() == 100 && received.is_sorted(), "{share}: {}", received.len());
+            all_numbers.extend(received);
         }
-        all.sort_unstable();
-        assert!(all.into_iter().eq(0..600), "{share}: each message once");
+        all_numbers.sort_unstable();
+        assert!(all_numbers.into_iter().eq(0..600), "{share}: each message once");
         let groups = operator.get(&format!("/api/subscription?textSearch={share}/")).ok();
         let group = &groups["data"][0];
         assert_eq!((&group["application"], &group["waitingMessages"]), (&json!(true), &json!(0)));
@@ -300,20 +303,20 @@ fn every_member_of_an_application_group_gets_its_share() {
 #[test]
 fn a_stalled_application_member_stays_in_its_group_or_leaves() {
     const BACKLOG: usize = 1500;
-    for leaves in [false, true] {
+    for leaves_group in [false, true] {
         let start = operator::start_basic()
             .env("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 64)
             .env("NETTY_WRITE_BUFFER_LOW_WATER_MARK", 32)
             .env("NETTY_SO_SEND_BUFFER", 8)
-            .env("MQTT_SHARED_SUBSCRIPTIONS_APP_LEAVE", leaves);
+            .env("MQTT_SHARED_SUBSCRIPTIONS_APP_LEAVE", leaves_group);
         let (broker, operator) = start_with_users(start);
         let mut slow = Client::open_with_small_buffer(&broker, Level::V5)
             .handshake(&Connect::v5("slow").user("app").persistent());
         slow.subscribe("$share/g/t", 1);
         slow.subscribe("own", 1);
         let mut publisher = dev(&broker, "publisher");
-        let own: Vec<u16> = (0..BACKLOG).map(|_| publisher.fresh_id()).collect();
-        for ids in own.chunks(100) {
+        let own_ids: Vec<u16> = (0..BACKLOG).map(|_| publisher.fresh_id()).collect();
+        for ids in own_ids.chunks(100) {
             let packet = |id: &u16| wire::publish(Level::V5, 2, "own", *id, &[], [b'x'; 1024]);
             publisher.send(&ids.iter().flat_map(packet).collect::<Vec<u8>>());
             publisher.acknowledged_all(AckKind::Puback, ids.iter().copied());
@@ -327,13 +330,17 @@ fn a_stalled_application_member_stays_in_its_group_or_leaves() {
         for number in 0..20 {
             publisher.publish("t", number.to_string(), 1);
         }
-        let fast_count = if leaves { 20 } else { 10 };
+        let fast_count = if leaves_group { 20 } else { 10 };
         (0..fast_count).for_each(|_| assert_eq!(fast.take().topic(), "t"));
         let rest: Vec<String> = (fast_count..BACKLOG + 20).map(|_| slow.take().topic()).collect();
-        let own = rest.iter().filter(|topic| *topic == "own").count();
-        assert_eq!((own, rest.len()), (BACKLOG, BACKLOG + 20 - fast_count), "leaves: {leaves}");
+        let own_count = rest.iter().filter(|topic| *topic == "own").count();
+        assert_eq!(
+            (own_count, rest.len()),
+            (BACKLOG, BACKLOG + 20 - fast_count),
+            "leaves: {leaves_group}"
+        );
         slow.ping();
-        if leaves {
+        if leaves_group {
             // The member reads again, and is back in the group.
             broker.await_metric("nonWritableClients", 0.0);
             (0..2).for_each(|_| _ = publisher.publish("t", "back", 1));
@@ -380,12 +387,15 @@ fn the_backlog_of_an_application_group_is_limited_only_by_retention() {
     assert!(first.session_present);
     let mut publisher = dev(&broker, "publisher");
     (BACKLOG..BACKLOG + 20).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
-    let got: Vec<usize> =
+    let received: Vec<usize> =
         (0..BACKLOG + 20).map(|_| first.take().payload().parse().unwrap()).collect();
-    assert_eq!(got, (0..BACKLOG + 20).collect::<Vec<_>>());
+    assert_eq!(received, (0..BACKLOG + 20).collect::<Vec<_>>());
     let mut members = [first, app(&broker, "b")];
     (0..20).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
-    let got = receive_all(&mut members, 20);
-    assert!(got.iter().all(|got| got.len() == 10), "distributed in turn: {got:?}");
+    let received = receive_all(&mut members, 20);
+    assert!(
+        received.iter().all(|messages| messages.len() == 10),
+        "distributed in turn: {received:?}"
+    );
     assert_eq!(broker.metric("droppedMsgs_total"), Some(0.0));
 }

@@ -14,7 +14,8 @@ fn client(broker: &Broker, id: &str) -> Client {
 }
 
 fn received_topics(client: &mut Client) -> Vec<String> {
-    let mut topics: Vec<String> = client.drain(QUIET).iter().map(|one| one.topic()).collect();
+    let mut topics: Vec<String> =
+        client.drain(QUIET).iter().map(|publish| publish.topic()).collect();
     topics.sort();
     topics
 }
@@ -36,16 +37,16 @@ fn members_take_turns() {
     for number in 0..120 {
         publisher.publish("t", number.to_string(), number % 3);
     }
-    let mut all: Vec<u8> = Vec::new();
+    let mut all_numbers: Vec<u8> = Vec::new();
     for member in &mut members {
-        let got: Vec<u8> =
-            member.drain(QUIET).iter().map(|one| one.payload().parse().unwrap()).collect();
-        assert_eq!(got.len(), 30, "a quarter of the messages");
-        assert!(got.is_sorted());
-        all.extend(got);
+        let received: Vec<u8> =
+            member.drain(QUIET).iter().map(|publish| publish.payload().parse().unwrap()).collect();
+        assert_eq!(received.len(), 30, "a quarter of the messages");
+        assert!(received.is_sorted());
+        all_numbers.extend(received);
     }
-    all.sort_unstable();
-    assert!(all.into_iter().eq(0..120));
+    all_numbers.sort_unstable();
+    assert!(all_numbers.into_iter().eq(0..120));
     assert_eq!(other.drain_at_least(120, QUIET).len(), 120, "another group receives all messages");
     assert_eq!(plain.drain_at_least(120, QUIET).len(), 120);
 }
@@ -161,13 +162,15 @@ fn a_persistent_group_queues_messages_while_it_is_offline() {
         publisher.publish("t", number.to_string(), 1);
     }
     broker.kill_and_restart();
-    let mut got: Vec<usize> = Vec::new();
+    let mut received: Vec<usize> = Vec::new();
     for connect in &connects {
         let mut member = Client::connect(&broker, connect);
-        got.extend(member.drain(QUIET).iter().map(|one| one.payload().parse::<usize>().unwrap()));
+        received.extend(
+            member.drain(QUIET).iter().map(|publish| publish.payload().parse::<usize>().unwrap()),
+        );
     }
-    got.sort_unstable();
-    assert!(got.into_iter().eq(0..20), "each message went to one member");
+    received.sort_unstable();
+    assert!(received.into_iter().eq(0..20), "each message went to one member");
 }
 
 /// SHR-9, MQTT-4.7.1-1, -2, MQTT-4.7.2-1: filters of shared subscriptions match in the same way as
@@ -200,9 +203,9 @@ fn wildcards_match_in_shared_subscriptions() {
 /// with the same hash would get the messages of the first.
 #[test]
 fn a_filter_with_the_hash_of_another_group_is_refused() {
-    let [first, colliding] = [('a', 'b'), ('b', 'a')].map(|(one, other)| {
+    let [first, colliding] = [('a', 'b'), ('b', 'a')].map(|(first, other)| {
         let [start, middle, end] = [81, 59, 128].map(|length| "x".repeat(length));
-        format!("$share/{start}paaa{one}{middle}9BWR{other}{end}/t")
+        format!("$share/{start}paaa{first}{middle}9BWR{other}{end}/t")
     });
     let hash = |filter: &str| xxhash_rust::xxh3::xxh3_64(filter.as_bytes());
     assert_eq!(hash(&first), hash(&colliding));
@@ -228,23 +231,23 @@ fn no_local_on_a_shared_subscription_is_refused() {
 fn shared_and_plain_subscriptions_are_independent() {
     let broker = Broker::start();
     let mut publisher = client(&broker, "publisher");
-    let both: [&[u8]; 2] = [b"t/x", b"$share/g/t/x"];
+    let filters: [&[u8]; 2] = [b"t/x", b"$share/g/t/x"];
     for first in 0..2 {
         for removed in 0..2 {
             let mut client = client(&broker, "s");
-            client.subscribe(both[first], 1);
-            client.subscribe(both[1 - first], 1);
+            client.subscribe(filters[first], 1);
+            client.subscribe(filters[1 - first], 1);
             publisher.publish("t/x", "m", 1);
             assert_eq!(
                 client.drain_at_least(2, QUIET).len(),
                 2,
                 "one message for each subscription"
             );
-            assert_eq!(client.unsubscribe(&[both[removed]]), [0]);
-            assert_eq!(client.unsubscribe(&[both[removed]]), [0x11]);
+            assert_eq!(client.unsubscribe(&[filters[removed]]), [0]);
+            assert_eq!(client.unsubscribe(&[filters[removed]]), [0x11]);
             publisher.publish("t/x", "m", 1);
             assert_eq!(client.drain_at_least(1, QUIET).len(), 1);
-            assert_eq!(client.unsubscribe(&[both[1 - removed]]), [0]);
+            assert_eq!(client.unsubscribe(&[filters[1 - removed]]), [0]);
             publisher.publish("t/x", "m", 1);
             client.expect_silence(QUIET);
             client.disconnect();
@@ -264,37 +267,40 @@ fn random_shared_subscriptions_match_the_model() {
     let mut publisher = client(&broker, "publisher");
     for round in 0..150 {
         for _ in 0..4 {
-            let (at, filter) = (random.below(3), *random.pick(&FILTERS));
+            let (index, filter) = (random.below(3), *random.pick(&FILTERS));
             let members = model.entry(filter).or_default();
             if random.below(2) == 0 {
-                clients[at].subscribe(filter, 1);
-                members.retain(|member| *member != at);
-                members.push(at);
+                clients[index].subscribe(filter, 1);
+                members.retain(|member| *member != index);
+                members.push(index);
             } else {
-                let known = members.contains(&at);
-                let code = clients[at].unsubscribe(&[filter.as_bytes()])[0];
+                let known = members.contains(&index);
+                let code = clients[index].unsubscribe(&[filter.as_bytes()])[0];
                 assert_eq!(code, if known { 0 } else { 0x11 });
-                members.retain(|member| *member != at);
+                members.retain(|member| *member != index);
             }
         }
         publisher.publish("t/x", round.to_string(), 1);
-        let has = |filter: &str, at: usize| model.get(filter).is_some_and(|m| m.contains(&at));
-        let plain = (0..3).filter(|at| has("t/x", *at) || has("t/+", *at)).count();
+        let is_subscribed =
+            |filter: &str, index: usize| model.get(filter).is_some_and(|m| m.contains(&index));
+        let plain = (0..3)
+            .filter(|index| is_subscribed("t/x", *index) || is_subscribed("t/+", *index))
+            .count();
         let groups = FILTERS[2..]
             .iter()
             .filter(|filter| model.get(**filter).is_some_and(|members| !members.is_empty()))
             .count();
-        let mut got = 0;
+        let mut received = 0;
         let deadline = Instant::now() + TIMEOUT;
-        while got < plain + groups && Instant::now() < deadline {
+        while received < plain + groups && Instant::now() < deadline {
             for client in &mut clients {
-                while let Some(one) = client.take_within(Duration::from_millis(2)) {
-                    assert_eq!(one.payload(), round.to_string());
-                    got += 1;
+                while let Some(publish) = client.take_within(Duration::from_millis(2)) {
+                    assert_eq!(publish.payload(), round.to_string());
+                    received += 1;
                 }
             }
         }
-        assert_eq!(got, plain + groups, "round {round}");
+        assert_eq!(received, plain + groups, "round {round}");
     }
 }
 

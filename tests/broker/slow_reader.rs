@@ -18,7 +18,7 @@ fn a_subscriber_that_stops_reading_affects_no_other() {
     fast.subscribe("load", 0);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     let before = broker.rss_kib();
-    let mut got = 0;
+    let mut received = 0;
     for number in 0..MESSAGES {
         let payload = format!("{number:<1024}");
         publisher.send(&wire::publish(Level::V5, 0, "load", 0, &[], payload));
@@ -26,17 +26,17 @@ fn a_subscriber_that_stops_reading_affects_no_other() {
             publisher.ping();
         }
         // The fast subscriber must not fall behind.
-        while got + 16 < number {
-            assert_eq!(fast.take().payload().trim(), got.to_string());
-            got += 1;
+        while received + 16 < number {
+            assert_eq!(fast.take().payload().trim(), received.to_string());
+            received += 1;
         }
     }
-    while got < MESSAGES {
-        assert_eq!(fast.take().payload().trim(), got.to_string());
-        got += 1;
+    while received < MESSAGES {
+        assert_eq!(fast.take().payload().trim(), received.to_string());
+        received += 1;
     }
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 48 * 1024, "the broker grew by {grown} KiB with one slow reader");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 48 * 1024, "the broker grew by {growth} KiB with one slow reader");
     let arrived: Vec<usize> = slow
         .drain(Duration::from_millis(500))
         .iter()

@@ -57,17 +57,17 @@ impl Round<'_> {
     }
 
     /// Publishes bursts of random size at QoS 1.
-    fn publish(&self, at: usize) {
-        let mut random = self.random(at as u64);
-        let mut client = Client::connect(self.broker, &Connect::v5(format!("p{at}")));
+    fn publish(&self, index: usize) {
+        let mut random = self.random(index as u64);
+        let mut client = Client::connect(self.broker, &Connect::v5(format!("p{index}")));
         self.ready.wait();
         let mut number = 0;
         while !self.stop_publishing.load(Ordering::Relaxed) {
             let burst = 1 + random.below(20) as u16;
             let size = 16_usize << random.below(8);
             let frame = |n: u16| {
-                let payload = format!("{:<size$}", format!("{at} {}", number + usize::from(n)));
-                wire::publish(Level::V5, 2, format!("s/{at}"), 1 + n, &[], payload)
+                let payload = format!("{:<size$}", format!("{index} {}", number + usize::from(n)));
+                wire::publish(Level::V5, 2, format!("s/{index}"), 1 + n, &[], payload)
             };
             client.send(&(0..burst).flat_map(frame).collect::<Vec<u8>>());
             client.acknowledged_all(AckKind::Puback, 1..=burst);
@@ -96,24 +96,24 @@ impl Round<'_> {
     }
 
     /// Receives messages at this client's pace until the end of the round, and returns the count.
-    fn receive(&self, which: usize) -> usize {
-        let (id, mut random) = (TRANSIENT[which], self.random(200 + which as u64));
+    fn receive(&self, index: usize) -> usize {
+        let (id, mut random) = (TRANSIENT[index], self.random(200 + index as u64));
         let connect = Connect::v5(id).with(prop::receive_maximum(10));
         let mut client = match id {
             "fast" => Client::connect(self.broker, &connect),
             _ => Client::open_with_small_buffer(self.broker, Level::V5).handshake(&connect),
         };
         client.subscribe("s/#", u8::from(id == "stalled1"));
-        let (mut seen, mut got) = (Seen::default(), 0);
+        let (mut seen, mut received) = (Seen::default(), 0);
         self.ready.wait();
         while !self.is_all_routed() {
             if id.starts_with("stalled") {
                 std::thread::sleep(Duration::from_millis(20));
                 continue;
             }
-            if let Some(one) = client.take_within(Duration::from_millis(20)) {
-                seen.check_order(id, &one);
-                got += 1;
+            if let Some(publish) = client.take_within(Duration::from_millis(20)) {
+                seen.check_order(id, &publish);
+                received += 1;
             }
             if id == "slow0" {
                 std::thread::sleep(Duration::from_millis(random.below(30) as u64));
@@ -125,18 +125,18 @@ impl Round<'_> {
             // credit arrive later, so repeat until two pings in a row bring no message.
             client.ping();
             let rest = client.drain(Duration::ZERO);
-            rest.iter().for_each(|one| seen.check_order(id, one));
-            got += rest.len();
+            rest.iter().for_each(|publish| seen.check_order(id, publish));
+            received += rest.len();
             quiet = if rest.is_empty() { quiet + 1 } else { 0 };
         }
         client.disconnect();
-        got
+        received
     }
 
     /// Receives every message with a persistent session. All clients except `slow` reconnect at
     /// random.
-    fn receive_with_session(&self, which: usize) {
-        let (id, mut random) = (PERSISTENT[which], self.random(300 + which as u64));
+    fn receive_with_session(&self, index: usize) {
+        let (id, mut random) = (PERSISTENT[index], self.random(300 + index as u64));
         let connect = Connect::v5(id).persistent().with(prop::receive_maximum(50));
         let open = || match id {
             "slow" => Client::open_with_small_buffer(self.broker, Level::V5).handshake(&connect),
@@ -150,10 +150,10 @@ impl Round<'_> {
         let mut last_progress = Instant::now();
         while !self.is_all_routed() || seen.count() < published() {
             let before = seen.count();
-            let takes = random.below(150);
-            for _ in 0..takes {
-                let Some(one) = client.take_within(Duration::from_millis(20)) else { break };
-                seen.check_complete(id, &one);
+            let count = random.below(150);
+            for _ in 0..count {
+                let Some(publish) = client.take_within(Duration::from_millis(20)) else { break };
+                seen.check_complete(id, &publish);
                 if id == "slow" && !self.is_all_routed() {
                     std::thread::sleep(Duration::from_millis(random.below(10) as u64));
                 }
@@ -205,25 +205,25 @@ impl Round<'_> {
 struct Seen(BTreeMap<String, usize>);
 
 impl Seen {
-    fn number(one: &Publish) -> (String, usize) {
-        let payload = one.payload();
+    fn number(publish: &Publish) -> (String, usize) {
+        let payload = publish.payload();
         let (publisher, number) = payload.trim_end().split_once(' ').unwrap();
         (publisher.to_owned(), number.parse().unwrap())
     }
 
     /// Messages can be missing, but not reordered.
-    fn check_order(&mut self, id: &str, one: &Publish) {
-        let (publisher, number) = Self::number(one);
+    fn check_order(&mut self, id: &str, publish: &Publish) {
+        let (publisher, number) = Self::number(publish);
         let next = self.0.entry(publisher).or_default();
         assert!(number >= *next, "{id}: {number} after {next}");
         *next = number + 1;
     }
 
     /// No message is missing, and repeated ones have DUP.
-    fn check_complete(&mut self, id: &str, one: &Publish) {
-        let (publisher, number) = Self::number(one);
+    fn check_complete(&mut self, id: &str, publish: &Publish) {
+        let (publisher, number) = Self::number(publish);
         let next = self.0.entry(publisher).or_default();
-        assert!(number == *next || number < *next && one.dup, "{id}: {number}, not {next}");
+        assert!(number == *next || number < *next && publish.dup, "{id}: {number}, not {next}");
         *next = (*next).max(number + 1);
     }
 
@@ -250,25 +250,25 @@ fn round(broker: &Broker, seed: u64, time: Duration, losses: &mut Losses) -> usi
         // The scope waits for the subscribers even after a panic, and they wait for this flag.
         let all_routed = SetOnDrop(&round.all_routed);
         let transient: Vec<_> =
-            (0..TRANSIENT.len()).map(|which| scope.spawn(move || round.receive(which))).collect();
+            (0..TRANSIENT.len()).map(|index| scope.spawn(move || round.receive(index))).collect();
         let persistent: Vec<_> = (0..PERSISTENT.len())
-            .map(|which| scope.spawn(move || round.receive_with_session(which)))
+            .map(|index| scope.spawn(move || round.receive_with_session(index)))
             .collect();
         let crashing = scope.spawn(|| round.crash_repeatedly());
         let flood = scope.spawn(|| round.flood());
         let publishers: Vec<_> =
-            (0..PUBLISHERS).map(|at| scope.spawn(move || round.publish(at))).collect();
+            (0..PUBLISHERS).map(|index| scope.spawn(move || round.publish(index))).collect();
         std::thread::sleep(time);
         round.stop_publishing.store(true, Ordering::Relaxed);
-        publishers.into_iter().for_each(|one| one.join().unwrap());
+        publishers.into_iter().for_each(|thread| thread.join().unwrap());
         *losses.entry("flood").or_default() += flood.join().unwrap();
         broker.await_metric("publishLogLagBytes", 0.0);
         drop(all_routed);
         let published = round.published.load(Ordering::Acquire);
-        for (id, one) in TRANSIENT.into_iter().zip(transient) {
-            *losses.entry(id).or_default() += published - one.join().unwrap();
+        for (id, subscriber) in TRANSIENT.into_iter().zip(transient) {
+            *losses.entry(id).or_default() += published - subscriber.join().unwrap();
         }
-        persistent.into_iter().for_each(|one| one.join().unwrap());
+        persistent.into_iter().for_each(|thread| thread.join().unwrap());
         crashing.join().unwrap();
         published
     })

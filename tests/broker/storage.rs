@@ -23,11 +23,11 @@ fn qos_0_messages_are_not_queued_for_offline_clients() {
                 publisher = Client::connect(&broker, &Connect::v311("pub"));
             }
             let mut sub = Client::connect(&broker, &connect);
-            let got = sub.drain(Duration::from_millis(100));
+            let received = sub.drain(Duration::from_millis(100));
             // After the crash, the last acknowledged message can be repeated with DUP=1.
             let limit = if round == 1 { 2 } else { 1 };
-            assert!((1..=limit).contains(&got.len()), "{got:?}");
-            assert!(got.iter().all(|publish| publish.payload() == "1 on a"), "{got:?}");
+            assert!((1..=limit).contains(&received.len()), "{received:?}");
+            assert!(received.iter().all(|publish| publish.payload() == "1 on a"), "{received:?}");
             sub.disconnect();
         }
     }
@@ -45,9 +45,10 @@ fn the_first_publish_after_a_restart_reaches_everyone() {
         let mut sub = Client::connect(&broker, &connect(number));
         let filters: Vec<Vec<u8>> =
             (0..FILTERS).map(|filter| format!("f/{number}/{filter}").into_bytes()).collect();
-        let mut all: Vec<(&[u8], u8)> = filters.iter().map(|one| (one.as_slice(), 1)).collect();
-        all.push((b"early", 1));
-        sub.subscribe_with(&all, &[]);
+        let mut requested: Vec<(&[u8], u8)> =
+            filters.iter().map(|filter| (filter.as_slice(), 1)).collect();
+        requested.push((b"early", 1));
+        sub.subscribe_with(&requested, &[]);
         sub.disconnect();
     }
     broker.kill_and_restart();
@@ -92,7 +93,7 @@ fn queued_messages_keep_every_field_after_a_kill() {
     let mut publisher = Client::connect(&broker, &Connect::v5("pub"));
     let topic =
         |id: u16| if id.is_multiple_of(2) { format!("plain/{id}") } else { format!("shared/{id}") };
-    let payload = |id: u16| (0..id % 700).map(|at| (at ^ id) as u8).collect::<Vec<u8>>();
+    let payload = |id: u16| (0..id % 700).map(|index| (index ^ id) as u8).collect::<Vec<u8>>();
     for from in (1..=MESSAGES).step_by(500) {
         let ids = from..(from + 500).min(MESSAGES + 1);
         for id in ids.clone() {
@@ -104,18 +105,20 @@ fn queued_messages_keep_every_field_after_a_kill() {
     broker.kill_and_restart();
     let mut sub = Client::connect(&broker, &connect);
     let waited = Instant::now();
-    let mut got: Vec<Publish> = vec![sub.take()];
+    let mut received: Vec<Publish> = vec![sub.take()];
     assert!(waited.elapsed() < Duration::from_secs(5), "the first message was delayed");
-    got.extend((1..MESSAGES).map(|_| sub.take()));
+    received.extend((1..MESSAGES).map(|_| sub.take()));
     // Messages of the shared subscription and those of plain ones are each in order.
     for first in [1, 2] {
         let expected: Vec<String> = (first..=MESSAGES).step_by(2).map(topic).collect();
         let filter = expected[0].split('/').next().unwrap();
-        let received: Vec<String> = got.iter().map(Publish::topic).collect();
+        let received: Vec<String> = received.iter().map(Publish::topic).collect();
         assert!(received.iter().filter(|topic| topic.starts_with(filter)).eq(&expected));
     }
-    got.sort_by_key(|one| one.topic().rsplit('/').next().and_then(|id| id.parse::<u16>().ok()));
-    for (id, publish) in (1..=MESSAGES).zip(&got) {
+    received.sort_by_key(|publish| {
+        publish.topic().rsplit('/').next().and_then(|id| id.parse::<u16>().ok())
+    });
+    for (id, publish) in (1..=MESSAGES).zip(&received) {
         assert_eq!((publish.topic(), &publish.payload), (topic(id), &payload(id)));
         let expected: Vec<u32> = if id.is_multiple_of(2) { vec![7, 300] } else { vec![9] };
         assert_eq!(publish.properties.subscription_ids(), expected, "{id}");
@@ -166,9 +169,9 @@ fn acknowledged_messages_survive_kills_while_publishing() {
             }
         }
         let mut sub = Client::connect(&broker, &sub);
-        let got = sub.drain(Duration::from_millis(300));
+        let received = sub.drain(Duration::from_millis(300));
         let mut next = 1;
-        for publish in &got {
+        for publish in &received {
             let number: u16 = publish.payload().parse().unwrap();
             assert!(number <= next, "{next} is missing before {number}");
             assert!(number == next || qos == 1, "{number} was repeated at QoS 2");

@@ -19,8 +19,8 @@ fn a_second_subscribe_replaces_the_first() {
         assert_eq!(client.subscribe("t", 2), 2);
         assert_eq!(client.subscribe("t", 0), 0);
         client.publish("t", "once", 2);
-        let got = client.take();
-        assert_eq!((got.payload().as_str(), got.qos), ("once", 0));
+        let received = client.take();
+        assert_eq!((received.payload().as_str(), received.qos), ("once", 0));
         client.ping();
         client.expect_silence(QUIET);
     }
@@ -83,9 +83,9 @@ fn a_second_subscribe_replaces_the_identifier() {
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     for (payload, expected) in [("kept", vec![6]), ("removed", vec![])] {
         publisher.publish("t", payload, 1);
-        let got = client.take();
+        let received = client.take();
         assert_eq!(
-            (got.payload().as_str(), got.properties.subscription_ids()),
+            (received.payload().as_str(), received.properties.subscription_ids()),
             (payload, expected)
         );
         client.subscribe("t", 1);
@@ -192,8 +192,8 @@ fn unsubscribe_removes_only_the_exact_filter() {
         [(0, vec!["0"]), (1, vec!["0", "1"]), (2, vec!["0"]), (3, vec!["0", "1"])]
     {
         let client = &mut clients[number];
-        let got: Vec<String> = expected.iter().map(|_| client.take().payload()).collect();
-        assert_eq!(got, expected, "client {number}");
+        let received: Vec<String> = expected.iter().map(|_| client.take().payload()).collect();
+        assert_eq!(received, expected, "client {number}");
         client.ping();
         client.expect_silence(Duration::from_millis(20));
     }
@@ -221,9 +221,9 @@ fn random_subscriptions_match_the_model() {
                     client.subscribe(&filter, 1);
                     model.extend(known.is_none().then_some(filter));
                 }
-                (_, Some(at)) => {
+                (_, Some(index)) => {
                     assert_eq!(client.unsubscribe(&[filter.as_bytes()]), [0]);
-                    model.remove(at);
+                    model.remove(index);
                 }
                 (_, None) => assert_eq!(client.unsubscribe(&[filter.as_bytes()]), [0x11]),
             }
@@ -232,8 +232,8 @@ fn random_subscriptions_match_the_model() {
         publisher.publish(topic, format!("{round}"), 1);
         for (number, (client, model)) in clients.iter_mut().enumerate() {
             if model.iter().any(|filter| matches(filter, topic)) {
-                let got = client.take();
-                assert_eq!(got.payload(), format!("{round}"), "c{number} with {model:?}");
+                let received = client.take();
+                assert_eq!(received.payload(), format!("{round}"), "c{number} with {model:?}");
             }
         }
     }
@@ -262,13 +262,13 @@ fn an_unsubscribed_filter_does_not_block_the_queue() {
         publisher.publish("bar", "bar", 1);
         client.send(&wire::ack(4, started.id));
         let mut last = client.take();
-        let mut between = 0;
+        let mut messages_between = 0;
         while last.payload() != "bar" {
             assert_eq!(last.topic(), "foo");
-            between += 1;
+            messages_between += 1;
             last = client.take();
         }
-        assert!(between <= 5, "{between} messages before bar");
+        assert!(messages_between <= 5, "{messages_between} messages before bar");
     }
 }
 
@@ -309,9 +309,10 @@ fn malformed_subscribe_packets_end_the_connection() {
         // In MQTT 3.1, the broker checks only the QoS bits of the fixed header flags.
         let flags: &[u8] = if level == Level::V31 { &[1, 5] } else { &[0, 1, 3, 0xA, 0xF] };
         for bits in flags {
-            let with = |packet: &[u8]| wire::concat(&[&[packet[0] & 0xF0 | bits], &packet[1..]]);
-            assert_refused(level, &with(&subscribe));
-            assert_refused(level, &with(&unsubscribe));
+            let with_flags =
+                |packet: &[u8]| wire::concat(&[&[packet[0] & 0xF0 | bits], &packet[1..]]);
+            assert_refused(level, &with_flags(&subscribe));
+            assert_refused(level, &with_flags(&unsubscribe));
         }
         assert_refused(level, &wire::subscribe(level, 7, &[], &[]));
         assert_refused(level, &wire::unsubscribe(level, 7, &[]));
@@ -355,8 +356,8 @@ fn a_suback_carries_the_identifier_of_its_subscribe() {
     client.send(&bytes);
     for id in [65_535, 1, 300] {
         assert!(client.acknowledged(AckKind::Puback, id) < 0x80);
-        let wanted =
+        let is_expected =
             |packet: &Packet| matches!(packet, Packet::Suback { id: other, .. } if *other == id);
-        client.wait_for(wanted);
+        client.wait_for(is_expected);
     }
 }

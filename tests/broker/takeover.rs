@@ -168,9 +168,9 @@ fn an_old_connection_that_keeps_sending_is_closed() {
             while Instant::now() < deadline && old.try_send(&messages) {}
         });
         thread::sleep(SECOND / 5);
-        let began = Instant::now();
+        let start = Instant::now();
         let mut new = Client::connect(&broker, &Connect::v5("x"));
-        let waited = began.elapsed();
+        let waited = start.elapsed();
         new.ping();
         assert!(waited < 3 * SECOND, "the new connection waited {waited:?}");
     });

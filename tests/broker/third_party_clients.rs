@@ -157,8 +157,8 @@ impl MosquittoClients {
     /// subscribed.
     fn subscribe(&self, version: &str, arguments: &[&str]) -> MosquittoSub {
         Client::connect(&self.broker, &Connect::v311("marker")).retain("marker", "subscribed");
-        let more = ["-W", "15", "-t", "marker"];
-        let mut running = self.spawn(version, &[arguments, &more[..]].concat());
+        let extra_args = ["-W", "15", "-t", "marker"];
+        let mut running = self.spawn(version, &[arguments, &extra_args[..]].concat());
         let mut line = String::new();
         running.out.read_line(&mut line).unwrap();
         assert!(line.contains("subscribed"), "mosquitto_sub's first line is {line:?}");
@@ -262,9 +262,9 @@ fn mosquitto_sub_resumes_its_session() {
             mosquitto.publish(version, &["-t", "s", "-q", qos, "-m", qos]);
         }
         mosquitto.broker.kill_and_restart();
-        let more = ["-C", "2", "-W", "15", "-F", "%q %p"];
-        let again = mosquitto.spawn(version, &[&session[..], &more[..]].concat());
-        assert_eq!(again.lines(), ["1 1", "2 2"], "{version}");
+        let extra_args = ["-C", "2", "-W", "15", "-F", "%q %p"];
+        let reconnected = mosquitto.spawn(version, &[&session[..], &extra_args[..]].concat());
+        assert_eq!(reconnected.lines(), ["1 1", "2 2"], "{version}");
     }
 }
 

@@ -23,9 +23,9 @@ fn assert_matrix(filters: &[&str], topics: &[&str]) {
         let expected: Vec<u32> =
             (1..).zip(filters).filter(|(_, f)| matches(f, topic)).map(|(n, _)| n).collect();
         if !expected.is_empty() {
-            let got = live.take();
+            let received = live.take();
             assert_eq!(
-                (got.topic().as_str(), got.properties.subscription_ids()),
+                (received.topic().as_str(), received.properties.subscription_ids()),
                 (*topic, expected)
             );
         }
@@ -40,10 +40,10 @@ fn assert_matrix(filters: &[&str], topics: &[&str]) {
         late.subscribe(filter, 1);
         let mut expected: Vec<&str> =
             topics.iter().copied().filter(|t| matches(filter, t)).collect();
-        let mut got: Vec<String> = expected.iter().map(|_| late.take().topic()).collect();
+        let mut received: Vec<String> = expected.iter().map(|_| late.take().topic()).collect();
         expected.sort_unstable();
-        got.sort_unstable();
-        assert_eq!(got, expected, "retained messages for {filter}");
+        received.sort_unstable();
+        assert_eq!(received, expected, "retained messages for {filter}");
         late.ping();
         late.expect_silence(Duration::from_millis(20));
     }
@@ -99,8 +99,8 @@ fn empty_topic_levels_match_like_any_other() {
 #[test]
 fn wildcards_are_refused_in_topic_names() {
     let broker = Broker::start();
-    let mut everything = Client::connect(&broker, &Connect::v5("everything"));
-    everything.subscribe("#", 1);
+    let mut catch_all = Client::connect(&broker, &Connect::v5("everything"));
+    catch_all.subscribe("#", 1);
     for level in Level::ALL {
         for topic in ["a/+/b", "a/#", "+", "#", "a+", "a/b#"] {
             let mut client = Client::connect(&broker, &Connect::new(level, "c"));
@@ -112,14 +112,14 @@ fn wildcards_are_refused_in_topic_names() {
         client.expect_connect_refused(&MALFORMED);
         let mut client = Client::connect(&broker, &Connect::new(level, "c"));
         client.publish("a/*", "star", 1);
-        assert_eq!(everything.take().topic(), "a/*");
+        assert_eq!(catch_all.take().topic(), "a/*");
     }
     let mut client = Client::connect(&broker, &Connect::v5("c"));
     let response_topic = prop::text(0x08, "a/+");
     client.send(&wire::publish(Level::V5, 2, "a", 7, &response_topic, "m"));
     client.expect_disconnect(&MALFORMED);
-    everything.publish("end", "", 1);
-    assert_eq!(everything.take().topic(), "end", "an unexpected message was forwarded");
+    catch_all.publish("end", "", 1);
+    assert_eq!(catch_all.take().topic(), "end", "an unexpected message was forwarded");
 }
 
 /// Strings with U+0000 or invalid UTF-8: invalid bytes, a lone continuation byte, an overlong
@@ -163,8 +163,8 @@ fn invalid_strings_in_connect_are_refused() {
 #[test]
 fn invalid_strings_in_publish_and_subscribe_end_the_connection() {
     let broker = Broker::start();
-    let mut everything = Client::connect(&broker, &Connect::v5("everything"));
-    everything.subscribe("#", 1);
+    let mut catch_all = Client::connect(&broker, &Connect::v5("everything"));
+    catch_all.subscribe("#", 1);
     for invalid in INVALID_STRINGS.map(hex) {
         for level in Level::ALL {
             let publish = |topic: &[u8], properties: &[u8]| {
@@ -194,7 +194,7 @@ fn invalid_strings_in_publish_and_subscribe_end_the_connection() {
     let mut late = Client::connect(&broker, &Connect::v5("late"));
     late.subscribe("#", 1);
     late.publish("end", "", 1);
-    assert_eq!((late.take().topic(), everything.take().topic()), ("end".into(), "end".into()));
+    assert_eq!((late.take().topic(), catch_all.take().topic()), ("end".into(), "end".into()));
 }
 
 /// TOP-7, MQTT-1.5.4-3: a byte order mark is part of the topic.
@@ -203,17 +203,20 @@ fn a_byte_order_mark_is_kept() {
     let broker = Broker::start();
     let marked = "\u{feff}t";
     for level in Level::ALL {
-        let mut with = Client::connect(&broker, &Connect::new(level, "\u{feff}id"));
-        let mut without = Client::connect(&broker, &Connect::new(level, "id"));
-        with.subscribe(marked, 1);
-        without.subscribe("t", 1);
-        without.publish(marked, "marked", 1);
-        with.publish("t", "plain", 1);
-        let got = with.take();
-        assert_eq!((got.topic.as_slice(), got.payload()), (marked.as_bytes(), "marked".into()));
-        assert_eq!(without.take().payload(), "plain");
-        with.ping();
-        without.ping();
+        let mut with_bom = Client::connect(&broker, &Connect::new(level, "\u{feff}id"));
+        let mut without_bom = Client::connect(&broker, &Connect::new(level, "id"));
+        with_bom.subscribe(marked, 1);
+        without_bom.subscribe("t", 1);
+        without_bom.publish(marked, "marked", 1);
+        with_bom.publish("t", "plain", 1);
+        let received = with_bom.take();
+        assert_eq!(
+            (received.topic.as_slice(), received.payload()),
+            (marked.as_bytes(), "marked".into())
+        );
+        assert_eq!(without_bom.take().payload(), "plain");
+        with_bom.ping();
+        without_bom.ping();
     }
 }
 
@@ -251,8 +254,8 @@ fn topics_with_many_levels_use_little_memory() {
             while healthy.take().topic() != "healthy" {}
         }
     }
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 160 * 1024, "40 deep topics used {grown} KiB");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 160 * 1024, "40 deep topics used {growth} KiB");
 }
 
 /// Subscribes, publishes a retained message, and unsubscribes. The broker may refuse any step.
@@ -314,8 +317,8 @@ fn similar_topics_are_kept_apart() {
     for topic in topics {
         let mut client = Client::connect(&broker, &Connect::v311("c"));
         client.subscribe(topic, 1);
-        let got = client.take();
-        assert_eq!((got.topic(), got.payload()), (topic.to_owned(), topic.to_owned()));
+        let received = client.take();
+        assert_eq!((received.topic(), received.payload()), (topic.to_owned(), topic.to_owned()));
         client.ping();
         client.expect_silence(Duration::from_millis(5));
     }

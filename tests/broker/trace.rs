@@ -20,12 +20,13 @@ fn field<'a>(line: &'a str, name: &str) -> &'a str {
 }
 
 /// The index of the first line at or after `from` that logs this step and contains all strings in
-/// `with`.
+/// `fragments`.
 #[track_caller]
-fn next(log: &[(u32, &str)], from: usize, step: u32, with: &[&str]) -> usize {
-    let fits = |line: &(u32, &str)| line.0 == step && with.iter().all(|text| line.1.contains(text));
-    let found = log[from..].iter().position(fits);
-    from + found.unwrap_or_else(|| panic!("no step {step} with {with:?} after line {from}"))
+fn next(log: &[(u32, &str)], from: usize, step: u32, fragments: &[&str]) -> usize {
+    let is_match =
+        |line: &(u32, &str)| line.0 == step && fragments.iter().all(|text| line.1.contains(text));
+    let found = log[from..].iter().position(is_match);
+    from + found.unwrap_or_else(|| panic!("no step {step} with {fragments:?} after line {from}"))
 }
 
 #[track_caller]
@@ -49,27 +50,27 @@ fn the_trace_log_shows_every_step_of_a_message() {
     subscriber.subscribe("one/message", 1);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     publisher.publish("one/message", "m", 1);
-    let got = subscriber.take();
-    assert_eq!(got.payload(), "m");
+    let received = subscriber.take();
+    assert_eq!(received.payload(), "m");
     let log = await_step(&broker, 12);
     let log = steps(&log);
     let (publisher_field, subscriber_field, topic) =
         ("client=publisher", "client=subscriber", "topic=\"one/message\"");
-    let mut at = next(&log, 0, 1, &["peer=tcp:127.0.0.1"]);
-    at = next(&log, at, 2, &[publisher_field]);
-    at = next(&log, at, 3, &[publisher_field, "packet=\"PUBLISH\""]);
-    at = next(&log, at, 4, &[publisher_field, topic]);
-    at = next(&log, at, 5, &[publisher_field, "messages=1"]);
-    let append_id = format!("append_id={}", field(log[at].1, "append_id"));
-    at = next(&log, at, 6, &["durable=true"]);
-    let written = at;
-    at = next(&log, at, 7, &[publisher_field, &append_id]);
-    at = next(&log, at, 8, &[publisher_field, topic, "copies=1"]);
-    assert_eq!(field(log[at].1, "position"), field(log[written].1, "position"));
-    at = next(&log, at, 9, &["queue=\"client subscriber\"", "copies=1"]);
-    at = next(&log, at, 10, &[subscriber_field, topic, "qos=1", "dup=false"]);
-    at = next(&log, at, 11, &[subscriber_field]);
-    next(&log, at, 12, &[subscriber_field, "acks=1", "done=1"]);
+    let mut line = next(&log, 0, 1, &["peer=tcp:127.0.0.1"]);
+    line = next(&log, line, 2, &[publisher_field]);
+    line = next(&log, line, 3, &[publisher_field, "packet=\"PUBLISH\""]);
+    line = next(&log, line, 4, &[publisher_field, topic]);
+    line = next(&log, line, 5, &[publisher_field, "messages=1"]);
+    let append_id = format!("append_id={}", field(log[line].1, "append_id"));
+    line = next(&log, line, 6, &["durable=true"]);
+    let written = line;
+    line = next(&log, line, 7, &[publisher_field, &append_id]);
+    line = next(&log, line, 8, &[publisher_field, topic, "copies=1"]);
+    assert_eq!(field(log[line].1, "position"), field(log[written].1, "position"));
+    line = next(&log, line, 9, &["queue=\"client subscriber\"", "copies=1"]);
+    line = next(&log, line, 10, &[subscriber_field, topic, "qos=1", "dup=false"]);
+    line = next(&log, line, 11, &[subscriber_field]);
+    next(&log, line, 12, &[subscriber_field, "acks=1", "done=1"]);
 }
 
 #[test]

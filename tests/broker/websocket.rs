@@ -174,16 +174,16 @@ fn packets_can_span_and_share_websocket_frames() {
     stream.write_all(&frame(0x89, b"!")).unwrap();
     stream.write_all(&frame(0x00, b"")).unwrap();
     stream.write_all(&frame(0x80, &rest[7..])).unwrap();
-    let (mut got, mut kinds, mut ponged) = (Vec::new(), Vec::new(), false);
+    let (mut received, mut kinds, mut ponged) = (Vec::new(), Vec::new(), false);
     while kinds.len() < 4 || !ponged {
         match read_frame(&mut stream) {
-            (0x82, payload) => got.extend(payload),
+            (0x82, payload) => received.extend(payload),
             (0x8A, payload) => ponged = payload == b"!",
             other => panic!("{other:?}"),
         }
-        while let Some((_, length)) = parse(Level::V5, &got).unwrap() {
-            kinds.push(got[0] >> 4);
-            got.drain(..length);
+        while let Some((_, length)) = parse(Level::V5, &received).unwrap() {
+            kinds.push(received[0] >> 4);
+            received.drain(..length);
         }
     }
     // The message passes through the publish log, so PINGRESP can arrive first.
@@ -203,13 +203,16 @@ fn websocket_violations_end_with_a_close_code() {
         ("64 MB", vec![0x82, 0xFF, 0, 0, 0, 0, 4, 0, 0, 0], 1009),
     ];
     let before = broker.rss_kib();
-    for (what, bytes, code) in &cases {
+    for (description, bytes, code) in &cases {
         let mut early = upgraded(port);
         early.write_all(bytes).unwrap();
         assert_closed(&mut early, *code);
         let mut late = upgraded(port);
         late.write_all(&frame(0x82, &connect("late"))).unwrap();
-        assert!(matches!(packets(&mut late, 1)[0], Packet::Connack { code: 0, .. }), "{what}");
+        assert!(
+            matches!(packets(&mut late, 1)[0], Packet::Connack { code: 0, .. }),
+            "{description}"
+        );
         late.write_all(bytes).unwrap();
         assert_closed(&mut late, *code);
     }

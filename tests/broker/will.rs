@@ -97,13 +97,13 @@ fn a_client_that_returns_in_time_cancels_its_will() {
         let will = Will::new(format!("w/{id}"), "gone").qos(1).delay(2);
         Connect::v5(id).resume().expiry(60).will(will)
     };
-    let [back, gone] = ["back", "gone"].map(|id| Client::connect(&broker, &connect(id)));
+    let [returning, absent] = ["back", "gone"].map(|id| Client::connect(&broker, &connect(id)));
     let start = Instant::now();
-    back.reset();
-    gone.reset();
+    returning.reset();
+    absent.reset();
     sleep(SECOND / 2);
-    let back = Client::connect(&broker, &Connect::v5("back").persistent());
-    assert!(back.session_present);
+    let reconnected = Client::connect(&broker, &Connect::v5("back").persistent());
+    assert!(reconnected.session_present);
     assert_eq!(watcher.take().topic(), "w/gone");
     assert!(start.elapsed() > Duration::from_millis(1900), "after {:?}", start.elapsed());
     watcher.expect_silence(2 * SECOND);
@@ -145,10 +145,10 @@ fn a_clean_start_publishes_a_delayed_will_once() {
         let will = Will::new("w/x", id).qos(1).delay(delay);
         Client::connect(&broker, &Connect::v5(id).expiry(LONG).will(will)).reset();
         broker.await_metric("connectedSessions", 1.0);
-        let again = Client::connect(&broker, &Connect::v5(id));
-        assert!(!again.session_present);
+        let reconnected = Client::connect(&broker, &Connect::v5(id));
+        assert!(!reconnected.session_present);
         assert_eq!(watcher.take().payload(), id);
-        again.disconnect();
+        reconnected.disconnect();
     }
     watcher.expect_silence(3 * SECOND);
 }
@@ -210,8 +210,8 @@ fn a_retained_will_is_kept() {
         let mut late = Client::connect(&broker, &Connect::v5(format!("late{number}")));
         late.subscribe("w/r", 2);
         late.ping();
-        let got = late.take_within(Duration::from_millis(300));
-        got.map(|publish| (publish.payload(), publish.qos, publish.retain))
+        let received = late.take_within(Duration::from_millis(300));
+        received.map(|publish| (publish.payload(), publish.qos, publish.retain))
     };
     for level in Level::ALL {
         for qos in 0..3 {
@@ -252,11 +252,11 @@ fn a_will_is_queued_for_an_offline_session() {
         let connect = Connect::v5(format!("offline{granted}")).persistent();
         let mut client = Client::connect(&broker, &connect);
         assert!(client.session_present);
-        let got = client.take();
-        assert_eq!((got.payload(), got.qos), ("gone".into(), granted));
-        assert_eq!(got.properties.bytes(0x03), Some(&b"text/plain"[..]));
-        assert_eq!(got.properties.user(), [("k".into(), "v".into())]);
-        let remaining = got.properties.number(0x02);
+        let received = client.take();
+        assert_eq!((received.payload(), received.qos), ("gone".into(), granted));
+        assert_eq!(received.properties.bytes(0x03), Some(&b"text/plain"[..]));
+        assert_eq!(received.properties.user(), [("k".into(), "v".into())]);
+        let remaining = received.properties.number(0x02);
         assert!(
             remaining.is_some_and(|remaining| remaining <= LONG && remaining + 60 > LONG),
             "{remaining:?}"
@@ -342,8 +342,8 @@ fn will_delays_end_with_the_session_and_invalid_properties_are_refused() {
     for number in 0..1500 {
         refuse(invalid[number % invalid.len()].clone());
     }
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 8 * 1024, "memory grew by {grown} KiB");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 8 * 1024, "memory grew by {growth} KiB");
     assert_eq!(watcher.take().payload(), "ended");
     watcher.expect_silence(5 * SECOND);
     assert!(broker.is_running());

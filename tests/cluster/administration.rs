@@ -60,14 +60,14 @@ fn every_node_lists_all_sessions() {
     for (node, operator) in nodes.iter().zip(&operators) {
         node.eventually("the lists are up to date", |_| {
             let totals = operator.get("/api/client-session/info").ok();
-            let all = operator.get("/api/subscription/all?pageSize=1000").ok();
+            let subscriptions = operator.get("/api/subscription/all?pageSize=1000").ok();
             let totals_match = totals["connectedCount"] == connected
                 && totals["disconnectedCount"] == offline
-                && all["totalElements"] == connected + offline;
+                && subscriptions["totalElements"] == connected + offline;
             totals_match && sessions(operator) == sessions(&operators[0])
         });
-        let one = operator.get("/api/client-session?clientId=c2").ok();
-        assert_eq!(one["subscriptions"][0]["topicFilter"], "t/2", "{one}");
+        let session = operator.get("/api/client-session?clientId=c2").ok();
+        assert_eq!(session["subscriptions"][0]["topicFilter"], "t/2", "{session}");
     }
     for session in sessions(&operators[0]).values() {
         let is_connected = session["connectionState"] == "CONNECTED";
@@ -88,7 +88,7 @@ fn any_node_can_end_a_session() {
     let connect = Connect::v5("client").persistent().will(Will::new("w", "cut").qos(1));
     let mut client = Client::connect(&nodes[1], &connect);
     client.subscribe("t", 1);
-    let path_for = |what: &str| format!("/api/client-session/{what}?clientId=client");
+    let path_for = |action: &str| format!("/api/client-session/{action}?clientId=client");
     let lookup_status =
         |name: &str| operators[0].get(&format!("/api/client-session?clientId={name}")).status;
     nodes[0].eventually("the other node's session is known", |_| lookup_status("client") == 200);
@@ -196,31 +196,33 @@ fn shared_subscription_entities_are_the_same_on_every_node() {
         Client::connect(&nodes[node], &Connect::v5(id).user("app").persistent())
     };
     let mut members = [connect(0), connect(1)];
-    assert_eq!(members.each_mut().map(|one| one.subscribe("$share/g/t", 1)), [0x8F, 0x8F]);
+    assert_eq!(members.each_mut().map(|member| member.subscribe("$share/g/t", 1)), [0x8F, 0x8F]);
     let subs = "/api/app/shared/subs";
     let body = json!({ "name": "n", "topicFilter": "$share/g/t", "partitions": 3,
         "processingType": "STICKY" });
     let created = operators[0].post(subs, &body).ok();
-    let one = format!("{subs}/{}", created["id"].as_str().unwrap());
-    nodes[1].eventually("the entity is known", |_| operators[1].get(&one).body == created);
+    let entity_path = format!("{subs}/{}", created["id"].as_str().unwrap());
+    nodes[1].eventually("the entity is known", |_| operators[1].get(&entity_path).body == created);
     operators[1].post(subs, &body).refused(409);
-    assert_eq!(members.each_mut().map(|one| one.subscribe("$share/g/t", 1)), [1, 1]);
+    assert_eq!(members.each_mut().map(|member| member.subscribe("$share/g/t", 1)), [1, 1]);
     let members_of = |operator: &Operator| {
         let groups = operator.get("/api/subscription").ok();
         let group = &groups["data"][0];
         let members = group["members"].as_array().cloned().unwrap_or_default();
-        let connected = members.iter().filter(|one| one["connected"] == true).count();
+        let connected = members.iter().filter(|member| member["connected"] == true).count();
         (members.len(), connected, group["processingType"].clone(), group["entityId"].clone())
     };
     for (node, operator) in nodes.iter().zip(&operators) {
-        let wanted = (2, 2, json!("STICKY"), created["id"].clone());
-        node.eventually("the group is known", |_| members_of(operator) == wanted);
-        operator.delete(&one).refused(409);
+        let expected = (2, 2, json!("STICKY"), created["id"].clone());
+        node.eventually("the group is known", |_| members_of(operator) == expected);
+        operator.delete(&entity_path).refused(409);
     }
-    members.iter_mut().for_each(|one| drop(one.unsubscribe(&[b"$share/g/t"])));
-    nodes[1].eventually("no client uses the entity", |_| operators[1].delete(&one).status == 200);
+    members.iter_mut().for_each(|member| drop(member.unsubscribe(&[b"$share/g/t"])));
+    nodes[1].eventually("no client uses the entity", |_| {
+        operators[1].delete(&entity_path).status == 200
+    });
     nodes[0].eventually("the entity is deleted on every node", |_| {
-        operators[0].get(&one).status == 404
+        operators[0].get(&entity_path).status == 404
     });
 }
 
@@ -272,7 +274,7 @@ fn every_node_knows_the_waiting_messages_of_a_client() {
 fn the_history_and_the_overview_are_the_same_on_every_node() {
     let Some(mut nodes) = nodes_with(3, &ADMIN, &["missed its heartbeats"]) else { return };
     let operators = operators(&nodes);
-    let _stays = Client::connect(&nodes[0], &Connect::v5("stays"));
+    let _connected = Client::connect(&nodes[0], &Connect::v5("stays"));
     Client::connect(&nodes[2], &Connect::v5("client")).disconnect();
     let _lost = ["client", "moved"].map(|id| Client::connect(&nodes[2], &Connect::v5(id)));
     let events = |operator: &Operator| operator.get("/api/client-events").ok()["data"].clone();
@@ -340,7 +342,10 @@ fn system_topics_show_the_clients_of_all_nodes() {
         let topic = format!("$SYS/broker/clients/{name}");
         monitor.subscribe(&topic, 0);
         let mut messages = std::iter::repeat_with(|| monitor.take()).take(40);
-        assert!(messages.any(|one| one.topic() == topic && one.payload() == count), "{topic}");
+        assert!(
+            messages.any(|publish| publish.topic() == topic && publish.payload() == count),
+            "{topic}"
+        );
     }
     assert_eq!(operator.get("/api/overview").ok()["totals"]["sessions"], 3);
 }

@@ -65,7 +65,7 @@ fn an_application_client_continues_on_another_node() {
     let mut old = Client::connect(&nodes[0], &app());
     old.subscribe("t", 2);
     let mut publishers: Vec<Client> = (0..2)
-        .map(|at| Client::connect(&nodes[at], &Connect::v5(format!("p{at}")).user("dev")))
+        .map(|node| Client::connect(&nodes[node], &Connect::v5(format!("p{node}")).user("dev")))
         .collect();
     let mut next = 0;
     for round in 0..3 {
@@ -80,16 +80,16 @@ fn an_application_client_continues_on_another_node() {
         old.expect_disconnect(&[0x8E]);
         assert_eq!(new.acknowledged(AckKind::Pubrel, sent[1].id), 0);
         new.send(&wire::ack(7, sent[1].id));
-        for (at, earlier) in sent.iter().enumerate().filter(|(at, _)| *at != 1) {
-            let again = new.expect_publish();
-            assert_eq!((again.payload(), again.id), (earlier.payload(), earlier.id), "{at}");
-            assert!(again.dup, "{at} is sent again");
-            match again.qos {
-                1 => new.send(&wire::ack(4, again.id)),
+        for (index, earlier) in sent.iter().enumerate().filter(|(index, _)| *index != 1) {
+            let resent = new.expect_publish();
+            assert_eq!((resent.payload(), resent.id), (earlier.payload(), earlier.id), "{index}");
+            assert!(resent.dup, "{index} is sent again");
+            match resent.qos {
+                1 => new.send(&wire::ack(4, resent.id)),
                 _ => {
-                    new.send(&wire::ack(5, again.id));
-                    assert_eq!(new.acknowledged(AckKind::Pubrel, again.id), 0);
-                    new.send(&wire::ack(7, again.id));
+                    new.send(&wire::ack(5, resent.id));
+                    assert_eq!(new.acknowledged(AckKind::Pubrel, resent.id), 0);
+                    new.send(&wire::ack(7, resent.id));
                 }
             }
         }
@@ -121,15 +121,15 @@ fn a_backlog_survives_the_node_that_appended_it() {
     publish(&mut publisher, 150..200, 1);
     let mut client = Client::connect(&nodes[1], &app());
     assert!(client.session_present);
-    let mut got: Vec<usize> = Vec::new();
-    while got.last() != Some(&199) {
-        got.push(client.take().payload().parse().unwrap());
+    let mut received: Vec<usize> = Vec::new();
+    while received.last() != Some(&199) {
+        received.push(client.take().payload().parse().unwrap());
     }
     // The killed node may not have stored the acknowledgements of the first five messages, so these
     // may be sent again.
-    let first = got[0];
-    assert!(first <= 5, "{got:?}");
-    assert_eq!(got, (first..200).collect::<Vec<_>>());
+    let first = received[0];
+    assert!(first <= 5, "{received:?}");
+    assert_eq!(received, (first..200).collect::<Vec<_>>());
 }
 
 /// SHR-4: a member leaves a node with a long queue, and empties the queue on another node. It must
@@ -248,17 +248,21 @@ fn topics_of_ended_sessions_are_deleted() {
     nodes[0].eventually("the orphans are deleted", |_| {
         let removed_topics = operator.delete("/api/app/remove-topics").ok();
         removed.extend(
-            removed_topics.as_array().unwrap().iter().map(|one| one.as_str().unwrap().to_owned()),
+            removed_topics
+                .as_array()
+                .unwrap()
+                .iter()
+                .map(|topic| topic.as_str().unwrap().to_owned()),
         );
         orphans.iter().all(|orphan| removed.contains(orphan))
     });
     assert!(removed.iter().all(|topic| orphans.contains(topic)), "{removed:?}");
     nodes[0].eventually("Kafka has deleted the topics", |_| {
         let mut left = application_topics(kafka, "orphans.");
-        let mut wanted: Vec<String> = session_topics.iter().chain(&others).cloned().collect();
+        let mut expected: Vec<String> = session_topics.iter().chain(&others).cloned().collect();
         left.sort_unstable();
-        wanted.sort_unstable();
-        left == wanted
+        expected.sort_unstable();
+        left == expected
     });
     let mut offline = Client::connect(&nodes[1], &self::app());
     for client in [&mut offline, &mut online] {

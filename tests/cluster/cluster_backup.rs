@@ -88,8 +88,8 @@ fn the_tables_of_a_cluster_can_be_restored() {
     check(&sluice(&["restore", file], &embedded), false, "backup of a cluster");
     let mut new = start.start();
     Operator::login(&new).credential("pump", &json!({ "userName": "pump", "password": "x" }));
-    let stays = Connect::v5("stays").user("pump").persistent();
-    Client::connect(&new, &stays.clone().password("x")).disconnect();
+    let connect = Connect::v5("stays").user("pump").persistent();
+    Client::connect(&new, &connect.clone().password("x")).disconnect();
     new.stop();
     let mut settings = new.storage_settings();
     settings.push(("REDIS_REPLICA_LAG_MS".into(), "100".into()));
@@ -97,7 +97,7 @@ fn the_tables_of_a_cluster_can_be_restored() {
     check(&sluice(&["restore", file, "--overwrite"], &settings), true, "1 credentials");
 
     new.start_again();
-    assert!(Client::connect(&new, &stays.password("p")).session_present);
+    assert!(Client::connect(&new, &connect.password("p")).session_present);
     let mut client = Client::connect(&new, &pump);
     client.subscribe("retained", 1);
     assert_eq!(client.take().payload(), "19");
@@ -115,7 +115,7 @@ struct Cluster(Vec<(String, String)>);
 impl Cluster {
     fn new() -> Option<Self> {
         let (prefix, mut settings) = (services()?.prefix(), services()?.settings());
-        let own = [
+        let overrides = [
             ("STORAGE_TYPE", "cluster"),
             ("TB_KAFKA_PREFIX", &prefix),
             ("CACHE_PREFIX", &prefix),
@@ -123,7 +123,7 @@ impl Cluster {
             ("SECURITY_ADMIN_PASSWORD", PASSWORD),
             ("SECURITY_MQTT_BASIC_ENABLED", "true"),
         ];
-        settings.extend(own.map(|(name, value)| (name.into(), value.into())));
+        settings.extend(overrides.map(|(name, value)| (name.into(), value.into())));
         Some(Self(settings))
     }
 
@@ -174,10 +174,10 @@ fn publisher(node: &Broker) -> Client {
 }
 
 fn publish(publisher: &mut Client, topic: &str, numbers: Range<usize>) {
-    for some in Vec::from_iter(numbers).chunks(100) {
+    for chunk in Vec::from_iter(numbers).chunks(100) {
         let packet = |(id, n)| wire::publish(Level::V5, 2, topic, id, &[], format!("{n:0100}"));
-        publisher.send(&Vec::from_iter((1..).zip(some).flat_map(packet)));
-        publisher.acknowledged_all(AckKind::Puback, 1..=some.len() as u16);
+        publisher.send(&Vec::from_iter((1..).zip(chunk).flat_map(packet)));
+        publisher.acknowledged_all(AckKind::Puback, 1..=chunk.len() as u16);
     }
 }
 
@@ -325,8 +325,8 @@ fn a_restored_cluster_delivers_all_queued_messages() {
     for (id, [received, sent]) in exchanges {
         let mut client = session(&nodes[1], id);
         client.acknowledged(AckKind::Pubrel, received);
-        let again = client.take();
-        assert_eq!((&*again.payload(), again.id, again.dup), ("sent", sent, true), "{id}");
+        let resent = client.take();
+        assert_eq!((&*resent.payload(), resent.id, resent.dup), ("sent", sent, true), "{id}");
     }
 }
 

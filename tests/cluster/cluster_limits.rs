@@ -27,9 +27,9 @@ fn a_congested_session_recovers_on_another_node() {
     let connect = Connect::v5("slow").persistent();
     let mut slow = connect_with_small_buffer(&nodes[0], &connect);
     slow.subscribe("t", 1);
-    let mut publishers = [0, 1].map(|at| {
-        let broker: &Broker = &nodes[at];
-        Client::connect(broker, &Connect::v5(format!("p{at}")))
+    let mut publishers = [0, 1].map(|node| {
+        let broker: &Broker = &nodes[node];
+        Client::connect(broker, &Connect::v5(format!("p{node}")))
     });
     // The first message makes the queue reserve packet IDs, so that later messages go straight into
     // the outbox. Without reserved IDs, they would wait in the queue while the socket is full, and
@@ -90,12 +90,19 @@ fn receive_maximum_is_reset_on_another_node() {
     publisher.publish("zero", "z", 0);
     assert_eq!(client.take().payload(), "z", "QoS 0 does not count towards Receive Maximum");
     let mut client = Client::connect(&nodes[1], &connect(5));
-    let again: Vec<_> = (0..5).map(|_| client.expect_publish()).collect();
-    assert_eq!(again[..2].iter().map(|one| one.id).collect::<Vec<_>>(), first.map(|one| one.id));
-    assert!(again[..2].iter().all(|one| one.dup) && again[2..].iter().all(|one| !one.dup));
+    let resent: Vec<_> = (0..5).map(|_| client.expect_publish()).collect();
+    assert_eq!(
+        resent[..2].iter().map(|publish| publish.id).collect::<Vec<_>>(),
+        first.map(|publish| publish.id)
+    );
+    assert!(
+        resent[..2].iter().all(|publish| publish.dup)
+            && resent[2..].iter().all(|publish| !publish.dup)
+    );
     publisher.publish("zero", "z", 0);
     assert_eq!(client.take().payload(), "z", "Receive Maximum is reached");
-    let acks: Vec<u8> = again.iter().flat_map(|one| crate::support::wire::ack(4, one.id)).collect();
+    let acks: Vec<u8> =
+        resent.iter().flat_map(|publish| crate::support::wire::ack(4, publish.id)).collect();
     client.send(&acks);
     assert_eq!(payloads(&mut client, 5), ["5", "6", "7", "8", "9"]);
 }
@@ -124,16 +131,17 @@ fn nodes_share_the_rate_limit_for_queued_copies() {
     let dropped = || nodes.iter().map(|node| node.dropped("Rate limits")).sum::<usize>();
     nodes[0].eventually("the rejected copies are counted", |_| dropped() == 20 - TOKENS);
     drop(clients);
-    let mut got = 0;
+    let mut received = 0;
     for (connect, node) in connects.iter().zip([&nodes[1], &nodes[0]]) {
         let mut client = Client::connect(node, connect);
         assert!(client.session_present);
         let copies = client.drain(Duration::from_secs(1));
-        let numbers: Vec<usize> = copies.iter().map(|one| one.payload().parse().unwrap()).collect();
+        let numbers: Vec<usize> =
+            copies.iter().map(|publish| publish.payload().parse().unwrap()).collect();
         assert!(numbers.is_sorted(), "{numbers:?}");
-        got += numbers.len();
+        received += numbers.len();
     }
-    assert_eq!((got, dropped()), (TOKENS, 20 - TOKENS), "each copy takes one token");
+    assert_eq!((received, dropped()), (TOKENS, 20 - TOKENS), "each copy takes one token");
 }
 
 /// DEV-7, MET-2: the rate limit rejects a copy of a message for a session's queue, but the session
@@ -199,8 +207,11 @@ fn every_node_lists_the_dropped_messages_of_all_nodes() {
     };
     for node in &nodes {
         node.eventually("all drops are listed", |node| list(node, "")["totalCount"] == 12);
-        let of_a = list(node, "clientId=a&pageSize=1");
-        assert_eq!((&of_a["totalElements"], &of_a["data"][0]["count"]), (&1.into(), &8.into()));
+        let page_for_a = list(node, "clientId=a&pageSize=1");
+        assert_eq!(
+            (&page_for_a["totalElements"], &page_for_a["data"][0]["count"]),
+            (&1.into(), &8.into())
+        );
     }
     assert_eq!(Operator::login(&nodes[0]).delete("/api/dropped-messages").status, 200);
     for node in &nodes {
@@ -238,7 +249,7 @@ fn nodes_share_the_throughput_quota() {
         other[0].start_again();
         let node = &other[0];
         counts.push(scope.spawn(move || overload(node, RATE, started + end)));
-        let counts = counts.into_iter().map(|one| one.join().unwrap());
+        let counts = counts.into_iter().map(|thread| thread.join().unwrap());
         counts.fold(first, |a, b| (a.0 + b.0, a.1 + b.1))
     });
     let elapsed = started.elapsed().as_secs_f64();
@@ -253,8 +264,8 @@ fn nodes_share_the_throughput_quota() {
     assert!(admitted as f64 <= max_admitted, "{admitted} admitted of {budget:.0}");
     assert!(refused > 0, "the quota was never exceeded");
     if seconds >= 30 {
-        let within = (budget * 0.95)..=(budget * 1.05);
-        assert!(within.contains(&(admitted as f64)), "{admitted} admitted of {budget:.0}");
+        let tolerance = (budget * 0.95)..=(budget * 1.05);
+        assert!(tolerance.contains(&(admitted as f64)), "{admitted} admitted of {budget:.0}");
     }
 }
 

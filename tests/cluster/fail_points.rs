@@ -34,9 +34,10 @@ fn settings(point: (&str, u32), trigger: &std::path::Path) -> Vec<(String, Strin
 fn crash_at(points: &[(&str, u32)]) {
     let folder = tempfile::tempdir().unwrap();
     let triggers: Vec<PathBuf> = points.iter().map(|(name, _)| folder.path().join(name)).collect();
-    let own: Vec<_> =
-        points.iter().zip(&triggers).map(|(one, trigger)| settings(*one, trigger)).collect();
-    let Some(mut nodes) = nodes_with_own_settings(&own, &["WARN", "excluded this node"]) else {
+    let node_settings: Vec<_> =
+        points.iter().zip(&triggers).map(|(point, trigger)| settings(*point, trigger)).collect();
+    let Some(mut nodes) = nodes_with_own_settings(&node_settings, &["WARN", "excluded this node"])
+    else {
         return;
     };
     let state = Arc::new(SharedState::default());

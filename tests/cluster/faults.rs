@@ -84,14 +84,14 @@ fn seed() -> u64 {
     seed
 }
 
-fn wait_until(what: &str, condition: impl FnMut() -> bool) {
-    wait_at_most(SYNC_TIMEOUT, what, condition);
+fn wait_until(description: &str, condition: impl FnMut() -> bool) {
+    wait_at_most(SYNC_TIMEOUT, description, condition);
 }
 
-fn wait_at_most(timeout: Duration, what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_at_most(timeout: Duration, description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + timeout;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         std::thread::sleep(Duration::from_millis(200));
     }
 }
@@ -131,25 +131,30 @@ impl FaultyServices {
     fn kafka_is_in_sync(&self, restarted: usize) -> bool {
         let Some(metadata) = self.kafka_metadata(restarted) else { return false };
         let is_in_sync = |topic: &MetadataTopic| {
-            topic.partitions().iter().all(|one| one.isr().len() == one.replicas().len())
+            topic
+                .partitions()
+                .iter()
+                .all(|partition| partition.isr().len() == partition.replicas().len())
         };
         metadata.brokers().len() == 3 && metadata.topics().iter().all(is_in_sync)
     }
 
     /// The indices of the Redis masters. Empty while some replicas are not in sync.
     fn redis_masters(&self) -> Vec<usize> {
-        let has = |port: u16, words: &[&str]| {
+        let has_fields = |port: u16, words: &[&str]| {
             let info = send_command(port, &["INFO", "replication"]).unwrap_or_default();
             words.iter().all(|word| info.contains(word))
         };
         let count = format!("connected_slaves:{}", self.replicas);
         let mut master_fields = vec!["role:master", &count];
         master_fields.extend(&["slave0:", "slave1:"][..self.replicas]);
-        let all = || self.redis_ports.iter().enumerate();
-        let masters = all().filter(|(_, port)| has(**port, &master_fields)).map(|(at, _)| at);
+        let servers = || self.redis_ports.iter().enumerate();
+        let masters = servers()
+            .filter(|(_, port)| has_fields(**port, &master_fields))
+            .map(|(index, _)| index);
         let masters: Vec<usize> = masters.collect();
         let replica_fields = ["role:slave", "master_link_status:up"];
-        let replicas = all().filter(|(_, port)| has(**port, &replica_fields)).count();
+        let replicas = servers().filter(|(_, port)| has_fields(**port, &replica_fields)).count();
         let are_in_sync = masters.len() == self.masters && replicas == self.masters * self.replicas;
         if are_in_sync { masters } else { Vec::new() }
     }
@@ -219,7 +224,7 @@ impl Run {
     }
 
     fn set_addresses_without(&self, failed: Option<usize>) {
-        let available = self.nodes.iter().enumerate().filter(|(at, _)| Some(*at) != failed);
+        let available = self.nodes.iter().enumerate().filter(|(node, _)| Some(*node) != failed);
         self.state.set_addresses(available.map(|(_, node)| node.address()).collect());
     }
 
@@ -231,13 +236,13 @@ impl Run {
                 faulty_services.inject(fault, &mut self.random);
             }
             Fault::RollingRestart => {
-                (0..NODES).for_each(|at| self.fail_node(Fault::RestartNode, at))
+                (0..NODES).for_each(|node| self.fail_node(Fault::RestartNode, node))
             }
             Fault::KillTwoNodes => self.kill_two_nodes(),
             Fault::DrainNode => self.drain_node(),
             Fault::KillNode | Fault::SuspendNode | Fault::PauseNode | Fault::RestartNode => {
-                let at = self.random.below(NODES);
-                self.fail_node(fault, at);
+                let node = self.random.below(NODES);
+                self.fail_node(fault, node);
             }
         }
     }
@@ -246,25 +251,25 @@ impl Run {
         let remaining = self.random.below(NODES);
         eprintln!("KillTwoNodes: all but node {remaining}");
         self.state.set_addresses(vec![self.nodes[remaining].address()]);
-        let mut killed: Vec<usize> = (0..NODES).filter(|at| *at != remaining).collect();
-        killed.iter().for_each(|at| self.nodes[*at].signal(Signal::KILL));
-        killed.iter().for_each(|at| _ = self.nodes[*at].await_exit());
+        let mut killed: Vec<usize> = (0..NODES).filter(|node| *node != remaining).collect();
+        killed.iter().for_each(|node| self.nodes[*node].signal(Signal::KILL));
+        killed.iter().for_each(|node| _ = self.nodes[*node].await_exit());
         std::thread::sleep(Duration::from_millis(self.random.below(9000) as u64));
         if self.random.below(2) == 0 {
             killed.reverse();
         }
-        killed.iter().for_each(|at| self.nodes[*at].start_again());
+        killed.iter().for_each(|node| self.nodes[*node].start_again());
         self.set_addresses_without(None);
     }
 
     /// Clients keep trying the drained node's address, so this also tests that the node refuses
     /// them.
     fn drain_node(&mut self) {
-        let at = self.random.below(NODES);
-        eprintln!("DrainNode: node {at}");
-        let (node, other) = (&self.nodes[at], &self.nodes[(at + 1) % NODES]);
+        let index = self.random.below(NODES);
+        eprintln!("DrainNode: node {index}");
+        let (node, other) = (&self.nodes[index], &self.nodes[(index + 1) % NODES]);
         let operator = Operator::login(other);
-        let name = ["a", "b", "c"][at];
+        let name = ["a", "b", "c"][index];
         let request = |action: &str| {
             let path = format!("/api/nodes/{name}/{action}");
             other.eventually("the node is known", |_| {
@@ -284,11 +289,11 @@ impl Run {
         });
     }
 
-    fn fail_node(&mut self, fault: Fault, at: usize) {
-        eprintln!("{fault:?}: node {at}");
-        self.set_addresses_without(Some(at));
+    fn fail_node(&mut self, fault: Fault, node: usize) {
+        eprintln!("{fault:?}: node {node}");
+        self.set_addresses_without(Some(node));
         let pause = Duration::from_millis(self.random.below(6000) as u64);
-        let node = &mut self.nodes[at];
+        let node = &mut self.nodes[node];
         match fault {
             Fault::KillNode => {
                 node.kill();

@@ -93,14 +93,14 @@ fn no_message_is_acknowledged_while_kafka_hangs() {
         }
     };
     (0..10).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
-    let mut got = Vec::new();
-    while got.len() < 10 {
+    let mut received = Vec::new();
+    while received.len() < 10 {
         let payload = subscriber.take().payload();
         if payload != "in doubt" {
-            got.push(payload);
+            received.push(payload);
         }
     }
-    assert_eq!(got, ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"]);
+    assert_eq!(received, ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"]);
 }
 
 /// INV-5: librdkafka polls its socket in a busy loop if a record is due to be sent but has to wait
@@ -224,10 +224,10 @@ fn a_node_exits_if_its_unread_log_records_were_deleted() {
     let (_, end) = admin.inner().fetch_watermarks(&topic, 0, Duration::from_secs(20)).unwrap();
     // The CONNACK shows that the other node has read the log up to `end`.
     let mut client = Client::connect(&nodes[1], &Connect::v5("c"));
-    let mut below = TopicPartitionList::new();
-    below.add_partition_offset(&topic, 0, Offset::Offset(end)).unwrap();
+    let mut offsets = TopicPartitionList::new();
+    offsets.add_partition_offset(&topic, 0, Offset::Offset(end)).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let done = runtime.block_on(admin.delete_records(&below, &AdminOptions::new())).unwrap();
+    let done = runtime.block_on(admin.delete_records(&offsets, &AdminOptions::new())).unwrap();
     assert!(done.elements().iter().all(|partition| partition.error().is_ok()), "{done:?}");
 
     nodes[0].resume();
@@ -317,15 +317,15 @@ fn a_deleted_topic_does_not_stall_other_application_clients() {
     let value = json!({ "userName": "app" });
     let body = json!({ "name": "app", "clientType": "APPLICATION", "credentialsValue": value });
     operator.post("/api/mqtt/client/credentials", &body).ok();
-    let mut gone = Client::connect(&broker, &Connect::v5("gone").user("app").persistent());
-    gone.subscribe("t", 1);
+    let mut removed = Client::connect(&broker, &Connect::v5("gone").user("app").persistent());
+    removed.subscribe("t", 1);
     let mut other = Client::connect(&broker, &Connect::v5("other").user("app").persistent());
     other.subscribe("t", 1);
     let mut publisher = Client::connect(&broker, &Connect::v5("p").user("dev"));
     publisher.publish("t", "before", 1);
-    assert_eq!(gone.take().payload(), "before");
+    assert_eq!(removed.take().payload(), "before");
     assert_eq!(other.take().payload(), "before");
-    drop(gone);
+    drop(removed);
 
     let topics = || application_topics(services.kafka(), PREFIX);
     let topic = topics().into_iter().find(|topic| topic.contains(".gone.")).unwrap();

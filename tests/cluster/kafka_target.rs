@@ -121,14 +121,14 @@ async fn an_unreachable_cluster_is_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_password_is_reported() {
     let Some(services) = services() else { return };
-    let with = |password: &str| {
+    let target_with = |password: &str| {
         let credentials = json!({"type": "basic", "username": "sluice", "password": password});
         target(json!({"bootstrapServers": services.kafka_with_sasl(), "credentials": credentials}))
     };
     create_topic(services.kafka(), "target-sasl").await;
-    let outcomes = with("secret").deliver(&[message("sasl", "1".into())]).await;
+    let outcomes = target_with("secret").deliver(&[message("sasl", "1".into())]).await;
     assert_eq!(outcomes, Ok(vec![Outcome::Delivered]));
-    let errors = with("wrong").check().await.unwrap_err();
+    let errors = target_with("wrong").check().await.unwrap_err();
     assert_eq!(errors[0].field, "clientConfiguration.credentials", "{errors:?}");
 }
 

@@ -178,8 +178,8 @@ fn wills_are_published_when_clients_move() {
     });
 
     let mut offline = Client::connect(&nodes[0], &absent);
-    let all = payloads(&mut offline, 5);
-    assert_eq!(all, ["no session", "a clean start", "asked for", "offline", "online"]);
+    let received = payloads(&mut offline, 5);
+    assert_eq!(received, ["no session", "a clean start", "asked for", "offline", "online"]);
 }
 
 /// MQTT-3.14.4-3, MQTT-3.2.2-3: a client sends DISCONNECT to one node and immediately connects to
@@ -217,8 +217,8 @@ fn retained_messages_are_the_same_on_every_node() {
     let mut live = client(&nodes[1], "live");
     live.subscribe("t", 1);
     publisher.retain("t", "one");
-    let got = live.take();
-    assert!(!got.retain && got.payload() == "one");
+    let received = live.take();
+    assert!(!received.retain && received.payload() == "one");
     let mut v311 = Client::connect(&nodes[1], &Connect::v311("v311"));
     for _ in 0..2 {
         v311.subscribe("t", 1);
@@ -266,18 +266,18 @@ fn qos2_exchanges_continue_on_another_node() {
     let mut subscriber = Client::connect(&nodes[1], &connect);
     assert!(subscriber.session_present);
     let mut released = Vec::new();
-    let mut again = Vec::new();
-    while released.len() + again.len() < 5 {
+    let mut resent = Vec::new();
+    while released.len() + resent.len() < 5 {
         match subscriber.recv() {
             Packet::Ack { kind: AckKind::Pubrel, id, .. } => released.push(id),
-            Packet::Publish(publish) => again.push((publish.id, publish.dup, publish.payload())),
+            Packet::Publish(publish) => resent.push((publish.id, publish.dup, publish.payload())),
             other => panic!("{other:?}"),
         }
     }
     assert_eq!(released, [first[1].id, first[2].id]);
     let expected: Vec<_> =
         first[3..].iter().map(|message| (message.id, true, message.payload())).collect();
-    assert_eq!(again, expected);
+    assert_eq!(resent, expected);
 
     publisher.send(&wire::publish(Level::V5, 4, "t", 50, &[], "cut off"));
     publisher.acknowledged(AckKind::Pubrec, 50);

@@ -19,8 +19,8 @@ pub(crate) fn nodes_with(
     settings: &[(&str, &str)],
     allowed: &[&str],
 ) -> Option<Vec<Broker>> {
-    let own = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-    let settings: Vec<(String, String)> = settings.iter().map(own).collect();
+    let to_owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+    let settings: Vec<(String, String)> = settings.iter().map(to_owned).collect();
     nodes_with_own_settings(&vec![settings; count], allowed)
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn nodes_with_own_settings(
     static CLUSTERS: AtomicU32 = AtomicU32::new(0);
     services()?;
     let prefix = format!("n{}.", CLUSTERS.fetch_add(1, Ordering::Relaxed));
-    let start = |(node, own): (&str, &Vec<(String, String)>)| {
+    let start = |(node, node_settings): (&str, &Vec<(String, String)>)| {
         // Tests that allow all warnings inject faults, so they need the broker's default timeouts
         // instead of the longer ones that other tests use.
         let start = match allowed.contains(&"WARN") {
@@ -43,7 +43,7 @@ pub(crate) fn nodes_with_own_settings(
             .env("TB_SERVICE_ID", node)
             .env("TB_KAFKA_PREFIX", &prefix)
             .env("CACHE_PREFIX", &prefix);
-        let start = own.iter().fold(start, |start, (name, value)| start.env(name, value));
+        let start = node_settings.iter().fold(start, |start, (name, value)| start.env(name, value));
         allowed.iter().fold(start, |start, text| start.allow_log(text)).start()
     };
     Some(["a", "b", "c"].into_iter().zip(settings).map(start).collect())
@@ -210,18 +210,18 @@ fn a_shared_subscription_has_members_on_every_node() {
         publishers[number % 2].publish("t", number.to_string(), (number % 3) as u8);
     }
     // Collect the messages of all members.
-    let mut all = Vec::new();
+    let mut received = Vec::new();
     for member in &mut members {
-        let got: Vec<String> = member
+        let actual: Vec<String> = member
             .drain_at_least(1, Duration::from_secs(1))
             .iter()
-            .map(|one| one.payload())
+            .map(|publish| publish.payload())
             .collect();
-        assert!(!got.is_empty(), "every member gets messages");
-        all.extend(got);
+        assert!(!actual.is_empty(), "every member gets messages");
+        received.extend(actual);
     }
-    all.sort_by_key(|number| number.parse::<usize>().unwrap());
-    assert_eq!(all, numbers(0..60));
+    received.sort_by_key(|number| number.parse::<usize>().unwrap());
+    assert_eq!(received, numbers(0..60));
 }
 
 /// CLU-1, CLU-3, SES-6, WIL-11: the sessions of a killed node continue on other nodes with all
@@ -252,15 +252,17 @@ fn no_message_is_lost_when_a_node_is_killed() {
     assert!(reconnected.session_present);
     // The killed node may not have stored the client's last acknowledgements, so some of the first
     // 50 messages may be sent again.
-    let mut got = vec![reconnected.take()];
-    while got.last().is_some_and(|last| last.payload() != "119") {
-        got.push(reconnected.take());
+    let mut received = vec![reconnected.take()];
+    while received.last().is_some_and(|last| last.payload() != "119") {
+        received.push(reconnected.take());
     }
-    let acknowledged = got.iter().take_while(|one| one.payload().parse::<u32>().unwrap() < 50);
-    let again = acknowledged.count();
-    assert!(got[..again].iter().all(|one| one.dup));
-    let got: Vec<String> = got[again..].iter().map(|one| one.payload()).collect();
-    assert_eq!(got, numbers(50..120));
+    let acknowledged =
+        received.iter().take_while(|publish| publish.payload().parse::<u32>().unwrap() < 50);
+    let repeated = acknowledged.count();
+    assert!(received[..repeated].iter().all(|publish| publish.dup));
+    let received: Vec<String> =
+        received[repeated..].iter().map(|publish| publish.payload()).collect();
+    assert_eq!(received, numbers(50..120));
     reconnected.ping();
     let mut reconnected = Client::connect(&nodes[1], &offline);
     assert!(reconnected.session_present);
@@ -268,9 +270,9 @@ fn no_message_is_lost_when_a_node_is_killed() {
     reconnected.ping();
     reconnected.expect_silence(Duration::from_millis(100));
     nodes[0].start_again();
-    let mut again = Client::connect(&nodes[0], &offline);
+    let mut reconnected = Client::connect(&nodes[0], &offline);
     publisher.publish("q", "after", 1);
-    assert_eq!(again.take().payload(), "after");
+    assert_eq!(reconnected.take().payload(), "after");
 }
 
 /// TKO-6, WIL-11, CLU-7: other nodes take over the sessions of a suspended node. When that node
@@ -310,7 +312,8 @@ fn many_clients_can_subscribe_to_wildcards_at_once() {
     let mut clients: Vec<Client> = (0..CLIENTS).map(connect).collect();
     for (number, client) in clients.iter_mut().enumerate() {
         let filters: Vec<String> = (0..5).map(|k| format!("c/{number}/{k}/+/#")).collect();
-        let filters: Vec<(&[u8], u8)> = filters.iter().map(|one| (one.as_bytes(), 1)).collect();
+        let filters: Vec<(&[u8], u8)> =
+            filters.iter().map(|filter| (filter.as_bytes(), 1)).collect();
         client.send(&wire::subscribe(client.level, 1, &[], &filters));
     }
     let mut publishers = [0, 1, 2].map(|node| client(&nodes[node], &format!("p{node}")));

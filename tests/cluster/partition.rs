@@ -24,16 +24,16 @@ impl Partition {
         services()?;
         let (kafka_port, redis_port) = (free_port(), free_port());
         let services = Services::start(&["--kafka-proxy-port", &kafka_port.to_string()]).unwrap();
-        let all = services.settings();
+        let settings = services.settings();
         let port = |name: &str| -> u16 {
-            let (_, value) = all.iter().find(|(known, _)| known == name).unwrap();
+            let (_, value) = settings.iter().find(|(known, _)| known == name).unwrap();
             value.rsplit(':').next().unwrap().parse().unwrap()
         };
         let kafka = TcpProxy::start(kafka_port, port("KAFKA_BEHIND_PROXY"));
         let redis = TcpProxy::start(redis_port, port("REDIS_PORT"));
         let node = |name: &str| {
             let start =
-                all.iter().fold(Start::new(), |start, (name, value)| start.env(name, value));
+                settings.iter().fold(Start::new(), |start, (name, value)| start.env(name, value));
             start
                 .default_timeouts()
                 .env("TB_SERVICE_ID", name)
@@ -113,13 +113,13 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     assert_eq!(received, ["2", "4"]);
     partition.b.start_again();
     assert_eq!([&partition.a, &partition.b].map(|node| node_of(node, "mover")), ["a", "a"]);
-    let mut back = Client::connect(&partition.b, &mover);
-    assert!(back.session_present);
+    let mut reconnected = Client::connect(&partition.b, &mover);
+    assert!(reconnected.session_present);
     new.expect_disconnect(&[0x8E]);
     publisher_a.publish("t", "5", 1);
-    let mut received = payloads(&mut back, 1);
+    let mut received = payloads(&mut reconnected, 1);
     while received.last().is_some_and(|last| last != "5") {
-        received.push(back.take().payload());
+        received.push(reconnected.take().payload());
     }
     assert_eq!([&partition.a, &partition.b].map(|node| node_of(node, "mover")), ["b", "b"]);
 }

@@ -44,10 +44,10 @@ fn admits(client: &mut Client) -> bool {
 }
 
 /// Publishes until [`admits`] returns `expected`, and returns the time of that result.
-fn publish_until(what: &str, client: &mut Client, expected: bool) -> Instant {
+fn publish_until(description: &str, client: &mut Client, expected: bool) -> Instant {
     let started = Instant::now();
     while admits(client) != expected {
-        assert!(started.elapsed() < 3 * GRACE, "timed out waiting for {what}");
+        assert!(started.elapsed() < 3 * GRACE, "timed out waiting for {description}");
         std::thread::sleep(Duration::from_millis(100));
     }
     Instant::now()

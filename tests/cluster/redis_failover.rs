@@ -118,8 +118,8 @@ async fn no_message_is_lost_when_a_cluster_master_fails() {
     }
     for (number, queue) in (0_u64..).zip(&keys) {
         let expected = expected(number, 30, 600)[1..].to_vec();
-        let what = format!("queue {number}");
-        wait_until(&what, async || {
+        let label = format!("queue {number}");
+        wait_until(&label, async || {
             try_texts(&*queues, queue).await.is_ok_and(|found| found == expected)
         })
         .await;
@@ -172,8 +172,8 @@ async fn a_stalled_migration_fails_only_the_calls_for_its_slot() {
     (0..300).for_each(|_| queues.remove(&queue, 1));
     let mut others = (0..99).map(|n| client(&format!("c{n}")));
     let other = others.find(|other| queues.shard(other) == queues.shard(&queue)).unwrap();
-    let both = async { tokio::join!(queues.open(&queue, 1), queues.open(&other, 1)) };
-    let (redirected, unrelated) = tokio::time::timeout(TIMEOUT, both).await.expect("calls end");
+    let opens = async { tokio::join!(queues.open(&queue, 1), queues.open(&other, 1)) };
+    let (redirected, unrelated) = tokio::time::timeout(TIMEOUT, opens).await.expect("calls end");
     assert!(redirected.is_err());
     unrelated.unwrap();
 

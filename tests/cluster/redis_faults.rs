@@ -30,9 +30,9 @@ async fn fill(redis: &Redis, queue: &QueueKey, count: u64) {
 async fn calls_during_an_outage_are_executed_afterwards() {
     let mut server = RedisServer::start();
     let redis = Redis::connect(with_short_timeout(&server)).await.unwrap();
-    let (queue, gone) = (client("c"), client("gone"));
+    let (queue, removed) = (client("c"), client("gone"));
     fill(&redis, &queue, 6).await;
-    fill(&redis, &gone, 1).await;
+    fill(&redis, &removed, 1).await;
     assert_eq!(redis.problem(), None);
     server.kill();
     let (queues, outcomes) = (redis.queues(), Arc::new(AppendOutcomes::default()));
@@ -40,7 +40,7 @@ async fn calls_during_an_outage_are_executed_afterwards() {
     queues.mark_received(&queue, 1, &[2], Arc::clone(&outcomes) as _, 1);
     queues.reserve_ids(&queue, 1, id_range(1, 7, 10), Arc::clone(&outcomes) as _, 2);
     queues.ack(&queue, 1, &[3], 4);
-    queues.remove(&gone, 1);
+    queues.remove(&removed, 1);
     let read = queues.read(&queue, 1, 0, 9, 99).await;
     assert!(matches!(read, Err(StorageError::Unavailable(_))), "{read:?}");
     let opened = queues.open(&queue, 1).await;
@@ -53,12 +53,12 @@ async fn calls_during_an_outage_are_executed_afterwards() {
     outcomes.stored(1).await;
     outcomes.stored(2).await;
     retry("an append", async || queues.append(vec![copy(&queue, 6, "6")]).await).await;
-    let received = |one: &(u64, String, bool)| (one.0, one.2);
+    let received = |entry: &(u64, String, bool)| (entry.0, entry.2);
     let found: Vec<(u64, bool)> = all(&*queues, &queue).await.iter().map(received).collect();
     assert_eq!(found, [(2, true), (4, false), (5, false), (6, false), (7, false)]);
     assert_eq!(queues.open(&queue, 1).await.unwrap().id_ranges, [id_range(1, 7, 10)]);
     wait_until("the removal", async || {
-        matches!(queues.read(&gone, 1, 0, 9, 99).await, Err(StorageError::Fenced))
+        matches!(queues.read(&removed, 1, 0, 9, 99).await, Err(StorageError::Fenced))
     })
     .await;
     wait_until("a passing health check", async || redis.problem().is_none()).await;
@@ -397,9 +397,9 @@ async fn unusual_client_ids_have_their_own_queues() {
     for (offset, queue) in (0_u64..).zip(&keys) {
         queues.open(queue, 1).await.unwrap();
         // Exceed the limit of the queue, and acknowledge out of order.
-        for more in 0..4 {
-            let at = offset * 4 + more;
-            queues.append(vec![copy(queue, at, &at.to_string())]).await.unwrap();
+        for step in 0..4 {
+            let number = offset * 4 + step;
+            queues.append(vec![copy(queue, number, &number.to_string())]).await.unwrap();
         }
         queues.ack(queue, 1, &[4], 1);
     }

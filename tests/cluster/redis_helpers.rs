@@ -54,7 +54,9 @@ pub(crate) async fn try_all(
         let page = queues.read(queue, 1, after, 50, 1 << 20).await?;
         let Some(last) = page.messages.last() else { return Ok(found) };
         after = last.seq;
-        found.extend(page.messages.iter().map(|one| (one.seq, text(&one.message), one.received)));
+        found.extend(
+            page.messages.iter().map(|entry| (entry.seq, text(&entry.message), entry.received)),
+        );
     }
 }
 
@@ -67,29 +69,29 @@ pub(crate) async fn try_texts(
     queues: &dyn DurableQueues,
     queue: &QueueKey,
 ) -> Result<Vec<String>, StorageError> {
-    Ok(try_all(queues, queue).await?.into_iter().map(|one| one.1).collect())
+    Ok(try_all(queues, queue).await?.into_iter().map(|entry| entry.1).collect())
 }
 
 /// Repeats a call while Redis is unavailable.
 pub(crate) async fn retry<T>(
-    what: &str,
+    description: &str,
     mut call: impl AsyncFnMut() -> Result<T, StorageError>,
 ) -> T {
     let start = Instant::now();
     loop {
         match call().await {
             Ok(found) => return found,
-            Err(error) => assert!(start.elapsed() < TIMEOUT, "{what}: {error}"),
+            Err(error) => assert!(start.elapsed() < TIMEOUT, "{description}: {error}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Waits for a condition.
-pub(crate) async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {description}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

@@ -23,17 +23,17 @@ fn settings(server: &RedisServer) -> RedisSettings {
 async fn appends_are_idempotent() {
     let server = RedisServer::start();
     let redis = Redis::connect(settings(&server)).await.unwrap();
-    let (one, two) = (client("one"), client("two"));
+    let (first, second) = (client("one"), client("two"));
     let queues = redis.queues();
-    for queue in [&one, &two] {
+    for queue in [&first, &second] {
         queues.open(queue, 1).await.unwrap();
     }
-    let records = records(&[one.clone(), two.clone()], 0, 40);
+    let records = records(&[first.clone(), second.clone()], 0, 40);
     for from in [0, 0, 13, 39, 2] {
         append(&*queues, &records[from..]).await;
     }
-    assert_eq!(texts(&*queues, &one).await, expected(0, 2, 40));
-    assert_eq!(texts(&*queues, &two).await, expected(1, 2, 40));
+    assert_eq!(texts(&*queues, &first).await, expected(0, 2, 40));
+    assert_eq!(texts(&*queues, &second).await, expected(1, 2, 40));
 }
 
 /// Redis restarts empty (docs/decisions/013). Queues keep their sequence numbers, and acknowledged
@@ -42,13 +42,13 @@ async fn appends_are_idempotent() {
 async fn recent_writes_are_restored_after_redis_restarts_empty() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
     let redis = Redis::connect(settings(&server)).await.unwrap();
-    let (queue, gone, queues) = (client("c"), client("gone"), redis.queues());
-    for queue in [&queue, &gone] {
+    let (queue, removed, queues) = (client("c"), client("gone"), redis.queues());
+    for queue in [&queue, &removed] {
         queues.open_with_epoch(queue, 1, 7).await.unwrap();
     }
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 30)).await;
     queues.ack(&queue, 1, &[1, 2, 5], 6);
-    queues.remove(&gone, 1);
+    queues.remove(&removed, 1);
     assert_eq!(texts(&*queues, &queue).await.len(), 27);
     let before = all(&*queues, &queue).await;
     for _ in 0..2 {
@@ -61,7 +61,7 @@ async fn recent_writes_are_restored_after_redis_restarts_empty() {
     append(&*queues, &records(std::slice::from_ref(&queue), 30, 40)).await;
     let found = all(&*queues, &queue).await;
     assert_eq!((found.len(), found.last().map(|last| last.0)), (37, Some(40)));
-    let read = queues.read(&gone, 1, 0, 9, 99).await;
+    let read = queues.read(&removed, 1, 0, 9, 99).await;
     assert!(matches!(read, Err(StorageError::Fenced)), "{read:?}");
 }
 
@@ -296,8 +296,8 @@ async fn a_promoted_replica_gets_the_missing_writes() {
     let mut replica = RedisServer::replica_of(&master);
     let redis = Redis::connect(settings(&master)).await.unwrap();
     let queues = redis.queues();
-    let (old, gone) = (client("old"), client("gone"));
-    for queue in [&old, &gone] {
+    let (old, removed) = (client("old"), client("gone"));
+    for queue in [&old, &removed] {
         queues.open(queue, 1).await.unwrap();
     }
     append(&*queues, &records(std::slice::from_ref(&old), 0, 10)).await;
@@ -306,7 +306,7 @@ async fn a_promoted_replica_gets_the_missing_writes() {
     replica.signal("STOP");
     let fresh = client("fresh");
     queues.open(&fresh, 1).await.unwrap();
-    queues.remove(&gone, 1);
+    queues.remove(&removed, 1);
     append(&*queues, &records(&[old.clone(), fresh.clone()], 10, 30)).await;
     let before = (all(&*queues, &old).await, all(&*queues, &fresh).await);
     assert_eq!((before.0.len(), before.1.len()), (20, 10));
@@ -322,7 +322,7 @@ async fn a_promoted_replica_gets_the_missing_writes() {
     assert_eq!(found[..10], before.1[..]);
     assert_eq!(found.len(), 15);
     wait_until("the removal", async || {
-        matches!(queues.read(&gone, 1, 0, 9, 99).await, Err(StorageError::Fenced))
+        matches!(queues.read(&removed, 1, 0, 9, 99).await, Err(StorageError::Fenced))
     })
     .await;
 }
@@ -353,7 +353,7 @@ async fn a_pubrec_and_reserved_packet_ids_survive_a_failover() {
     replica.kill();
     replica.replace(&master);
     let found = retry("the queue", async || queues.read(&queue, 1, 0, 9, 999).await).await;
-    let received: Vec<bool> = found.messages.iter().map(|one| one.received).collect();
+    let received: Vec<bool> = found.messages.iter().map(|entry| entry.received).collect();
     assert_eq!(received, [false, true, false, false]);
     let state = queues.open(&queue, 1).await.unwrap();
     assert_eq!(state.id_ranges, [id_range(1, 40, 16)]);

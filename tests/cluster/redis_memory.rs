@@ -29,14 +29,14 @@ async fn check_memory(queues: u64, depth: u64, payload: usize, is_acked: fn(u64)
     for number in 0..queues {
         let queue = key(number);
         store.open(&queue, 1).await.unwrap();
-        let all = (0..depth).map(|offset| copy(&queue, offset, &text));
-        let entries = all.flat_map(|append| append.entries).collect();
+        let copies = (0..depth).map(|offset| copy(&queue, offset, &text));
+        let entries = copies.flat_map(|append| append.entries).collect();
         let append = sluice_storage::QueueAppend { queue: queue.clone(), incarnation: 1, entries };
         store.append(vec![append]).await.unwrap();
         let acked: Vec<u64> = (1..=depth).filter(|seq| is_acked(*seq)).collect();
         // Several acknowledgements per call.
-        for some in acked.chunks(7) {
-            store.ack(&queue, 1, some, depth);
+        for chunk in acked.chunks(7) {
+            store.ack(&queue, 1, chunk, depth);
         }
         store.read(&queue, 1, 0, 1, 1).await.unwrap();
     }

@@ -29,13 +29,13 @@ fn free_cluster_port() -> u16 {
 }
 
 /// Waits until `poll` returns a value.
-pub(crate) fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+pub(crate) fn eventually<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(found) = poll() {
             return found;
         }
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -103,11 +103,11 @@ impl RedisServer {
             line.map(|value| value.trim().to_owned())
         };
         eventually("a replica that is in sync", || {
-            let ours = self.try_command(&["INFO", "replication"])?;
-            let theirs = master.try_command(&["INFO", "replication"])?;
-            let up = field(ours.clone(), "master_link_status")? == "up";
-            let at = field(ours, "slave_repl_offset")?;
-            (up && at == field(theirs, "master_repl_offset")?).then_some(())
+            let replica_info = self.try_command(&["INFO", "replication"])?;
+            let master_info = master.try_command(&["INFO", "replication"])?;
+            let is_up = field(replica_info.clone(), "master_link_status")? == "up";
+            let replica_offset = field(replica_info, "slave_repl_offset")?;
+            (is_up && replica_offset == field(master_info, "master_repl_offset")?).then_some(())
         });
     }
 
@@ -202,8 +202,8 @@ impl Sentinel {
 
     /// The first Sentinel address is deliberately unreachable.
     pub(crate) fn settings(&self) -> RedisSettings {
-        let at = |port| RedisAddress { host: "127.0.0.1".into(), port };
-        let sentinels = vec![at(free_port()), at(self.port)];
+        let address = |port| RedisAddress { host: "127.0.0.1".into(), port };
+        let sentinels = vec![address(free_port()), address(self.port)];
         let kind = RedisKind::Sentinel { master: "queues".into(), sentinels, password: None };
         RedisSettings { kind, ..RedisSettings::default() }
     }
@@ -251,8 +251,9 @@ impl RedisCluster {
     }
 
     pub(crate) fn settings(&self) -> RedisSettings {
-        let at = |node: &RedisServer| RedisAddress { host: "127.0.0.1".into(), port: node.port };
-        let nodes = self.nodes.iter().map(at).collect();
+        let address =
+            |node: &RedisServer| RedisAddress { host: "127.0.0.1".into(), port: node.port };
+        let nodes = self.nodes.iter().map(address).collect();
         let kind = RedisKind::Cluster { nodes, max_redirects: 12 };
         RedisSettings { kind, ..RedisSettings::default() }
     }
@@ -305,10 +306,10 @@ pub(crate) fn send_command(port: u16, words: &[&str]) -> Option<String> {
     };
     let (mut remaining, mut reply) = (1_usize, Vec::new());
     while remaining > 0 {
-        let (more, text) = read()?;
-        remaining += more;
+        let (elements, text) = read()?;
+        remaining += elements;
         remaining -= 1;
-        if more == 0 {
+        if elements == 0 {
             reply.push(text);
         }
     }

@@ -28,10 +28,10 @@ pub(crate) fn services() -> Option<&'static Services> {
 fn start() -> Option<Services> {
     match Services::start(&["--kafka-sasl", "SASL_PLAINTEXT"]) {
         Ok(services) => Some(services),
-        Err(why) => {
+        Err(reason) => {
             let required = std::env::var_os("SLUICE_TESTS_REQUIRE_ALL").is_some();
-            assert!(!required, "no services, and SLUICE_TESTS_REQUIRE_ALL is set: {why}");
-            eprintln!("SKIPPED: cannot start Kafka and Redis for the cluster tests: {why}");
+            assert!(!required, "no services, and SLUICE_TESTS_REQUIRE_ALL is set: {reason}");
+            eprintln!("SKIPPED: cannot start Kafka and Redis for the cluster tests: {reason}");
             None
         }
     }
@@ -92,8 +92,8 @@ impl Services {
         let state: Value = serde_json::from_str(&std::fs::read_to_string(state).unwrap()).unwrap();
         let port = |name: String| {
             let words = state["commands"][name].as_array()?;
-            let at = words.iter().position(|word| word == "--port")? + 1;
-            words[at].as_str()?.parse().ok()
+            let index = words.iter().position(|word| word == "--port")? + 1;
+            words[index].as_str()?.parse().ok()
         };
         (1..).map_while(|number| port(format!("redis{number}"))).collect()
     }

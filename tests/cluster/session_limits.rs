@@ -18,8 +18,9 @@ struct Session {
 
 /// Sends CONNECT without waiting for CONNACK. Rotates through the nodes and the kinds of client:
 /// MQTT 5, MQTT 5 with a persistent session, and MQTT 3.1.1.
-fn connect(nodes: &[Broker], name: &str, at: usize) -> Session {
-    let (name, kind, node) = (format!("{name}/{at}"), at / nodes.len() % 3, at % nodes.len());
+fn connect(nodes: &[Broker], name: &str, index: usize) -> Session {
+    let (name, kind, node) =
+        (format!("{name}/{index}"), index / nodes.len() % 3, index % nodes.len());
     let connect = match kind {
         0 => Connect::v5(&name),
         1 => Connect::v5(&name).persistent(),
@@ -48,7 +49,7 @@ fn accepted(connecting: Vec<Session>) -> Vec<Session> {
 }
 
 fn connect_many(nodes: &[Broker], name: &str, count: usize) -> Vec<Session> {
-    accepted((0..count).map(|at| connect(nodes, name, at)).collect())
+    accepted((0..count).map(|index| connect(nodes, name, index)).collect())
 }
 
 /// Connects clients until `limit` of them are accepted, then checks that further ones are rejected.
@@ -60,8 +61,8 @@ fn fill(nodes: &[Broker], name: &str, limit: usize) -> Vec<Session> {
         sessions.extend(accepted(vec![connect(nodes, name, attempts)]));
         attempts += 1;
     }
-    let more = connect_many(nodes, &format!("beyond {name}"), 9).len();
-    assert_eq!(more, 0, "{name}: more than {limit} were accepted");
+    let extra_sessions = connect_many(nodes, &format!("beyond {name}"), 9).len();
+    assert_eq!(extra_sessions, 0, "{name}: more than {limit} were accepted");
     sessions
 }
 
@@ -113,8 +114,8 @@ fn the_application_client_limit_applies_to_the_whole_cluster() {
     nodes[1].eventually("the credential is known to every node", |_| {
         other.get("/api/mqtt/client/credentials?pageSize=10").ok()["totalElements"] == 1
     });
-    let connect_app = |at: usize| {
-        let (name, node) = (format!("app {at}"), at % 2);
+    let connect_app = |index: usize| {
+        let (name, node) = (format!("app {index}"), index % 2);
         let connect = Connect::v5(&name).user("app").persistent();
         let mut client = Client::open(&nodes[node], Level::V5);
         client.send(&connect.bytes());

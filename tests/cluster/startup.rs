@@ -103,9 +103,9 @@ pub(crate) fn append_damaged_copy(servers: &str, topic: &str, text: &str) {
     config.set("bootstrap.servers", servers);
     let producer: BaseProducer = config.create().unwrap();
     let consumer: BaseConsumer = config.set("group.id", "test").create().unwrap();
-    let mut all = TopicPartitionList::new();
-    all.add_partition_offset(topic, 0, Offset::Beginning).unwrap();
-    consumer.assign(&all).unwrap();
+    let mut partitions = TopicPartitionList::new();
+    partitions.add_partition_offset(topic, 0, Offset::Beginning).unwrap();
+    consumer.assign(&partitions).unwrap();
     let headers = loop {
         let message = consumer.poll(TIMEOUT).unwrap().unwrap();
         if String::from_utf8_lossy(message.payload().unwrap_or_default()).contains(text) {

@@ -29,9 +29,9 @@ fn kafka_consumer() -> Option<BaseConsumer> {
 /// All values of one key in a table's topic, as text and in order.
 fn stored_values(topic: &str, key: &str) -> Vec<String> {
     let Some(consumer) = kafka_consumer() else { return Vec::new() };
-    let mut all = TopicPartitionList::new();
-    all.add_partition_offset(topic, 0, Offset::Beginning).unwrap();
-    consumer.assign(&all).unwrap();
+    let mut partitions = TopicPartitionList::new();
+    partitions.add_partition_offset(topic, 0, Offset::Beginning).unwrap();
+    consumer.assign(&partitions).unwrap();
     let (mut found, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
     loop {
         assert!(Instant::now() < deadline, "timed out reading {topic}");
@@ -46,10 +46,10 @@ fn stored_values(topic: &str, key: &str) -> Vec<String> {
     }
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -131,10 +131,13 @@ fn the_table_writer_commits_while_clients_keep_connecting() {
 #[test]
 fn a_second_process_with_the_same_node_name_replaces_the_first() {
     let Some(prefix) = services().map(|services| services.prefix()) else { return };
-    let named = ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| (name.to_owned(), prefix.clone()));
+    let prefix_settings =
+        ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| (name.to_owned(), prefix.clone()));
     let allowed = ["WARN", "excluded this node"];
-    let start =
-        || nodes_with_own_settings(&[named.to_vec()], &allowed).and_then(|mut nodes| nodes.pop());
+    let start = || {
+        nodes_with_own_settings(&[prefix_settings.to_vec()], &allowed)
+            .and_then(|mut nodes| nodes.pop())
+    };
     let Some(mut first) = start() else { return };
     let persistent = Connect::v5("c").persistent();
     let mut client = Client::connect(&first, &persistent);

@@ -75,8 +75,8 @@ fn accept(listener: &TcpListener, server: u16, state: &Arc<ProxyState>) {
             let state = Arc::clone(state);
             std::thread::spawn(move || {
                 forward(&from, &to, &state);
-                let _gone = from.shutdown(Shutdown::Both);
-                let _gone = to.shutdown(Shutdown::Both);
+                let _result = from.shutdown(Shutdown::Both);
+                let _result = to.shutdown(Shutdown::Both);
             });
         }
     }

@@ -78,7 +78,7 @@ impl Load {
         let (from, start) = (self.shared.now(), Instant::now());
         fault();
         std::thread::sleep(Duration::from_secs(2));
-        let took = start.elapsed().as_secs();
+        let elapsed = start.elapsed().as_secs();
         self.shared.set_rate(0);
         let is_complete = || {
             let idle = self.idle.connected.load(Ordering::Relaxed);
@@ -90,7 +90,7 @@ impl Load {
         let offline = self.idle.longest_offline.load(Ordering::Relaxed) as f64 / 1000.0;
         let counts = self.shared.counts();
         eprintln!(
-            "{name}: {took} s, {} messages, {} lost, {} reordered, deliveries interrupted for \
+            "{name}: {elapsed} s, {} messages, {} lost, {} reordered, deliveries interrupted for \
              {interruption:.1} s, an idle client was offline for {offline:.1} s",
             counts.acked, counts.lost, counts.reordered
         );

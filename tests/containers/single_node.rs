@@ -72,9 +72,9 @@ fn a_backup_can_be_restored(start: &str) {
 /// A message for a client that is offline survives `down` and `up`.
 pub(crate) fn compose_file() {
     let commands = documented_commands("README.md", "**With Docker Compose.**");
-    let up = commands.iter().find(|command| command.contains("single-node")).unwrap();
-    let compose = up.split(" up").next().unwrap();
-    run(&format!("{up} --detach --wait"));
+    let up_command = commands.iter().find(|command| command.contains("single-node")).unwrap();
+    let compose = up_command.split(" up").next().unwrap();
+    run(&format!("{up_command} --detach --wait"));
     run("mosquitto_sub -i screen -c -q 1 -t 'plant/#' -E");
     run("mosquitto_pub -q 1 -t plant/temperature -m 21.5");
     run(&format!("{compose} down && {compose} up --detach --wait"));

@@ -87,7 +87,7 @@ impl Clients {
             repeats += subscriber.repeats();
             match subscriber.check() {
                 Ok(messages) => received += messages,
-                Err(what) => errors.push(what),
+                Err(error) => errors.push(error),
             }
         }
         // Print the result now. The check of the brokers' logs may panic on a follow-on error,

@@ -72,11 +72,11 @@ fn publish_on(client: &mut Client, qos: u8, text: &str) -> PublishResult {
 fn await_health(broker: &Broker, status: u16) -> String {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let (got, body) = broker.get("/actuator/health");
-        if got == status {
+        let (actual_status, body) = broker.get("/actuator/health");
+        if actual_status == status {
             return body;
         }
-        assert!(Instant::now() < deadline, "health is {got} after {TIMEOUT:?}: {body}");
+        assert!(Instant::now() < deadline, "health is {actual_status} after {TIMEOUT:?}: {body}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
@@ -113,11 +113,11 @@ fn subscribe(broker: &Broker) -> Connect {
 fn assert_received(broker: &Broker, connect: &Connect, acked: &[String], refused: &[String]) {
     let mut sub = Client::connect(broker, connect);
     assert!(sub.session_present);
-    let got: Vec<String> =
+    let received: Vec<String> =
         sub.drain(Duration::from_millis(300)).iter().map(|publish| publish.payload()).collect();
-    let missing: Vec<_> = acked.iter().filter(|text| !got.contains(text)).collect();
+    let missing: Vec<_> = acked.iter().filter(|text| !received.contains(text)).collect();
     assert!(missing.is_empty(), "acknowledged and not received: {missing:?}");
-    let wrong: Vec<_> = refused.iter().filter(|text| got.contains(text)).collect();
+    let wrong: Vec<_> = refused.iter().filter(|text| received.contains(text)).collect();
     assert!(wrong.is_empty(), "refused, but received: {wrong:?}");
 }
 
@@ -184,8 +184,8 @@ fn a_full_disk_rejects_messages_and_recovers() {
     for _ in 0..200 {
         flood.try_send(&wire::publish(Level::V311, 0, "t", 0, &[], [0; 2000]));
     }
-    let grown = broker.rss_kib().saturating_sub(before);
-    assert!(grown < 32 * 1024, "memory grew by {grown} KiB while the disk was full");
+    let growth = broker.rss_kib().saturating_sub(before);
+    assert!(growth < 32 * 1024, "memory grew by {growth} KiB while the disk was full");
     assert!(broker.is_running());
 
     disk.fail_writes(0);

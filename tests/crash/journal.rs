@@ -12,17 +12,17 @@ pub(crate) struct JournalEntry {
     pub(crate) change: Change,
 }
 
-/// One operation of the broker. A sync covers the entries with sequence numbers up to `through`.
+/// One operation of the broker. A sync covers the entries with sequence numbers up to `synced_to`.
 #[derive(Debug)]
 pub(crate) enum Change {
     Written(Written),
     Synced {
         inode: u64,
-        through: u64,
+        synced_to: u64,
     },
     SyncFailed {
         inode: u64,
-        through: u64,
+        synced_to: u64,
     },
     Created {
         path: PathBuf,
@@ -43,7 +43,7 @@ pub(crate) enum Change {
     },
     FolderSynced {
         path: PathBuf,
-        through: u64,
+        synced_to: u64,
     },
     /// Recorded while tracing: the first bytes of a write to a socket.
     Sent {
@@ -80,20 +80,21 @@ pub(crate) fn read_journal(path: &Path) -> Vec<JournalEntry> {
     let mut rest = bytes.as_slice();
     let mut entries = Vec::new();
     while let Some((header, body)) = rest.split_at_checked(HEADER_BYTES) {
-        let u32_at = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().unwrap());
+        let u32_at =
+            |offset: usize| u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap());
         assert_eq!(u32_at(0), MAGIC, "the journal of the shim is damaged");
         let (first, second) =
             (u32_at(HEADER_BYTES - 8) as usize, u32_at(HEADER_BYTES - 4) as usize);
         let Some((data, after)) = body.split_at_checked(first + second) else { break };
-        let (one, two) = data.split_at(first);
-        entries.push(entry(header, one, two));
+        let (first_part, second_part) = data.split_at(first);
+        entries.push(entry(header, first_part, second_part));
         rest = after;
     }
     entries
 }
 
-fn entry(header: &[u8], one: &[u8], two: &[u8]) -> JournalEntry {
-    let u64_at = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().unwrap());
+fn entry(header: &[u8], first_part: &[u8], second_part: &[u8]) -> JournalEntry {
+    let u64_at = |offset: usize| u64::from_le_bytes(header[offset..offset + 8].try_into().unwrap());
     let kind = u32::from_le_bytes(header[4..8].try_into().unwrap());
     let (sequence, inode, position) = (u64_at(8), u64_at(16), u64_at(24));
     let path = |bytes: &[u8]| PathBuf::from(String::from_utf8(bytes.to_vec()).unwrap());
@@ -104,18 +105,18 @@ fn entry(header: &[u8], one: &[u8], two: &[u8]) -> JournalEntry {
             length: u64_at(32),
             old_size: u64_at(40),
             new_size: u64_at(48),
-            old: one.to_vec(),
-            new: two.to_vec(),
+            old: first_part.to_vec(),
+            new: second_part.to_vec(),
         }),
-        2 => Change::Synced { inode, through: position },
-        3 => Change::Created { path: path(one), inode },
-        4 => Change::FolderCreated { path: path(one) },
-        5 => Change::Renamed { from: path(one), to: path(two) },
-        6 => Change::Removed { path: path(one) },
-        7 => Change::FolderRemoved { path: path(one) },
-        8 => Change::FolderSynced { path: path(one), through: position },
-        9 => Change::Sent { bytes: one.to_vec() },
-        10 => Change::SyncFailed { inode, through: position },
+        2 => Change::Synced { inode, synced_to: position },
+        3 => Change::Created { path: path(first_part), inode },
+        4 => Change::FolderCreated { path: path(first_part) },
+        5 => Change::Renamed { from: path(first_part), to: path(second_part) },
+        6 => Change::Removed { path: path(first_part) },
+        7 => Change::FolderRemoved { path: path(first_part) },
+        8 => Change::FolderSynced { path: path(first_part), synced_to: position },
+        9 => Change::Sent { bytes: first_part.to_vec() },
+        10 => Change::SyncFailed { inode, synced_to: position },
         other => panic!("record of kind {other} in the shim's journal"),
     };
     JournalEntry { sequence, change }

@@ -128,13 +128,13 @@ impl Disk {
         self.count(40)
     }
 
-    fn set(&self, at: u64, value: u32) {
-        self.control.write_all_at(&value.to_le_bytes(), at).unwrap();
+    fn set(&self, offset: u64, value: u32) {
+        self.control.write_all_at(&value.to_le_bytes(), offset).unwrap();
     }
 
-    fn count(&self, at: u64) -> u64 {
+    fn count(&self, offset: u64) -> u64 {
         let mut bytes = [0; 8];
-        self.control.read_exact_at(&mut bytes, at).unwrap();
+        self.control.read_exact_at(&mut bytes, offset).unwrap();
         u64::from_le_bytes(bytes)
     }
 
@@ -199,10 +199,12 @@ impl Disk {
         let mut unsynced: Vec<(u64, &Change)> = Vec::new();
         for JournalEntry { sequence, change } in journal {
             match change {
-                Change::FolderSynced { path, through } => unsynced.retain(|(at, change)| {
-                    at > through
-                        || change.entry_path().and_then(Path::parent) != Some(path.as_path())
-                }),
+                Change::FolderSynced { path, synced_to } => {
+                    unsynced.retain(|(position, change)| {
+                        position > synced_to
+                            || change.entry_path().and_then(Path::parent) != Some(path.as_path())
+                    })
+                }
                 _ if change.entry_path().is_some() => unsynced.push((*sequence, change)),
                 _ => {}
             }
@@ -272,49 +274,51 @@ fn unsynced_writes(journal: &[JournalEntry]) -> HashMap<u64, Vec<(u64, &Written)
             Change::Written(written) => {
                 unsynced.entry(written.inode).or_default().push((*sequence, false, written));
             }
-            Change::Synced { inode, through } => {
+            Change::Synced { inode, synced_to } => {
                 if let Some(changes) = unsynced.get_mut(inode) {
-                    sync(changes, *through);
+                    sync(changes, *synced_to);
                 }
             }
             // The kernel marks these pages as clean, so a later sync does not write them.
-            Change::SyncFailed { inode, through } => {
-                for (at, failed, _) in unsynced.entry(*inode).or_default() {
-                    *failed |= *at <= *through;
+            Change::SyncFailed { inode, synced_to } => {
+                for (position, failed, _) in unsynced.entry(*inode).or_default() {
+                    *failed |= *position <= *synced_to;
                 }
             }
             _ => {}
         }
     }
     let without_flag = |changes: Vec<(u64, bool, _)>| {
-        changes.into_iter().map(|(at, _, written)| (at, written)).collect::<Vec<_>>()
+        changes.into_iter().map(|(position, _, written)| (position, written)).collect::<Vec<_>>()
     };
     unsynced.into_iter().map(|(inode, changes)| (inode, without_flag(changes))).collect()
 }
 
-/// Removes the changes that a successful sync has made durable: all up to `through`, except those
+/// Removes the changes that a successful sync has made durable: all up to `synced_to`, except those
 /// that a failed sync has covered (the `bool` is set). Such a change is removed only if all its
 /// sectors were written again.
-fn sync(changes: &mut Vec<(u64, bool, &Written)>, through: u64) {
+fn sync(changes: &mut Vec<(u64, bool, &Written)>, synced_to: u64) {
     let rewritten: Vec<(u64, u64, u64)> = changes
         .iter()
-        .filter(|(at, failed, _)| *at <= through && !failed)
-        .map(|(at, _, written)| (*at, written.at / SECTOR, written.sectors().last().unwrap_or(0)))
+        .filter(|(position, failed, _)| *position <= synced_to && !failed)
+        .map(|(position, _, written)| {
+            (*position, written.at / SECTOR, written.sectors().last().unwrap_or(0))
+        })
         .collect();
-    changes.retain(|(at, failed, written)| {
-        let again = |sector: u64| {
+    changes.retain(|(position, failed, written)| {
+        let is_rewritten = |sector: u64| {
             rewritten
                 .iter()
-                .any(|(later, first, last)| later > at && (*first..=*last).contains(&sector))
+                .any(|(later, first, last)| later > position && (*first..=*last).contains(&sector))
         };
-        *at > through || (*failed && !written.sectors().all(again))
+        *position > synced_to || (*failed && !written.sectors().all(is_rewritten))
     });
 }
 
 /// Undoes changes of one file, separately for each sector.
 fn undo(path: &Path, changes: &[(u64, &Written)], loss: Loss, random: &mut Random) -> usize {
     let Some((first, _)) = changes.first() else { return 0 };
-    let last = changes.last().map_or(*first, |(at, _)| *at);
+    let last = changes.last().map_or(*first, |(position, _)| *position);
     // Chooses a sequence number of the journal. That change and all later ones are lost.
     let mut lost_from = || match loss {
         Loss::Nothing => u64::MAX,
@@ -327,9 +331,9 @@ fn undo(path: &Path, changes: &[(u64, &Written)], loss: Loss, random: &mut Rando
     };
     let file = OpenOptions::new().write(true).open(path).unwrap();
     let mut states: HashMap<u64, u64> = HashMap::new();
-    for (at, written) in changes.iter().rev() {
+    for (position, written) in changes.iter().rev() {
         for sector in written.sectors() {
-            if *states.entry(sector).or_insert_with(&mut lost_from) > *at {
+            if *states.entry(sector).or_insert_with(&mut lost_from) > *position {
                 continue;
             }
             let from = written.at.max(sector * SECTOR);
@@ -340,7 +344,7 @@ fn undo(path: &Path, changes: &[(u64, &Written)], loss: Loss, random: &mut Rando
     let size_from = lost_from();
     let resized = |(_, written): &&(u64, &Written)| written.old_size != written.new_size;
     let sizes: Vec<_> = changes.iter().filter(resized).collect();
-    let size = match sizes.iter().find(|(at, _)| *at >= size_from) {
+    let size = match sizes.iter().find(|(position, _)| *position >= size_from) {
         Some((_, written)) => written.old_size,
         None => changes.last().map_or(0, |(_, written)| written.new_size),
     };

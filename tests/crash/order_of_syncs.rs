@@ -22,7 +22,7 @@ fn assert_synced_before(journal: &[JournalEntry], text: &[u8], ack: &[u8]) {
     });
     let (written, file) = written.expect("the message is written to a file");
     let synced = journal.iter().find_map(|entry| match entry.change {
-        Change::Synced { inode, through } if inode == file && through >= written => {
+        Change::Synced { inode, synced_to } if inode == file && synced_to >= written => {
             Some(entry.sequence)
         }
         _ => None,
@@ -116,9 +116,9 @@ fn the_shim_sees_all_file_changes() {
     broker.stop();
     let journal = disk.journal();
     let data = broker.folder().join("data");
-    let created_files = |below: &Path| {
+    let created_files = |folder: &Path| {
         let inodes = journal.iter().filter_map(|entry| match &entry.change {
-            Change::Created { path, inode } if path.starts_with(below) => Some(*inode),
+            Change::Created { path, inode } if path.starts_with(folder) => Some(*inode),
             _ => None,
         });
         inodes.collect::<Vec<u64>>()

@@ -10,7 +10,7 @@ use crate::lost_writes::{Disk, on_lossy_disk};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
 /// After ten seconds of silence, a connection is woken anyway, which would hide a missed event.
-const BEFORE_IDLE: Duration = Duration::from_secs(8);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// With a long group commit, the log polls even on a busy machine.
 fn start(start: Start) -> Option<Broker> {
@@ -89,7 +89,7 @@ fn polled_connections_handle_every_kind_of_input() {
     // The end of the stream arrives together with data. At QoS 0, no reply provokes a reset.
     connect("closes").send(&wire::publish(Level::V5, 0, "t", 0, &[], "last"));
     assert_eq!(subscriber.take().payload(), "last");
-    assert_eq!(subscriber.take_within(BEFORE_IDLE).expect("the Will").payload(), "will");
+    assert_eq!(subscriber.take_within(EVENT_TIMEOUT).expect("the Will").payload(), "will");
 
     let mut malformed = connect("malformed");
     malformed.send(&[0xC1, 0]);
@@ -128,7 +128,7 @@ fn pings_are_answered_while_a_polling_log_waits_for_the_disk() {
     client.send(&wire::publish(Level::V5, 2, "t", 1, &[], "hung"));
     client.expect_silence(Duration::from_millis(200));
     client.send(&wire::PINGREQ);
-    assert!(matches!(client.recv_within(BEFORE_IDLE), Some(Packet::Pingresp)));
+    assert!(matches!(client.recv_within(EVENT_TIMEOUT), Some(Packet::Pingresp)));
     disk.set_sync_delay_us(0);
     client.acknowledged(AckKind::Puback, 1);
 }

@@ -69,8 +69,8 @@ impl Publisher {
         }
     }
 
-    fn report_error(&self, what: &str) {
-        self.state.report_error(format!("{}: {what}", self.name));
+    fn report_error(&self, message: &str) {
+        self.state.report_error(format!("{}: {message}", self.name));
     }
 
     fn serve(&mut self, mut connection: Connection) -> Result<(), ConnectionEnd> {
@@ -148,40 +148,40 @@ impl Publisher {
         let Packet::Ack { kind, id, code, .. } = packet else {
             return Err(ConnectionEnd::Violation(format!("unexpected {packet:?}")));
         };
-        let wrong = |what: &str| Err(ConnectionEnd::Violation(format!("{what}: {packet:?}")));
+        let wrong = |message: &str| Err(ConnectionEnd::Violation(format!("{message}: {packet:?}")));
         if *code >= 0x80 && *kind != AckKind::Pubcomp {
             return wrong("a message was refused");
         }
-        let Some(at) = self.pending.iter().position(|pending| pending.id == *id) else {
+        let Some(index) = self.pending.iter().position(|pending| pending.id == *id) else {
             return wrong("no pending message has this packet id");
         };
-        let qos = self.pending[at].series.qos;
+        let qos = self.pending[index].series.qos;
         match kind {
             AckKind::Puback | AckKind::Pubrec => {
-                if (*kind == AckKind::Puback) != (qos == 1) || self.pending[at].received {
+                if (*kind == AckKind::Puback) != (qos == 1) || self.pending[index].received {
                     return wrong("unexpected acknowledgement");
                 }
                 // INV-3: acknowledgements are in the order of the packets.
-                if self.pending.iter().take(at).any(|pending| !pending.received) {
+                if self.pending.iter().take(index).any(|pending| !pending.received) {
                     return wrong("acknowledged before an earlier one");
                 }
                 if qos == 1 {
-                    self.finish(at);
+                    self.finish(index);
                     return Ok(());
                 }
-                self.pending[at].received = true;
+                self.pending[index].received = true;
                 connection.send(&wire::ack(6, *id))
             }
-            AckKind::Pubcomp if self.pending[at].received => {
-                self.finish(at);
+            AckKind::Pubcomp if self.pending[index].received => {
+                self.finish(index);
                 Ok(())
             }
             AckKind::Pubcomp | AckKind::Pubrel => wrong("unexpected acknowledgement"),
         }
     }
 
-    fn finish(&mut self, at: usize) {
-        self.pending.remove(at);
+    fn finish(&mut self, index: usize) {
+        self.pending.remove(index);
         self.sent -= 1;
     }
 }

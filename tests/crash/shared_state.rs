@@ -123,7 +123,7 @@ impl SharedState {
 
     /// Whether the client may reconnect after its connection ended this way. Otherwise, reports an
     /// error.
-    pub(crate) fn can_retry(&self, who: &str, end: ConnectionEnd) -> bool {
+    pub(crate) fn can_retry(&self, client: &str, end: ConnectionEnd) -> bool {
         let error = match end {
             ConnectionEnd::Closed => None,
             ConnectionEnd::Unavailable if self.addresses.lock().len() > 1 => {
@@ -131,26 +131,26 @@ impl SharedState {
                 None
             }
             ConnectionEnd::Unavailable => Some("the broker is unavailable".to_owned()),
-            ConnectionEnd::Violation(what) => Some(what),
+            ConnectionEnd::Violation(violation) => Some(violation),
         };
-        let Some(what) = error else {
+        let Some(violation) = error else {
             std::thread::sleep(RETRY_DELAY);
             return true;
         };
-        self.report_error(format!("{who}: {what}"));
+        self.report_error(format!("{client}: {violation}"));
         false
     }
 
     /// Connects as soon as the broker is available. Returns `None` at the end of the run. In a
     /// cluster, a node may be unavailable while it takes over from a failed one.
-    pub(crate) fn connect(&self, who: &str, connect: &Connect) -> Option<Connection> {
+    pub(crate) fn connect(&self, client: &str, connect: &Connect) -> Option<Connection> {
         loop {
             if self.phase() == Phase::End {
                 return None;
             }
             match self.address().map(|address| Connection::connect(address, connect)) {
                 Some(Ok(connection)) => return Some(connection),
-                Some(Err(end)) => _ = self.can_retry(who, end),
+                Some(Err(end)) => _ = self.can_retry(client, end),
                 None => std::thread::sleep(RETRY_DELAY),
             }
         }

@@ -96,15 +96,15 @@ impl StateChecker {
     }
 
     fn choose_change(&mut self) -> StateChange {
-        let at = self.random.below(TOPICS);
+        let index = self.random.below(TOPICS);
         match self.random.below(5) {
             0 | 1 => {
                 self.next_value += 1;
-                StateChange::Retain { topic: at, value: self.next_value }
+                StateChange::Retain { topic: index, value: self.next_value }
             }
-            2 => StateChange::Clear { topic: at },
-            3 => StateChange::Subscribe { filter: at },
-            _ => StateChange::Unsubscribe { filter: at },
+            2 => StateChange::Clear { topic: index },
+            3 => StateChange::Subscribe { filter: index },
+            _ => StateChange::Unsubscribe { filter: index },
         }
     }
 
@@ -213,8 +213,8 @@ impl StateChecker {
             let before = self.received.len();
             let packet = self.recv(connection, quiet)?;
             let retained = self.received.iter().filter(|publish| publish.retain).count();
-            let enough = self.received.len() == before && retained >= expected;
-            if packet.is_none() && (enough || Instant::now() > deadline) {
+            let is_complete = self.received.len() == before && retained >= expected;
+            if packet.is_none() && (is_complete || Instant::now() > deadline) {
                 break;
             }
         }
@@ -224,8 +224,8 @@ impl StateChecker {
             let value = found.next().map(Publish::payload);
             let allowed = self.allowed(topic);
             if !allowed.contains(&value) || found.next().is_some() {
-                let what = format!("retained {name} is {value:?}, expected one of {allowed:?}");
-                return Err(ConnectionEnd::Violation(what));
+                let message = format!("retained {name} is {value:?}, expected one of {allowed:?}");
+                return Err(ConnectionEnd::Violation(message));
             }
         }
         self.request(connection, |id| wire::unsubscribe(Level::V5, id, &[b"kept/#"]))
@@ -263,9 +263,9 @@ impl StateChecker {
                 Some(_) | None => {}
             }
             if !allowed.contains(&received) {
-                let what =
+                let message =
                     format!("{name}: {received} copies received, expected one of {allowed:?}");
-                return Err(ConnectionEnd::Violation(what));
+                return Err(ConnectionEnd::Violation(message));
             }
         }
         Ok(())

@@ -83,8 +83,8 @@ impl Subscriber {
         self
     }
 
-    fn report_error(&self, what: &str) {
-        self.state.report_error(format!("{}: {what}", self.name));
+    fn report_error(&self, message: &str) {
+        self.state.report_error(format!("{}: {message}", self.name));
     }
 
     fn serve(&mut self, mut connection: Connection) -> Result<(), ConnectionEnd> {
@@ -122,11 +122,13 @@ impl Subscriber {
 
     fn handle(&mut self, packet: &Packet) -> Result<(), ConnectionEnd> {
         match packet {
-            Packet::Publish(publish) => self.publish(publish).map_err(|what| {
+            Packet::Publish(publish) => self.publish(publish).map_err(|error| {
                 let start = String::from_utf8_lossy(&publish.payload);
                 let start: String = start.chars().take(20).collect();
                 let (dup, qos, id) = (publish.dup, publish.qos, publish.id);
-                ConnectionEnd::Violation(format!("{what}: {start} (DUP {dup}, QoS {qos}, id {id})"))
+                ConnectionEnd::Violation(format!(
+                    "{error}: {start} (DUP {dup}, QoS {qos}, id {id})"
+                ))
             }),
             Packet::Ack { kind: AckKind::Pubrel, id, .. } => {
                 self.unreleased.remove(id);
@@ -200,7 +202,9 @@ impl Subscriber {
     /// At the end of the test, all sent messages are acknowledged, so all must have been received.
     pub(crate) fn check(&self) -> Result<usize, String> {
         match self.missing() {
-            Some(what) => Err(format!("{}: acknowledged messages are missing: {what}", self.name)),
+            Some(missing) => {
+                Err(format!("{}: acknowledged messages are missing: {missing}", self.name))
+            }
             None => Ok(self.received.values().map(|received| received.counts.len()).sum()),
         }
     }
@@ -208,6 +212,6 @@ impl Subscriber {
     /// The number of repeated deliveries.
     pub(crate) fn repeats(&self) -> u32 {
         let counts = self.received.values().flat_map(|received| &received.counts);
-        counts.map(|(all, _)| all.saturating_sub(1)).sum()
+        counts.map(|(total, _)| total.saturating_sub(1)).sum()
     }
 }

@@ -36,7 +36,7 @@ pub(crate) enum Step {
 #[derive(Debug)]
 pub(crate) struct Case {
     pub(crate) name: &'static str,
-    pub(crate) what: &'static str,
+    pub(crate) description: &'static str,
     /// Whether it is part of the short suite, which runs in CI.
     pub(crate) short: bool,
     pub(crate) steps: &'static [Step],
@@ -44,12 +44,12 @@ pub(crate) struct Case {
     pub(crate) settings: &'static [(&'static str, &'static str)],
 }
 
-const fn case(name: &'static str, what: &'static str, steps: &'static [Step]) -> Case {
-    Case { name, what, short: false, steps, settings: &[] }
+const fn case(name: &'static str, description: &'static str, steps: &'static [Step]) -> Case {
+    Case { name, description, short: false, steps, settings: &[] }
 }
 
-const fn short(name: &'static str, what: &'static str, steps: &'static [Step]) -> Case {
-    Case { name, what, short: true, steps, settings: &[] }
+const fn short(name: &'static str, description: &'static str, steps: &'static [Step]) -> Case {
+    Case { name, description, short: true, steps, settings: &[] }
 }
 
 /// The rolling upgrade. This case runs only if it is selected by name, because it needs another

@@ -231,8 +231,8 @@ impl Publisher {
             return;
         }
         let id = crate::connection::number(body);
-        let Some(at) = self.in_flight.iter().position(|message| message.0 == id) else { return };
-        let Some((_, number)) = self.in_flight.remove(at) else { return };
+        let Some(index) = self.in_flight.iter().position(|message| message.0 == id) else { return };
+        let Some((_, number)) = self.in_flight.remove(index) else { return };
         // A reason of 0x80 or more: the node rejected the message, and need not deliver it.
         if body.get(2).is_none_or(|reason| *reason < 0x80) {
             self.shared.streams[self.number].lock().ack(number);
@@ -328,10 +328,11 @@ impl Subscriber {
                 return;
             }
             let (id, payload) = publish(first, body);
-            let word = |at: usize| u32::from_be_bytes(payload[at..at + 4].try_into().unwrap());
+            let word =
+                |offset: usize| u32::from_be_bytes(payload[offset..offset + 4].try_into().unwrap());
             assert_eq!(word(0) as usize, self.number, "a message from another topic");
-            let took = stream.receive(word(4), first & 8 != 0, now);
-            self.latencies.extend(took.filter(|took| now - took >= self.online_since));
+            let latency = stream.receive(word(4), first & 8 != 0, now);
+            self.latencies.extend(latency.filter(|latency| now - latency >= self.online_since));
             self.acks.extend_from_slice(&[PUBACK << 4, 2]);
             self.acks.extend_from_slice(&id.to_be_bytes());
         });

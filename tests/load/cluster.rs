@@ -75,18 +75,19 @@ impl Cluster {
             ["--kafka-jvm", "default", "--kafka-property", session, "--redis-option", time];
         // On an overloaded machine Kafka may need a second attempt.
         let services = Services::start(&options).or_else(|_| Services::start(&options)).unwrap();
-        let mut all = services.settings();
-        let own = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        all.extend(own);
+        let mut all_settings = services.settings();
+        let overrides =
+            settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        all_settings.extend(overrides);
         let folder = tempfile::Builder::new().prefix("sluice-load").tempdir().unwrap();
         let node = |name: &'static str| {
-            let own = folder.path().join(name);
-            fs::create_dir(&own).unwrap();
+            let node_folder = folder.path().join(name);
+            fs::create_dir(&node_folder).unwrap();
             Node {
                 name,
                 port: free_port(),
                 http: free_port(),
-                folder: own,
+                folder: node_folder,
                 child: None,
                 is_stopped: true,
             }
@@ -98,39 +99,39 @@ impl Cluster {
             program: program.to_owned(),
             other_program,
             services,
-            settings: all,
+            settings: all_settings,
             nodes,
             folder,
             redis_killed_at: 0,
         };
-        for at in 0..NODES {
-            cluster.start_node(at, program);
-            cluster.await_node(at);
+        for node in 0..NODES {
+            cluster.start_node(node, program);
+            cluster.await_node(node);
         }
         cluster
     }
 
     fn setting(&self, name: &str) -> &str {
-        let setting = self.settings.iter().find(|(own, _)| own == name);
+        let setting = self.settings.iter().find(|(key, _)| key == name);
         setting.map(|(_, value)| value.as_str()).expect("a known setting")
     }
 
     pub(crate) fn addresses(&self) -> [SocketAddr; NODES] {
-        [0, 1, 2].map(|at| (Ipv4Addr::LOCALHOST, self.nodes[at].port).into())
+        [0, 1, 2].map(|node| (Ipv4Addr::LOCALHOST, self.nodes[node].port).into())
     }
 
     pub(crate) fn http_addresses(&self) -> [SocketAddr; NODES] {
-        [0, 1, 2].map(|at| (Ipv4Addr::LOCALHOST, self.nodes[at].http).into())
+        [0, 1, 2].map(|node| (Ipv4Addr::LOCALHOST, self.nodes[node].http).into())
     }
 
     pub(crate) fn control(&mut self, action: Action, target: Target) {
         match (target, action) {
-            (Target::Node(at), Action::Start) => self.start_node(at, &self.program.clone()),
-            (Target::Node(at), Action::StartOther) => {
+            (Target::Node(node), Action::Start) => self.start_node(node, &self.program.clone()),
+            (Target::Node(node), Action::StartOther) => {
                 let other = self.other_program.clone();
-                self.start_node(at, &other.expect("SLUICE_OTHER_BIN is set"));
+                self.start_node(node, &other.expect("SLUICE_OTHER_BIN is set"));
             }
-            (Target::Node(at), action) => self.signal_node(action, at),
+            (Target::Node(node), action) => self.signal_node(action, node),
             (Target::Redis, action) => {
                 if action == Action::Kill {
                     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -144,7 +145,7 @@ impl Cluster {
 
     pub(crate) fn is_listening(&self, target: Target) -> bool {
         let address = match target {
-            Target::Node(at) => format!("127.0.0.1:{}", self.nodes[at].port),
+            Target::Node(node) => format!("127.0.0.1:{}", self.nodes[node].port),
             Target::Redis => format!("127.0.0.1:{}", self.setting("REDIS_PORT")),
             Target::Kafka => self.setting("TB_KAFKA_SERVERS").to_owned(),
         };
@@ -166,8 +167,8 @@ impl Cluster {
         }
     }
 
-    fn start_node(&mut self, at: usize, program: &Path) {
-        let node = &mut self.nodes[at];
+    fn start_node(&mut self, node: usize, program: &Path) {
+        let node = &mut self.nodes[node];
         let log = OpenOptions::new().create(true).append(true).open(node.folder.join("log"));
         let log = log.unwrap();
         // The node is killed when this process ends in any way.
@@ -194,8 +195,8 @@ impl Cluster {
         node.is_stopped = false;
     }
 
-    fn signal_node(&mut self, action: Action, at: usize) {
-        let node = &mut self.nodes[at];
+    fn signal_node(&mut self, action: Action, node: usize) {
+        let node = &mut self.nodes[node];
         let Some(child) = &mut node.child else { return };
         kill_process(Pid::from_child(child), signal(action)).unwrap();
         if matches!(action, Action::Kill | Action::Term) {
@@ -204,9 +205,9 @@ impl Cluster {
         }
     }
 
-    fn await_node(&mut self, at: usize) {
+    fn await_node(&mut self, node: usize) {
         let deadline = Instant::now() + START_TIMEOUT;
-        let node = &mut self.nodes[at];
+        let node = &mut self.nodes[node];
         while TcpStream::connect((Ipv4Addr::LOCALHOST, node.port)).is_err() {
             let ended = node.child.as_mut().unwrap().try_wait().unwrap();
             let log = || fs::read_to_string(node.folder.join("log")).unwrap_or_default();
@@ -220,14 +221,14 @@ impl Cluster {
     /// each exit.
     pub(crate) fn restart_exited_nodes(&mut self) -> Vec<String> {
         let mut ended = Vec::new();
-        for at in 0..NODES {
-            let node = &mut self.nodes[at];
+        for index in 0..NODES {
+            let node = &mut self.nodes[index];
             let status = node.child.as_mut().and_then(|child| child.try_wait().unwrap());
             if let (Some(status), false) = (status, node.is_stopped) {
                 let log = fs::read_to_string(node.folder.join("log")).unwrap_or_default();
                 let last = log.lines().next_back().unwrap_or_default();
                 ended.push(format!("node {} ended with {status}: {last}", node.name));
-                self.start_node(at, &self.program.clone());
+                self.start_node(index, &self.program.clone());
             }
         }
         ended

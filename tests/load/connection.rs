@@ -81,12 +81,12 @@ impl Connection {
         }
     }
 
-    /// Removes every complete packet from the buffer, and calls `each` with its first byte and
+    /// Removes every complete packet from the buffer, and calls `visit` with its first byte and
     /// body.
-    pub(crate) fn packets(&mut self, mut each: impl FnMut(u8, &[u8])) {
+    pub(crate) fn packets(&mut self, mut visit: impl FnMut(u8, &[u8])) {
         let mut taken = 0;
         while let Some((body, end)) = packet(&self.buffer[taken..self.filled]) {
-            each(self.buffer[taken], &self.buffer[taken + body..taken + end]);
+            visit(self.buffer[taken], &self.buffer[taken + body..taken + end]);
             taken += end;
         }
         if taken > 0 {
@@ -112,14 +112,14 @@ impl Connection {
 
 /// Where the body of the first packet begins and ends, if the packet is complete.
 fn packet(bytes: &[u8]) -> Option<(usize, usize)> {
-    let (mut length, mut at) = (0, 1);
+    let (mut length, mut offset) = (0, 1);
     loop {
-        let byte = *bytes.get(at)?;
-        length |= usize::from(byte & 0x7F) << (7 * (at - 1));
-        at += 1;
+        let byte = *bytes.get(offset)?;
+        length |= usize::from(byte & 0x7F) << (7 * (offset - 1));
+        offset += 1;
         if byte & 0x80 == 0 {
-            let end = at + length;
-            return (end <= bytes.len()).then_some((at, end));
+            let end = offset + length;
+            return (end <= bytes.len()).then_some((offset, end));
         }
     }
 }
@@ -131,11 +131,11 @@ pub(crate) fn number(bytes: &[u8]) -> u16 {
 
 /// Packet ID and payload of a PUBLISH with at most 127 bytes of properties.
 pub(crate) fn publish(first: u8, body: &[u8]) -> (u16, &[u8]) {
-    let mut at = 2 + usize::from(number(body));
+    let mut offset = 2 + usize::from(number(body));
     let mut id = 0;
     if first & 0x06 != 0 {
-        id = number(&body[at..]);
-        at += 2;
+        id = number(&body[offset..]);
+        offset += 2;
     }
-    (id, &body[at + 1 + usize::from(body[at])..])
+    (id, &body[offset + 1 + usize::from(body[offset])..])
 }

@@ -49,7 +49,7 @@ impl AdditionalLoad {
 
 #[derive(Default)]
 pub(crate) struct ExtraClients {
-    over: AtomicBool,
+    is_over: AtomicBool,
     /// Idle clients that are connected.
     pub(crate) idle: AtomicUsize,
     /// How long each successful CONNECT of the additional load took.
@@ -58,11 +58,11 @@ pub(crate) struct ExtraClients {
 
 impl ExtraClients {
     pub(crate) fn stop(&self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.is_over.store(true, Ordering::Relaxed);
     }
 
     fn is_over(&self, shared: &Shared) -> bool {
-        self.over.load(Ordering::Relaxed) || shared.is_over()
+        self.is_over.load(Ordering::Relaxed) || shared.is_over()
     }
 
     /// Creates the sessions that are resumed later.
@@ -265,9 +265,10 @@ impl WildcardSubscriber {
     }
 
     fn record(&self, payload: &[u8]) {
-        let word = |at: usize| u32::from_be_bytes(payload[at..at + 4].try_into().unwrap());
-        let (mut all, number) = (self.next.lock(), word(4));
-        let next = &mut all[word(0) as usize];
+        let word =
+            |offset: usize| u32::from_be_bytes(payload[offset..offset + 4].try_into().unwrap());
+        let (mut next_numbers, number) = (self.next.lock(), word(4));
+        let next = &mut next_numbers[word(0) as usize];
         let expected = next.unwrap_or(number);
         if number >= expected {
             self.missing.fetch_add((number - expected) as usize, Ordering::Relaxed);

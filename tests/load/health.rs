@@ -58,8 +58,8 @@ impl NodeHealth {
     fn record_lag(&mut self, lag: Ticks, now: Ticks) {
         self.lagging_since = (lag > MAX_HEALTHY_LAG).then(|| self.lagging_since.unwrap_or(now));
         let unhealthy_since = [self.refusing_since, self.lagging_since].into_iter().flatten().min();
-        if let (Some(up), Some(unhealthy)) = (self.up_since, unhealthy_since) {
-            self.false_up = self.false_up.max(now.saturating_sub(up.max(unhealthy)));
+        if let (Some(up_since), Some(unhealthy)) = (self.up_since, unhealthy_since) {
+            self.false_up = self.false_up.max(now.saturating_sub(up_since.max(unhealthy)));
         }
     }
 }

@@ -22,8 +22,8 @@ pub(crate) struct Latency {
 impl Latency {
     pub(crate) fn of(windows: &[Window], from: Ticks, to: Ticks) -> Latency {
         let period = period(windows, from, to);
-        let all = period.iter().flat_map(|window| window.latencies.iter().flatten());
-        let mut latency = Latency::of_all(all.copied().collect(), period.len());
+        let latencies = period.iter().flat_map(|window| window.latencies.iter().flatten());
+        let mut latency = Latency::of_all(latencies.copied().collect(), period.len());
         let lag = period.iter().map(|window| window.lag).max().unwrap_or(0);
         latency.max = latency.max.max(lag);
         latency
@@ -32,18 +32,18 @@ impl Latency {
     /// The latency of messages whose publisher first connected to this node.
     pub(crate) fn of_node(windows: &[Window], from: Ticks, to: Ticks, node: usize) -> Latency {
         let period = period(windows, from, to);
-        let all = period.iter().flat_map(|window| &window.latencies[node]);
-        Latency::of_all(all.copied().collect(), period.len())
+        let latencies = period.iter().flat_map(|window| &window.latencies[node]);
+        Latency::of_all(latencies.copied().collect(), period.len())
     }
 
-    pub(crate) fn of_all(mut all: Vec<Ticks>, windows: usize) -> Latency {
-        all.sort_unstable();
+    pub(crate) fn of_all(mut latencies: Vec<Ticks>, windows: usize) -> Latency {
+        latencies.sort_unstable();
         let percentile = |percent: usize| {
-            let last = all.len().checked_sub(1)?;
-            all.get((all.len() * percent / 100).min(last)).copied()
+            let last = latencies.len().checked_sub(1)?;
+            latencies.get((latencies.len() * percent / 100).min(last)).copied()
         };
         let [p50, p99, max] = [50, 99, 100].map(|percent| percentile(percent).unwrap_or(0));
-        Latency { p50, p99, max, rate: (all.len() * 10 / windows.max(1)) as u32 }
+        Latency { p50, p99, max, rate: (latencies.len() * 10 / windows.max(1)) as u32 }
     }
 }
 
@@ -73,18 +73,18 @@ pub(crate) fn seconds(ticks: Ticks) -> f64 {
 pub(crate) fn normal_since(windows: &[Window], from: Ticks, limit: Ticks) -> Option<Ticks> {
     let is_normal = |window: &Window| {
         let count = window.latencies.iter().map(Vec::len).sum::<usize>();
-        let all = window.latencies.iter().flatten();
-        let high = all.filter(|latency| **latency > limit).count();
+        let latencies = window.latencies.iter().flatten();
+        let high = latencies.filter(|latency| **latency > limit).count();
         window.disconnected == 0 && window.lag <= limit && count > 0 && high <= count / 100
     };
     let first = (from / WINDOW) as usize;
     // The last window is incomplete.
     let complete = windows.iter().enumerate().take(windows.len().saturating_sub(1)).skip(first);
     let mut steady = 0;
-    for (at, window) in complete {
+    for (index, window) in complete {
         steady = if is_normal(window) { steady + 1 } else { 0 };
         if steady == STEADY_WINDOWS {
-            return Some((at + 1 - STEADY_WINDOWS) as Ticks * WINDOW);
+            return Some((index + 1 - STEADY_WINDOWS) as Ticks * WINDOW);
         }
     }
     None

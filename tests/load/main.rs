@@ -54,10 +54,13 @@ fn selected(names: &str) -> Vec<&'static Case> {
     if names == UPGRADE.name {
         return vec![&UPGRADE];
     }
-    let all: Vec<&str> = CASES.iter().map(|case| case.name).collect();
+    let known: Vec<&str> = CASES.iter().map(|case| case.name).collect();
     if !matches!(names, "all" | "short") {
         for name in names.split(',') {
-            assert!(all.contains(&name), "no case is called {name:?}; the cases are {all:?}");
+            assert!(
+                known.contains(&name),
+                "there is no case named {name:?}; the cases are {known:?}"
+            );
         }
     }
     CASES.iter().filter(is_selected).collect()
@@ -86,7 +89,7 @@ fn the_cluster_survives_failures_at_full_load() {
     let mut rate = std::env::var("SLUICE_LOAD_RATE").ok().map(|text| text.parse().unwrap());
     let (mut running, mut table, mut failures) = (None, Vec::new(), Vec::new());
     for case in cases {
-        eprintln!("== {}: {}", case.name, case.what);
+        eprintln!("== {}: {}", case.name, case.description);
         let shared_groups = case.name == SHARED_GROUPS.name;
         let has_own_cluster = shared_groups || !case.settings.is_empty();
         if has_own_cluster {

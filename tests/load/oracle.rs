@@ -81,11 +81,11 @@ impl Stream {
             self.counts.duplicates += usize::from(!is_allowed);
             return None;
         }
-        let at = (number - self.first) as usize;
-        if at < next {
+        let index = (number - self.first) as usize;
+        if index < next {
             self.counts.reordered += 1;
         } else {
-            self.next = at + 1;
+            self.next = index + 1;
         }
         Some(now.saturating_sub(sent))
     }
@@ -96,8 +96,8 @@ impl Stream {
     }
 
     pub(crate) fn sent_at(&self, number: u32) -> Option<Ticks> {
-        let at = number.checked_sub(self.first)? as usize;
-        self.messages.get(at).map(|message| message.sent)
+        let index = number.checked_sub(self.first)? as usize;
+        self.messages.get(index).map(|message| message.sent)
     }
 
     /// Whether all messages are acknowledged and received.
@@ -107,7 +107,8 @@ impl Stream {
     }
 
     pub(crate) fn counts(&self) -> Counts {
-        let count = |what: fn(&&Message) -> bool| self.messages.iter().filter(what).count();
+        let count =
+            |predicate: fn(&&Message) -> bool| self.messages.iter().filter(predicate).count();
         Counts {
             sent: self.messages.len(),
             acked: count(|message| message.acked),

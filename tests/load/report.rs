@@ -67,7 +67,7 @@ impl Report {
 
     /// Names some of the subscribers that lost messages, so that they can be found in the logs.
     pub(crate) fn add_losses(&mut self, losses: &[(usize, usize, Ticks, Ticks)], fault: Ticks) {
-        let after = |at: Ticks| seconds(at) - seconds(fault);
+        let after = |time: Ticks| seconds(time) - seconds(fault);
         for (pair, count, first, last) in losses.iter().take(3) {
             let (first, last) = (after(*first), after(*last));
             self.remarks.push(format!(
@@ -80,7 +80,8 @@ impl Report {
 
     pub(crate) fn add_refusals(&mut self, refusals: Vec<Refusal>, recovered: Ticks) {
         self.refused = refusals.len();
-        self.refused_after_recovery = refusals.iter().filter(|one| one.at > recovered).count();
+        self.refused_after_recovery =
+            refusals.iter().filter(|refusal| refusal.at > recovered).count();
         for refusal in refusals {
             let node = ["a", "b", "c"][refusal.node];
             let text = match refusal.failure {
@@ -138,20 +139,21 @@ impl Report {
 
     /// Everything else that helps to understand the row.
     pub(crate) fn all_remarks(&self) -> Vec<String> {
-        let mut all = self.remarks.clone();
-        all.extend_from_slice(&self.exited_nodes);
+        let mut remarks = self.remarks.clone();
+        remarks.extend_from_slice(&self.exited_nodes);
         if !self.refusals.is_empty() {
-            all.push(format!("refused clients: {:?}", self.refusals));
+            remarks.push(format!("refused clients: {:?}", self.refusals));
         }
         if self.skipped > 0 {
-            all.push(format!("{} messages not sent: too many unacknowledged ones", self.skipped));
+            remarks
+                .push(format!("{} messages not sent: too many unacknowledged ones", self.skipped));
         }
         for (node, name) in self.nodes.iter().zip(["a", "b", "c"]) {
             if !node.problem.is_empty() {
-                all.push(format!("node {name} reported {}", node.problem));
+                remarks.push(format!("node {name} reported {}", node.problem));
             }
         }
-        all
+        remarks
     }
 }
 

@@ -56,7 +56,7 @@ pub(crate) struct Shared {
     skipped: AtomicUsize,
     /// Persistent sessions that did not exist any more when their client reconnected.
     sessions_lost: AtomicUsize,
-    over: AtomicBool,
+    is_over: AtomicBool,
 }
 
 impl Shared {
@@ -75,7 +75,7 @@ impl Shared {
             offline: AtomicUsize::new(0),
             skipped: AtomicUsize::new(0),
             sessions_lost: AtomicUsize::new(0),
-            over: AtomicBool::new(false),
+            is_over: AtomicBool::new(false),
         }
     }
 
@@ -109,11 +109,11 @@ impl Shared {
     }
 
     pub(crate) fn end(&self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.is_over.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_over(&self) -> bool {
-        self.over.load(Ordering::Relaxed)
+        self.is_over.load(Ordering::Relaxed)
     }
 
     pub(crate) fn connected(&self) {
@@ -135,8 +135,8 @@ impl Shared {
 
     /// Clients that should be connected, and are not.
     pub(crate) fn missing_connections(&self) -> usize {
-        let wanted = 2 * PAIRS - self.offline.load(Ordering::Relaxed);
-        wanted.saturating_sub(self.connections.load(Ordering::Relaxed))
+        let expected = 2 * PAIRS - self.offline.load(Ordering::Relaxed);
+        expected.saturating_sub(self.connections.load(Ordering::Relaxed))
     }
 
     pub(crate) fn message_skipped(&self) {
@@ -160,11 +160,11 @@ impl Shared {
     }
 
     fn in_window(&self, now: Ticks, change: impl FnOnce(&mut Window)) {
-        let (mut windows, at) = (self.windows.lock(), (now / WINDOW) as usize);
-        if windows.len() <= at {
-            windows.resize_with(at + 1, Window::default);
+        let (mut windows, index) = (self.windows.lock(), (now / WINDOW) as usize);
+        if windows.len() <= index {
+            windows.resize_with(index + 1, Window::default);
         }
-        change(&mut windows[at]);
+        change(&mut windows[index]);
     }
 
     /// Records the lag of all subscribers. Returns the highest lag on each node, counting only
@@ -190,8 +190,8 @@ impl Shared {
         read(&self.windows.lock())
     }
 
-    pub(crate) fn refusals_since(&self, at: Ticks) -> Vec<Refusal> {
-        self.refusals.lock().iter().filter(|one| one.at >= at).copied().collect()
+    pub(crate) fn refusals_since(&self, time: Ticks) -> Vec<Refusal> {
+        self.refusals.lock().iter().filter(|refusal| refusal.at >= time).copied().collect()
     }
 
     /// Begins a new case: messages and measurements of the previous one are dropped.
@@ -219,8 +219,9 @@ impl Shared {
     pub(crate) fn losses(&self) -> Vec<(usize, usize, Ticks, Ticks)> {
         let streams = self.streams.iter().enumerate();
         let lost = streams.map(|(pair, stream)| (pair, stream.lock().losses()));
-        let some = lost.filter_map(|(pair, lost)| lost.map(|lost| (pair, lost.0, lost.1, lost.2)));
-        some.collect()
+        let losses =
+            lost.filter_map(|(pair, lost)| lost.map(|lost| (pair, lost.0, lost.1, lost.2)));
+        losses.collect()
     }
 
     /// Messages of this case that were received.

@@ -7,7 +7,9 @@ use sluice_storage_testing::cluster::Cluster;
 use tokio::time::{sleep, timeout};
 
 use crate::connection::open;
-use crate::history::{History, Key, Message, Outcome, SHARED_TOPICS, Session, WILLS_FROM, matches};
+use crate::history::{
+    FIRST_WILL_PUBLISHER, History, Key, Message, Outcome, SHARED_TOPICS, Session, matches,
+};
 use crate::host::Host;
 use crate::rng::Rng;
 use crate::run::Simulation;
@@ -64,7 +66,7 @@ fn check_received(sim: &Simulation) {
     let history = sim.history.lock();
     for session in &history.sessions {
         for (key, message) in &history.messages {
-            let count = session.counts.get(key).map_or(0, |count| count.all);
+            let count = session.counts.get(key).map_or(0, |count| count.total);
             let expected = !session.ended && session.persistent && expects(session, message);
             if expected && message.outcome == Outcome::Acknowledged && count == 0 {
                 let text = format!("{} did not receive {key:?}: {message:?}", session.name);
@@ -82,7 +84,7 @@ fn check_received(sim: &Simulation) {
 /// message with QoS 1 or 2, and that existed from before the PUBLISH until its acknowledgement.
 fn expects(session: &Session, message: &Message) -> bool {
     let is_earlier = |from: u64| message.attempts.first().is_some_and(|sent| from < *sent);
-    let is_later = |until: u64| message.acknowledged.is_some_and(|at| at < until);
+    let is_later = |until: u64| message.acknowledged.is_some_and(|time| time < until);
     session.subscriptions.iter().any(|subscription| {
         subscription.until.is_none_or(is_later)
             && subscription.qos.min(message.qos) > 0
@@ -100,17 +102,19 @@ fn check_shared(sim: &Simulation) {
         return;
     }
     let history = sim.history.lock();
-    let members: Vec<&Session> = history.sessions.iter().filter(|one| one.is_member()).collect();
+    let members: Vec<&Session> =
+        history.sessions.iter().filter(|session| session.is_member()).collect();
     let session_ended = members.iter().any(|member| member.persistent && member.ended);
-    let subscriptions = members.iter().flat_map(|one| &one.subscriptions);
-    let all_use_qos_2 =
-        subscriptions.filter(|one| one.filter == SHARED).all(|subscription| subscription.qos == 2);
+    let subscriptions = members.iter().flat_map(|member| &member.subscriptions);
+    let all_use_qos_2 = subscriptions
+        .filter(|subscription| subscription.filter == SHARED)
+        .all(|subscription| subscription.qos == 2);
     for (key, message) in &history.messages {
         if message.qos == 0 || !matches(SHARED_TOPICS, &message.topic) {
             continue;
         }
-        let counts = members.iter().filter_map(|one| one.counts.get(key));
-        let copies: u32 = counts.map(|count| count.all).sum();
+        let counts = members.iter().filter_map(|member| member.counts.get(key));
+        let copies: u32 = counts.map(|count| count.total).sum();
         let ended = session_ended && message.qos == 2;
         let lost = message.outcome == Outcome::Acknowledged && copies == 0 && !ended;
         let twice = all_use_qos_2 && message.qos == 2 && copies > 1;
@@ -134,7 +138,7 @@ fn check_wills(sim: &Simulation) {
     for (key, expected, at_ms) in sim.wills.lock().iter() {
         let near_outage =
             outages.iter().any(|out| (*at_ms..at_ms + WILL_STORED_WITHIN_MS).contains(out));
-        let received_count = collector.counts.get(key).map_or(0, |count| count.all);
+        let received_count = collector.counts.get(key).map_or(0, |count| count.total);
         let allowed = match expected {
             _ if near_outage => received_count <= 1,
             ExpectedWill::Published => received_count == 1,
@@ -161,7 +165,7 @@ fn check_drop_counters(sim: &Simulation, dropped: u64) {
             filters.iter().any(|subscription| matches(&subscription.filter, &message.topic))
         };
         expected_copies += history.messages.values().filter(matching).count() as u64;
-        received_count += session.counts.values().map(|count| u64::from(count.all)).sum::<u64>();
+        received_count += session.counts.values().map(|count| u64::from(count.total)).sum::<u64>();
     }
     let is_for_group = |message: &&Message| matches(SHARED_TOPICS, &message.topic);
     expected_copies += history.messages.values().filter(is_for_group).count() as u64;
@@ -211,9 +215,10 @@ async fn check_retained(sim: &Simulation, mut rng: Rng) {
 /// The last acknowledged value, and later ones that may have been stored.
 fn allowed_retained(history: &History, topic: &str) -> Vec<Option<Key>> {
     let mut allowed = Vec::new();
-    let all = history.messages.iter().rev();
-    let of_topic = all.filter(|(key, m)| key.0 < WILLS_FROM && m.retain && m.topic == topic);
-    for (key, message) in of_topic {
+    let messages = history.messages.iter().rev();
+    let retained =
+        messages.filter(|(key, m)| key.0 < FIRST_WILL_PUBLISHER && m.retain && m.topic == topic);
+    for (key, message) in retained {
         match message.outcome {
             Outcome::Acknowledged => {
                 allowed.push(Some(*key));

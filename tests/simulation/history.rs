@@ -10,7 +10,7 @@ use crate::plan::Plan;
 pub(crate) type Key = (u32, u32);
 /// Publisher numbers from this one up belong to clients with a Will. Their only messages are their
 /// Wills.
-pub(crate) const WILLS_FROM: u32 = 1000;
+pub(crate) const FIRST_WILL_PUBLISHER: u32 = 1000;
 /// The topics of the shared subscription. Its members have no other subscription that matches them.
 pub(crate) const SHARED_TOPICS: &str = "s/+";
 /// Identifies a session of a subscriber.
@@ -50,7 +50,7 @@ impl Message {
     fn must_precede(&self, later: &Message, has_several_nodes: bool) -> bool {
         let is_stored = !has_several_nodes
             || self.connection == later.connection
-            || self.acknowledged.is_some_and(|at| Some(&at) < later.attempts.first());
+            || self.acknowledged.is_some_and(|time| Some(&time) < later.attempts.first());
         is_stored && self.attempts.last() < later.attempts.first()
     }
 }
@@ -94,7 +94,7 @@ impl Session {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Count {
     /// Deliveries, except retransmissions that the subscriber recognised by their packet ID.
-    pub(crate) all: u32,
+    pub(crate) total: u32,
     /// Deliveries with DUP=0.
     pub(crate) without_dup: u32,
     /// [`Session::reconnects_after_exit`] at the first delivery.
@@ -201,7 +201,7 @@ impl History {
 
     /// Records a power failure in a single-node run.
     pub(crate) fn crashed(&mut self) {
-        if !self.sessions.iter().any(|one| one.is_member() && !one.persistent) {
+        if !self.sessions.iter().any(|session| session.is_member() && !session.persistent) {
             return;
         }
         for (key, _) in self.messages.iter().filter(|(_, message)| message.qos > 0) {
@@ -209,70 +209,73 @@ impl History {
         }
     }
 
-    pub(crate) fn received(&mut self, session: SessionNo, got: &Receipt) -> Result<(), String> {
+    pub(crate) fn received(&mut self, session: SessionNo, receipt: &Receipt) -> Result<(), String> {
         self.tick();
-        let Some(message) = self.messages.get(&got.key) else {
-            return Err(format!("{:?} was never published", got.key));
+        let Some(message) = self.messages.get(&receipt.key) else {
+            return Err(format!("{:?} was never published", receipt.key));
         };
-        if message.topic != got.topic {
-            return Err(format!("{:?} was received with topic {}", got.key, got.topic));
+        if message.topic != receipt.topic {
+            return Err(format!("{:?} was received with topic {}", receipt.key, receipt.topic));
         }
         if message.outcome == Outcome::Refused {
-            return Err(format!("{:?} was rejected, but received", got.key));
+            return Err(format!("{:?} was rejected, but received", receipt.key));
         }
-        if got.qos > message.qos {
-            return Err(format!("{:?} was received with QoS {}", got.key, got.qos));
+        if receipt.qos > message.qos {
+            return Err(format!("{:?} was received with QoS {}", receipt.key, receipt.qos));
         }
-        let extra_returns = self.extra_returns.get(&got.key).copied().unwrap_or_default();
+        let extra_returns = self.extra_returns.get(&receipt.key).copied().unwrap_or_default();
         let session = &mut self.sessions[session];
-        if got.retain {
+        if receipt.retain {
             return if message.retain {
                 Ok(())
             } else {
-                Err(format!("{:?} was received with RETAIN, but published without it", got.key))
+                Err(format!("{:?} was received with RETAIN, but published without it", receipt.key))
             };
         }
         // There is no order between messages to different members of a shared subscription
         // (MQTT-4.6.0-6).
-        let is_shared = session.is_member() && matches(SHARED_TOPICS, &got.topic);
-        let count = session.counts.entry(got.key).or_default();
-        if count.all == 0 {
+        let is_shared = session.is_member() && matches(SHARED_TOPICS, &receipt.topic);
+        let count = session.counts.entry(receipt.key).or_default();
+        if count.total == 0 {
             count.earlier_reconnects = session.reconnects_after_exit;
         }
-        count.all += 1;
-        count.without_dup += u32::from(!got.dup);
+        count.total += 1;
+        count.without_dup += u32::from(!receipt.dup);
         let max_count = if message.qos == 1 { message.attempts.len() as u32 } else { 1 };
         let max_count = max_count + if is_shared { extra_returns } else { 0 };
         // If a member unsubscribes and disconnects, the broker returns its QoS 1 messages to the
         // group. The member can get them again if it rejoins.
         let reconnects = session.reconnects_after_exit - count.earlier_reconnects;
-        let may_return = is_shared && got.qos == 1;
+        let may_return = is_shared && receipt.qos == 1;
         let returns = if may_return { reconnects.min(session.group_exits) } else { 0 };
         let max_count = max_count * (1 + returns);
-        let at_most_once = got.qos != 1 && message.qos != 1;
-        if count.without_dup > max_count || at_most_once && count.all > 1 {
-            return Err(format!("{:?} was received too often: {count:?}, {message:?}", got.key));
+        let at_most_once = receipt.qos != 1 && message.qos != 1;
+        if count.without_dup > max_count || at_most_once && count.total > 1 {
+            return Err(format!(
+                "{:?} was received too often: {count:?}, {message:?}",
+                receipt.key
+            ));
         }
         // A stalled node can store a message late, after its publisher has repeated it on another
         // node. A client that subscribes between the two copies gets only the late one.
         let may_be_late = self.has_several_nodes && message.attempts.len() > 1;
         // There is no order between Wills of different connections.
-        if count.all > 1 || got.key.0 >= WILLS_FROM || is_shared || may_be_late {
+        if count.total > 1 || receipt.key.0 >= FIRST_WILL_PUBLISHER || is_shared || may_be_late {
             return Ok(());
         }
-        let stream = (got.key.0, got.topic.clone(), got.qos);
+        let stream = (receipt.key.0, receipt.topic.clone(), receipt.qos);
         let before = session.first_receipts.entry(stream).or_default();
-        let message_of = |number: u32| self.messages.get(&(got.key.0, number));
-        for number in before.iter().filter(|number| **number > got.key.1) {
+        let message_of = |number: u32| self.messages.get(&(receipt.key.0, number));
+        for number in before.iter().filter(|number| **number > receipt.key.1) {
             let Some(later) = message_of(*number) else { continue };
             if message.must_precede(later, self.has_several_nodes) {
                 return Err(format!(
                     "{:?} was received after {number}, which was sent later",
-                    got.key
+                    receipt.key
                 ));
             }
         }
-        before.push(got.key.1);
+        before.push(receipt.key.1);
         Ok(())
     }
 }

@@ -86,8 +86,8 @@ impl Host {
             tokio::pin!(changed);
             changed.as_mut().enable();
             if let Some(endpoint) = self.endpoint.lock().as_mut() {
-                let (ours, theirs) = tokio::io::duplex(buffer_bytes);
-                let link = Link { stream: theirs, power: Arc::clone(&endpoint.power) };
+                let (client_end, server_end) = tokio::io::duplex(buffer_bytes);
+                let link = Link { stream: server_end, power: Arc::clone(&endpoint.power) };
                 let (read, write) = tokio::io::split(link);
                 let write = SharedWriter::new(write);
                 let sessions = endpoint.sessions.clone();
@@ -104,7 +104,7 @@ impl Host {
                 let serve = async move { sessions.serve(read, write, incoming).await };
                 endpoint.serving.retain(|serving| !serving.is_finished());
                 endpoint.serving.push(task::spawn("session", serve));
-                return (ours, Arc::clone(&endpoint.power));
+                return (client_end, Arc::clone(&endpoint.power));
             }
             changed.await;
         }

@@ -17,18 +17,18 @@ use crate::rng::Rng;
 /// A node's power supply. After a power failure, nothing that the node still does has an effect.
 #[derive(Debug, Default)]
 pub(crate) struct Power {
-    gone: AtomicBool,
+    is_lost: AtomicBool,
     lost: Notify,
 }
 
 impl Power {
     pub(crate) fn cut(&self) {
-        self.gone.store(true, Ordering::Relaxed);
+        self.is_lost.store(true, Ordering::Relaxed);
         self.lost.notify_waiters();
     }
 
     pub(crate) fn is_lost(&self) -> bool {
-        self.gone.load(Ordering::Relaxed)
+        self.is_lost.load(Ordering::Relaxed)
     }
 
     pub(crate) async fn lost(&self) {
@@ -57,10 +57,10 @@ impl AsyncRead for Link {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check()?;
-        Pin::new(&mut self.stream).poll_read(cx, into)
+        Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
@@ -240,13 +240,13 @@ struct PowerFile {
 }
 
 impl DiskFile for PowerFile {
-    fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
+    fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> io::Result<usize> {
         self.disk.tick();
-        self.file.write_at(parts, at)
+        self.file.write_at(parts, offset)
     }
 
-    fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize> {
-        self.file.read_at(into, at)
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.file.read_at(buf, offset)
     }
 
     fn sync(&self) -> io::Result<()> {

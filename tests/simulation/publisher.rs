@@ -79,8 +79,8 @@ impl Publisher {
         }
     }
 
-    fn report_violation(&self, what: impl std::fmt::Display) {
-        self.sim.trace.report_violation(&self.name, what);
+    fn report_violation(&self, message: impl std::fmt::Display) {
+        self.sim.trace.report_violation(&self.name, message);
     }
 
     pub(crate) async fn run(mut self) {
@@ -92,8 +92,8 @@ impl Publisher {
             let (mut connection, present, maximum) =
                 open(&sim, &self.name, &connect, &mut self.rng).await;
             self.begin(&mut connection, present);
-            let leave = self.serve(&mut connection, maximum).await;
-            match leave {
+            let mode = self.serve(&mut connection, maximum).await;
+            match mode {
                 DisconnectMode::Done => {
                     connection.disconnect(&sim, &self.name).await;
                     sim.publisher_done();
@@ -136,13 +136,13 @@ impl Publisher {
                 self.sim.history.lock().finish(key, Outcome::Unknown);
             }
         }
-        for at in 0..self.pending.len() {
-            self.send(connection, at, true);
+        for index in 0..self.pending.len() {
+            self.send(connection, index, true);
         }
     }
 
-    fn send(&mut self, connection: &mut Connection, at: usize, again: bool) {
-        let pending = &mut self.pending[at];
+    fn send(&mut self, connection: &mut Connection, index: usize, is_resend: bool) {
+        let pending = &mut self.pending[index];
         let (id, qos) = (pending.id, pending.flags >> 1 & 3);
         if pending.received {
             pending.pubrels_sent += 1;
@@ -151,7 +151,7 @@ impl Publisher {
             self.sim.trace.note(&self.name, format_args!("PUBREL {id}"));
             return;
         }
-        let flags = pending.flags | if again && qos > 0 { 8 } else { 0 };
+        let flags = pending.flags | if is_resend && qos > 0 { 8 } else { 0 };
         let bytes = wire::publish(self.level, flags, &pending.topic, id, &[], &pending.payload);
         connection.send(&bytes);
         self.sim.history.lock().attempt((self.number, pending.number));
@@ -174,11 +174,11 @@ impl Publisher {
         let sim = Arc::clone(&self.sim);
         loop {
             let running = sim.phase() == Phase::Run;
-            let more = running && self.sent < sim.plan.messages;
-            if !more && self.pending.is_empty() {
+            let has_more = running && self.sent < sim.plan.messages;
+            if !has_more && self.pending.is_empty() {
                 return DisconnectMode::Done;
             }
-            let may_send = more && self.pending.len() < window && !connection.is_full();
+            let may_send = has_more && self.pending.len() < window && !connection.is_full();
             tokio::select! {
                 biased;
                 packet = connection.recv(&sim, &self.name) => match packet {
@@ -212,10 +212,10 @@ impl Publisher {
     fn publish(&mut self, connection: &mut Connection) {
         let number = self.sent;
         self.sent += 1;
-        let retains = self.number == 0 && self.rng.chance(300);
-        let qos = if retains { self.rng.between(1, 2) } else { self.rng.below(3) } as u8;
+        let is_retained = self.number == 0 && self.rng.chance(300);
+        let qos = if is_retained { self.rng.between(1, 2) } else { self.rng.below(3) } as u8;
         let topic = match self.rng.below(5) {
-            _ if retains => format!("r/{}", self.rng.below(3)),
+            _ if is_retained => format!("r/{}", self.rng.below(3)),
             0 | 1 => format!("c/{}", self.rng.below(2)),
             _ => format!("s/{}", self.rng.below(3)),
         };
@@ -224,8 +224,8 @@ impl Publisher {
         payload.resize(payload.len() + filler as usize, b'.');
         let id = if qos == 0 { 0 } else { self.fresh_id() };
         let key = (self.number, number);
-        self.sim.history.lock().publish(key, &topic, qos, retains);
-        let flags = qos << 1 | u8::from(retains);
+        self.sim.history.lock().publish(key, &topic, qos, is_retained);
+        let flags = qos << 1 | u8::from(is_retained);
         let (received, pubrels_sent) = (false, 0);
         let pending = PendingPublish { number, id, topic, flags, payload, received, pubrels_sent };
         self.pending.push_back(pending);
@@ -263,27 +263,27 @@ impl Publisher {
                 self.expected_acks
             ));
         }
-        let Some(at) = self.pending.iter().position(|pending| pending.id == id) else {
+        let Some(index) = self.pending.iter().position(|pending| pending.id == id) else {
             return self.report_violation(format_args!("{kind:?} for {id}, which is not pending"));
         };
-        let key = (self.number, self.pending[at].number);
+        let key = (self.number, self.pending[index].number);
         match (kind, code) {
             (AckKind::Pubrec, 0 | 0x10) => {
-                self.pending[at].received = true;
+                self.pending[index].received = true;
                 self.sim.history.lock().finish(key, Outcome::Acknowledged);
-                self.send(connection, at, false);
+                self.send(connection, index, false);
             }
             (AckKind::Puback, 0 | 0x10) => {
                 self.sim.history.lock().finish(key, Outcome::Acknowledged);
-                self.pending.remove(at);
+                self.pending.remove(index);
             }
             (AckKind::Puback | AckKind::Pubrec, 0x80..) if self.sim.plan.faults.storage_errors => {
                 self.sim.history.lock().finish(key, Outcome::Refused);
-                self.pending.remove(at);
+                self.pending.remove(index);
             }
-            (AckKind::Pubcomp, 0) => drop(self.pending.remove(at)),
-            (AckKind::Pubcomp, 0x92) if self.pending[at].pubrels_sent > 1 => {
-                self.pending.remove(at);
+            (AckKind::Pubcomp, 0) => drop(self.pending.remove(index)),
+            (AckKind::Pubcomp, 0x92) if self.pending[index].pubrels_sent > 1 => {
+                self.pending.remove(index);
             }
             _ => self.report_violation(format_args!("{kind:?} {id} with code {code:#x}")),
         }

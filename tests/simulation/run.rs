@@ -114,7 +114,7 @@ impl Simulation {
         let running: Vec<&Host> = self.hosts.iter().filter(|host| host.is_running()).collect();
         match running[..] {
             [] => &self.hosts[0],
-            [only] => only,
+            [node] => node,
             _ => rng.pick::<&Host>(&running),
         }
     }
@@ -254,9 +254,9 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
     if let StoppedStorage::Cluster(cluster) = &stopped_storage {
         if sim.trace.is_printed() {
             let sim = Arc::downgrade(sim);
-            cluster.observe(move |node, what| {
+            cluster.observe(move |node, event| {
                 if let Some(sim) = sim.upgrade() {
-                    sim.trace.note(node, what);
+                    sim.trace.note(node, event);
                 }
             });
         }

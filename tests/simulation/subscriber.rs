@@ -17,7 +17,7 @@ pub(crate) const SHARED: &str = "$share/g/s/+";
 
 /// The filter that clients repeatedly subscribe to and unsubscribe from. No other filter matches
 /// the same topics.
-const CHANGING: &str = "c/+";
+const CHANGING_FILTER: &str = "c/+";
 /// DISCONNECT with a Session Expiry Interval of 0.
 const DISCONNECT_AND_EXPIRE: [u8; 9] = [0xE0, 7, 0, 5, 0x11, 0, 0, 0, 0];
 
@@ -50,7 +50,7 @@ pub(crate) struct Subscriber {
     retry_at: Instant,
     /// The next connection starts a new session.
     clean_start: bool,
-    /// The next connection subscribes to [`CHANGING`] at once.
+    /// The next connection subscribes to [`CHANGING_FILTER`] at once.
     subscribes_next: bool,
 }
 
@@ -77,9 +77,9 @@ enum DisconnectMode {
 impl Subscriber {
     pub(crate) fn new(sim: &Arc<Simulation>, name: String, persistent: bool, mut rng: Rng) -> Self {
         let level = *rng.pick(&[Level::V311, Level::V5]);
-        let all: [&[&'static str]; 5] =
+        let filter_sets: [&[&'static str]; 5] =
             [&["s/#"], &["s/+", "r/+"], &["s/0", "s/1"], &["s/#", "s/1", "r/#"], &["r/1", "s/2"]];
-        let filters = *rng.pick(&all);
+        let filters = *rng.pick(&filter_sets);
         let filters = filters.iter().map(|filter| (*filter, rng.below(3) as u8)).collect();
         let is_unreliable = sim.plan.faults.unreliable_clients;
         let ack_delay_ms = *rng.pick(&[0, 20, 200, 800]);
@@ -127,10 +127,10 @@ impl Subscriber {
         mut rng: Rng,
     ) -> Self {
         let qos = rng.between(1, 2) as u8;
-        let own = rng.below(3) as u8;
+        let plain_qos = rng.below(3) as u8;
         let name = if persistent { format!("g{number}") } else { format!("h{number}") };
         let mut member = Self::new(sim, name, persistent, rng);
-        member.filters = vec![(SHARED, qos), ("r/+", own)];
+        member.filters = vec![(SHARED, qos), ("r/+", plain_qos)];
         member
     }
 
@@ -151,8 +151,8 @@ impl Subscriber {
             && self.filters.iter().any(|(f, _)| *f == SHARED)
     }
 
-    fn report_violation(&self, what: impl std::fmt::Display) {
-        self.sim.trace.report_violation(&self.name, what);
+    fn report_violation(&self, message: impl std::fmt::Display) {
+        self.sim.trace.report_violation(&self.name, message);
     }
 
     pub(crate) async fn run(mut self) {
@@ -240,15 +240,17 @@ impl Subscriber {
         if !self.subscribed {
             self.subscribe(connection, self.filters.clone());
         } else if std::mem::take(&mut self.subscribes_next) {
-            self.subscribe(connection, vec![(CHANGING, 1)]);
+            self.subscribe(connection, vec![(CHANGING_FILTER, 1)]);
         }
         loop {
             if sim.phase() == Phase::End && self.acks.is_empty() {
                 return DisconnectMode::End;
             }
             let is_finishing = sim.phase() != Phase::Run;
-            let due =
-                self.acks.front().map(|(at, _, _)| if is_finishing { Instant::now() } else { *at });
+            let due = self
+                .acks
+                .front()
+                .map(|(due, _, _)| if is_finishing { Instant::now() } else { *due });
             let (ack_at, has_ack) = (due.unwrap_or_else(Instant::now), due.is_some());
             tokio::select! {
                 biased;
@@ -341,17 +343,17 @@ impl Subscriber {
         self.request = Some(Request { id, filters, unsubscribes: false });
     }
 
-    /// Subscribes to [`CHANGING`] with a random QoS, or unsubscribes.
+    /// Subscribes to [`CHANGING_FILTER`] with a random QoS, or unsubscribes.
     fn change_subscription(&mut self, connection: &mut Connection) {
-        self.sim.history.lock().end_subscription(self.session, CHANGING);
+        self.sim.history.lock().end_subscription(self.session, CHANGING_FILTER);
         if self.rng.chance(300) {
             self.sim.crash_soon.notify_one();
         }
         if self.rng.chance(500) {
             let qos = self.rng.below(3) as u8;
-            return self.subscribe(connection, vec![(CHANGING, qos)]);
+            return self.subscribe(connection, vec![(CHANGING_FILTER, qos)]);
         }
-        self.unsubscribe(connection, CHANGING);
+        self.unsubscribe(connection, CHANGING_FILTER);
     }
 
     fn unsubscribe(&mut self, connection: &mut Connection, filter: &str) {
@@ -439,8 +441,8 @@ impl Subscriber {
 
     /// Acknowledgements must be in the order of the messages (MQTT-4.6.0-2).
     fn queue_ack(&mut self, kind: u8, id: u16) {
-        let at = Instant::now() + self.rng.ms(0, self.ack_delay_ms);
-        self.acks.push_back((at, kind, id));
+        let due = Instant::now() + self.rng.ms(0, self.ack_delay_ms);
+        self.acks.push_back((due, kind, id));
     }
 
     fn acknowledge(&mut self, connection: &mut Connection) {

@@ -37,8 +37,8 @@ impl Trace {
         self.start.elapsed().as_millis() as u64
     }
 
-    pub(crate) fn note(&self, who: &str, what: impl Display) {
-        let line = format!("{:>9.3} {who:<5} {what}", self.start.elapsed().as_secs_f64());
+    pub(crate) fn note(&self, actor: &str, message: impl Display) {
+        let line = format!("{:>9.3} {actor:<5} {message}", self.start.elapsed().as_secs_f64());
         if self.print {
             eprintln!("{line}");
         }
@@ -56,13 +56,13 @@ impl Trace {
     }
 
     /// Reports a failed check. The first failure ends the run.
-    pub(crate) fn report_violation(&self, who: &str, what: impl Display) {
-        let what = what.to_string();
-        self.note(who, format_args!("VIOLATION: {what}"));
+    pub(crate) fn report_violation(&self, actor: &str, message: impl Display) {
+        let message = message.to_string();
+        self.note(actor, format_args!("VIOLATION: {message}"));
         let mut inner = self.inner.lock();
         if inner.violation.is_none() {
             let lines: Vec<&str> = inner.last.iter().map(String::as_str).collect();
-            let text = format!("{who}: {what}\nlast events:\n{}", lines.join("\n"));
+            let text = format!("{actor}: {message}\nlast events:\n{}", lines.join("\n"));
             inner.violation = Some(text);
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::{sleep, timeout};
 
 use crate::connection::{ConnectionEnd, open, try_open};
-use crate::history::WILLS_FROM;
+use crate::history::FIRST_WILL_PUBLISHER;
 use crate::rng::Rng;
 use crate::run::{Phase, Simulation};
 use crate::wire::{Connect, Level, Will};
@@ -28,7 +28,7 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
     if !persistent {
         sim.temporary.lock().insert(name.clone());
     }
-    let publisher = WILLS_FROM + number;
+    let publisher = FIRST_WILL_PUBLISHER + number;
     let mut connection = 0;
     // The number of the connection that was left open, and the count of outages at that time.
     let mut previous: Option<(u32, usize)> = None;

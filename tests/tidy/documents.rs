@@ -65,10 +65,10 @@ pub(crate) fn in_backticks(cell: &str) -> impl Iterator<Item = &str> {
 }
 
 fn has_function(file: &Source, name: &str) -> bool {
-    words(&file.code, name).any(|at| {
-        words(file.code[..at].trim_end(), "fn")
+    words(&file.code, name).any(|offset| {
+        words(file.code[..offset].trim_end(), "fn")
             .last()
-            .is_some_and(|function| function + 2 == file.code[..at].trim_end().len())
+            .is_some_and(|function| function + 2 == file.code[..offset].trim_end().len())
     })
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn requirements(text: &str, files: &[Source]) -> Vec<String> {
     let mut errors = Vec::new();
     let mut seen = BTreeSet::new();
     for (index, row) in text.lines().enumerate().filter(|(_, line)| is_row(line)) {
-        let at = format!("docs/requirements.md:{}", index + 1);
+        let location = format!("docs/requirements.md:{}", index + 1);
         let ids = row.split('|').nth(1).unwrap_or("");
         seen.extend(ids.split([',', ' ', '`', '*']).filter(|id| !id.is_empty()));
         let mut file: Option<&Source> = None;
@@ -89,7 +89,7 @@ pub(crate) fn requirements(text: &str, files: &[Source]) -> Vec<String> {
             if path.ends_with(".rs") {
                 file = files.iter().find(|file| file.path == path);
                 if file.is_none() {
-                    errors.push(format!("{at}: `{path}` doesn't exist"));
+                    errors.push(format!("{location}: `{path}` doesn't exist"));
                     tests += 1;
                 }
                 if path == function {
@@ -99,11 +99,11 @@ pub(crate) fn requirements(text: &str, files: &[Source]) -> Vec<String> {
             let Some(file) = file else { continue };
             tests += 1;
             if !has_test(file, function, files) {
-                errors.push(format!("{at}: `{}` has no test `{function}`", file.path));
+                errors.push(format!("{location}: `{}` has no test `{function}`", file.path));
             }
         }
         if tests == 0 {
-            errors.push(format!("{at}: the row names no test"));
+            errors.push(format!("{location}: the row names no test"));
         }
     }
     let missing = required_ids().into_iter().filter(|id| !seen.contains(id.as_str()));
@@ -133,15 +133,15 @@ pub(crate) fn both_engines(text: &str, cluster: &str) -> Vec<String> {
             let name = path.strip_prefix("tests/broker/");
             name.is_some_and(|name| cluster.contains(&format!("\"../broker/{name}\"")))
         };
-        let everywhere =
+        let runs_on_all_engines =
             |path: &str| path.starts_with("crates/storage-testing/src/contract/") || shared(path);
         let on_kafka = |path: &str| {
-            everywhere(path)
+            runs_on_all_engines(path)
                 || path.starts_with("tests/cluster/")
                 || path.starts_with("crates/storage-cluster/src/kafka/")
         };
         let on_embedded = |path: &str| {
-            everywhere(path)
+            runs_on_all_engines(path)
                 || [
                     "tests/broker/",
                     "tests/crash/",
@@ -151,12 +151,12 @@ pub(crate) fn both_engines(text: &str, cluster: &str) -> Vec<String> {
                 .iter()
                 .any(|start| path.starts_with(start))
         };
-        let at = format!("docs/requirements.md:{}", index + 1);
+        let location = format!("docs/requirements.md:{}", index + 1);
         if !paths().any(on_kafka) {
-            errors.push(format!("{at}: {ids} names no test on Kafka and Redis"));
+            errors.push(format!("{location}: {ids} names no test on Kafka and Redis"));
         }
         if !paths().any(on_embedded) {
-            errors.push(format!("{at}: {ids} names no test on embedded storage"));
+            errors.push(format!("{location}: {ids} names no test on embedded storage"));
         }
     }
     errors
@@ -175,17 +175,19 @@ pub(crate) fn decisions(files: &[(String, String)]) -> Vec<String> {
         // The pages link to each other by file name only.
         let before = if path.starts_with(folder) { "](" } else { "decisions/" };
         for (index, line) in text.lines().enumerate() {
-            let at = format!("{path}:{}", index + 1);
+            let location = format!("{path}:{}", index + 1);
             for rest in line.split(before).skip(1) {
                 let part = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.');
                 let end = rest.find(|c| !part(c)).unwrap_or(rest.len());
                 let cited = rest[..end].trim_end_matches('.');
                 if cited.starts_with(|c: char| c.is_ascii_digit()) && !exists(cited) {
-                    errors.push(format!("{at}: there is no design decision `{cited}`"));
+                    errors.push(format!("{location}: there is no design decision `{cited}`"));
                 }
             }
             if path.ends_with(".rs") && has_bare_number(line) {
-                errors.push(format!("{at}: cite a design decision as `{folder}` and its number"));
+                errors.push(format!(
+                    "{location}: cite a design decision as `{folder}` and its number"
+                ));
             }
         }
     }
@@ -211,13 +213,13 @@ pub(crate) fn has_test(file: &Source, name: &str, files: &[Source]) -> bool {
         return has_function(file, name);
     }
     let lines: Vec<&str> = file.code.lines().collect();
-    let defines_it = |line: &str| {
+    let is_definition = |line: &str| {
         words(line, name)
-            .any(|at| line[..at].trim_end().ends_with("fn") && has_function(file, name))
+            .any(|offset| line[..offset].trim_end().ends_with("fn") && has_function(file, name))
     };
-    lines.iter().enumerate().filter(|(_, line)| defines_it(line)).any(|(index, _)| {
-        let above = lines[..index].iter().rev().map(|line| line.trim());
-        above
+    lines.iter().enumerate().filter(|(_, line)| is_definition(line)).any(|(index, _)| {
+        let preceding = lines[..index].iter().rev().map(|line| line.trim());
+        preceding
             .take_while(|line| !line.ends_with(['}', ';', '{']))
             .any(|line| line.starts_with("#[") && line.contains("test"))
     })
@@ -259,10 +261,10 @@ fn required_ids() -> Vec<String> {
         ("MET", &[1, 2, 3]),
         ("INV", &[1, 2, 3, 4, 5, 6, 7, 8, 10]),
     ];
-    let of_area = |(area, numbers): (&str, &[u8])| -> Vec<String> {
+    let area_ids = |(area, numbers): (&str, &[u8])| -> Vec<String> {
         numbers.iter().map(|number| format!("{area}-{number}")).collect()
     };
-    IDS.into_iter().flat_map(of_area).chain(["VECTORS".to_owned()]).collect()
+    IDS.into_iter().flat_map(area_ids).chain(["VECTORS".to_owned()]).collect()
 }
 
 #[cfg(test)]
@@ -283,8 +285,8 @@ mod tests {
             .map(|id| format!("| {id} | 1 | `tests/a.rs` `proves` |\n"))
             .collect();
         assert_eq!(requirements(&rows, &[file()]), Vec::<String>::new());
-        let both = format!("{rows}| X-1, X-2 | text | `tests/a.rs::waits`, `proves` |\n");
-        assert_eq!(requirements(&both, &[file()]), Vec::<String>::new());
+        let combined_rows = format!("{rows}| X-1, X-2 | text | `tests/a.rs::waits`, `proves` |\n");
+        assert_eq!(requirements(&combined_rows, &[file()]), Vec::<String>::new());
         for bad in ["`tests/a.rs` `gone`", "`tests/a.rs` `helper`", "`tests/b.rs` `proves`", "none"]
         {
             let errors = requirements(&format!("{rows}| X-1 | {bad} |\n"), &[file()]);
@@ -325,8 +327,11 @@ mod tests {
                 "pub fn one() {}\npub fn two() {}\n",
             ),
         ];
-        let has = |name| has_test(&files[1], name, &files);
-        assert_eq!([has("one"), has("two"), has("three")], [true, false, false]);
+        let test_exists = |name| has_test(&files[1], name, &files);
+        assert_eq!(
+            [test_exists("one"), test_exists("two"), test_exists("three")],
+            [true, false, false]
+        );
     }
 
     #[test]

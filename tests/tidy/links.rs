@@ -23,14 +23,14 @@ pub(crate) fn relative_links(files: &[(String, String)]) -> Vec<String> {
                 }
                 let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
                 let target = if file.is_empty() { (*path).to_owned() } else { resolve(path, file) };
-                let at = format!("{path}:{number}");
+                let location = format!("{path}:{number}");
                 if !documents.contains_key(target.as_str()) && !repository().join(&target).exists()
                 {
-                    errors.push(format!("{at}: `{link}`: there is no file `{target}`"));
+                    errors.push(format!("{location}: `{link}`: there is no file `{target}`"));
                 } else if !anchor.is_empty()
-                    && !anchors.get(target.as_str()).is_some_and(|all| all.contains(anchor))
+                    && !anchors.get(target.as_str()).is_some_and(|known| known.contains(anchor))
                 {
-                    errors.push(format!("{at}: `{link}`: `{target}` has no such heading"));
+                    errors.push(format!("{location}: `{link}`: `{target}` has no such heading"));
                 }
             }
         }

@@ -8,8 +8,8 @@ use crate::source::{Source, is_identifier_char, words};
 pub(crate) fn module_docs(file: &Source) -> Vec<String> {
     let with_folder = file.path.ends_with("/mod.rs") || file.path.ends_with("/lib.rs");
     if with_folder && !file.text.starts_with("//!") {
-        let what = "a module with a folder must begin with a description (`//!`)";
-        return vec![file.error(0, what)];
+        let message = "a module with a folder must begin with a description (`//!`)";
+        return vec![file.error(0, message)];
     }
     Vec::new()
 }
@@ -45,20 +45,23 @@ fn is_root(path: &str) -> bool {
 fn children(file: &Source, by_path: &BTreeMap<&str, &Source>) -> Vec<String> {
     let mut found = Vec::new();
     let (folder, name) = file.path.rsplit_once('/').unwrap_or(("", &file.path));
-    let own = match name {
+    let module_folder = match name {
         "mod.rs" | "lib.rs" | "main.rs" => folder.to_owned(),
         _ if is_root(&file.path) => folder.to_owned(),
         _ => file.path.trim_end_matches(".rs").to_owned(),
     };
-    for at in words(&file.code, "mod") {
-        let rest = file.code[at + 3..].trim_start();
+    for offset in words(&file.code, "mod") {
+        let rest = file.code[offset + 3..].trim_start();
         let module: String = rest.chars().take_while(|c| is_identifier_char(*c)).collect();
         if module.is_empty() || !rest[module.len()..].trim_start().starts_with(';') {
             continue;
         }
-        let mut paths = vec![format!("{own}/{module}.rs"), format!("{own}/{module}/mod.rs")];
-        if let Some(given) = path_attribute(&file.text[..at]) {
-            paths = vec![format!("{folder}/{given}")];
+        let mut paths = vec![
+            format!("{module_folder}/{module}.rs"),
+            format!("{module_folder}/{module}/mod.rs"),
+        ];
+        if let Some(attribute_path) = path_attribute(&file.text[..offset]) {
+            paths = vec![format!("{folder}/{attribute_path}")];
         }
         found.extend(paths.into_iter().filter(|path| by_path.contains_key(path.as_str())));
     }
@@ -91,8 +94,9 @@ pub(crate) fn import_cycles(files: &[Source], folder: &str) -> Vec<String> {
         for start in
             [Some("super::").filter(|_| is_sibling), Some(absolute.as_str())].into_iter().flatten()
         {
-            let names =
-                code.match_indices(start).flat_map(|(at, _)| names(&code[at + start.len()..]));
+            let names = code
+                .match_indices(start)
+                .flat_map(|(offset, _)| names(&code[offset + start.len()..]));
             imports.entry(module).or_default().extend(names.filter(|name| *name != module));
         }
     }
@@ -115,12 +119,12 @@ fn names(path: &str) -> Vec<&str> {
     let name = |path: &'_ str| path.find(|c| !is_identifier_char(c)).unwrap_or(path.len());
     let Some(group) = path.strip_prefix('{') else { return vec![&path[..name(path)]] };
     let (mut found, mut depth, mut from) = (Vec::new(), 0, 0);
-    for (at, character) in group.char_indices() {
+    for (offset, character) in group.char_indices() {
         match character {
             ',' | '}' if depth == 0 => {
-                let path = group[from..at].trim_start();
+                let path = group[from..offset].trim_start();
                 found.push(&path[..name(path)]);
-                from = at + 1;
+                from = offset + 1;
                 if character == '}' {
                     break;
                 }

@@ -11,7 +11,7 @@ pub(crate) fn check(list: &str, patches: &[(String, String)], files: &[Source]) 
     let rows = list.lines().filter(|line| line.starts_with("| `"));
     let listed: Vec<&str> = rows.filter_map(|row| in_backticks(row).next()).collect();
     for (name, text) in patches {
-        let error = |what: &str| format!("tests/mutations/{name}.patch: {what}");
+        let error = |message: &str| format!("tests/mutations/{name}.patch: {message}");
         if !listed.contains(&name.as_str()) {
             errors.push(error("docs/mutations.md has no row for it"));
         }
@@ -59,14 +59,14 @@ mod tests {
         let list = "| patch | test |\n| `no-check` | `red` |\n";
         let patch = "Test: lib a::red\n\n--- src/a.rs\n+++ src/a.rs\n@@ -1,3 +1,2 @@\n fn guard() \
                      {\n-    check();\n }\n";
-        let with = |list: &str, patch: &str| {
+        let error_count = |list: &str, patch: &str| {
             check(list, &[("no-check".to_owned(), patch.to_owned())], &files).len()
         };
-        assert_eq!(with(list, patch), 0);
-        assert_eq!(with(list, &patch.replace("check()", "other()")), 1);
-        assert_eq!(with(list, &patch.replace("a::red", "a::green")), 1);
-        assert_eq!(with(list, &patch.replace("--- src/a", "--- src/b")), 1);
-        assert_eq!(with("", patch), 1);
-        assert_eq!(with(&format!("{list}| `other` | `red` |\n"), patch), 1);
+        assert_eq!(error_count(list, patch), 0);
+        assert_eq!(error_count(list, &patch.replace("check()", "other()")), 1);
+        assert_eq!(error_count(list, &patch.replace("a::red", "a::green")), 1);
+        assert_eq!(error_count(list, &patch.replace("--- src/a", "--- src/b")), 1);
+        assert_eq!(error_count("", patch), 1);
+        assert_eq!(error_count(&format!("{list}| `other` | `red` |\n"), patch), 1);
     }
 }

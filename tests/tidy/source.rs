@@ -20,8 +20,8 @@ impl Source {
         self.text[..offset].bytes().filter(|byte| *byte == b'\n').count() + 1
     }
 
-    pub(crate) fn error(&self, offset: usize, what: &str) -> String {
-        format!("{}:{}: {what}", self.path, self.line_of(offset))
+    pub(crate) fn error(&self, offset: usize, message: &str) -> String {
+        format!("{}:{}: {message}", self.path, self.line_of(offset))
     }
 }
 
@@ -86,9 +86,9 @@ fn walk(folder: &Path, found: &mut dyn FnMut(&Path)) {
 
 /// Positions of a whole word in code.
 pub(crate) fn words<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
-    code.match_indices(word).map(|(at, _)| at).filter(move |at| {
-        let before = code[..*at].chars().next_back();
-        let after = code[at + word.len()..].chars().next();
+    code.match_indices(word).map(|(offset, _)| offset).filter(move |offset| {
+        let before = code[..*offset].chars().next_back();
+        let after = code[offset + word.len()..].chars().next();
         !before.is_some_and(is_identifier_char) && !after.is_some_and(is_identifier_char)
     })
 }
@@ -101,58 +101,60 @@ pub(crate) fn is_identifier_char(character: char) -> bool {
 pub(crate) fn blank(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = bytes.to_vec();
-    let mut at = 0;
-    while at < bytes.len() {
-        let end = literal_end(bytes, at);
-        if end > at {
-            for byte in &mut out[at..end] {
+    let mut offset = 0;
+    while offset < bytes.len() {
+        let end = literal_end(bytes, offset);
+        if end > offset {
+            for byte in &mut out[offset..end] {
                 if *byte != b'\n' {
                     *byte = b' ';
                 }
             }
-            at = end;
+            offset = end;
         } else {
-            at += 1;
+            offset += 1;
         }
     }
     String::from_utf8(out).expect("only whole literals are blanked, so no character is cut")
 }
 
-/// The end of the comment or literal that begins at `at`, or `at` if none does.
-fn literal_end(bytes: &[u8], at: usize) -> usize {
-    let rest = &bytes[at..];
-    let in_identifier = at > 0 && is_identifier_char(bytes[at - 1] as char);
+/// The end of the comment or literal that begins at `offset`, or `offset` if none does.
+fn literal_end(bytes: &[u8], offset: usize) -> usize {
+    let rest = &bytes[offset..];
+    let in_identifier = offset > 0 && is_identifier_char(bytes[offset - 1] as char);
     match rest {
-        [b'/', b'/', ..] => at + rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len()),
-        [b'/', b'*', ..] => block_end(bytes, at),
-        [b'"', ..] => quote_end(bytes, at + 1),
-        [b'r', b'"' | b'#', ..] if !in_identifier => raw_end(bytes, at + 1).unwrap_or(at),
-        [b'b' | b'c', b'r', b'"' | b'#', ..] if !in_identifier => {
-            raw_end(bytes, at + 2).unwrap_or(at)
+        [b'/', b'/', ..] => {
+            offset + rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len())
         }
-        [b'\'', ..] => character_end(bytes, at),
-        _ => at,
+        [b'/', b'*', ..] => block_end(bytes, offset),
+        [b'"', ..] => quote_end(bytes, offset + 1),
+        [b'r', b'"' | b'#', ..] if !in_identifier => raw_end(bytes, offset + 1).unwrap_or(offset),
+        [b'b' | b'c', b'r', b'"' | b'#', ..] if !in_identifier => {
+            raw_end(bytes, offset + 2).unwrap_or(offset)
+        }
+        [b'\'', ..] => character_end(bytes, offset),
+        _ => offset,
     }
 }
 
 fn block_end(bytes: &[u8], start: usize) -> usize {
-    let (mut at, mut depth) = (start + 2, 1);
-    while at < bytes.len() && depth > 0 {
-        match &bytes[at..] {
-            [b'/', b'*', ..] => (at, depth) = (at + 2, depth + 1),
-            [b'*', b'/', ..] => (at, depth) = (at + 2, depth - 1),
-            _ => at += 1,
+    let (mut offset, mut depth) = (start + 2, 1);
+    while offset < bytes.len() && depth > 0 {
+        match &bytes[offset..] {
+            [b'/', b'*', ..] => (offset, depth) = (offset + 2, depth + 1),
+            [b'*', b'/', ..] => (offset, depth) = (offset + 2, depth - 1),
+            _ => offset += 1,
         }
     }
-    at
+    offset
 }
 
 fn quote_end(bytes: &[u8], start: usize) -> usize {
-    let mut at = start;
-    while at < bytes.len() && bytes[at] != b'"' {
-        at += if bytes[at] == b'\\' { 2 } else { 1 };
+    let mut offset = start;
+    while offset < bytes.len() && bytes[offset] != b'"' {
+        offset += if bytes[offset] == b'\\' { 2 } else { 1 };
     }
-    (at + 1).min(bytes.len())
+    (offset + 1).min(bytes.len())
 }
 
 fn raw_end(bytes: &[u8], start: usize) -> Option<usize> {
@@ -167,22 +169,22 @@ fn raw_end(bytes: &[u8], start: usize) -> Option<usize> {
     Some(found.map_or(bytes.len(), |length| open + 1 + length + close.len()))
 }
 
-/// The end of the character literal at `at`. Returns `at` for a lifetime, which has no closing
-/// quote.
-fn character_end(bytes: &[u8], at: usize) -> usize {
-    if bytes.get(at + 1) == Some(&b'\\') {
-        let from = at + 3;
+/// The end of the character literal at `offset`. Returns `offset` for a lifetime, which has no
+/// closing quote.
+fn character_end(bytes: &[u8], offset: usize) -> usize {
+    if bytes.get(offset + 1) == Some(&b'\\') {
+        let from = offset + 3;
         let close = bytes[from.min(bytes.len())..].iter().position(|byte| *byte == b'\'');
-        return close.map_or(at, |length| from + length + 1);
+        return close.map_or(offset, |length| from + length + 1);
     }
-    let width = match bytes.get(at + 1) {
+    let width = match bytes.get(offset + 1) {
         Some(byte) if *byte >= 0xF0 => 4,
         Some(byte) if *byte >= 0xE0 => 3,
         Some(byte) if *byte >= 0xC0 => 2,
         Some(_) => 1,
-        None => return at,
+        None => return offset,
     };
-    if bytes.get(at + 1 + width) == Some(&b'\'') { at + width + 2 } else { at }
+    if bytes.get(offset + 1 + width) == Some(&b'\'') { offset + width + 2 } else { offset }
 }
 
 #[test]

@@ -13,10 +13,10 @@ const FORBIDDEN: [(&str, &str); 6] = [
 
 pub(crate) fn forbidden(file: &Source) -> Vec<String> {
     let mut errors = Vec::new();
-    for (word, instead) in FORBIDDEN {
-        for (at, _) in file.code.match_indices(word) {
-            if !file.code[..at].chars().next_back().is_some_and(is_identifier_char) {
-                errors.push(file.error(at, &format!("`{word}`: {instead}")));
+    for (word, advice) in FORBIDDEN {
+        for (offset, _) in file.code.match_indices(word) {
+            if !file.code[..offset].chars().next_back().is_some_and(is_identifier_char) {
+                errors.push(file.error(offset, &format!("`{word}`: {advice}")));
             }
         }
     }
@@ -60,8 +60,8 @@ fn looks_like_code(comment: &str) -> bool {
         return false;
     }
     let call = comment.split(' ').next().is_some_and(|word| word.contains(['(', '!', '.', ':']));
-    let assigns = comment.contains(" = ") || comment.contains(" += ");
-    STATEMENTS.iter().any(|word| comment.starts_with(word)) || call || assigns
+    let is_assignment = comment.contains(" = ") || comment.contains(" += ");
+    STATEMENTS.iter().any(|word| comment.starts_with(word)) || call || is_assignment
 }
 
 /// Finds machine-specific paths, hosts and package registries.
@@ -77,33 +77,33 @@ pub(crate) fn machine_specific(path: &str, text: &str) -> Vec<String> {
     ];
     let mut errors = Vec::new();
     for (index, line) in text.lines().enumerate() {
-        let at = format!("{path}:{}", index + 1);
+        let location = format!("{path}:{}", index + 1);
         for (head, tail) in folders {
             if absolute(line, &format!("{head}{tail}")) {
-                errors.push(format!("{at}: a machine-specific path"));
+                errors.push(format!("{location}: a machine-specific path"));
             }
         }
         for (head, tail) in registries {
             if line.contains(&format!("{head}{tail}")) {
-                errors.push(format!("{at}: leave the choice of the registry to the user"));
+                errors.push(format!("{location}: leave the choice of the registry to the user"));
             }
         }
         let source = line.trim().strip_prefix("source = \"");
         let official = "registry+https://github.com/rust-lang/crates.io-index";
         if path.ends_with("Cargo.lock") && source.is_some_and(|from| !from.starts_with(official)) {
-            errors.push(format!("{at}: a crate that is not from crates.io"));
+            errors.push(format!("{location}: a crate that is not from crates.io"));
         }
         errors.extend(line.split("://").skip(1).filter(|host| is_private(host)).map(|host| {
             let host: String = host.chars().take(30).collect();
-            format!("{at}: a machine-specific host or IP address: {host}")
+            format!("{location}: a machine-specific host or IP address: {host}")
         }));
     }
     errors
 }
 
 fn absolute(line: &str, folder: &str) -> bool {
-    line.match_indices(folder).any(|(at, _)| {
-        let before = line[..at].chars().next_back();
+    line.match_indices(folder).any(|(offset, _)| {
+        let before = line[..offset].chars().next_back();
         !before.is_some_and(|c| {
             is_identifier_char(c) || matches!(c, '.' | '/' | '-' | '}' | '~' | '*' | '>')
         })

@@ -215,9 +215,9 @@ fn list_clients(client: &mut Client, args: &ClientListArgs, output: &Output) -> 
     output.value(&page, |output| {
         output.rows(&page["data"], &columns)?;
         let total = page["totalElements"].as_u64().unwrap_or(0);
-        let shown = page["data"].as_array().map_or(0, Vec::len) as u64;
-        match total > shown {
-            true => output.line(&format!("{shown} of {total} clients; use --all to see all")),
+        let row_count = page["data"].as_array().map_or(0, Vec::len) as u64;
+        match total > row_count {
+            true => output.line(&format!("{row_count} of {total} clients; use --all to see all")),
             false => Ok(()),
         }
     })
@@ -253,8 +253,8 @@ fn show_client(client: &mut Client, client_id: &str, output: &Output) -> Result<
     let session = client.get("/api/client-session", &[("clientId", client_id)])?;
     let details = client.get("/api/client-session/details", &[("clientId", client_id)])?;
     let events = fetch_events(client, Some(client_id), LATEST_EVENTS)?;
-    let all = json!({ "session": session, "details": details, "events": events["data"] });
-    output.value(&all, |output| {
+    let combined = json!({ "session": session, "details": details, "events": events["data"] });
+    output.value(&combined, |output| {
         for (title, name) in [
             ("state", "connectionState"),
             ("node", "nodeId"),

@@ -187,11 +187,11 @@ impl Outbox {
     }
 
     fn store_pubrecs(&self, queue: &QueueKey, incarnation: u64, received: &[(PacketId, u64)]) {
-        let Some(this) = self.this.upgrade() else { return };
+        let Some(outbox) = self.this.upgrade() else { return };
         let ids = received.iter().map(|(id, _)| *id).collect();
         let seqs: Vec<u64> = received.iter().map(|(_, seq)| *seq).collect();
         let append_id = self.pubrecs.lock().get_or_insert_default().add(ids);
-        self.queues.mark_received(queue, incarnation, &seqs, this, append_id);
+        self.queues.mark_received(queue, incarnation, &seqs, outbox, append_id);
     }
 
     /// Sends a PUBREL for each PUBREC that was stored by this append or an earlier one.

@@ -130,9 +130,9 @@ impl Fixture {
     }
 
     async fn expect_pingresps(&mut self, times: usize) {
-        let mut got = vec![0; times * PINGRESP.len()];
-        self.client.read_exact(&mut got).await.expect("an open pipe");
-        assert_eq!(got, PINGRESP.repeat(times));
+        let mut received = vec![0; times * PINGRESP.len()];
+        self.client.read_exact(&mut received).await.expect("an open pipe");
+        assert_eq!(received, PINGRESP.repeat(times));
     }
 }
 

@@ -69,9 +69,9 @@ impl TestSocket {
         bytes.len() - before
     }
 
-    fn read(&self, into: &mut Vec<u8>) {
+    fn read(&self, buf: &mut Vec<u8>) {
         maybe_switch_thread();
-        into.extend(self.bytes.lock().drain(..));
+        buf.extend(self.bytes.lock().drain(..));
         if let Some(writer) = self.writer_waker.lock().take() {
             writer.wake();
         }

@@ -23,7 +23,7 @@ const MAX_SPARE_BUFFERS: usize = 8;
 
 /// A metric records how long bytes wait in a buffer. Only one in this many buffers is timed,
 /// because reading the clock twice costs as much as encoding a small packet.
-const TIMED_EVERY: u32 = 8;
+const SAMPLE_INTERVAL: u32 = 8;
 
 thread_local! {
     /// How often this thread has called [`OutBuffer::begin`].
@@ -76,7 +76,7 @@ impl OutBuffer {
         let mut buffer = SPARE_BUFFERS.with_borrow_mut(Vec::pop).unwrap_or_default();
         let number = STARTED_BUFFERS.get();
         STARTED_BUFFERS.set(number.wrapping_add(1));
-        buffer.since = number.is_multiple_of(TIMED_EVERY).then(Instant::now);
+        buffer.since = number.is_multiple_of(SAMPLE_INTERVAL).then(Instant::now);
         buffer
     }
 
@@ -89,10 +89,10 @@ impl OutBuffer {
     }
 
     /// Records how long the bytes have waited in the buffer. Call it when everything is written.
-    /// Each sample counts [`TIMED_EVERY`] times, to account for the buffers that are not timed.
+    /// Each sample counts [`SAMPLE_INTERVAL`] times, to account for the buffers that are not timed.
     pub(super) fn observe(&self, timer: &Timer) {
         if let Some(since) = self.since {
-            timer.observe_n(since.elapsed(), TIMED_EVERY.into());
+            timer.observe_n(since.elapsed(), SAMPLE_INTERVAL.into());
         }
     }
 
@@ -147,8 +147,8 @@ impl OutBuffer {
     /// The unsent bytes, if they are in one chunk. This is the usual case, and needs no list of
     /// slices.
     pub(super) fn only_slice(&self) -> Option<&[u8]> {
-        let only = self.chunks.front().filter(|_| self.chunks.len() == 1);
-        only.map(OutputChunk::unsent)
+        let slice = self.chunks.front().filter(|_| self.chunks.len() == 1);
+        slice.map(OutputChunk::unsent)
     }
 
     /// The slices for the next vectored write, and their number.
@@ -200,9 +200,9 @@ mod tests {
         let (mut out, mut released) = (Vec::new(), Released::default());
         while !buffer.is_empty() {
             let (slices, count) = buffer.slices();
-            let all: Vec<u8> = slices[..count].iter().flat_map(|s| s.iter().copied()).collect();
-            let taken = all.len().min(step);
-            out.extend_from_slice(&all[..taken]);
+            let bytes: Vec<u8> = slices[..count].iter().flat_map(|s| s.iter().copied()).collect();
+            let taken = bytes.len().min(step);
+            out.extend_from_slice(&bytes[..taken]);
             let Released { sent, memory } = buffer.advance(taken);
             released.sent += sent;
             released.memory += memory;

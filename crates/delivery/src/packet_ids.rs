@@ -181,10 +181,10 @@ mod tests {
     #[test]
     fn ids_run_from_1_to_65535_and_wrap() {
         let mut ids = PacketIds::default();
-        let given: Vec<u16> =
+        let allocated: Vec<u16> =
             (0..65_536).map(|_| ids.allocate().expect("none is in flight").get()).collect();
-        assert!(given[..65_535].iter().copied().eq(1..=65_535));
-        assert_eq!(given[65_535], 1);
+        assert!(allocated[..65_535].iter().copied().eq(1..=65_535));
+        assert_eq!(allocated[65_535], 1);
     }
 
     /// FLO-7: an ID in flight is never allocated, even after all others were used.

@@ -125,8 +125,8 @@ impl Outbox {
     /// storage runs the callback at once, and the callback takes the same lock.
     pub(super) fn store_reservation(&self, reservation: Option<IdReservation>) {
         let Some(IdReservation { queue, incarnation, range }) = reservation else { return };
-        let Some(this) = self.this.upgrade() else { return };
-        self.queues.reserve_ids(&queue, incarnation, range, this, RESERVATION_APPEND_ID);
+        let Some(outbox) = self.this.upgrade() else { return };
+        self.queues.reserve_ids(&queue, incarnation, range, outbox, RESERVATION_APPEND_ID);
     }
 
     /// Sends messages that wait in memory (see `delayed`), if the client can take them now.
@@ -292,7 +292,8 @@ impl Outbox {
         // client may remember its packet ID, and would mistake the next message with this ID for a
         // duplicate (QOS-8).
         let is_qos2_resend = dup && message.delivery.qos == QoS::ExactlyOnce;
-        let expired = message.expires_at_ms.is_some_and(|at| at <= clock::expiry_ms());
+        let expired =
+            message.expires_at_ms.is_some_and(|expires_at_ms| expires_at_ms <= clock::expiry_ms());
         let sent = match expired && !is_qos2_resend {
             true => SendOutcome::Expired,
             false => state.send(&copy, Some(id), dup),

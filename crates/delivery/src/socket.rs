@@ -52,8 +52,8 @@ impl WriteState {
         while !out.is_empty()
             && let Some(direct) = &self.socket
         {
-            let written = if let Some(only) = out.only_slice() {
-                direct.socket.try_write(&[IoSlice::new(only)])
+            let written = if let Some(slice) = out.only_slice() {
+                direct.socket.try_write(&[IoSlice::new(slice)])
             } else {
                 let (slices, count) = out.slices();
                 direct.socket.try_write(&slices[..count])

@@ -325,8 +325,8 @@ async fn paused_delivery_resumes_after_half_a_minute() {
         tokio::time::sleep(Duration::from_millis(500)).await;
         second = fixture.read().await;
     }
-    let took = start.elapsed().as_secs_f64();
-    assert!((29.0..37.0).contains(&took), "after {took} s");
+    let elapsed = start.elapsed().as_secs_f64();
+    assert!((29.0..37.0).contains(&elapsed), "after {elapsed} s");
     let expected: Vec<u32> = (0..).take(first.len() + second.len()).collect();
     assert_eq!([numbers(&first), numbers(&second)].concat(), expected);
 }
@@ -335,14 +335,14 @@ async fn paused_delivery_resumes_after_half_a_minute() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_client_gets_all_messages_in_order() {
     let mut fixture = Fixture::new(1000).await;
-    let mut all = Vec::new();
+    let mut received = Vec::new();
     for round in 0..10 {
         fixture.publish(30).await;
         // The client reads only in every second round.
         if round % 2 == 1 {
             let messages = fixture.read().await;
             fixture.acknowledge(&messages);
-            all.extend(numbers(&messages));
+            received.extend(numbers(&messages));
         }
     }
     loop {
@@ -351,10 +351,10 @@ async fn a_slow_client_gets_all_messages_in_order() {
         if messages.is_empty() {
             break;
         }
-        all.extend(numbers(&messages));
+        received.extend(numbers(&messages));
     }
     let expected: Vec<u32> = (0..10).flat_map(|_| 0..30).collect();
-    assert_eq!(all, expected);
+    assert_eq!(received, expected);
     assert_eq!(fixture.outbox.in_flight(), 0);
 }
 
@@ -549,15 +549,15 @@ async fn two_replays_send_the_same_retained_message() {
         charged: false,
         group: None,
     };
-    let (one, other) =
+    let (replay, other) =
         (fixture.outbox.begin_retained_replay(), fixture.outbox.begin_retained_replay());
-    assert_eq!(one.offer([copy].into_iter()), 1);
+    assert_eq!(replay.offer([copy].into_iter()), 1);
     assert!(!other.was_sent_live("t"), "the other replay still sends it");
     let mut tokens = TokenReservation::UNLIMITED;
     fixture
         .outbox
         .offer([copy].into_iter(), &mut SendLimits { subscriber: None, tokens: &mut tokens });
-    assert!(one.was_sent_live("t") && other.was_sent_live("t"));
+    assert!(replay.was_sent_live("t") && other.was_sent_live("t"));
     assert!(!fixture.outbox.begin_retained_replay().was_sent_live("t"));
 }
 

@@ -156,8 +156,11 @@ mod tests {
             for client in table.len()..clients {
                 table.take(table.key(&client.to_string()), 1);
             }
-            let each = (table.bytes() - empty) as f64 / clients as f64;
-            assert!(each <= 100.0, "{each} bytes per client with {clients} clients");
+            let bytes_per_client = (table.bytes() - empty) as f64 / clients as f64;
+            assert!(
+                bytes_per_client <= 100.0,
+                "{bytes_per_client} bytes per client with {clients} clients"
+            );
         }
         tokio::time::advance(Duration::from_secs(61)).await;
         assert!(table.take(table.key("7"), 1));

@@ -183,7 +183,7 @@ fn monitor_until(
         let elapsed_secs = (now_ns - before_ns) as f64 / 1e9;
         // The last interval can be too short for a meaningful rate.
         if elapsed_secs > 0.9 * SAMPLE_INTERVAL.as_secs_f64() {
-            let rate = |now: u64, then: u64| ((now - then) as f64 / elapsed_secs).round();
+            let rate = |now: u64, previous: u64| ((now - previous) as f64 / elapsed_secs).round();
             status.show(now_ns, || {
                 let sent = rate(sum.sent, before.sent);
                 let received = rate(sum.received, before.received);

@@ -226,11 +226,11 @@ mod tests {
     #[test]
     fn each_client_belongs_to_one_thread() {
         let plan = plan(&["fan-in", "--clients", "7", "--threads", "3"]);
-        let mut all: Vec<ClientRole> = (0..3).flat_map(|thread| plan.roles(thread)).collect();
-        all.sort_by_key(|role| format!("{role:?}"));
+        let mut roles: Vec<ClientRole> = (0..3).flat_map(|thread| plan.roles(thread)).collect();
+        roles.sort_by_key(|role| format!("{role:?}"));
         let mut expected: Vec<ClientRole> = (0..7).map(ClientRole::Publisher).collect();
         expected.push(ClientRole::Subscriber(0));
-        assert_eq!(all, expected);
+        assert_eq!(roles, expected);
         assert_eq!((plan.connections(), plan.subscribers_per_message()), (8, 1));
         assert_eq!(plan.sources(0), 0..7);
     }

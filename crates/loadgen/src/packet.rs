@@ -58,9 +58,9 @@ impl PublishTemplate {
     /// Appends a message. `packet_id` must be `None` at QoS 0.
     #[inline]
     pub(super) fn append(&self, out: &mut Vec<u8>, packet_id: Option<u16>, stamp: Stamp) {
-        let at = out.len();
+        let offset = out.len();
         out.extend_from_slice(&self.bytes);
-        let packet = &mut out[at..];
+        let packet = &mut out[offset..];
         if let Some(id) = packet_id {
             packet[self.packet_id_at..][..2].copy_from_slice(&id.to_be_bytes());
         }
@@ -87,7 +87,7 @@ pub(super) struct RawPacket<'a> {
     pub(super) type_and_flags: u8,
     pub(super) body: &'a [u8],
     /// The entire packet, including the fixed header.
-    pub(super) whole: &'a [u8],
+    pub(super) frame: &'a [u8],
 }
 
 impl<'a> RawPacket<'a> {
@@ -100,11 +100,11 @@ impl<'a> RawPacket<'a> {
             length |= usize::from(byte & 0x7F) << (7 * index);
             if byte & 0x80 == 0 {
                 let end = 2 + index + length;
-                let whole = bytes.get(..end);
-                return Ok(whole.map(|whole| RawPacket {
+                let frame = bytes.get(..end);
+                return Ok(frame.map(|frame| RawPacket {
                     type_and_flags,
-                    body: &whole[2 + index..],
-                    whole,
+                    body: &frame[2 + index..],
+                    frame,
                 }));
             }
         }
@@ -176,9 +176,11 @@ impl ReceivedPublish<'_> {
     #[inline]
     pub(super) fn stamp(&self) -> Option<Stamp> {
         let head = self.payload.first_chunk::<STAMP_BYTES>()?;
-        let u32_at =
-            |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-        let u64_at = |at: usize| (u64::from(u32_at(at)) << 32) | u64::from(u32_at(at + 4));
+        let u32_at = |offset: usize| {
+            u32::from_be_bytes([head[offset], head[offset + 1], head[offset + 2], head[offset + 3]])
+        };
+        let u64_at =
+            |offset: usize| (u64::from(u32_at(offset)) << 32) | u64::from(u32_at(offset + 4));
         let run_tag = u32_at(0);
         let publisher = u32_at(4);
         Some(Stamp { run_tag, publisher, sequence: u64_at(8), sent_ns: u64_at(16) })
@@ -274,7 +276,7 @@ mod tests {
                 bytes[0] |= 0x08;
                 let packet = RawPacket::next(&bytes).unwrap().unwrap();
                 let publish = packet.publish(version).unwrap();
-                assert_eq!(packet.whole.len(), bytes.len());
+                assert_eq!(packet.frame.len(), bytes.len());
                 assert_eq!((publish.qos, publish.dup), (qos, true));
                 assert_eq!(publish.packet_id, u16::from(qos > 0));
                 assert_eq!(publish.payload, [9; 300]);
@@ -310,7 +312,7 @@ mod tests {
         }
         assert_eq!(RawPacket::next(&[0x30, 0x80, 0x80, 0x80, 0x80]).err(), Some(Malformed::Length));
         for body in [&[0_u8][..], &[0, 9, 1], &[0, 1, b't', 0], &[0, 1, b't', 0, 1, 0x80]] {
-            let packet = RawPacket { type_and_flags: 0x32, body, whole: body };
+            let packet = RawPacket { type_and_flags: 0x32, body, frame: body };
             assert!(packet.publish(Version::V5).is_err(), "{body:?}");
         }
     }
@@ -318,7 +320,7 @@ mod tests {
     #[test]
     fn rejections_are_recognized() {
         let is_rejection =
-            |body: &[u8]| RawPacket { type_and_flags: 0x40, body, whole: body }.is_rejection();
+            |body: &[u8]| RawPacket { type_and_flags: 0x40, body, frame: body }.is_rejection();
         assert!(is_rejection(&[0, 1, 0x97]) && is_rejection(&[0, 1, 0x80, 0]));
         assert!(!is_rejection(&[0, 1, 0x10, 0]) && !is_rejection(&[0, 1]));
     }

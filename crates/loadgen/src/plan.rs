@@ -67,14 +67,14 @@ impl LoadPlan {
     /// evenly over all threads.
     pub(super) fn roles(&self, thread: u32) -> Vec<ClientRole> {
         let threads = usize::from(self.args.threads);
-        let own = |count: u32| (thread..count).step_by(threads);
+        let own_ids = |count: u32| (thread..count).step_by(threads);
         match self.args.pattern {
-            Pattern::P2p | Pattern::FanIn | Pattern::FanOut => own(self.subs)
+            Pattern::P2p | Pattern::FanIn | Pattern::FanOut => own_ids(self.subs)
                 .map(ClientRole::Subscriber)
-                .chain(own(self.pubs).map(ClientRole::Publisher))
+                .chain(own_ids(self.pubs).map(ClientRole::Publisher))
                 .collect(),
-            Pattern::Idle => own(self.args.clients).map(ClientRole::Idle).collect(),
-            Pattern::Churn => own(self.args.clients).map(ClientRole::Churn).collect(),
+            Pattern::Idle => own_ids(self.args.clients).map(ClientRole::Idle).collect(),
+            Pattern::Churn => own_ids(self.args.clients).map(ClientRole::Churn).collect(),
         }
     }
 

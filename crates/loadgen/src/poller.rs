@@ -80,8 +80,8 @@ impl Poller {
         let left = Duration::from_nanos(wake_ns - now_ns);
         let it_value =
             Timespec { tv_sec: left.as_secs() as i64, tv_nsec: i64::from(left.subsec_nanos()) };
-        let once = Itimerspec { it_interval: NO_WAIT, it_value };
-        timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &once)?;
+        let one_shot = Itimerspec { it_interval: NO_WAIT, it_value };
+        timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &one_shot)?;
         Ok(())
     }
 
@@ -90,8 +90,9 @@ impl Poller {
         let convert = |event: &epoll::Event| {
             let flags = event.flags;
             let token = event.data.u64();
-            let ends = epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR;
-            let ended = flags.intersects(ends);
+            let end_flags =
+                epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR;
+            let ended = flags.intersects(end_flags);
             (token != TIMER_TOKEN).then_some(SocketEvents {
                 token: token as u32,
                 readable: ended || flags.contains(epoll::EventFlags::IN),

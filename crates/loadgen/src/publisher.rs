@@ -221,8 +221,11 @@ mod tests {
         let mut fixture = Fixture::new(None, None);
         let (fill, stamps) = fixture.fill(2_000);
         assert_eq!((fill, stamps.len()), (FillResult::More, MAX_WRITE_BYTES / 100));
-        let (_, more) = fixture.fill(3_000);
-        assert_eq!((more[0].sequence, more[0].sent_ns), (stamps.len() as u64, 3_000));
+        let (_, later_stamps) = fixture.fill(3_000);
+        assert_eq!(
+            (later_stamps[0].sequence, later_stamps[0].sent_ns),
+            (stamps.len() as u64, 3_000)
+        );
         assert_eq!(fixture.fill(TIMELINE.window_to_ns).1, []);
         assert_eq!(fixture.tally.sent, 2 * stamps.len() as u64);
     }

@@ -82,13 +82,13 @@ pub(super) struct LoadReport {
 }
 
 fn latency(histogram: &Histogram<u64>) -> Option<Latency> {
-    let at = |quantile| histogram.value_at_quantile(quantile) as f64 / 1e6;
+    let quantile_ms = |quantile| histogram.value_at_quantile(quantile) as f64 / 1e6;
     (!histogram.is_empty()).then(|| Latency {
         count: histogram.len(),
-        p50_ms: at(0.5),
-        p95_ms: at(0.95),
-        p99_ms: at(0.99),
-        p999_ms: at(0.999),
+        p50_ms: quantile_ms(0.5),
+        p95_ms: quantile_ms(0.95),
+        p99_ms: quantile_ms(0.99),
+        p999_ms: quantile_ms(0.999),
         max_ms: histogram.max() as f64 / 1e6,
     })
 }

@@ -105,11 +105,11 @@ mod tests {
         let mut even = Pacer::new(schedule, vec![0, 2, 4], 5);
         let mut odd = Pacer::new(schedule, vec![1, 3], 5);
         let mut taken = [0; 5];
-        while let Some(at) = even.take(9_999_999) {
-            taken[[0, 2, 4][at]] += 1;
+        while let Some(index) = even.take(9_999_999) {
+            taken[[0, 2, 4][index]] += 1;
         }
-        while let Some(at) = odd.take(9_999_999) {
-            taken[[1, 3][at]] += 1;
+        while let Some(index) = odd.take(9_999_999) {
+            taken[[1, 3][index]] += 1;
         }
         assert_eq!(taken, [2; 5], "10 ms at 1 000/s are 10 messages, 2 from each publisher");
         assert_eq!(even.next_due_ns(), Some(10_000_000));

@@ -41,28 +41,28 @@ impl SequenceChecker {
             self.next = sequence + 1;
             return Observation::InOrder;
         }
-        let at = self.gaps.partition_point(|gap| gap.end <= sequence);
-        let Some(&Range { start, end }) = self.gaps.get(at).filter(|gap| gap.start <= sequence)
+        let index = self.gaps.partition_point(|gap| gap.end <= sequence);
+        let Some(&Range { start, end }) = self.gaps.get(index).filter(|gap| gap.start <= sequence)
         else {
             return Observation::Duplicate;
         };
         match (start == sequence, end == sequence + 1) {
             (true, true) => {
-                self.gaps.remove(at);
+                self.gaps.remove(index);
             }
-            (true, false) => self.gaps[at].start += 1,
-            (false, true) => self.gaps[at].end -= 1,
+            (true, false) => self.gaps[index].start += 1,
+            (false, true) => self.gaps[index].end -= 1,
             (false, false) => {
-                self.gaps[at].end = sequence;
-                self.insert_gap(at + 1, sequence + 1..end);
+                self.gaps[index].end = sequence;
+                self.insert_gap(index + 1, sequence + 1..end);
             }
         }
         Observation::Late
     }
 
     /// At the limit, forgets the oldest gap.
-    fn insert_gap(&mut self, at: usize, gap: Range<u64>) {
-        self.gaps.insert(at, gap);
+    fn insert_gap(&mut self, index: usize, gap: Range<u64>) {
+        self.gaps.insert(index, gap);
         if self.gaps.len() > GAPS_MAX {
             self.gaps.pop_front();
         }

@@ -76,7 +76,7 @@ impl LoadSubscriber {
         tally.received += 1;
         if timeline.in_window(now_ns) {
             tally.received_window += 1;
-            tally.received_window_bytes += packet.whole.len() as u64;
+            tally.received_window_bytes += packet.frame.len() as u64;
         }
         if timeline.in_window(stamp.sent_ns) {
             latencies.delivery.saturating_record(now_ns.saturating_sub(stamp.sent_ns));

@@ -130,8 +130,8 @@ impl Latencies {
             (&mut self.ack, &other.ack),
             (&mut self.connect, &other.connect),
         ];
-        for (mine, theirs) in pairs {
-            mine.add(theirs).expect("all latency histograms have the same bounds");
+        for (total, part) in pairs {
+            total.add(part).expect("all latency histograms have the same bounds");
         }
     }
 }

@@ -249,7 +249,9 @@ impl<'a> LoadWorker<'a> {
         let result = self.read_and_write(id, now_ns);
         let conn = &self.conns[id as usize];
         match result {
-            Ok(more) => (more && conn.writable && !conn.has_unsent()) || conn.can_continue(),
+            Ok(has_more) => {
+                (has_more && conn.writable && !conn.has_unsent()) || conn.can_continue()
+            }
             Err(reason) => {
                 self.close(id, &reason, now_ns);
                 false
@@ -337,7 +339,7 @@ impl<'a> LoadWorker<'a> {
         let result = loop {
             match RawPacket::next(&read_buffer[taken..count]) {
                 Ok(Some(packet)) => {
-                    taken += packet.whole.len();
+                    taken += packet.frame.len();
                     if let Err(reason) = self.process_packet(id, &packet, now_ns, &timeline) {
                         break Err(reason);
                     }
@@ -393,7 +395,7 @@ impl<'a> LoadWorker<'a> {
         let conn = &mut self.conns[id as usize];
         match (conn.stage, packet.kind()) {
             (ConnStage::AwaitConnack, packet::CONNACK) => {
-                let limits = handshake::connack(plan.version, packet.whole)?;
+                let limits = handshake::connack(plan.version, packet.frame)?;
                 let keep_alive = u64::from(limits.keep_alive.unwrap_or(plan.args.keep_alive));
                 conn.ping_after_ns = keep_alive * PING_AFTER_NS_PER_KEEP_ALIVE_SEC;
                 // Measure all connections that are established before the warm-up. The churn
@@ -422,7 +424,7 @@ impl<'a> LoadWorker<'a> {
                 Ok(())
             }
             (ConnStage::AwaitSuback, packet::SUBACK) => {
-                let granted = handshake::suback(plan.version, packet.whole)?;
+                let granted = handshake::suback(plan.version, packet.frame)?;
                 let tally = &mut self.state.tally;
                 let downgrade = u64::from(plan.args.qos.saturating_sub(granted));
                 tally.downgrade = tally.downgrade.max(downgrade);

@@ -220,10 +220,10 @@ fn default_headers(config: &HttpClientConfig, authority: &str) -> Result<HeaderM
 /// Splits a URL into the server (scheme, host and port) and the path with the query. Discards the
 /// fragment.
 pub fn split_url(url: &str) -> (&str, String) {
-    let scheme_end = url.find("://").filter(|at| !url[..*at].contains(['/', '?', '#']));
-    let host_start = scheme_end.map_or(0, |at| at + "://".len());
+    let scheme_end = url.find("://").filter(|offset| !url[..*offset].contains(['/', '?', '#']));
+    let host_start = scheme_end.map_or(0, |offset| offset + "://".len());
     let server_end =
-        url[host_start..].find(['/', '?', '#']).map_or(url.len(), |at| host_start + at);
+        url[host_start..].find(['/', '?', '#']).map_or(url.len(), |offset| host_start + offset);
     let path = url[server_end..].split('#').next().unwrap_or_default();
     let slash = if path.starts_with('/') { "" } else { "/" };
     (&url[..server_end], format!("{slash}{path}"))

@@ -266,7 +266,8 @@ impl Dispatcher {
             let mut limits =
                 SendLimits { subscriber: self.subscriber_limit(&handle), tokens: &mut tokens };
             let refused = outbox.offer(outgoing, &mut limits);
-            let refused: Vec<_> = refused.into_iter().map(|at| unqueued[at].clone()).collect();
+            let refused: Vec<_> =
+                refused.into_iter().map(|index| unqueued[index].clone()).collect();
             work.returned.extend(self.build_returns(&queue, incarnation, &refused, NOT_DELIVERED));
         } else if !is_remote && !self.are_replayed(&unqueued) {
             work.returned.extend(self.build_returns(&queue, incarnation, &unqueued, NOT_DELIVERED));

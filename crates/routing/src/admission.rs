@@ -157,7 +157,7 @@ impl Dispatcher {
             return QueueAdmission::default();
         }
         // One entry for each copy that needs a token: the `item` and `index` of its message.
-        let mut wanted: Vec<(u32, u32)> = Vec::new();
+        let mut copies: Vec<(u32, u32)> = Vec::new();
         for recipient in matches.iter() {
             let Some(handle) = self.session_handles.by_id(recipient.handle_id) else { continue };
             if self.is_remote(&handle) {
@@ -166,17 +166,17 @@ impl Dispatcher {
             let SessionSnapshot { persistent, application, .. } = handle.snapshot();
             if persistent && !application {
                 let queued = recipient.copies.iter().filter(|copy| copy.is_queued());
-                wanted.extend(queued.map(|copy| (copy.item, copy.index)));
+                copies.extend(queued.map(|copy| (copy.item, copy.index)));
             }
         }
-        let tokens = quota.reserve_up_to(wanted.len() as u64).await;
-        if tokens.available() >= wanted.len() as u64 {
+        let tokens = quota.reserve_up_to(copies.len() as u64).await;
+        if tokens.available() >= copies.len() as u64 {
             return QueueAdmission::default();
         }
-        wanted.sort_unstable();
-        wanted.truncate(tokens.available() as usize);
+        copies.sort_unstable();
+        copies.truncate(tokens.available() as usize);
         let mut remaining = HashMap::default();
-        for message in wanted {
+        for message in copies {
             *remaining.entry(message).or_insert(0) += 1;
         }
         QueueAdmission { remaining: Some(remaining), refused: Vec::new() }

@@ -287,9 +287,14 @@ impl ClusterRouting {
                     state.pending_picks.remove_decided(decisions);
                     self.members_changed(&mut state, members, session_handles, &mut taken_over);
                 }
-                ClusterChange::Claimed { client, by, .. } => {
-                    let writes =
-                        self.session_claimed(&mut state, session_handles, client, by, *position);
+                ClusterChange::Claimed { client, claimant, .. } => {
+                    let writes = self.session_claimed(
+                        &mut state,
+                        session_handles,
+                        client,
+                        claimant,
+                        *position,
+                    );
                     taken_over.writes.extend(writes);
                 }
             }
@@ -409,8 +414,8 @@ impl RemoteCopies {
         }
         let moves = self.removals.remove(&queue).unwrap_or_default();
         let write = |append: QueueAppend| {
-            let all = moves.iter().map(|(_, removal)| removal);
-            let removals = all.filter(|(from, _)| from.incarnation == append.incarnation);
+            let removals = moves.iter().map(|(_, removal)| removal);
+            let removals = removals.filter(|(from, _)| from.incarnation == append.incarnation);
             let removals = removals.cloned().collect();
             QueueWrite { append, handle: None, live: true, removals }
         };
@@ -568,9 +573,9 @@ mod tests {
     #[test]
     fn a_refusal_discards_only_the_refused_copy() {
         let (routing, client) = (TwoNodes::new().routing, ClientId::new("c"));
-        let at = |offset| Position { partition: 0, offset };
+        let position = |offset| Position { partition: 0, offset };
         let entry = |(offset, index)| QueueEntry {
-            source: SourceId { incarnation: 1, position: at(offset), index },
+            source: SourceId { incarnation: 1, position: position(offset), index },
             message: MessageRef::new(batch("m"), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -584,7 +589,7 @@ mod tests {
         // Only the first refusal has an effect. The second repeats it, the third names no kept
         // copy, and the fourth is for a shared group.
         for (index, group) in [(1, plain), (1, plain), (2, plain), (3, shared)] {
-            routing.copy_refused("c", &GroupDecision { position: at(11), index, group });
+            routing.copy_refused("c", &GroupDecision { position: position(11), index, group });
         }
         let writes = routing.state.lock().remote_copies.take_client(&client);
         let sources = writes[0].append.entries.iter().map(|entry| entry.source);
@@ -597,9 +602,9 @@ mod tests {
     #[test]
     fn a_kept_copy_that_was_moved_is_removed_after_it_is_stored() {
         let routing = TwoNodes::new().routing;
-        let at = |offset| Position { partition: 0, offset };
+        let position = |offset| Position { partition: 0, offset };
         let entry = QueueEntry {
-            source: SourceId { incarnation: 1, position: at(10), index: 0 },
+            source: SourceId { incarnation: 1, position: position(10), index: 0 },
             message: MessageRef::new(batch("m"), 0),
             delivery: Delivery { qos: QoS::ExactlyOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -611,7 +616,7 @@ mod tests {
         routing.keep(QueueAppend { queue: queue.clone(), incarnation: 1, entries: vec![entry] });
         let from = Arc::new(SourceQueue { queue, incarnation: 1, epoch: Some(5) });
         let removals = vec![(from, vec![8])];
-        routing.entries_moved(&removals, at(11));
+        routing.entries_moved(&removals, position(11));
 
         let writes = routing.state.lock().remote_copies.take_client(&member);
         assert_eq!((writes[0].append.entries.len(), &writes[0].removals), (1, &removals));
@@ -642,12 +647,12 @@ mod tests {
         let cluster = Some(Arc::new(ClusterRouting::new(Arc::new(peers))));
         let memory = Memory::new(MemoryConfig::default());
         let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&memory.stores()) };
-        let at = |offset| Position { partition: 0, offset };
+        let position = |offset| Position { partition: 0, offset };
         let mut members = Members::default();
         let mut joined = |offset: u64, run: u64| {
             members.apply(offset, run, &MembershipRecord::Joined { node: "a".into(), commit: 0 });
-            let changes = vec![(at(offset), ClusterChange::Nodes(Arc::new(members.clone())))];
-            LogBatch { incarnation: 1, changes, items: Vec::new(), end: at(offset + 1) }
+            let changes = vec![(position(offset), ClusterChange::Nodes(Arc::new(members.clone())))];
+            LogBatch { incarnation: 1, changes, items: Vec::new(), end: position(offset + 1) }
         };
         let log = vec![joined(10, old_run), joined(20, new_run)];
         let commits = Arc::new(Mutex::new(Vec::new()));
@@ -670,19 +675,19 @@ mod tests {
         let memory = Memory::new(MemoryConfig::default());
         let cluster = Some(Arc::clone(&routing));
         let dispatcher = Dispatcher { cluster, ..Dispatcher::for_test(&memory.stores()) };
-        let at = |offset| Position { partition: 0, offset };
+        let position = |offset| Position { partition: 0, offset };
         let picked = |offset| {
             let origin =
-                CopyOrigin::Decided(GroupDecision { position: at(offset), index: 0, group });
+                CopyOrigin::Decided(GroupDecision { position: position(offset), index: 0, group });
             let copy = dispatcher.backlog_copy(&MessageRef::new(batch("m"), 0), origin);
             let to = QueueKey::Device(ClientId::new("member"));
             LogItem::Addressed { to, incarnation: 1, batch: batch("m"), copies: Arc::from([copy]) }
         };
-        let items = vec![(at(12), picked(10)), (at(13), picked(11))];
-        let heartbeat = vec![(at(14), ClusterChange::Nodes(Arc::new(members)))];
+        let items = vec![(position(12), picked(10)), (position(13), picked(11))];
+        let heartbeat = vec![(position(14), ClusterChange::Nodes(Arc::new(members)))];
         let log = vec![
-            LogBatch { incarnation: 1, changes: Vec::new(), items, end: at(14) },
-            LogBatch { incarnation: 1, changes: heartbeat, items: Vec::new(), end: at(15) },
+            LogBatch { incarnation: 1, changes: Vec::new(), items, end: position(14) },
+            LogBatch { incarnation: 1, changes: heartbeat, items: Vec::new(), end: position(15) },
         ];
         let progress = Arc::clone(&dispatcher.progress);
         let task =

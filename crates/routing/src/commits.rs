@@ -35,7 +35,7 @@ impl PendingCommits {
     /// Registers a commit: everything below `position` has been routed, and `state` is the
     /// dispatcher's state at that position. Does nothing if the last snapshot is too recent.
     pub(super) fn routed(&mut self, position: Position, state: impl FnOnce() -> Vec<u8>) {
-        if self.last_snapshot.is_some_and(|at| at.elapsed() < SNAPSHOT_INTERVAL) {
+        if self.last_snapshot.is_some_and(|time| time.elapsed() < SNAPSHOT_INTERVAL) {
             return;
         }
         self.last_snapshot = Some(Instant::now());
@@ -61,7 +61,7 @@ impl PendingCommits {
         }
         let durable_before = durable_before?;
         let is_safe =
-            |commit: &PendingCommit| commit.stored_at.is_some_and(|at| at <= durable_before);
+            |commit: &PendingCommit| commit.stored_at.is_some_and(|time| time <= durable_before);
         let count = self.pending.iter().take_while(|commit| is_safe(commit)).count();
         let newest = self.pending.drain(..count).next_back()?;
         Some((newest.position, newest.state))

@@ -280,7 +280,7 @@ impl Dispatcher {
         let mut limits = SendLimits { subscriber: self.subscriber_limit(handle), tokens };
         let returned_indices =
             outbox.offer(unqueued.clone().map(|copy| outgoing(batch, copy)), &mut limits);
-        returned_indices.into_iter().filter_map(|at| unqueued.clone().nth(at)).collect()
+        returned_indices.into_iter().filter_map(|index| unqueued.clone().nth(index)).collect()
     }
 
     /// Delivers the copies of many recipients, on all free worker threads. None of the copies
@@ -418,9 +418,9 @@ impl Dispatcher {
                 session.persistent && session.incarnation == append.incarnation
             })
         };
-        let is_lost = |at: &usize| {
-            let append = &writes[*at].append;
-            results[*at] == Appended::NoQueue
+        let is_lost = |index: &usize| {
+            let append = &writes[*index].append;
+            results[*index] == Appended::NoQueue
                 && !append.queue.is_application()
                 && session_exists(append)
         };
@@ -436,17 +436,17 @@ impl Dispatcher {
             );
         }
         // Send all requests before waiting for the first answer.
-        let restore = |at: usize| {
-            let QueueAppend { queue, incarnation, .. } = &writes[at].append;
-            (at, self.queues.restore(queue, *incarnation))
+        let restore = |index: usize| {
+            let QueueAppend { queue, incarnation, .. } = &writes[index].append;
+            (index, self.queues.restore(queue, *incarnation))
         };
         let mut restored = Vec::new();
         let mut appends = Vec::new();
-        for (at, restoring) in lost.into_iter().map(restore).collect::<Vec<_>>() {
+        for (index, restoring) in lost.into_iter().map(restore).collect::<Vec<_>>() {
             match restoring.await {
                 Ok(()) => {
-                    restored.push(at);
-                    appends.push(writes[at].append.clone());
+                    restored.push(index);
+                    appends.push(writes[index].append.clone());
                 }
                 // This queue cannot be used; continue with the others.
                 Err(StorageError::Damaged(_) | StorageError::Fenced) => {}
@@ -454,9 +454,9 @@ impl Dispatcher {
             }
         }
         let repeated = self.queues.append(appends).await?;
-        for (at, result) in restored.into_iter().zip(repeated) {
-            results[at] = result;
-            let append = &writes[at].append;
+        for (index, result) in restored.into_iter().zip(repeated) {
+            results[index] = result;
+            let append = &writes[index].append;
             if !session_exists(append) {
                 // The session has ended in the meantime, so delete the recreated queue.
                 self.queues.remove(&append.queue, append.incarnation);

@@ -236,8 +236,8 @@ impl Dispatcher {
             return;
         }
         let picked = self.pick_late(messages, reason, Arc::make_mut(matches), decisions);
-        let all = 0..picked.items.len();
-        self.deliver(&Arc::new(picked), all, matches, decisions, picks).await;
+        let range = 0..picked.items.len();
+        self.deliver(&Arc::new(picked), range, matches, decisions, picks).await;
     }
 
     /// Commits as much as is safe, given that everything below `end` is routed. `pending` is `None`
@@ -312,8 +312,15 @@ impl Dispatcher {
                     for observer in observers.iter().flat_map(|observers| observers.iter()) {
                         observer.offer(publishes, index);
                     }
-                    let at = (item, index);
-                    self.route(&subscriptions, matches, publishes, *position, at, decisions);
+                    let message_index = (item, index);
+                    self.route(
+                        &subscriptions,
+                        matches,
+                        publishes,
+                        *position,
+                        message_index,
+                        decisions,
+                    );
                 }
             }
         }

@@ -348,10 +348,10 @@ async fn a_group_skips_a_member_that_reserves_its_buffer_for_its_queue() {
     let dispatcher = Dispatcher { eligible: Eligible::Available, ..Dispatcher::for_test(&stores) };
     let config = Arc::new(delivery_config());
     let high = config.write_buffer_high_bytes;
-    let (behind, idle) = (ClientId::new("behind"), ClientId::new("idle"));
-    let queue = QueueKey::Device(behind.clone());
+    let (lagging, idle) = (ClientId::new("behind"), ClientId::new("idle"));
+    let queue = QueueKey::Device(lagging.clone());
     let queue_state = stores.queues.open(&queue, 1).await.expect("the queue opens");
-    let outbox = Outbox::new(outbox_settings(&behind), config, Arc::clone(&stores.queues));
+    let outbox = Outbox::new(outbox_settings(&lagging), config, Arc::clone(&stores.queues));
     outbox.attach_socket(Arc::new(SocketWithoutWriter), Weak::<CountingSocket>::new());
     outbox.attach_queue(queue, &queue_state);
     // Exceed the high-water mark for a moment, so that the queue gets priority.
@@ -364,10 +364,10 @@ async fn a_group_skips_a_member_that_reserves_its_buffer_for_its_queue() {
         outbox: Some(outbox),
         ..SessionSnapshot::default()
     };
-    let handle = dispatcher.session_handles.ensure(&behind);
+    let handle = dispatcher.session_handles.ensure(&lagging);
     handle.set(session);
     connect_and_discard_output(&dispatcher, &idle);
-    for client_id in [&behind, &idle] {
+    for client_id in [&lagging, &idle] {
         subscribe(&dispatcher.subscriptions, client_id, "$share/g/t", QoS::AtMostOnce);
     }
     let (mut matches, decisions) = (MatchedCopies::default(), Decisions::default());
@@ -414,12 +414,12 @@ async fn copies_of(topics: &[&str], in_parallel: bool) -> Vec<(HandleId, Vec<Mes
         (Position { partition: 0, offset }, LogItem::Publishes(builder.finish()))
     };
     let log = Arc::new(LogBatch { items: (1..).zip(topics).map(item).collect(), ..log_batch("") });
-    let (mut matches, decisions, all) =
+    let (mut matches, decisions, range) =
         (MatchedCopies::default(), Decisions::default(), 0..topics.len());
     // The dispatcher matches in parallel if the previous batch took a long time.
     let last_duration = if in_parallel { Duration::MAX } else { Duration::ZERO };
     let mut state = MatchingState { last_duration, buffers: Vec::new() };
-    let messages = dispatcher.match_batch(&log, all, &mut matches, &decisions, &mut state).await;
+    let messages = dispatcher.match_batch(&log, range, &mut matches, &decisions, &mut state).await;
     assert_eq!(state.buffers.is_empty(), !in_parallel, "only parallel matching uses buffers");
     assert_eq!(messages, topics.len() as u64);
     assert_eq!(matches.iter().len(), 2);

@@ -37,14 +37,17 @@ impl Deref for Label {
     }
 }
 
-/// Returns the end of the level that contains `at`.
-pub(super) fn level_end(text: &[u8], at: usize) -> usize {
-    text[at..].iter().position(|&byte| byte == b'/').map_or(text.len(), |length| at + length)
+/// Returns the end of the level that contains `offset`.
+pub(super) fn level_end(text: &[u8], offset: usize) -> usize {
+    text[offset..]
+        .iter()
+        .position(|&byte| byte == b'/')
+        .map_or(text.len(), |length| offset + length)
 }
 
-/// Returns the level that begins at `at`.
-pub(super) fn level_at(text: &[u8], at: usize) -> &[u8] {
-    &text[at..level_end(text, at)]
+/// Returns the level that begins at `offset`.
+pub(super) fn level_at(text: &[u8], offset: usize) -> &[u8] {
+    &text[offset..level_end(text, offset)]
 }
 
 /// Returns the length in bytes of the longest common prefix that consists of whole levels. The

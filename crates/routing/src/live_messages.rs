@@ -163,7 +163,9 @@ mod tests {
         let live = LiveMessages::default();
         let offer = || {
             let observers = live.observers()?;
-            (0..2).for_each(|index| observers.iter().for_each(|each| each.offer(&batch, index)));
+            (0..2).for_each(|index| {
+                observers.iter().for_each(|observer| observer.offer(&batch, index))
+            });
             Some(observers.len())
         };
         assert_eq!(offer(), None);
@@ -171,16 +173,16 @@ mod tests {
             let filter = TopicFilter::new(filter).expect("a valid filter");
             live.subscribe(filter, publisher.map(str::to_owned))
         };
-        let (all, one) = (subscribe("#", None), subscribe("b", Some("p")));
+        let (unfiltered, filtered) = (subscribe("#", None), subscribe("b", Some("p")));
         let mut other = subscribe("#", Some("other"));
         (0..MAX_BUFFERED_MESSAGES).for_each(|_| assert_eq!(offer(), Some(3)));
-        assert_eq!(all.take_skipped(), MAX_BUFFERED_MESSAGES as u64);
-        assert_eq!((one.take_skipped(), other.take_skipped()), (0, 0));
+        assert_eq!(unfiltered.take_skipped(), MAX_BUFFERED_MESSAGES as u64);
+        assert_eq!((filtered.take_skipped(), other.take_skipped()), (0, 0));
         assert!(other.messages.try_recv().is_err());
-        drop((all, other));
+        drop((unfiltered, other));
         assert_eq!(offer(), Some(1));
-        assert_eq!(one.take_skipped(), 1);
-        drop(one);
+        assert_eq!(filtered.take_skipped(), 1);
+        drop(filtered);
         assert_eq!((offer(), offer()), (Some(0), None));
     }
 }

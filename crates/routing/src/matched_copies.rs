@@ -109,8 +109,8 @@ impl MessageCopy {
     pub(super) fn subscription_ids(&self) -> &[u32] {
         match &self.subscription_ids {
             SubscriptionIds::None => &[],
-            SubscriptionIds::One(one) => one,
-            SubscriptionIds::Many(many) => many,
+            SubscriptionIds::One(id) => id,
+            SubscriptionIds::Many(ids) => ids,
         }
     }
 
@@ -146,21 +146,21 @@ impl SubscriptionIds {
             Self::None => *self = Self::One([id]),
             Self::One([known]) if *known == id => {}
             Self::One([known]) => *self = Self::Many(vec![*known, id]),
-            Self::Many(all) if all.len() < FEW_IDS => {
-                if !all.contains(&id) {
-                    all.push(id);
+            Self::Many(ids) if ids.len() < FEW_IDS => {
+                if !ids.contains(&id) {
+                    ids.push(id);
                 }
             }
             // A client can have 100,000 identifiers, so searching the list each time would be slow.
             // A PUBLISH may repeat an identifier (MQTT 5 section 3.3.4), so duplicates are removed
             // only when the list reaches its capacity.
-            Self::Many(all) => {
-                if all.len() == all.capacity() {
-                    all.sort_unstable();
-                    all.dedup();
-                    all.reserve(all.len());
+            Self::Many(ids) => {
+                if ids.len() == ids.capacity() {
+                    ids.sort_unstable();
+                    ids.dedup();
+                    ids.reserve(ids.len());
                 }
-                all.push(id);
+                ids.push(id);
             }
         }
     }
@@ -191,7 +191,7 @@ impl MatchedCopies {
     /// The number of copies for one recipient.
     pub(super) fn copies_for(&self, handle_id: HandleId) -> usize {
         let entry = self.by_handle.get(handle_id.0 as usize).copied().unwrap_or(0) as usize;
-        entry.checked_sub(1).map_or(0, |at| self.recipients[at].copies.len())
+        entry.checked_sub(1).map_or(0, |index| self.recipients[index].copies.len())
     }
 
     pub(super) fn iter(&self) -> std::slice::Iter<'_, RecipientCopies> {
@@ -261,16 +261,16 @@ mod tests {
     /// CLI-1: adding many identifiers takes linear time, and duplicates do not accumulate.
     #[test]
     fn a_copy_can_have_many_subscription_identifiers() {
-        const MANY: u32 = 100_000;
+        const ID_COUNT: u32 = 100_000;
         let mut ids = SubscriptionIds::None;
-        (0..2 * MANY).for_each(|id| ids.add(id % MANY));
-        let SubscriptionIds::Many(mut all) = ids else { panic!("expected SubscriptionIds::Many") };
-        all.sort_unstable();
-        all.dedup();
-        assert!(all.into_iter().eq(0..MANY));
+        (0..2 * ID_COUNT).for_each(|id| ids.add(id % ID_COUNT));
+        let SubscriptionIds::Many(mut list) = ids else { panic!("expected SubscriptionIds::Many") };
+        list.sort_unstable();
+        list.dedup();
+        assert!(list.into_iter().eq(0..ID_COUNT));
         let mut ids = SubscriptionIds::None;
-        (0..MANY).for_each(|id| ids.add(id.min(2 * FEW_IDS as u32)));
-        let SubscriptionIds::Many(all) = ids else { panic!("expected SubscriptionIds::Many") };
-        assert!(all.len() <= 8 * FEW_IDS, "{}", all.len());
+        (0..ID_COUNT).for_each(|id| ids.add(id.min(2 * FEW_IDS as u32)));
+        let SubscriptionIds::Many(list) = ids else { panic!("expected SubscriptionIds::Many") };
+        assert!(list.len() <= 8 * FEW_IDS, "{}", list.len());
     }
 }

@@ -54,8 +54,8 @@ impl MemberPacing {
     /// How many messages to send to this member.
     pub(super) fn capacity(&self, incarnation: u64) -> usize {
         match self.paces.lock().get(&incarnation) {
-            Some(MemberPace::Busy(at)) if at.elapsed() < PAUSE => 0,
-            Some(MemberPace::Busy(at)) if at.elapsed() < SINGLE_MESSAGES_UNTIL => 1,
+            Some(MemberPace::Busy(time)) if time.elapsed() < PAUSE => 0,
+            Some(MemberPace::Busy(time)) if time.elapsed() < SINGLE_MESSAGES_UNTIL => 1,
             Some(MemberPace::KeepingUp(capacity)) => *capacity,
             Some(MemberPace::Busy(_)) | None => INITIAL_CAPACITY,
         }
@@ -65,7 +65,7 @@ impl MemberPacing {
         let mut paces = self.paces.lock();
         if paces.len() >= MAX_ENTRIES {
             paces.retain(|_, pace| {
-                matches!(pace, MemberPace::Busy(at) if at.elapsed() < SINGLE_MESSAGES_UNTIL)
+                matches!(pace, MemberPace::Busy(time) if time.elapsed() < SINGLE_MESSAGES_UNTIL)
             });
         }
         if paces.len() >= MAX_ENTRIES {

@@ -50,7 +50,8 @@ impl Dispatcher {
             return messages;
         }
         matches.clear(self.session_handles.id_end());
-        let parts = range.clone().step_by(part_len).map(|at| at..range.end.min(at + part_len));
+        let parts =
+            range.clone().step_by(part_len).map(|start| start..range.end.min(start + part_len));
         let start_job = |part| {
             let dispatcher = self.clone();
             let batch = Arc::clone(batch);

@@ -352,8 +352,8 @@ impl WriterState {
             }
         }
         for number in batches {
-            let at = (number - self.first_number) as usize;
-            let Some(batch) = self.batches.get_mut(at) else { continue };
+            let index = (number - self.first_number) as usize;
+            let Some(batch) = self.batches.get_mut(index) else { continue };
             batch.unstored_writes -= 1;
             if batch.unstored_writes == 0 {
                 // Release the bytes now rather than when the batch is removed, because earlier
@@ -399,10 +399,10 @@ fn split_large(writes: Vec<QueueWrite>) -> Vec<QueueWrite> {
     let mut parts = Vec::with_capacity(writes.len());
     for mut write in writes {
         if write_bytes(&write.append.entries) > MAX_BYTES_PER_QUEUE {
-            let all = std::mem::take(&mut write.append.entries);
+            let entries = std::mem::take(&mut write.append.entries);
             let mut bytes = 0;
             // Copies of one message stay together, or the queue would skip some as duplicates.
-            for copies in all.chunk_by(|a, b| a.source == b.source) {
+            for copies in entries.chunk_by(|a, b| a.source == b.source) {
                 if bytes >= MAX_BYTES_PER_QUEUE {
                     let entries = std::mem::take(&mut write.append.entries);
                     let append = QueueAppend { entries, ..write.append.clone() };

@@ -12,22 +12,22 @@ const MAX_MEMBERS: usize = 10_000;
 /// The session incarnations of the replaced members.
 #[derive(Debug, Default)]
 pub(super) struct ReplacedMembers {
-    all: HashSet<u64, ahash::RandomState>,
+    incarnations: HashSet<u64, ahash::RandomState>,
     oldest_first: VecDeque<u64>,
 }
 
 impl ReplacedMembers {
     pub(super) fn insert(&mut self, incarnation: u64) {
-        self.all.insert(incarnation);
+        self.incarnations.insert(incarnation);
         self.oldest_first.push_back(incarnation);
         if self.oldest_first.len() > MAX_MEMBERS
             && let Some(oldest) = self.oldest_first.pop_front()
         {
-            self.all.remove(&oldest);
+            self.incarnations.remove(&oldest);
         }
     }
 
     pub(super) fn contains(&self, incarnation: u64) -> bool {
-        self.all.contains(&incarnation)
+        self.incarnations.contains(&incarnation)
     }
 }

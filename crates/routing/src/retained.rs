@@ -276,34 +276,34 @@ impl KeyFilter {
         // more matches, the search continues after this level.
         let mut last_plus = None;
         // The start of the key's next level. It is beyond the end when no level is left.
-        let mut at = 0;
+        let mut offset = 0;
         let mut filter = Some(&*self.filter);
         while let Some(rest) = filter {
-            let (level, below) = split_level(rest);
+            let (level, remainder) = split_level(rest);
             if level == "#" {
                 return KeyMatch::Match;
             }
-            if at > key.len() {
+            if offset > key.len() {
                 // The key has too few levels. Matching keys can only be below it.
                 let mut to = format!("{key}\0");
                 push_literals(&mut to, rest);
                 return KeyMatch::Seek(to);
             }
-            let (key_level, _) = split_level(&key[at..]);
-            let end = at + key_level.len();
+            let (key_level, _) = split_level(&key[offset..]);
+            let end = offset + key_level.len();
             if level == "+" {
                 last_plus = Some(end);
             } else if key_level < level {
-                let mut to = String::from(&key[..at]);
+                let mut to = String::from(&key[..offset]);
                 push_literals(&mut to, rest);
                 return KeyMatch::Seek(to);
             } else if key_level > level {
                 return after_last_plus(key, last_plus);
             }
-            at = end + 1;
-            filter = below;
+            offset = end + 1;
+            filter = remainder;
         }
-        if at > key.len() { KeyMatch::Match } else { after_last_plus(key, last_plus) }
+        if offset > key.len() { KeyMatch::Match } else { after_last_plus(key, last_plus) }
     }
 }
 
@@ -319,7 +319,7 @@ fn after_last_plus(key: &str, last_plus: Option<usize>) -> KeyMatch {
 
 fn split_level(text: &str) -> (&str, Option<&str>) {
     match text.split_once('\0') {
-        Some((level, below)) => (level, Some(below)),
+        Some((level, remainder)) => (level, Some(remainder)),
         None => (text, None),
     }
 }
@@ -330,7 +330,7 @@ fn push_literals(to: &mut String, filter: &str) {
     let mut levels = Some(filter);
     let mut first = true;
     while let Some(rest) = levels {
-        let (level, below) = split_level(rest);
+        let (level, remainder) = split_level(rest);
         if level == "#" {
             return;
         }
@@ -342,6 +342,6 @@ fn push_literals(to: &mut String, filter: &str) {
         }
         to.push_str(level);
         first = false;
-        levels = below;
+        levels = remainder;
     }
 }

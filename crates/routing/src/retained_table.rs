@@ -184,17 +184,20 @@ impl RetainedTable {
         let stored_bytes = messages.bytes_of(topic);
         // The size already counted for this topic. A message that is not larger is always accepted.
         let counted = stored_bytes.max(pending.max_bytes(topic));
-        let own = self.publishers.lock().usage(publisher).plus(pending.publishers.usage(publisher));
+        let publisher_usage =
+            self.publishers.lock().usage(publisher).plus(pending.publishers.usage(publisher));
         let count = messages.len() as u64 + pending.growth.count;
-        let is_full = |max: DataLimit| count >= max.total || own.count >= max.per_client;
+        let is_full =
+            |max: DataLimit| count >= max.total || publisher_usage.count >= max.per_client;
         if counted.is_none() && self.max_count.is_some_and(is_full) {
             return false;
         }
         let bytes = (topic.len() + bytes) as u64;
         let added = bytes.saturating_sub(counted.unwrap_or(0));
         let total = messages.bytes() + pending.growth.bytes + added;
-        let exceeds = |max: DataLimit| total > max.total || own.bytes + added > max.per_client;
-        if added > 0 && self.max_bytes.is_some_and(exceeds) {
+        let exceeds_limit =
+            |max: DataLimit| total > max.total || publisher_usage.bytes + added > max.per_client;
+        if added > 0 && self.max_bytes.is_some_and(exceeds_limit) {
             return false;
         }
         pending.add(publisher, topic, bytes, stored_bytes);

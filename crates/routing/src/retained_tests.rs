@@ -45,9 +45,9 @@ proptest! {
     ) {
         let store = filled(topics.iter().map(String::as_str));
         for filter in &filters {
-            let (got, _) = read(&store, filter, max, 0);
-            let distinct: BTreeSet<&str> = got.iter().map(String::as_str).collect();
-            prop_assert_eq!(distinct.len(), got.len(), "a topic was returned twice for {}", filter);
+            let (found, _) = read(&store, filter, max, 0);
+            let distinct: BTreeSet<&str> = found.iter().map(String::as_str).collect();
+            prop_assert_eq!(distinct.len(), found.len(), "duplicate topics for {}", filter);
             let matching = topics.iter().filter(|topic| sluice_mqtt::matches(filter, topic));
             let expected: BTreeSet<&str> = matching.map(String::as_str).collect();
             prop_assert_eq!(&distinct, &expected, "{}", filter);
@@ -140,13 +140,13 @@ fn a_page_examines_a_limited_number_of_topics() {
     }
     let store = filled(topics.iter().map(String::as_str));
     // Only 200 of the 100,200 topics match. A few keys are read for each match.
-    let (got, pages) = read(&store, "site/+/status", 500, 0);
-    assert_eq!((got.len(), pages), (200, 1));
+    let (received, pages) = read(&store, "site/+/status", 500, 0);
+    assert_eq!((received.len(), pages), (200, 1));
     assert_eq!(read(&store, "site/7/#", 1000, 0).0.len(), 501);
     assert_eq!(read(&store, "+/9/status", 10, 0), (vec!["site/9/status".to_owned()], 1));
     // Every key has to be read, and none matches.
-    let (got, pages) = read(&store, "+/+/+/+/x", 100, 0);
-    assert_eq!(got, [""; 0]);
+    let (received, pages) = read(&store, "+/+/+/+/x", 100, 0);
+    assert_eq!(received, [""; 0]);
     // A page examines 356 keys: `max` plus `EXTRA_BUDGET`.
     assert!((281..330).contains(&pages), "{pages}");
     assert_eq!(read(&store, "#", 64, 0).0.len(), topics.len());
@@ -164,8 +164,8 @@ fn a_cursor_survives_changes_to_the_store() {
     store.set("a/0", 0, 0, None);
     store.set("a/4", 0, 0, None);
     let mut cursor = take_one(&store, Some(&cursor));
-    while let Some(at) = cursor {
-        cursor = take_one(&store, Some(&at));
+    while let Some(position) = cursor {
+        cursor = take_one(&store, Some(&position));
     }
     assert_eq!(seen, ["a/1", "a/4", "a/5", "a/7"]);
 }

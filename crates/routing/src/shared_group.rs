@@ -90,14 +90,14 @@ impl Policy {
     ];
 
     pub fn name(self) -> &'static str {
-        let named = Self::NAMES.iter().find(|(_, policy)| *policy == self);
-        named.map_or("", |(name, _)| name)
+        let entry = Self::NAMES.iter().find(|(_, policy)| *policy == self);
+        entry.map_or("", |(name, _)| name)
     }
 
     /// Ignores case, and accepts dashes instead of underscores.
     pub fn parse(text: &str) -> Option<Self> {
-        let wanted = text.trim().to_ascii_uppercase().replace('-', "_");
-        Self::NAMES.into_iter().find(|(name, _)| *name == wanted).map(|(_, policy)| policy)
+        let normalized = text.trim().to_ascii_uppercase().replace('-', "_");
+        Self::NAMES.into_iter().find(|(name, _)| *name == normalized).map(|(_, policy)| policy)
     }
 }
 

@@ -128,8 +128,8 @@ fn a_round_picks_each_member_once_in_joining_order() {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         let member = (seed >> 33) as usize % 1000;
         match order.iter().position(|&m| m == member) {
-            Some(at) => {
-                order.remove(at);
+            Some(index) => {
+                order.remove(index);
                 group.leave(member);
             }
             None => {
@@ -198,12 +198,18 @@ fn shared_and_plain_subscriptions_are_independent() {
         assert_eq!(index.len(), model.len());
         if round % 20 == 0 {
             let topic = topics[random % topics.len()];
-            let mut got = Vec::new();
+            let mut received = Vec::new();
             let mut groups = Vec::new();
-            index.matches(topic, &mut |one| got.push((one.key, one.entry)), &mut |group| {
-                groups.extend(group.members().map(|m| (group.filter().as_str().to_owned(), m.key)));
-            });
-            got.sort_unstable();
+            index.matches(
+                topic,
+                &mut |subscriber| received.push((subscriber.key, subscriber.entry)),
+                &mut |group| {
+                    groups.extend(
+                        group.members().map(|m| (group.filter().as_str().to_owned(), m.key)),
+                    );
+                },
+            );
+            received.sort_unstable();
             groups.sort_unstable();
             let hits: Vec<_> = model
                 .iter()
@@ -220,7 +226,7 @@ fn shared_and_plain_subscriptions_are_independent() {
             let mut expected_groups: Vec<_> =
                 shared.iter().map(|((text, key), _)| ((*text).to_owned(), *key)).collect();
             expected_groups.sort_unstable();
-            assert_eq!((got, groups), (expected, expected_groups), "{topic}");
+            assert_eq!((received, groups), (expected, expected_groups), "{topic}");
         }
     }
     for (text, session) in model.keys() {

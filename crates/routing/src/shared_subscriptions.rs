@@ -189,25 +189,29 @@ mod tests {
     #[test]
     fn an_entity_is_found_by_group_or_by_filter() {
         let shared = SharedSubscriptions::new(Policy::HashTopic, false);
-        let at = Position::default();
-        let all = entity("a/+", Some(Policy::Sticky));
-        let one = entity("$share/g/a/+", Some(Policy::LeastInflight));
+        let position = Position::default();
+        let for_all_groups = entity("a/+", Some(Policy::Sticky));
+        let for_one_group = entity("$share/g/a/+", Some(Policy::LeastInflight));
         let without_policy = entity("b", None);
-        for entity in [&all, &one, &without_policy] {
-            shared.apply(at, &entity.row());
+        for entity in [&for_all_groups, &for_one_group, &without_policy] {
+            shared.apply(position, &entity.row());
             assert_eq!(shared.get(&entity.id).as_deref(), Some(entity));
         }
-        shared.apply(at, &Row { key: "account/x".into(), ..one.row() });
+        shared.apply(position, &Row { key: "account/x".into(), ..for_one_group.row() });
         assert_eq!(shared.all().len(), 3, "other settings are ignored");
         let policy = |text: &str| shared.policy(&filter(text));
         assert_eq!(policy("$share/g/a/+"), Policy::LeastInflight);
         assert_eq!(policy("$share/h/a/+"), Policy::Sticky);
         assert_eq!(policy("$share/h/b"), Policy::HashTopic);
-        assert!(all.applies_to(&filter("$share/h/a/+")) && !all.applies_to(&filter("a/+")));
         assert!(
-            one.applies_to(&filter("$share/g/a/+")) && !one.applies_to(&filter("$share/h/a/+"))
+            for_all_groups.applies_to(&filter("$share/h/a/+"))
+                && !for_all_groups.applies_to(&filter("a/+"))
         );
-        shared.apply(at, &SharedSubscription::tombstone(&one.id));
+        assert!(
+            for_one_group.applies_to(&filter("$share/g/a/+"))
+                && !for_one_group.applies_to(&filter("$share/h/a/+"))
+        );
+        shared.apply(position, &SharedSubscription::tombstone(&for_one_group.id));
         assert_eq!(policy("$share/g/a/+"), Policy::Sticky);
         assert!(shared.find(&filter("$share/g/c")).is_none());
     }
@@ -215,12 +219,20 @@ mod tests {
     /// Truncated rows and rows with an unknown version cannot be decoded.
     #[test]
     fn invalid_rows_are_refused() {
-        let one = entity("a", Some(Policy::Sticky));
-        let value = one.row().value.expect("a value");
-        assert_eq!(SharedSubscription::decode(&one.id, &value).expect("decodes"), one);
+        let subscription = entity("a", Some(Policy::Sticky));
+        let value = subscription.row().value.expect("a value");
+        assert_eq!(
+            SharedSubscription::decode(&subscription.id, &value).expect("decodes"),
+            subscription
+        );
         for len in 0..value.len() {
-            assert!(SharedSubscription::decode(&one.id, &value[..len]).is_err(), "{len} bytes");
+            assert!(
+                SharedSubscription::decode(&subscription.id, &value[..len]).is_err(),
+                "{len} bytes"
+            );
         }
-        assert!(SharedSubscription::decode(&one.id, &[&[9], &value[1..]].concat()).is_err());
+        assert!(
+            SharedSubscription::decode(&subscription.id, &[&[9], &value[1..]].concat()).is_err()
+        );
     }
 }

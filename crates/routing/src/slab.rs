@@ -55,38 +55,38 @@ impl<T> Slab<T> {
             }
         };
         let chunk = &mut self.chunks[chunk_index];
-        let at = if chunk.first_free == NIL {
+        let slot = if chunk.first_free == NIL {
             if chunk.entries.is_empty() {
                 chunk.entries.reserve_exact(CHUNK);
             }
             chunk.entries.push(SlabEntry::Used(value));
             chunk.entries.len() - 1
         } else {
-            let at = chunk.first_free as usize;
+            let slot = chunk.first_free as usize;
             let SlabEntry::Free(next) =
-                std::mem::replace(&mut chunk.entries[at], SlabEntry::Used(value))
+                std::mem::replace(&mut chunk.entries[slot], SlabEntry::Used(value))
             else {
                 unreachable!("the list contains only free entries");
             };
             chunk.first_free = next;
-            at
+            slot
         };
         chunk.used += 1;
         if chunk.used == CHUNK {
             self.non_full_chunks.remove(&chunk_index);
         }
         self.len += 1;
-        let id = u32::try_from(chunk_index * CHUNK + at).unwrap_or(NIL);
+        let id = u32::try_from(chunk_index * CHUNK + slot).unwrap_or(NIL);
         assert!(id != NIL, "a slab has fewer than 2^32 values");
         id
     }
 
     pub(super) fn remove(&mut self, id: u32) -> T {
-        let (chunk_index, at) = split(id);
+        let (chunk_index, slot) = split(id);
         let chunk = &mut self.chunks[chunk_index];
-        let entry = std::mem::replace(&mut chunk.entries[at], SlabEntry::Free(chunk.first_free));
+        let entry = std::mem::replace(&mut chunk.entries[slot], SlabEntry::Free(chunk.first_free));
         let SlabEntry::Used(value) = entry else { unreachable!("the id is in use") };
-        chunk.first_free = at as u32;
+        chunk.first_free = slot as u32;
         chunk.used -= 1;
         self.len -= 1;
         self.non_full_chunks.insert(chunk_index);
@@ -116,16 +116,16 @@ impl<T> Slab<T> {
     }
 
     pub(super) fn get(&self, id: u32) -> Option<&T> {
-        let (chunk_index, at) = split(id);
-        match self.chunks.get(chunk_index)?.entries.get(at)? {
+        let (chunk_index, slot) = split(id);
+        match self.chunks.get(chunk_index)?.entries.get(slot)? {
             SlabEntry::Used(value) => Some(value),
             SlabEntry::Free(_) => None,
         }
     }
 
     pub(super) fn get_mut(&mut self, id: u32) -> Option<&mut T> {
-        let (chunk_index, at) = split(id);
-        match self.chunks.get_mut(chunk_index)?.entries.get_mut(at)? {
+        let (chunk_index, slot) = split(id);
+        match self.chunks.get_mut(chunk_index)?.entries.get_mut(slot)? {
             SlabEntry::Used(value) => Some(value),
             SlabEntry::Free(_) => None,
         }

@@ -113,7 +113,7 @@ pub fn decode_dispatcher_state(
     let (state, rest) = match committed.state.split_first() {
         Some((&STATE, state)) => decode_leading_row::<StoredDispatcherState<'_>>(state, ROW_KIND)?,
         Some((&(STATE_WITH_MESSAGES | STATE_WITH_SOURCES), state)) => {
-            let (all, rest) = decode_leading_row::<StateWithMessages<'_>>(state, ROW_KIND)?;
+            let (stored, rest) = decode_leading_row::<StateWithMessages<'_>>(state, ROW_KIND)?;
             let (sources, rest) = if committed.state[0] == STATE_WITH_SOURCES {
                 decode_leading_row::<Sources>(rest, ROW_KIND)?
             } else {
@@ -121,16 +121,16 @@ pub fn decode_dispatcher_state(
                 // each must be unique. The messages from the committed position onwards are routed
                 // again, so use an earlier offset.
                 let offset = committed.position.offset.saturating_sub(1);
-                let indexes = 0..all.unacknowledged.len() as u32;
+                let indexes = 0..stored.unacknowledged.len() as u32;
                 (indexes.map(|index| (offset, index)).collect::<Sources>(), rest)
             };
-            let messages = all.unacknowledged.into_iter().zip(sources);
+            let messages = stored.unacknowledged.into_iter().zip(sources);
             let messages = messages.map(|((group, body), (offset, index))| {
                 let position = Position { partition: 0, offset };
                 (GroupDecision { position, index, group }, body)
             });
             group_state.unacknowledged_without_queue.decode(messages.collect(), committed)?;
-            (all.state, rest)
+            (stored.state, rest)
         }
         _ => return Ok((Deduplicator::decode(&committed.state)?, group_state)),
     };

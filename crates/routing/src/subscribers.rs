@@ -38,7 +38,7 @@ impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
     pub(super) fn as_slice(&self) -> &[Subscriber<K, E>] {
         match self {
             Subscribers::None => &[],
-            Subscribers::One(one) => std::slice::from_ref(one),
+            Subscribers::One(subscriber) => std::slice::from_ref(subscriber),
             Subscribers::Few(list) => list,
             Subscribers::Many(indexed) => &indexed.list,
         }
@@ -53,7 +53,10 @@ impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
             let position = *indexed.positions.get(key)?;
             return Some(&indexed.list[position as usize].entry);
         }
-        self.as_slice().iter().find(|one| one.key == *key).map(|one| &one.entry)
+        self.as_slice()
+            .iter()
+            .find(|subscriber| subscriber.key == *key)
+            .map(|subscriber| &subscriber.entry)
     }
 
     /// Adds or replaces a subscriber. Returns the old entry.
@@ -63,20 +66,20 @@ impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
                 *self = Subscribers::One(Subscriber { key, entry });
                 return None;
             }
-            Subscribers::One(one) if one.key == key => {
-                return Some(std::mem::replace(&mut one.entry, entry));
+            Subscribers::One(subscriber) if subscriber.key == key => {
+                return Some(std::mem::replace(&mut subscriber.entry, entry));
             }
             Subscribers::One(_) => {
                 let old = std::mem::replace(self, Subscribers::None);
-                let Subscribers::One(one) = old else { unreachable!("matched above") };
+                let Subscribers::One(subscriber) = old else { unreachable!("matched above") };
                 let mut list = Vec::with_capacity(4);
-                list.extend([one, Subscriber { key, entry }]);
+                list.extend([subscriber, Subscriber { key, entry }]);
                 *self = Subscribers::Few(list);
                 return None;
             }
             Subscribers::Few(list) => {
-                if let Some(one) = list.iter_mut().find(|one| one.key == key) {
-                    return Some(std::mem::replace(&mut one.entry, entry));
+                if let Some(subscriber) = list.iter_mut().find(|subscriber| subscriber.key == key) {
+                    return Some(std::mem::replace(&mut subscriber.entry, entry));
                 }
                 list.push(Subscriber { key, entry });
             }
@@ -90,14 +93,14 @@ impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
     pub(super) fn remove(&mut self, key: &K) -> Option<E> {
         let removed = match self {
             Subscribers::None => return None,
-            Subscribers::One(one) if one.key != *key => return None,
+            Subscribers::One(subscriber) if subscriber.key != *key => return None,
             Subscribers::One(_) => {
                 let old = std::mem::replace(self, Subscribers::None);
-                let Subscribers::One(one) = old else { unreachable!("matched above") };
-                return Some(one.entry);
+                let Subscribers::One(subscriber) = old else { unreachable!("matched above") };
+                return Some(subscriber.entry);
             }
             Subscribers::Few(list) => {
-                let position = list.iter().position(|one| one.key == *key)?;
+                let position = list.iter().position(|subscriber| subscriber.key == *key)?;
                 let removed = list.swap_remove(position);
                 if list.len() < list.capacity() / 4 {
                     list.shrink_to(list.len() * 2);
@@ -141,7 +144,7 @@ impl<K: Clone + Eq + Hash, E> Subscribers<K, E> {
 
 impl<K: Clone + Eq + Hash, E> IndexedList<K, E> {
     fn new(list: Vec<Subscriber<K, E>>) -> Self {
-        let positions = list.iter().map(|one| one.key.clone()).zip(0..).collect();
+        let positions = list.iter().map(|subscriber| subscriber.key.clone()).zip(0..).collect();
         Self { list, positions }
     }
 
@@ -196,8 +199,8 @@ mod tests {
             assert_eq!(list.as_slice().len(), model.len());
             assert_eq!(list.is_empty(), model.is_empty());
         }
-        for one in list.as_slice() {
-            assert_eq!(model.get(&one.key), Some(&one.entry));
+        for subscriber in list.as_slice() {
+            assert_eq!(model.get(&subscriber.key), Some(&subscriber.entry));
         }
     }
 }

@@ -85,7 +85,7 @@ struct SubscribedFilters {
     /// The sum of [`group_bytes`] over the shared filters.
     group_bytes: usize,
     /// The number of filters that contain `+`.
-    with_plus: usize,
+    plus_filters: usize,
     bytes: u64,
 }
 
@@ -195,7 +195,7 @@ impl Subscriptions {
 
     /// The number of the session's subscriptions whose filter contains `+`.
     pub fn count_plus_filters(&self, handle: HandleId) -> usize {
-        self.state.read().filters.get(&handle).map_or(0, |filters| filters.with_plus)
+        self.state.read().filters.get(&handle).map_or(0, |filters| filters.plus_filters)
     }
 
     /// The number of shared subscriptions of all sessions, as the dispatcher sees them.
@@ -215,15 +215,20 @@ impl Subscriptions {
 
     pub fn filters(&self, handle: HandleId) -> Vec<TopicFilter> {
         let state = self.state.read();
-        let all = state.filters.get(&handle).map_or(&[][..], |filters| filters.all.as_slice());
-        all.iter().map(|one| one.key.clone()).collect()
+        let entries = state.filters.get(&handle).map_or(&[][..], |filters| filters.all.as_slice());
+        entries.iter().map(|entry| entry.key.clone()).collect()
     }
 
     pub fn shared_filters(&self, handle: HandleId) -> Vec<TopicFilter> {
         let state = self.state.read();
         let filters = state.filters.get(&handle).filter(|filters| filters.shared > 0);
-        let all = filters.map_or(&[][..], |filters| filters.all.as_slice());
-        all.iter().map(|one| &one.key).filter(|filter| filter.is_shared()).cloned().collect()
+        let entries = filters.map_or(&[][..], |filters| filters.all.as_slice());
+        entries
+            .iter()
+            .map(|entry| &entry.key)
+            .filter(|filter| filter.is_shared())
+            .cloned()
+            .collect()
     }
 
     /// All shared groups, with their members in the order in which they joined.
@@ -348,7 +353,7 @@ impl Subscriptions {
 
 impl Default for SubscribedFilters {
     fn default() -> Self {
-        Self { all: Subscribers::None, shared: 0, group_bytes: 0, with_plus: 0, bytes: 0 }
+        Self { all: Subscribers::None, shared: 0, group_bytes: 0, plus_filters: 0, bytes: 0 }
     }
 }
 
@@ -364,7 +369,7 @@ impl SubscribedFilters {
         }
         self.shared += usize::from(is_shared);
         self.group_bytes += group_bytes;
-        self.with_plus += usize::from(has_plus);
+        self.plus_filters += usize::from(has_plus);
         self.bytes += bytes;
         bytes
     }
@@ -377,7 +382,7 @@ impl SubscribedFilters {
         let bytes = subscription_bytes(filter);
         self.shared -= usize::from(filter.is_shared());
         self.group_bytes -= group_bytes_if_shared(filter);
-        self.with_plus -= usize::from(filter.plain().contains('+'));
+        self.plus_filters -= usize::from(filter.plain().contains('+'));
         self.bytes -= bytes;
         bytes
     }
@@ -526,8 +531,8 @@ mod tests {
     /// The subscription IDs that the dispatcher finds for a matching topic.
     fn matching(subscriptions: &Subscriptions) -> Vec<Option<u32>> {
         let (mut found, state) = (Vec::new(), subscriptions.read());
-        let mut plain = |one: &crate::Subscriber<HandleId, SubscriptionEntry>| {
-            found.push(one.entry.options.subscription_id);
+        let mut plain = |subscriber: &crate::Subscriber<HandleId, SubscriptionEntry>| {
+            found.push(subscriber.entry.options.subscription_id);
         };
         state.index.matches("a/b", &mut plain, &mut |_| {});
         found
@@ -553,8 +558,11 @@ mod tests {
     fn the_dispatcher_sees_changes_later_than_the_session() {
         let (session_handles, subscriptions, client_id) = fixture("c");
         let handle = session_handles.ensure(&client_id).id();
-        let seen_by_session =
-            || subscriptions.get(handle, &filter()).map(|one| one.options.subscription_id);
+        let seen_by_session = || {
+            subscriptions
+                .get(handle, &filter())
+                .map(|subscription| subscription.options.subscription_id)
+        };
         subscriptions.apply(at(1), &row(&client_id, Some(7)));
         subscriptions.apply(at(10), &row(&client_id, Some(8)));
         subscriptions.apply(at(20), &deletion(&client_id));
@@ -614,7 +622,9 @@ mod tests {
         subscriptions.apply(at(30), &row(&client_id, Some(9)));
         subscriptions.advance(25);
         assert_eq!(matching(&subscriptions), [Some(8)]);
-        let newest = subscriptions.get(handle, &filter()).map(|one| one.options.subscription_id);
+        let newest = subscriptions
+            .get(handle, &filter())
+            .map(|subscription| subscription.options.subscription_id);
         assert_eq!(newest, Some(Some(9)));
         subscriptions.advance(31);
         assert_eq!(matching(&subscriptions), [Some(9)]);

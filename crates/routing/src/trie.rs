@@ -167,20 +167,20 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         // A node, and the byte offset of the next level in the topic. The offset is beyond the end
         // of the topic when no level is left.
         let mut next = Some((ROOT, 0));
-        while let Some((id, at)) = next {
+        while let Some((id, offset)) = next {
             let node = &self.nodes[id];
             let allows_wildcards = !(is_system && id == ROOT);
             if allows_wildcards && node.multi_level_child != NIL {
                 visit(self.nodes[node.multi_level_child].subscribers.as_slice());
             }
-            if at <= topic.len() {
+            if offset <= topic.len() {
                 if allows_wildcards && node.single_level_child != NIL {
-                    self.enter(node.single_level_child, topic, at, &mut pending, visit);
+                    self.enter(node.single_level_child, topic, offset, &mut pending, visit);
                 }
                 if node.literal_children > 0
-                    && let Some(child) = self.literal_child(id, level_at(topic, at))
+                    && let Some(child) = self.literal_child(id, level_at(topic, offset))
                 {
-                    self.enter(child, topic, at, &mut pending, visit);
+                    self.enter(child, topic, offset, &mut pending, visit);
                 }
             }
             next = pending.pop();
@@ -193,12 +193,12 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
         &self,
         child: u32,
         topic: &[u8],
-        at: usize,
+        offset: usize,
         pending: &mut NodesToVisit,
         visit: &mut impl FnMut(&[Subscriber<K, E>]),
     ) {
         let node = &self.nodes[child];
-        match match_label(&node.label, topic, at) {
+        match match_label(&node.label, topic, offset) {
             LabelMatch::No => {}
             LabelMatch::Rest => visit(node.subscribers.as_slice()),
             LabelMatch::Until(next) => {
@@ -242,14 +242,14 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
 
     fn find_node(&self, filter: &[u8]) -> Option<u32> {
         let mut id = ROOT;
-        let mut at = 0;
-        while at <= filter.len() {
-            id = self.child(id, level_at(filter, at))?;
+        let mut offset = 0;
+        while offset <= filter.len() {
+            id = self.child(id, level_at(filter, offset))?;
             let label = &self.nodes[id].label;
-            if common_levels(label, &filter[at..]) < label.len() {
+            if common_levels(label, &filter[offset..]) < label.len() {
                 return None;
             }
-            at += label.len() + 1;
+            offset += label.len() + 1;
         }
         Some(id)
     }
@@ -257,9 +257,9 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
     /// Returns the node for a wildcard filter, and creates it if necessary.
     fn ensure_node(&mut self, filter: &[u8]) -> u32 {
         let mut id = ROOT;
-        let mut at = 0;
-        while at <= filter.len() {
-            let rest = &filter[at..];
+        let mut offset = 0;
+        while offset <= filter.len() {
+            let rest = &filter[offset..];
             let Some(child) = self.child(id, level_at(rest, 0)) else {
                 let leaf = self.nodes.insert(TrieNode::new(rest, id));
                 self.link(leaf);
@@ -268,7 +268,7 @@ impl<K: Clone + Eq + Hash, E> Trie<K, E> {
             let label = &self.nodes[child].label;
             let common = common_levels(label, rest);
             id = if common < label.len() { self.split(child, common) } else { child };
-            at += common + 1;
+            offset += common + 1;
         }
         id
     }
@@ -408,24 +408,24 @@ enum LabelMatch {
     Until(usize),
 }
 
-fn match_label(label: &[u8], topic: &[u8], mut at: usize) -> LabelMatch {
+fn match_label(label: &[u8], topic: &[u8], mut offset: usize) -> LabelMatch {
     let mut from = 0;
     while from <= label.len() {
         let level = level_at(label, from);
         if level == b"#" {
             return LabelMatch::Rest;
         }
-        if at > topic.len() {
+        if offset > topic.len() {
             return LabelMatch::No;
         }
-        let end = level_end(topic, at);
-        if level != b"+" && level != &topic[at..end] {
+        let end = level_end(topic, offset);
+        if level != b"+" && level != &topic[offset..end] {
             return LabelMatch::No;
         }
         from += level.len() + 1;
-        at = end + 1;
+        offset = end + 1;
     }
-    LabelMatch::Until(at)
+    LabelMatch::Until(offset)
 }
 
 /// Nodes that a lookup still has to visit, each with a byte offset in the topic. The first `INLINE`
@@ -433,14 +433,14 @@ fn match_label(label: &[u8], topic: &[u8], mut at: usize) -> LabelMatch {
 struct NodesToVisit {
     inline: [(u32, usize); Self::INLINE],
     used: usize,
-    more: Vec<(u32, usize)>,
+    overflow: Vec<(u32, usize)>,
 }
 
 impl NodesToVisit {
     const INLINE: usize = 16;
 
     fn new() -> Self {
-        Self { inline: [(NIL, 0); Self::INLINE], used: 0, more: Vec::new() }
+        Self { inline: [(NIL, 0); Self::INLINE], used: 0, overflow: Vec::new() }
     }
 
     fn push(&mut self, branch: (u32, usize)) {
@@ -448,12 +448,12 @@ impl NodesToVisit {
             self.inline[self.used] = branch;
             self.used += 1;
         } else {
-            self.more.push(branch);
+            self.overflow.push(branch);
         }
     }
 
     fn pop(&mut self) -> Option<(u32, usize)> {
-        if let Some(branch) = self.more.pop() {
+        if let Some(branch) = self.overflow.pop() {
             return Some(branch);
         }
         self.used = self.used.checked_sub(1)?;

@@ -33,7 +33,7 @@ pub(super) fn filter() -> impl Strategy<Value = String> {
 
 fn found(trie: &Trie<usize, ()>, topic: &str) -> Vec<usize> {
     let mut found = Vec::new();
-    trie.matches(topic, &mut |one| found.push(one.key));
+    trie.matches(topic, &mut |subscriber| found.push(subscriber.key));
     found.sort_unstable();
     found
 }
@@ -101,13 +101,16 @@ fn the_trie_behaves_like_a_map() {
         assert_eq!(trie.get(filter, &key), model.get(&(filter, key)));
         if round % 50 == 0 {
             let topic = &topics[random % topics.len()];
-            let mut got = Vec::new();
-            trie.matches(topic, &mut |one| got.push((one.key, one.entry)));
-            got.sort_unstable();
-            let all = model.iter().filter(|((filter, _), _)| sluice_mqtt::matches(filter, topic));
-            let mut expected: Vec<_> = all.map(|((_, key), entry)| (*key, *entry)).collect();
+            let mut received = Vec::new();
+            trie.matches(topic, &mut |subscriber| {
+                received.push((subscriber.key, subscriber.entry))
+            });
+            received.sort_unstable();
+            let matching =
+                model.iter().filter(|((filter, _), _)| sluice_mqtt::matches(filter, topic));
+            let mut expected: Vec<_> = matching.map(|((_, key), entry)| (*key, *entry)).collect();
             expected.sort_unstable();
-            assert_eq!(got, expected, "{topic}");
+            assert_eq!(received, expected, "{topic}");
             let distinct: BTreeSet<&str> = model.keys().map(|(filter, _)| *filter).collect();
             assert_eq!(trie.len(), model.len());
             assert!(trie.nodes() <= distinct.len() * 2);
@@ -173,8 +176,8 @@ fn a_topic_that_branches_at_every_level_finds_every_filter_once() {
             (0..10).map(|bit| if key >> bit & 1 == 1 { "+" } else { "a" }).collect();
         trie.insert(levels.join("/"), key, ());
     }
-    let all: Vec<usize> = (0..1 << 10).collect();
-    assert_eq!(found(&trie, "a/a/a/a/a/a/a/a/a/a"), all);
+    let numbers: Vec<usize> = (0..1 << 10).collect();
+    assert_eq!(found(&trie, "a/a/a/a/a/a/a/a/a/a"), numbers);
     assert_eq!(found(&trie, "a/a/a/a/a/a/a/a/a/b").len(), 1 << 9);
 }
 

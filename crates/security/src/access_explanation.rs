@@ -119,7 +119,7 @@ impl Security {
     fn credential_of(&self, query: &AccessQuery<'_>) -> Option<Arc<Credential>> {
         let client_id = query.client_id.to_owned();
         let username = query.username.map(str::to_owned);
-        let both = username.clone().map(|username| {
+        let by_both = username.clone().map(|username| {
             let client_id = client_id.clone();
             CredentialKey::Both { username, client_id }
         });
@@ -130,7 +130,7 @@ impl Security {
         let mut keys = Vec::new();
         if providers.contains(BASIC) {
             let by_username = username.clone().map(CredentialKey::Username);
-            keys.extend([both, by_username, Some(CredentialKey::ClientId(client_id))]);
+            keys.extend([by_both, by_username, Some(CredentialKey::ClientId(client_id))]);
         }
         if providers.contains(SCRAM) {
             keys.extend([scram(ScramHash::Sha256), scram(ScramHash::Sha512)]);
@@ -157,9 +157,9 @@ impl AuthRules {
         }
         for rule in self.rules.iter().flatten() {
             // To test whether the rule matches, evaluate it on its own as an allow rule.
-            let alone = Rule { action: Action::Allow, ..rule.clone() };
-            let alone = AuthRules { rules: Some(vec![alone]), ..AuthRules::default() };
-            if alone.allows(query)? {
+            let single_rule = Rule { action: Action::Allow, ..rule.clone() };
+            let single_rule = AuthRules { rules: Some(vec![single_rule]), ..AuthRules::default() };
+            if single_rule.allows(query)? {
                 let verb = match rule.action {
                     Action::Allow => "allow",
                     Action::Deny => "deny",
@@ -174,9 +174,10 @@ impl AuthRules {
             Operation::Subscribe | Operation::All => &self.subscribe,
         };
         for pattern in patterns.iter().flatten() {
-            let only = Some(vec![pattern.clone()]);
-            let alone = AuthRules { publish: only.clone(), subscribe: only, rules: None };
-            if alone.allows(query)? {
+            let patterns = Some(vec![pattern.clone()]);
+            let single_pattern =
+                AuthRules { publish: patterns.clone(), subscribe: patterns, rules: None };
+            if single_pattern.allows(query)? {
                 let explanation = format!("The pattern `{pattern}` matches.");
                 return decide(true, Some(pattern.clone()), explanation);
             }

@@ -343,8 +343,8 @@ mod tests {
         let changed = Account::new("a", "other".into(), Role::Viewer, 1).row();
         accounts.set(&changed.key, changed.value.as_deref()).expect("the row is valid");
         assert!(verify(&tokens.token, Access).is_none(), "the password was changed");
-        let gone = account_tombstone("a");
-        accounts.set(&gone.key, None).expect("the row is valid");
+        let tombstone = account_tombstone("a");
+        accounts.set(&tombstone.key, None).expect("the row is valid");
         assert!(verify(&tokens.token, Access).is_none() && accounts.all().is_empty());
     }
 

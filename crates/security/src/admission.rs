@@ -75,20 +75,20 @@ impl Security {
                 AuthOutcome::Success(identity, credential) => {
                     return self.grant(name, *identity, attempt.client_id, credential).map(Some);
                 }
-                AuthOutcome::Failure(why) => {
-                    details.push(format!("{name}: {why}"));
+                AuthOutcome::Failure(reason) => {
+                    details.push(format!("{name}: {reason}"));
                     // A definite rejection overrides an earlier provider that was unavailable.
                     is_unavailable = false;
                     is_rejected = true;
                     break;
                 }
-                AuthOutcome::Unavailable(why) => {
+                AuthOutcome::Unavailable(reason) => {
                     is_unavailable = true;
-                    details.push(format!("{name}: {why}"));
+                    details.push(format!("{name}: {reason}"));
                 }
-                AuthOutcome::Skipped(why) => {
+                AuthOutcome::Skipped(reason) => {
                     is_unknown_user |= name == BASIC;
-                    details.push(format!("{name}: {why}"));
+                    details.push(format!("{name}: {reason}"));
                 }
             }
         }
@@ -129,7 +129,7 @@ impl Security {
     /// default, only clients on this machine may connect.
     fn check_anonymous(&self, peer: &PeerIdentity) -> Result<(), AuthError> {
         let is_loopback = peer.address.is_none_or(|address| address.to_canonical().is_loopback());
-        let reject = |why: &str| Err(AuthError::new(ReasonCode::NotAuthorized, why));
+        let reject = |reason: &str| Err(AuthError::new(ReasonCode::NotAuthorized, reason));
         match self.config.anonymous_access(peer.listener) {
             Anonymous::Allowed => Ok(()),
             Anonymous::Loopback if is_loopback && !peer.may_be_remote => Ok(()),
@@ -172,8 +172,8 @@ impl Security {
     /// identity.
     pub fn record_session_owner_mismatch(&self, attempt: &ConnectAttempt<'_>) {
         metrics::AUTHORIZATION_CONNECT.inc();
-        let why = "the session with this client ID belongs to another user";
-        self.record_rejection(attempt, &AuthError::new(ReasonCode::NotAuthorized, why));
+        let reason = "the session with this client ID belongs to another user";
+        self.record_rejection(attempt, &AuthError::new(ReasonCode::NotAuthorized, reason));
     }
 
     pub(super) fn record_rejection(&self, attempt: &ConnectAttempt<'_>, error: &AuthError) {

@@ -102,7 +102,7 @@ pub(super) struct BlockList {
 #[derive(Debug, Default)]
 struct Inner {
     /// By [`Block::id`].
-    all: BTreeMap<String, Arc<Block>>,
+    by_id: BTreeMap<String, Arc<Block>>,
     /// One address can have several blocks, because it can be written in several ways, such as
     /// `10.1.2.3` and `::ffff:10.1.2.3`.
     addresses: HashMap<IpAddr, Vec<Arc<Block>>, ahash::RandomState>,
@@ -142,12 +142,12 @@ impl BlockList {
                 }
             }
         }
-        inner.all.insert(id, block);
+        inner.by_id.insert(id, block);
     }
 
     fn remove(&self, id: &str) {
         let mut inner = self.inner.write();
-        let Some(old) = inner.all.remove(id) else { return };
+        let Some(old) = inner.by_id.remove(id) else { return };
         match old.kind {
             BlockType::ClientId | BlockType::Username => {}
             BlockType::IpAddress => inner.addresses.retain(|_, blocks| {
@@ -172,10 +172,10 @@ impl BlockList {
         let address = address.map(|address| address.to_canonical());
         let is_active = |block: &&Arc<Block>| !block.has_expired(now_ms);
         let inner = self.inner.read();
-        if inner.all.is_empty() {
+        if inner.by_id.is_empty() {
             return None;
         }
-        let exact = |kind, value| inner.all.get(&block_id(kind, None, value)).filter(is_active);
+        let exact = |kind, value| inner.by_id.get(&block_id(kind, None, value)).filter(is_active);
         let found = exact(BlockType::ClientId, client_id)
             .or_else(|| username.and_then(|name| exact(BlockType::Username, name)))
             .or_else(|| inner.addresses.get(&address?)?.iter().find(is_active));
@@ -200,21 +200,21 @@ impl BlockList {
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Block>> {
-        self.inner.read().all.values().cloned().collect()
+        self.inner.read().by_id.values().cloned().collect()
     }
 
     pub(super) fn find_by_value(&self, kind: BlockType, value: &str) -> Vec<Arc<Block>> {
         let matches = |block: &&Arc<Block>| block.kind == kind && block.value == value;
-        self.inner.read().all.values().filter(matches).cloned().collect()
+        self.inner.read().by_id.values().filter(matches).cloned().collect()
     }
 
     /// Returns an error message if adding `block` would exceed a limit.
     pub(super) fn exceeded_limit(&self, block: &Block) -> Option<&'static str> {
         let inner = self.inner.read();
-        if inner.all.contains_key(&block.id()) {
+        if inner.by_id.contains_key(&block.id()) {
             return None;
         }
-        if inner.all.len() >= limits::BLOCKED_CLIENTS {
+        if inner.by_id.len() >= limits::BLOCKED_CLIENTS {
             return Some("the maximum number of blocks is reached");
         }
         let expressions = inner.expressions.len();
@@ -230,7 +230,7 @@ impl BlockList {
             block.expires_at_ms.is_some_and(|end_ms| end_ms.saturating_add(retention_ms) <= now_ms)
         };
         inner
-            .all
+            .by_id
             .values()
             .filter(is_outdated)
             .take(MAX_TOMBSTONES_PER_PURGE)
@@ -267,17 +267,17 @@ mod tests {
     #[test]
     fn blocks_apply_until_they_expire() {
         let blocked = BlockList::default();
-        let of_target = |target| block(BlockType::Regex, "bad-.*", Some(target));
+        let regex_block = |target| block(BlockType::Regex, "bad-.*", Some(target));
         let address = IpAddr::from([10, 1, 2, 3]);
-        let all = [
+        let blocks = [
             block(BlockType::ClientId, "c", None),
             block(BlockType::Username, "u", None),
             block(BlockType::IpAddress, "10.1.2.3", None),
-            of_target(MatchTarget::ByUsername),
+            regex_block(MatchTarget::ByUsername),
         ];
-        for one in &all {
-            assert_eq!(one.invalid_reason(), None);
-            blocked.load(&one.encode()).expect("the row is valid");
+        for block in &blocks {
+            assert_eq!(block.invalid_reason(), None);
+            blocked.load(&block.encode()).expect("the row is valid");
         }
         let find = |id, user, from| blocked.find(id, user, from, 5).map(|block| block.kind);
         assert_eq!(find("c", None, None), Some(BlockType::ClientId));
@@ -287,13 +287,13 @@ mod tests {
         assert_eq!(find("x", None, Some(mapped)), Some(BlockType::IpAddress));
         assert_eq!(find("x", Some("bad-1"), None), Some(BlockType::Regex));
         assert_eq!(find("bad-1", Some("bad"), None), None);
-        let short = Block { expires_at_ms: Some(5), ..all[0].clone() };
+        let short = Block { expires_at_ms: Some(5), ..blocks[0].clone() };
         blocked.load(&short.encode()).expect("the row is valid");
         assert_eq!(find("c", None, None), None, "the block has expired");
         assert_eq!(blocked.tombstones_for_expired(5 + 10, 11).len(), 0);
         assert_eq!(blocked.tombstones_for_expired(5 + 10, 10), [tombstone(&short.id())]);
-        for one in &all {
-            blocked.remove(&one.id());
+        for block in &blocks {
+            blocked.remove(&block.id());
         }
         assert!(find("x", Some("bad-1"), Some(address)).is_none() && blocked.all().is_empty());
     }

@@ -113,8 +113,13 @@ impl std::fmt::Debug for Scram {
 impl Basic {
     /// A credential without a password. An empty string counts as missing.
     pub fn new(client_id: Option<String>, username: Option<String>, rules: AuthRules) -> Self {
-        let given = |text: Option<String>| text.filter(|text| !text.is_empty());
-        Self { client_id: given(client_id), username: given(username), password: None, rules }
+        let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
+        Self {
+            client_id: non_empty(client_id),
+            username: non_empty(username),
+            password: None,
+            rules,
+        }
     }
 }
 
@@ -365,14 +370,14 @@ pub(super) fn encode(value: &impl Serialize) -> Bytes {
 
 pub(super) fn decode<'a, T: Deserialize<'a>>(
     value: &'a [u8],
-    what: &str,
+    row_kind: &str,
 ) -> Result<T, StorageError> {
     match value.split_first() {
         Some((&VERSION, json)) => serde_json::from_slice(json)
-            .map_err(|error| StorageError::Damaged(format!("invalid {what} row: {error}"))),
+            .map_err(|error| StorageError::Damaged(format!("invalid {row_kind} row: {error}"))),
         Some((version, _)) => {
-            Err(StorageError::Damaged(format!("{what} row with unknown version {version}")))
+            Err(StorageError::Damaged(format!("{row_kind} row with unknown version {version}")))
         }
-        None => Err(StorageError::Damaged(format!("empty {what} row"))),
+        None => Err(StorageError::Damaged(format!("empty {row_kind} row"))),
     }
 }

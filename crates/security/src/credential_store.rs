@@ -176,11 +176,11 @@ impl CredentialStore {
     }
 
     /// Registers the grant, so that future changes to its credential apply to it. Also applies any
-    /// change since `made_from`, the version of the credential that the grant was created from.
-    pub(super) fn watch(&self, grant: &Arc<Grant>, made_from: &Arc<Credential>) {
-        *grant.credential.lock() = Some(Arc::clone(made_from));
+    /// change since `credential`, the version of the credential that the grant was created from.
+    pub(super) fn watch(&self, grant: &Arc<Grant>, credential: &Arc<Credential>) {
+        *grant.credential.lock() = Some(Arc::clone(credential));
         let mut grants = self.grants.lock();
-        let watched = grants.entry(Arc::clone(&made_from.id)).or_default();
+        let watched = grants.entry(Arc::clone(&credential.id)).or_default();
         // Before the list grows, remove the grants of closed connections.
         if watched.len() == watched.capacity() {
             watched.retain(|weak| weak.strong_count() > 0);

@@ -72,9 +72,9 @@ impl Security {
         Ok((grant, data))
     }
 
-    fn reject_scram(&self, attempt: &ConnectAttempt<'_>, why: &str) -> AuthError {
+    fn reject_scram(&self, attempt: &ConnectAttempt<'_>, reason: &str) -> AuthError {
         metrics::SCRAM_FAILURE.inc();
-        let error = AuthError::new(ReasonCode::NotAuthorized, why);
+        let error = AuthError::new(ReasonCode::NotAuthorized, reason);
         self.record_rejection(attempt, &error);
         error
     }

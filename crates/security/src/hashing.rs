@@ -64,9 +64,9 @@ impl JobQueue {
     fn push(&mut self, source: JobSource, job: Job) {
         let source = source.map(limits::source_of);
         if self.len >= limits::HASHING_QUEUE {
-            let own = self.jobs.get(&source).map_or(0, VecDeque::len);
+            let source_jobs = self.jobs.get(&source).map_or(0, VecDeque::len);
             let longest = self.jobs.iter().max_by_key(|(_, jobs)| jobs.len());
-            let Some((&busiest, _)) = longest.filter(|(_, jobs)| jobs.len() > own) else {
+            let Some((&busiest, _)) = longest.filter(|(_, jobs)| jobs.len() > source_jobs) else {
                 return;
             };
             self.jobs.get_mut(&busiest).and_then(VecDeque::pop_back);
@@ -106,7 +106,7 @@ impl HashingPool {
         Self {
             queue: Arc::default(),
             threads: match config.threads {
-                0 => std::thread::available_parallelism().map_or(1, |all| (all.get() - 1).max(1)),
+                0 => std::thread::available_parallelism().map_or(1, |cpus| (cpus.get() - 1).max(1)),
                 configured => configured,
             },
             started: Once::new(),
@@ -407,15 +407,15 @@ mod tests {
     #[tokio::test]
     async fn invalid_and_expensive_hashes_are_refused() {
         let hash = pool().hash(None, b"1").await.expect("the queue has space");
-        let with = |params: &str| hash_error(&hash.replace("m=64,t=1", params));
+        let error_for = |params: &str| hash_error(&hash.replace("m=64,t=1", params));
         for params in ["m=64,t=1", "m=65536,t=3", "m=262144,t=4", "m=1048576,t=1"] {
-            assert_eq!(with(params), None, "{params}");
+            assert_eq!(error_for(params), None, "{params}");
         }
-        let error = with("m=1048576,t=100").expect("the hash is too expensive");
+        let error = error_for("m=1048576,t=100").expect("the hash is too expensive");
         assert!(error.contains("t=100 is 104857600 KiB"), "{error}");
         assert!(error.contains("the maximum is 1048576 KiB"), "{error}");
         for expensive in ["m=4194304,t=1", "m=64,t=4294967295", "m=1048577,t=1"] {
-            assert!(with(expensive).is_some(), "{expensive}");
+            assert!(error_for(expensive).is_some(), "{expensive}");
         }
         for invalid in ["", "$argon2id$v=19$m=64,t=1,p=1", "$2b$10$abc"] {
             assert!(hash_error(invalid).is_some_and(|error| error.contains("PHC")), "{invalid}");

@@ -172,7 +172,7 @@ mod tests {
         SQchovl4VmCZh2+39UGCK7wKbg==";
 
     /// Created with the algorithms of EMQX, and with bcrypt, for the same password.
-    const OTHERS: [&str; 4] = [
+    const OTHER_HASHES: [&str; 4] = [
         "$emqx-sha256$suffix$5f2ab4c69d0e1837a6b5c4d3e2f10987$ac62795fa7cbef5a5ab8b77dd16c4cd\
         067b2fd153f1023380c186e87bfcf60c4",
         "$emqx-sha512$prefix$5f2ab4c69d0e1837a6b5c4d3e2f10987$ff8869fcfa8e4d99f7f799feb03cb6e\
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn passwords_of_other_brokers_are_verified() {
-        for text in [SHA512, PBKDF2].into_iter().chain(OTHERS) {
+        for text in [SHA512, PBKDF2].into_iter().chain(OTHER_HASHES) {
             let hash = ImportedHash::parse(text).expect("the format is known");
             assert!(hash.matches(b"s3cret"), "{text}");
             assert!(!hash.matches(b"s3cre"), "{text}");

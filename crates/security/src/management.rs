@@ -146,15 +146,17 @@ impl Security {
     /// Fails if another credential has the same key or name, or if this one would exceed the limit
     /// on credentials with regular expressions.
     fn check_conflicts(&self, credential: &Credential) -> Result<(), ManageError> {
-        let other = |found: Option<Arc<Credential>>| found.filter(|one| one.id != credential.id);
-        let conflict = |what: &str| Err(ManageError::Conflict(what.to_owned()));
+        let other =
+            |found: Option<Arc<Credential>>| found.filter(|existing| existing.id != credential.id);
+        let conflict = |message: &str| Err(ManageError::Conflict(message.to_owned()));
         if other(self.credentials.find(&credential.key())).is_some() {
             return conflict("another credential exists for the same client");
         }
         if other(self.credentials.find_by_name(&credential.name)).is_some() {
             return conflict("another credential has the same name");
         }
-        let is_expression = |one: &Credential| matches!(one.key(), CredentialKey::CnExpression(_));
+        let is_expression =
+            |credential: &Credential| matches!(credential.key(), CredentialKey::CnExpression(_));
         let was_expression =
             self.credentials.get(&credential.id).is_some_and(|old| is_expression(&old));
         if is_expression(credential)
@@ -249,8 +251,8 @@ impl Security {
             ));
         };
         if let Some(hash) = &basic.password {
-            let given = current.unwrap_or_default().as_bytes();
-            if !self.pool.verify(address, hash, given).await? {
+            let password = current.unwrap_or_default().as_bytes();
+            if !self.pool.verify(address, hash, password).await? {
                 return Err(ManageError::Invalid("the current password is wrong".into()));
             }
         }
@@ -429,11 +431,11 @@ impl Security {
 
     /// Fails if `username` is the only administrator.
     fn check_not_last_administrator(&self, username: &str) -> Result<(), ManageError> {
-        let all = self.accounts.all();
+        let accounts = self.accounts.all();
         let is_administrator = |account: &&Arc<Account>| account.role == Role::Administrator;
         let has_role =
-            all.iter().filter(is_administrator).any(|account| account.username == username);
-        if has_role && all.iter().filter(is_administrator).count() == 1 {
+            accounts.iter().filter(is_administrator).any(|account| account.username == username);
+        if has_role && accounts.iter().filter(is_administrator).count() == 1 {
             return Err(ManageError::Conflict("this is the last administrator".into()));
         }
         Ok(())

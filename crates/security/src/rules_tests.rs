@@ -127,8 +127,8 @@ fn client_events_need_a_rule_that_names_sys() {
         assert_eq!(permissions.may_receive(EVENT), is_allowed, "{rules:?}");
         assert_eq!(permissions.may_subscribe("$SYS/brokers/#"), is_allowed, "{rules:?}");
     }
-    let own = filter("$SYS/brokers/+/clients/${clientId}/#");
-    let permissions = Permissions::compile(&own, &CLIENT).expect("the rules are valid");
+    let own_filter = filter("$SYS/brokers/+/clients/${clientId}/#");
+    let permissions = Permissions::compile(&own_filter, &CLIENT).expect("the rules are valid");
     assert!(
         permissions.may_receive("$SYS/brokers/n/clients/c1/connected")
             && !permissions.may_receive(EVENT)
@@ -149,8 +149,12 @@ fn each_direction_has_its_own_rules() {
     let permissions = Permissions::compile(&rules, &CLIENT).expect("the rules are valid");
     assert!(permissions.may_publish("out/x") && !permissions.may_publish("in/x"));
     assert!(permissions.may_subscribe("in/+") && !permissions.may_subscribe("out/x"));
-    let all = Permissions::default();
-    assert!(!all.restricts_publish() && all.may_publish("x") && all.may_subscribe("#"));
+    let unrestricted = Permissions::default();
+    assert!(
+        !unrestricted.restricts_publish()
+            && unrestricted.may_publish("x")
+            && unrestricted.may_subscribe("#")
+    );
 }
 
 fn level() -> impl Strategy<Value = String> {

@@ -272,12 +272,12 @@ mod tests {
         let first = ClientFirst::parse(b"n,,n=a=2Cb=3Dc,r=x").expect("the message is valid");
         assert_eq!(first.username, "a,b=c");
         let exchange = ScramExchange::begin(ScramHash::Sha512, &first, None, b"secret");
-        let again = ScramExchange::begin(ScramHash::Sha512, &first, None, b"secret");
+        let second_exchange = ScramExchange::begin(ScramHash::Sha512, &first, None, b"secret");
         let salt =
             |exchange: &ScramExchange| exchange.server_first.split(',').nth(1).map(str::to_owned);
         assert_eq!(
             salt(&exchange),
-            salt(&again),
+            salt(&second_exchange),
             "an unknown user must get the same salt on every attempt, like a known user"
         );
         let nonce = exchange.nonce.clone();

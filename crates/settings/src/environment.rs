@@ -70,8 +70,8 @@ const TYPO_MIN_LEN: usize = 16;
 /// are not UTF-8 are replaced with U+FFFD, so that an error can show the value.
 pub fn process_env() -> Env {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-    let all = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-    all.filter(|(name, value)| !is_service_address(name, value)).collect()
+    let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
+    variables.filter(|(name, value)| !is_service_address(name, value)).collect()
 }
 
 /// Kubernetes sets `REDIS_PORT=tcp://address:6379` for a service called `redis`. This is not a
@@ -178,8 +178,8 @@ mod tests {
             ),
         ] {
             let found = errors(&[(wrong, "1")]);
-            let all = found.join("\n");
-            assert!(found.len() == 1 && all.contains(wrong) && all.contains(right), "{all}");
+            let text = found.join("\n");
+            assert!(found.len() == 1 && text.contains(wrong) && text.contains(right), "{text}");
         }
     }
 

@@ -99,12 +99,12 @@ pub(super) fn is_unused(key: &str) -> bool {
 
 /// One warning for all unused keys of a file.
 pub(super) fn warning(unused: &[String]) -> Option<String> {
-    let (not_yet, not_needed): (Vec<&str>, Vec<&str>) =
+    let (unsupported, not_needed): (Vec<&str>, Vec<&str>) =
         unused.iter().map(String::as_str).partition(|key| matches_any(NOT_SUPPORTED_YET, key));
-    let groups = [("not supported yet: ", not_yet), ("not needed: ", not_needed)];
+    let groups = [("not supported yet: ", unsupported), ("not needed: ", not_needed)];
     let groups = groups.iter().filter(|(_, keys)| !keys.is_empty());
     let lists: Vec<String> =
-        groups.map(|(why, keys)| format!("{why}{}", keys.join(", "))).collect();
+        groups.map(|(reason, keys)| format!("{reason}{}", keys.join(", "))).collect();
     (!lists.is_empty()).then(|| format!("ignoring unused TBMQ settings; {}", lists.join("; ")))
 }
 

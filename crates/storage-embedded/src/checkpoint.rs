@@ -97,10 +97,10 @@ impl CheckpointTrigger {
         self.request(Urgency::Soon);
     }
 
-    fn request(&self, wanted: Urgency) {
+    fn request(&self, requested: Urgency) {
         let mut urgency = self.urgency.lock();
-        if *urgency < wanted {
-            *urgency = wanted;
+        if *urgency < requested {
+            *urgency = requested;
             drop(urgency);
             self.wake.notify_one();
         }
@@ -195,7 +195,7 @@ struct WrittenQueue {
     /// The queue's `QueueMeta::number`.
     number: u64,
     /// The batch covers the entries below this sequence number.
-    below: u64,
+    end_seq: u64,
     /// The chunks that the batch deletes.
     deleted: Vec<Chunk>,
 }
@@ -373,7 +373,7 @@ impl Checkpointer {
         let page = PageRequest { queue_number, seqs, sources, max_bytes: usize::MAX };
         let mut damage = Vec::new();
         let found = entries(&*self.database, &page, &mut damage)?;
-        damage.iter().for_each(|what| self.damage.report(what));
+        damage.iter().for_each(|description| self.damage.report(description));
         Ok(found
             .into_iter()
             .map(|(seq, entry)| Expiry { seq, at_ms: entry.expires_at_ms, qos: entry.delivery.qos })
@@ -383,7 +383,7 @@ impl Checkpointer {
     /// Writes all changed queues. Returns whether anything was written.
     fn write_queues(&self, kind: CheckpointKind) -> Result<bool, StorageError> {
         let mut result = Ok(());
-        let mut wrote = false;
+        let mut has_written = false;
         let mut changes = WriteBatch::default();
         let mut written = Vec::new();
         let mut dirty = self.queues.take_dirty().into_iter().peekable();
@@ -393,7 +393,7 @@ impl Checkpointer {
                 continue;
             }
             if result.is_ok() && !changes.is_empty() {
-                wrote = true;
+                has_written = true;
                 // A new queue in the batch may overwrite the record of a removed queue with the
                 // same key. Delete the removed queue first: without its record, nothing would
                 // delete its entries after a crash.
@@ -411,7 +411,7 @@ impl Checkpointer {
                 self.finish_queue(queue, result.is_ok(), evict);
             }
         }
-        result.map(|()| wrote)
+        result.map(|()| has_written)
     }
 
     /// Adds a queue's changes to the batch, and the queue to `written`.
@@ -421,7 +421,7 @@ impl Checkpointer {
         let Some(queue) = shard.queues.get_mut(&key).filter(|queue| queue.dirty) else { return };
         queue.dirty = false;
         let number = queue.meta.number;
-        let below = queue.meta.next_seq;
+        let end_seq = queue.meta.next_seq;
         let (ChunkChanges { chunks, list_changed, deleted }, delta) = queue.begin_batch(&log_range);
         let list = queue.chunks().list();
         // A short list of chunks is part of the queue record. A long one needs its own record.
@@ -439,13 +439,13 @@ impl Checkpointer {
             changes.put(Space::Entries, chunk_list_key(number), record);
         }
         changes.put(Space::Queues, key_bytes(&key), record);
-        written.push(WrittenQueue { key, number, below, deleted });
+        written.push(WrittenQueue { key, number, end_seq, deleted });
     }
 
     fn finish_queue(&self, written: WrittenQueue, stored: bool, evict: Evict) {
-        let WrittenQueue { key, number, below, deleted } = written;
+        let WrittenQueue { key, number, end_seq, deleted } = written;
         self.queues.update(&key, number, |queue: &mut Queue| {
-            let delta = queue.finish_batch(stored.then_some(below), deleted, evict);
+            let delta = queue.finish_batch(stored.then_some(end_seq), deleted, evict);
             (delta, queue.has_changes())
         });
     }

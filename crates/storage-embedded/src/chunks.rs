@@ -182,11 +182,12 @@ impl Chunks {
 
     /// Removes chunks whose entries are all acknowledged.
     fn drop_acknowledged(&mut self, unacked: &Ranges) {
-        let ends = self.list.iter().skip(1).map(|next| next.first).chain([self.end]);
+        let chunk_ends = self.list.iter().skip(1).map(|next| next.first).chain([self.end]);
         let is_acknowledged = |(chunk, end): (&Chunk, u64)| {
             unacked.above(chunk.first.saturating_sub(1)).next().is_none_or(|seq| seq >= end)
         };
-        let acknowledged: Vec<bool> = self.list.iter().zip(ends).map(is_acknowledged).collect();
+        let acknowledged: Vec<bool> =
+            self.list.iter().zip(chunk_ends).map(is_acknowledged).collect();
         if !acknowledged.contains(&true) {
             return;
         }
@@ -204,7 +205,7 @@ impl Chunks {
         let closed = self.closed.binary_search_by_key(&chunk.first, |closed| closed.first);
         let maybe_stored = if let Some(open) = self.open.take_if(|open| open.first == chunk.first) {
             open.maybe_stored
-        } else if let Some(closed) = closed.ok().and_then(|at| self.closed.remove(at)) {
+        } else if let Some(closed) = closed.ok().and_then(|index| self.closed.remove(index)) {
             self.closed_bytes -= closed.bytes.len();
             closed.maybe_stored
         } else {
@@ -237,8 +238,8 @@ impl Chunks {
         if let Some(open) = self.open.as_ref().filter(|open| open.first == first) {
             return Some(Bytes::copy_from_slice(&open.body));
         }
-        let at = self.closed.binary_search_by_key(&first, |closed| closed.first).ok()?;
-        Some(self.closed[at].bytes.clone())
+        let index = self.closed.binary_search_by_key(&first, |closed| closed.first).ok()?;
+        Some(self.closed[index].bytes.clone())
     }
 
     /// The keys of the first and the last chunk that may point into the log range `from..to`. This

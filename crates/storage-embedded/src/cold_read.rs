@@ -119,7 +119,7 @@ impl<'a> MessageReader<'a> {
         index: u32,
     ) -> Result<Option<MessageRef>, StorageError> {
         let frame = match &self.last {
-            Some((at, frame)) if *at == offset => frame.clone(),
+            Some((cached_offset, frame)) if *cached_offset == offset => frame.clone(),
             Some(_) | None => {
                 let frame = self.shared_frame(offset);
                 self.last = Some((offset, frame.clone()));
@@ -191,8 +191,8 @@ pub(super) fn read_cold(
         let message = match read_message(&mut messages, location) {
             Ok(Some(message)) => message,
             Ok(None) => continue,
-            Err(StorageError::Damaged(what)) => {
-                damage.push(what);
+            Err(StorageError::Damaged(description)) => {
+                damage.push(description);
                 continue;
             }
             Err(error) => return Err(error),
@@ -270,8 +270,8 @@ pub(super) fn visit_stored_chunks(
     database.scan(Space::Entries, &from, &to, &mut |key, record| {
         let first = entry_seq(key)?;
         match visit_chunk(first, record, &mut *visit) {
-            Err(StorageError::Damaged(what)) => {
-                damage.push(format!("queue {queue_number}, from message {first}: {what}"));
+            Err(StorageError::Damaged(description)) => {
+                damage.push(format!("queue {queue_number}, from message {first}: {description}"));
                 Ok(true)
             }
             result => result,
@@ -332,7 +332,7 @@ mod tests {
             };
             let mut messages: Vec<_> = (0..count).map(queued).collect();
             detach_if_small(&mut messages);
-            let shared = messages.iter().filter(|one| Arc::ptr_eq(one.message.batch(), &batch));
+            let shared = messages.iter().filter(|entry| Arc::ptr_eq(entry.message.batch(), &batch));
             assert_eq!(shared.count(), if is_shared { count } else { 0 });
         }
     }

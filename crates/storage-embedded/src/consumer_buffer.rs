@@ -180,11 +180,12 @@ impl ConsumerBuffer {
         }
     }
 
-    /// Continues at `at` after a batch was read from the log. `first` is that batch's first item.
-    pub(super) fn resume_at(&self, first: Option<&LogItem>, at: u64) {
+    /// Continues at `offset` after a batch was read from the log. `first` is that batch's first
+    /// item.
+    pub(super) fn resume_at(&self, first: Option<&LogItem>, offset: u64) {
         let mut state = self.state.lock();
-        state.next = at;
-        state.batch_end = at;
+        state.next = offset;
+        state.batch_end = offset;
         if let Some(first) = first {
             state.oldest_ms = arrival_ms(first);
         }

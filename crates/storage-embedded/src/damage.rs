@@ -14,11 +14,11 @@ pub(super) struct Damage {
 }
 
 impl Damage {
-    /// Records and logs one case of damage. `what` describes it, and names the file or the queue.
-    pub(super) fn report(&self, what: &str) {
+    /// Records and logs one case of damage. `description` names the file or the queue.
+    pub(super) fn report(&self, description: &str) {
         let mut records = self.records.lock();
-        if records.len() < RECORDS_MAX && records.insert(what.to_owned()) {
-            tracing::error!("skipping stored data that cannot be read: {what}");
+        if records.len() < RECORDS_MAX && records.insert(description.to_owned()) {
+            tracing::error!("skipping stored data that cannot be read: {description}");
         }
     }
 

@@ -244,7 +244,7 @@ impl EmbeddedQueues {
         seqs: &[u64],
         damage: &[String],
     ) {
-        damage.iter().for_each(|what| self.damage.report(what));
+        damage.iter().for_each(|description| self.damage.report(description));
         if damage.is_empty() {
             let first = seqs.first().copied().unwrap_or_default();
             self.damage.report(&format!("queue of {key}: message {first} is missing"));

@@ -366,12 +366,12 @@ mod tests {
         let moved_from = |from: &Arc<SourceQueue>, seq| {
             CopyOrigin::Moved(MovedFrom { from: Arc::clone(from), seq, group: 9 })
         };
-        let (one, other) = (source(None), source(Some(u64::MAX)));
+        let (first, other) = (source(None), source(Some(u64::MAX)));
         let copies = [
             CopyOrigin::Retained,
             CopyOrigin::Decided(GroupDecision { position, index: 7, group: u64::MAX }),
-            moved_from(&one, 1),
-            moved_from(&one, 2),
+            moved_from(&first, 1),
+            moved_from(&first, 2),
             moved_from(&other, u64::MAX),
         ];
         let copies = copies.map(|origin| AddressedCopy {

@@ -626,8 +626,8 @@ impl Queue {
             let oldest = unacked.above(known.first_seq.saturating_sub(1)).next();
             known.first_seq > range.first_seq || oldest.unwrap_or(*next_seq) < range_end(known)
         });
-        let at = self.meta.id_ranges.partition_point(|known| known.first_seq < range.first_seq);
-        self.meta.id_ranges.insert(at, range);
+        let index = self.meta.id_ranges.partition_point(|known| known.first_seq < range.first_seq);
+        self.meta.id_ranges.insert(index, range);
         self.meta.sent_below_exact = false;
     }
 
@@ -835,9 +835,9 @@ impl Queue {
         let before = self.chunks.unstored_bytes();
         self.chunks.finish_batch(written_below.is_some(), deleted);
         delta.unstored_chunk_bytes += self.chunks.unstored_bytes() as isize - before as isize;
-        if let Some(below) = written_below.filter(|_| evict != Evict::Nothing) {
-            let keep_from = if evict == Evict::All { below } else { self.stored_below };
-            self.stored_below = self.stored_below.max(below);
+        if let Some(end_seq) = written_below.filter(|_| evict != Evict::Nothing) {
+            let keep_from = if evict == Evict::All { end_seq } else { self.stored_below };
+            self.stored_below = self.stored_below.max(end_seq);
             self.evict_below(keep_from, &mut delta);
         }
         // Release unused capacity: no memory limit accounts for it, and there can be millions of
@@ -860,8 +860,8 @@ fn is_in_log(source: &SourceId, log_range: &LogRange) -> bool {
         && log_range.offsets.contains(&source.position.offset)
 }
 
-fn same_partition(one: &SourceId, other: &SourceId) -> bool {
-    one.incarnation == other.incarnation && one.position.partition == other.position.partition
+fn same_partition(first: &SourceId, other: &SourceId) -> bool {
+    first.incarnation == other.incarnation && first.position.partition == other.position.partition
 }
 
 /// A pointer to the message, or the message itself if the log no longer contains it or never did.

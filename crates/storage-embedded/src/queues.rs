@@ -567,13 +567,13 @@ impl Queues {
 
     /// All queues, with their incarnations.
     pub(super) fn list(&self) -> Vec<(QueueKey, u64)> {
-        let mut all = Vec::new();
+        let mut queues = Vec::new();
         for shard in &self.shards {
             for (key, queue) in &shard.lock().queues {
-                all.push((key.clone(), queue.meta.incarnation));
+                queues.push((key.clone(), queue.meta.incarnation));
             }
         }
-        all
+        queues
     }
 
     pub(super) fn depth(&self, key: &QueueKey) -> u64 {
@@ -617,15 +617,15 @@ impl Queues {
     /// The non-empty queues of APPLICATION clients and groups, with their numbers. Omits the queues
     /// of integrations, which have their own age limit.
     pub(super) fn application_backlogs(&self) -> Vec<(QueueKey, u64)> {
-        let mut all = Vec::new();
+        let mut backlogs = Vec::new();
         for shard in &self.shards {
             for (key, queue) in &shard.lock().queues {
                 if key.is_application() && !key.is_integration() && queue.depth() > 0 {
-                    all.push((key.clone(), queue.meta.number));
+                    backlogs.push((key.clone(), queue.meta.number));
                 }
             }
         }
-        all
+        backlogs
     }
 
     /// Like [`Self::cold_after`], but skips the entries that a connection has read or sent.
@@ -657,11 +657,11 @@ impl Queues {
     /// Takes the keys of the queues that the next checkpoint must visit, either to store their
     /// changes or to evict their messages from memory.
     pub(super) fn take_dirty(&self) -> Vec<QueueKey> {
-        let mut all = Vec::new();
+        let mut keys = Vec::new();
         for shard in &self.shards {
-            all.append(&mut shard.lock().dirty);
+            keys.append(&mut shard.lock().dirty);
         }
-        all
+        keys
     }
 
     /// Changes the queue with this number, if it still exists. `change` returns its effect on the

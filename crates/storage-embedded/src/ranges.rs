@@ -50,29 +50,29 @@ impl Ranges {
 
     /// Returns whether the set contained `seq`.
     pub(super) fn remove(&mut self, seq: u64) -> bool {
-        let at = self.index_at_or_above(seq);
-        let Some(range) = self.ranges.get_mut(at).filter(|range| range.start <= seq) else {
+        let index = self.index_at_or_above(seq);
+        let Some(range) = self.ranges.get_mut(index).filter(|range| range.start <= seq) else {
             return false;
         };
         self.len -= 1;
         let Range { start, end } = *range;
         match (seq == start, seq + 1 == end) {
             (true, true) => {
-                self.ranges.remove(at);
+                self.ranges.remove(index);
             }
             (true, false) => range.start = seq + 1,
             (false, true) => range.end = seq,
             (false, false) => {
                 range.end = seq;
-                self.ranges.insert(at + 1, seq + 1..end);
+                self.ranges.insert(index + 1, seq + 1..end);
             }
         }
         true
     }
 
     pub(super) fn count_below(&self, end: u64) -> u64 {
-        let below = self.ranges.iter().take_while(|range| range.start < end);
-        below.map(|range| range.end.min(end) - range.start).sum()
+        let lower_ranges = self.ranges.iter().take_while(|range| range.start < end);
+        lower_ranges.map(|range| range.end.min(end) - range.start).sum()
     }
 
     /// Removes all numbers below `end`, and returns how many there were.
@@ -92,8 +92,8 @@ impl Ranges {
     /// The numbers above `after`, in order.
     pub(super) fn above(&self, after: u64) -> impl Iterator<Item = u64> + '_ {
         let from = after.saturating_add(1);
-        let at = self.index_at_or_above(from);
-        self.ranges.range(at..).flat_map(move |range| range.start.max(from)..range.end)
+        let index = self.index_at_or_above(from);
+        self.ranges.range(index..).flat_map(move |range| range.start.max(from)..range.end)
     }
 
     /// The start and the end of each range.

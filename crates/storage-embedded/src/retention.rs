@@ -213,7 +213,7 @@ impl Checkpointer {
         }
         // Only report the damaged chunks. A queue counts their entries as dropped when it tries to
         // read them.
-        damage.iter().for_each(|what| self.damage.report(what));
+        damage.iter().for_each(|description| self.damage.report(description));
         let mut pointers: Vec<_> = pointers.into_iter().collect();
         pointers.sort_unstable();
         Ok(pointers)
@@ -245,7 +245,7 @@ impl Checkpointer {
                 match messages.at(offset, index) {
                     Ok(message) => frame.extend(message.map(|message| (index, message))),
                     // Each queue counts the message as dropped when it tries to read it.
-                    Err(StorageError::Damaged(what)) => self.damage.report(&what),
+                    Err(StorageError::Damaged(description)) => self.damage.report(&description),
                     Err(error) => return Err(error),
                 }
             }
@@ -338,8 +338,8 @@ impl Checkpointer {
         }
         let batch = Arc::new(batch);
         let messages = needed.iter().filter_map(|(_, index)| {
-            let at = indices.binary_search(index).ok()?;
-            Some((*index, MessageRef::new(Arc::clone(&batch), at)))
+            let position = indices.binary_search(index).ok()?;
+            Some((*index, MessageRef::new(Arc::clone(&batch), position)))
         });
         let record = relocated_record(&messages.collect::<Vec<_>>());
         let bytes = record.len() as u64;

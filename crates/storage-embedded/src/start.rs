@@ -233,12 +233,12 @@ fn create_stores(
 }
 
 /// Writes checkpoints until the engine stops. If a checkpoint fails, the next one retries its work.
-async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
+async fn write_checkpoints(checkpointer: Arc<Checkpointer>, interval: Duration) {
     let mut last_duration = Duration::ZERO;
     let mut last_regular = Instant::now();
     loop {
         let pause = (last_duration * PAUSE_FACTOR).min(LONGEST_PAUSE);
-        let regular = every.max(pause);
+        let regular = interval.max(pause);
         let soon = ACK_PAUSE.max(pause).min(regular);
         checkpointer
             .checkpoint_trigger
@@ -255,7 +255,7 @@ async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
         let kind = if is_regular { CheckpointKind::Regular } else { CheckpointKind::Early };
         // Treat a failed checkpoint as slow. It has freed no memory, so the next one would
         // otherwise be triggered immediately.
-        last_duration = if checkpointer.write(kind).is_ok() { started.elapsed() } else { every };
+        last_duration = if checkpointer.write(kind).is_ok() { started.elapsed() } else { interval };
     }
 }
 

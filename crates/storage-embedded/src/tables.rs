@@ -109,9 +109,9 @@ impl Tables {
     /// rows of the routing tables below it.
     pub(super) fn on_commit(&self, offset: u64) {
         let mut after_commit = self.after_commit.lock();
-        while after_commit.front().is_some_and(|(at, _)| *at < offset) {
-            let Some((at, row)) = after_commit.pop_front() else { break };
-            self.mark_dirty(at, row);
+        while after_commit.front().is_some_and(|(position, _)| *position < offset) {
+            let Some((offset, row)) = after_commit.pop_front() else { break };
+            self.mark_dirty(offset, row);
         }
     }
 
@@ -144,7 +144,9 @@ impl Tables {
     /// database.
     fn forget_row(&self, offset: u64, row: &Row) {
         let mut rows = self.after_commit.lock();
-        if let Some(index) = rows.iter().position(|(at, other)| *at == offset && other == row) {
+        if let Some(index) =
+            rows.iter().position(|(position, other)| *position == offset && other == row)
+        {
             rows.remove(index);
             self.dirty_bytes.fetch_sub(row_bytes(&row.key, row.value.as_ref()), Ordering::Relaxed);
         }
@@ -219,11 +221,11 @@ impl Tables {
             (state.dirty.clone(), Arc::clone(&state.flushing))
         };
         let is_in_memory = |key: &[u8]| dirty.contains_key(key) || flushing.contains_key(key);
-        let at = |offset| Position { partition: 0, offset };
+        let position = |offset| Position { partition: 0, offset };
         database.scan(Space::Table(table), &[], &[], &mut |key, record| {
             if !is_in_memory(key) {
                 let (offset, value) = read_row(record)?;
-                visit(at(offset), key, value);
+                visit(position(offset), key, value);
             }
             Ok(true)
         })?;
@@ -232,7 +234,7 @@ impl Tables {
         let in_memory: BTreeMap<_, _> = flushing.iter().chain(&dirty).collect();
         for (key, (offset, value)) in in_memory {
             if let Some(value) = value {
-                visit(at(*offset), key, value);
+                visit(position(*offset), key, value);
             }
         }
         Ok(())

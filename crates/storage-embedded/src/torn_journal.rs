@@ -43,10 +43,10 @@ pub(super) fn truncate(folder: &Path) -> io::Result<()> {
     let valid = valid_len(&file)?;
     file.set_len(valid)?;
     let mut buffer = vec![0; READ_BYTES];
-    for at in (0..valid).step_by(READ_BYTES) {
-        let bytes = &mut buffer[..(valid - at).min(READ_BYTES as u64) as usize];
-        file.read_exact_at(bytes, at)?;
-        file.write_all_at(bytes, at)?;
+    for offset in (0..valid).step_by(READ_BYTES) {
+        let bytes = &mut buffer[..(valid - offset).min(READ_BYTES as u64) as usize];
+        file.read_exact_at(bytes, offset)?;
+        file.write_all_at(bytes, offset)?;
     }
     file.sync_all()
 }
@@ -158,8 +158,9 @@ mod tests {
             for item in 0..number {
                 // Every second value is long enough to be compressed.
                 let length: u32 = if item % 2 == 0 { 300 } else { 9000 };
-                let noise =
-                    |at: u32| (at.wrapping_mul(2_654_435_761).wrapping_add(number) >> 13) as u8;
+                let noise = |offset: u32| {
+                    (offset.wrapping_mul(2_654_435_761).wrapping_add(number) >> 13) as u8
+                };
                 let value: Vec<u8> = (0..length).map(noise).collect();
                 batch.insert(&keyspace, item.to_le_bytes(), value);
             }

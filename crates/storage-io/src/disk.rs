@@ -24,11 +24,11 @@ pub trait Disk: Send + Sync + fmt::Debug {
 
 /// An open file. Several threads can use it at the same time.
 pub trait DiskFile: Send + Sync + fmt::Debug {
-    /// Writes `parts` at offset `at`. Returns the number of bytes written, which may be fewer than
+    /// Writes `parts` at `offset`. Returns the number of bytes written, which may be fewer than
     /// given.
-    fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize>;
-    /// Reads up to `into.len()` bytes. Returns fewer only at the end of the file.
-    fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize>;
+    fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> io::Result<usize>;
+    /// Reads up to `buf.len()` bytes. Returns fewer only at the end of the file.
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Like `fdatasync`.
     fn sync(&self) -> io::Result<()>;
     /// The length of the file.

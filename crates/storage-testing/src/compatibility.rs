@@ -53,7 +53,9 @@ fn to_hex(bytes: &[u8]) -> String {
 }
 
 fn from_hex(digits: &str) -> Vec<u8> {
-    let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("two hexadecimal digits");
+    let byte = |offset| {
+        u8::from_str_radix(&digits[offset..offset + 2], 16).expect("two hexadecimal digits")
+    };
     (0..digits.len()).step_by(2).map(byte).collect()
 }
 

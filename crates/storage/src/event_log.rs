@@ -21,7 +21,7 @@ pub trait EventLog: Send + Sync {
 /// administrators have taken out of service.
 pub trait NodeReports: Send + Sync {
     /// Replaces the report of this node, and returns those of all nodes.
-    fn exchange(&self, own: String) -> BoxFuture<'_, Result<Vec<String>, StorageError>>;
+    fn exchange(&self, own_report: String) -> BoxFuture<'_, Result<Vec<String>, StorageError>>;
 
     /// Deletes the report of a node that no longer exists.
     fn remove<'a>(&'a self, node: &'a str) -> BoxFuture<'a, Result<(), StorageError>>;

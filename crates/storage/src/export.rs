@@ -52,7 +52,8 @@ impl QueueState {
             return None;
         }
         self.id_ranges.iter().rev().find_map(|range| {
-            let index = seq.checked_sub(range.first_seq).filter(|at| *at < range.count.into())?;
+            let index =
+                seq.checked_sub(range.first_seq).filter(|offset| *offset < range.count.into())?;
             // Packet IDs wrap around from 65,535 to 1.
             let id = (u64::from(range.first_id.get()) - 1 + index) % u64::from(u16::MAX) + 1;
             PacketId::new(id as u16)

@@ -102,8 +102,8 @@ impl Peers {
     pub async fn fenced(&self) -> String {
         let mut fenced = self.fenced.subscribe();
         loop {
-            if let Some(why) = fenced.borrow_and_update().clone() {
-                return why;
+            if let Some(reason) = fenced.borrow_and_update().clone() {
+                return reason;
             }
             if fenced.changed().await.is_err() {
                 std::future::pending::<()>().await;
@@ -136,14 +136,14 @@ impl Peers {
     }
 
     /// Marks this run as fenced, so that the process exits. Keeps the first reason.
-    pub fn fence(&self, why: &str) {
+    pub fn fence(&self, reason: &str) {
         if !self.is_fenced() {
-            self.fenced.send_replace(Some(why.to_owned()));
+            self.fenced.send_replace(Some(reason.to_owned()));
         }
     }
 
-    fn fence_as_excluded(&self, why: &str) {
-        self.fence(&format!("the cluster has excluded this node because {why}"));
+    fn fence_as_excluded(&self, reason: &str) {
+        self.fence(&format!("the cluster has excluded this node because {reason}"));
     }
 
     /// Applies a record that `run` has written at `position`. For failure detection, every

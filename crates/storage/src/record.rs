@@ -144,8 +144,9 @@ impl Batch {
     /// The header, and the encoded messages in this range. Together, they form a valid batch.
     pub fn encoded_parts(&self, messages: Range<usize>) -> [&[u8]; 2] {
         let header_bytes = HEADER_BYTES + self.publisher.client_id.as_str().len();
-        let end_of = |at: usize| self.entries[at].topic_at as usize + self.message_bytes(at);
-        let start_of = |at: usize| at.checked_sub(1).map_or(header_bytes, end_of);
+        let end_of =
+            |index: usize| self.entries[index].topic_at as usize + self.message_bytes(index);
+        let start_of = |index: usize| index.checked_sub(1).map_or(header_bytes, end_of);
         [&self.body[..header_bytes], &self.body[start_of(messages.start)..start_of(messages.end)]]
     }
 
@@ -192,9 +193,9 @@ impl Batch {
     /// The payload as a slice of the batch, without a copy.
     pub fn payload(&self, index: usize) -> Bytes {
         let entry = &self.entries[index];
-        let at =
+        let offset =
             entry.topic_at as usize + usize::from(entry.topic_len) + entry.properties_len as usize;
-        self.body.slice(at..at + entry.payload_len as usize)
+        self.body.slice(offset..offset + entry.payload_len as usize)
     }
 
     /// How much memory to count for a reference to the payload: the payload's share of the batch,
@@ -514,12 +515,12 @@ mod tests {
         });
         let batch = builder.finish();
         let parts: usize = (0..batch.len()).map(|index| batch.payload_memory(index)).sum();
-        let whole = allocated(batch.body.len());
+        let body_memory = allocated(batch.body.len());
         // The sum of the shares is more than the size of the three large payloads, but at most the
         // memory of the body and the five entries.
         assert!(
-            parts > 27_000 && parts <= whole + 5 * size_of::<BatchEntry>(),
-            "{parts} of {whole}"
+            parts > 27_000 && parts <= body_memory + 5 * size_of::<BatchEntry>(),
+            "{parts} of {body_memory}"
         );
     }
 

@@ -160,8 +160,8 @@ pub struct LogBatch {
 pub enum ClusterChange {
     /// The nodes that are alive from here on, and how far each of them has routed.
     Nodes(Arc<Members>),
-    /// From here on, the node `by` owns the client's session.
-    Claimed { client: ClientId, by: Arc<str> },
+    /// From here on, the node `claimant` owns the client's session.
+    Claimed { client: ClientId, claimant: Arc<str> },
 }
 
 /// The last commit of the consumer's previous run.

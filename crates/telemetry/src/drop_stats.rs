@@ -483,8 +483,8 @@ mod tests {
         let decoded: Vec<_> = encoded.iter().filter_map(DroppedRow::from_pair).collect();
         assert_eq!(decoded, rows);
         assert_eq!(DroppedRow::from_pair(&(b"what\0in\0a\0t".to_vec(), b"1 2 3".to_vec())), None);
-        let all = merged([row("a", 1, 10)].into_iter().chain(decoded));
-        assert_eq!(all, [DroppedRow { last_ms: 21, ..row("a", 3, 10) }]);
+        let rows = merged([row("a", 1, 10)].into_iter().chain(decoded));
+        assert_eq!(rows, [DroppedRow { last_ms: 21, ..row("a", 3, 10) }]);
     }
 
     /// MET-2.

@@ -291,13 +291,13 @@ fn stored_keys(stores: &Stores, table: Table) -> Result<HashSet<Vec<u8>>, Storag
 }
 
 fn refuse_existing<'a>(
-    what: &str,
+    kind: &str,
     existing: impl Iterator<Item = &'a str>,
 ) -> Result<(), BoxError> {
     let existing: Vec<&str> = existing.collect();
     let Some(first) = existing.first() else { return Ok(()) };
     Err(format!(
-        "{} of the {what} already exist, for example {first:?}; nothing was imported; to replace \
+        "{} of the {kind} already exist, for example {first:?}; nothing was imported; to replace \
          them, add --overwrite",
         existing.len()
     )

@@ -127,7 +127,7 @@ impl ImportWriter {
             let members = peers.members();
             members
                 .get(peers.node())
-                .is_some_and(|own| own.commit.min(own.tables_written_below) >= end)
+                .is_some_and(|member| member.commit.min(member.tables_written_below) >= end)
         })
         .await
     }

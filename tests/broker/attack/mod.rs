@@ -167,6 +167,6 @@ fn simultaneous_attacks_gain_no_access() {
     // Compare memory only over the second half of the run. During the first half of a long run, the
     // broker's lists of rejected clients and failed logins are still growing.
     let (before, after) = (usage[(usage.len() - 1) / 2].0, usage[usage.len() - 1].0);
-    let grown = after.saturating_sub(before);
-    assert!(grown < before / 5 + 24 * 1024, "from {before} to {after} KiB");
+    let growth = after.saturating_sub(before);
+    assert!(growth < before / 5 + 24 * 1024, "from {before} to {after} KiB");
 }

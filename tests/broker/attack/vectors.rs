@@ -58,14 +58,14 @@ fn read_response(mut stream: impl Read) -> Vec<u8> {
 fn mutated(random: &mut Random, bytes: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for _ in 0..=random.below(4) {
-        let at = random.below(bytes.len().max(1));
+        let index = random.below(bytes.len().max(1));
         match random.below(6) {
-            0 => bytes.truncate(at.max(1)),
-            1 => bytes.insert(at, random.next() as u8),
-            2 if at < bytes.len() => bytes[at] = 0xFF,
-            3 if at < bytes.len() => drop(bytes.remove(at)),
-            4 => bytes.extend_from_within(at..),
-            _ if at < bytes.len() => bytes[at] ^= 1 << random.below(8),
+            0 => bytes.truncate(index.max(1)),
+            1 => bytes.insert(index, random.next() as u8),
+            2 if index < bytes.len() => bytes[index] = 0xFF,
+            3 if index < bytes.len() => drop(bytes.remove(index)),
+            4 => bytes.extend_from_within(index..),
+            _ if index < bytes.len() => bytes[index] ^= 1 << random.below(8),
             _ => {}
         }
         bytes.truncate(64 * 1024);
@@ -238,10 +238,11 @@ fn packets(target: &Target, random: &mut Random) -> Breach {
     let mut connection = connection(target, random);
     let connect = Connect::new(level, "guest").user("guest").password("guest").bytes();
     let publish = wire::publish(level, 1 << 1, PRIVATE_TOPIC, 7, &[], "m");
-    let own = wire::publish(level, 1 << 1, "guest/t", 8, &[], "m");
+    let allowed_publish = wire::publish(level, 1 << 1, "guest/t", 8, &[], "m");
     let subscribe = wire::subscribe(level, 9, &[], &[(b"#", 1), (PRIVATE_TOPIC.as_bytes(), 1)]);
     let shared = wire::subscribe(level, 10, &[], &[(b"$share/g/regular/#", 1)]);
-    let packet = random.pick(&[publish, own, subscribe, shared, wire::ack(4, 77)]).clone();
+    let packet =
+        random.pick(&[publish, allowed_publish, subscribe, shared, wire::ack(4, 77)]).clone();
     let request = match random.below(3) {
         0 => packet,
         1 => mutated(random, &packet),

@@ -195,11 +195,11 @@ impl Client {
     /// Waits for an acknowledgement, and returns its reason code. Other packets are kept.
     #[track_caller]
     pub(crate) fn acknowledged(&mut self, kind: AckKind, id: u16) -> u8 {
-        let wanted = |packet: &Packet| match packet {
+        let is_expected = |packet: &Packet| match packet {
             Packet::Ack { kind: other, id: other_id, .. } => (*other, *other_id) == (kind, id),
             _ => false,
         };
-        match self.wait_for(wanted) {
+        match self.wait_for(is_expected) {
             Packet::Ack { code, .. } => code,
             other => unreachable!("unexpected {other:?}"),
         }
@@ -225,8 +225,8 @@ impl Client {
     pub(crate) fn subscribe_with(&mut self, filters: &[(&[u8], u8)], properties: &[u8]) -> Vec<u8> {
         let id = self.fresh_id();
         self.send(&wire::subscribe(self.level, id, properties, filters));
-        let wanted = |packet: &Packet| matches!(packet, Packet::Suback { .. });
-        match self.wait_for(wanted) {
+        let is_expected = |packet: &Packet| matches!(packet, Packet::Suback { .. });
+        match self.wait_for(is_expected) {
             Packet::Suback { id: answered, codes, .. } => {
                 assert_eq!(answered, id, "SUBACK's packet identifier");
                 assert_eq!(codes.len(), filters.len(), "one code for each filter");
@@ -241,8 +241,8 @@ impl Client {
     pub(crate) fn unsubscribe(&mut self, filters: &[&[u8]]) -> Vec<u8> {
         let id = self.fresh_id();
         self.send(&wire::unsubscribe(self.level, id, filters));
-        let wanted = |packet: &Packet| matches!(packet, Packet::Unsuback { .. });
-        match self.wait_for(wanted) {
+        let is_expected = |packet: &Packet| matches!(packet, Packet::Unsuback { .. });
+        match self.wait_for(is_expected) {
             Packet::Unsuback { id: answered, codes, .. } => {
                 assert_eq!(answered, id, "UNSUBACK's packet identifier");
                 codes
@@ -292,14 +292,14 @@ impl Client {
 
     /// The next packet that matches. Other packets are kept.
     #[track_caller]
-    pub(crate) fn wait_for(&mut self, wanted: impl Fn(&Packet) -> bool) -> Packet {
-        if let Some(at) = self.waiting.iter().position(&wanted) {
-            return self.waiting.remove(at).expect("the position was just found");
+    pub(crate) fn wait_for(&mut self, predicate: impl Fn(&Packet) -> bool) -> Packet {
+        if let Some(index) = self.waiting.iter().position(&predicate) {
+            return self.waiting.remove(index).expect("the position was just found");
         }
         let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.read_packet(deadline) {
-                Ok(Some(packet)) if wanted(&packet) => return packet,
+                Ok(Some(packet)) if predicate(&packet) => return packet,
                 Ok(Some(packet)) => self.waiting.push_back(packet),
                 Ok(None) => panic!("no matching packet; received {:?}", self.waiting),
                 Err(end) => panic!("the connection ended: {end}; received {:?}", self.waiting),
@@ -404,8 +404,8 @@ impl Client {
         let closed = self.expect_close();
         if self.level.is_v5() {
             let reason = closed.reason();
-            let fits = reason.is_some_and(|code| codes.contains(&code));
-            assert!(fits, "expected DISCONNECT {codes:02x?}, got {closed:?}");
+            let is_expected = reason.is_some_and(|code| codes.contains(&code));
+            assert!(is_expected, "expected DISCONNECT {codes:02x?}, got {closed:?}");
         } else {
             assert!(closed.packets.is_empty(), "expected a close without a packet, got {closed:?}");
         }
@@ -426,16 +426,16 @@ impl Client {
     /// Waits until the broker has sent exactly these bytes and closed the connection.
     #[track_caller]
     pub(crate) fn expect_bytes_then_close(&mut self, bytes: &[u8]) {
-        let mut got = std::mem::take(&mut self.unparsed);
+        let mut received = std::mem::take(&mut self.unparsed);
         self.stream.socket().set_read_timeout(Some(TIMEOUT)).unwrap();
-        match self.stream.read_to_end(&mut got) {
+        match self.stream.read_to_end(&mut received) {
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::ConnectionReset => {}
             Err(error) => {
-                panic!("the broker keeps the connection open ({error}); it sent {got:02x?}")
+                panic!("the broker keeps the connection open ({error}); it sent {received:02x?}")
             }
         }
-        assert_eq!(got, bytes, "the broker's last bytes");
+        assert_eq!(received, bytes, "the broker's last bytes");
     }
 
     /// Like `recv_or_end`, but ignores the packets in `waiting`.
@@ -470,10 +470,10 @@ impl Client {
         }
     }
 
-    /// Fails if the connection ended in the middle of a packet. Otherwise returns `how`.
-    fn end(&self, how: &str) -> String {
+    /// Fails if the connection ended in the middle of a packet. Otherwise returns `description`.
+    fn end(&self, description: &str) -> String {
         assert!(self.unparsed.is_empty(), "the broker closed mid-packet: {:02x?}", self.unparsed);
-        how.to_owned()
+        description.to_owned()
     }
 
     // --- disconnecting

@@ -391,17 +391,17 @@ impl Broker {
     /// Waits until this many messages were dropped for this reason, and fails if there are more.
     #[track_caller]
     pub(crate) fn await_dropped(&self, reason: &str, count: usize) {
-        let what = format!("{count} messages are dropped as {reason:?}");
-        self.eventually(&what, |broker| broker.dropped(reason) >= count);
+        let description = format!("{count} messages are dropped as {reason:?}");
+        self.eventually(&description, |broker| broker.dropped(reason) >= count);
         assert_eq!(self.dropped(reason), count, "{reason}");
     }
 
     /// Waits until a condition is true. Metrics can change a moment after the event.
     #[track_caller]
-    pub(crate) fn eventually(&self, what: &str, mut condition: impl FnMut(&Broker) -> bool) {
+    pub(crate) fn eventually(&self, description: &str, mut condition: impl FnMut(&Broker) -> bool) {
         let deadline = Instant::now() + TIMEOUT;
         while !condition(self) {
-            assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+            assert!(Instant::now() < deadline, "timed out waiting for: {description}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -458,7 +458,7 @@ impl Drop for Broker {
     /// Ends the process, and fails the test if the log contains an unexpected warning or error.
     fn drop(&mut self) {
         if self.child.try_wait().is_ok_and(|status| status.is_none()) {
-            let _gone = self.child.kill();
+            let _result = self.child.kill();
             let _reaped = self.child.wait();
         }
         self.finished_log();

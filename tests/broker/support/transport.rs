@@ -61,8 +61,8 @@ impl Transport {
             settings.push(("PEM_CERT", certificate.file("server.pem")));
             settings.push(("PEM_KEY", certificate.file("server_key.pem")));
         }
-        let named = |(end, value)| (format!("LISTENER_{name}_{end}"), value);
-        settings.into_iter().map(named).collect()
+        let to_variable = |(end, value)| (format!("LISTENER_{name}_{end}"), value);
+        settings.into_iter().map(to_variable).collect()
     }
 }
 

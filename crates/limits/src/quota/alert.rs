@@ -23,7 +23,7 @@ impl ThroughputAlert {
             tracing::warn!(suppressed, "throughput quota exceeded, refusing messages");
         }
         let mut raised = self.0.lock();
-        let is_active = raised.is_some_and(|(at, _)| at.elapsed() < DURATION);
+        let is_active = raised.is_some_and(|(time, _)| time.elapsed() < DURATION);
         if !is_active {
             *raised = Some((Instant::now(), clock::wall_ms()));
         }
@@ -32,7 +32,7 @@ impl ThroughputAlert {
     /// Returns the Unix time in milliseconds at which the alert was raised, if it is still active.
     pub fn since_ms(&self) -> Option<u64> {
         let raised = *self.0.lock();
-        raised.filter(|(at, _)| at.elapsed() < DURATION).map(|(_, wall_ms)| wall_ms)
+        raised.filter(|(time, _)| time.elapsed() < DURATION).map(|(_, wall_ms)| wall_ms)
     }
 
     pub fn acknowledge(&self) {

@@ -68,8 +68,8 @@ impl Quota {
         // Fill the lease up to one block, or up to the number of tokens that tasks are waiting for
         // if that is more.
         let missing = wanted.max(self.settings.block).saturating_sub(self.lease.tokens());
-        let asked = (missing + deficit).max(1);
-        let drawn = with_timeout(self.bucket.draw(asked)).await;
+        let requested = (missing + deficit).max(1);
+        let drawn = with_timeout(self.bucket.draw(requested)).await;
         let now = Instant::now();
         let mut state = self.state.lock();
         match drawn {
@@ -77,7 +77,7 @@ impl Quota {
                 let covered = drawn.min(deficit);
                 self.deficit.fetch_sub(covered, Ordering::Relaxed);
                 self.lease.add(drawn - covered);
-                let is_scarce = drawn < asked || self.is_still_scarce(&state, drawn, now);
+                let is_scarce = drawn < requested || self.is_still_scarce(&state, drawn, now);
                 state.scarce_at = is_scarce.then_some(now);
                 state.back_off_until = is_scarce.then(|| now + self.settings.back_off);
                 if state.unavailable_since.take().is_some() {
@@ -95,7 +95,7 @@ impl Quota {
     /// Whether a draw has probably emptied the bucket, although it got all requested tokens. This
     /// is assumed if tokens were scarce a moment ago, and the draw took at most one block.
     fn is_still_scarce(&self, state: &BucketState, drawn: u64, now: Instant) -> bool {
-        let is_recent = |at: Instant| now.duration_since(at) < 2 * self.settings.back_off;
+        let is_recent = |time: Instant| now.duration_since(time) < 2 * self.settings.back_off;
         self.settings.pauses_while_scarce
             && drawn <= self.settings.block
             && state.scarce_at.is_some_and(is_recent)

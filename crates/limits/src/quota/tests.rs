@@ -10,7 +10,7 @@ struct FaultyBucket {
     inner: LocalBucket,
     delay: Mutex<Duration>,
     fails: AtomicBool,
-    hangs: AtomicBool,
+    is_hanging: AtomicBool,
     draws: AtomicU64,
     returns: AtomicU64,
     concurrent: AtomicUsize,
@@ -24,7 +24,7 @@ impl FaultyBucket {
             inner: LocalBucket::new(&[window]),
             delay: Mutex::default(),
             fails: AtomicBool::new(false),
-            hangs: AtomicBool::new(false),
+            is_hanging: AtomicBool::new(false),
             draws: AtomicU64::new(0),
             returns: AtomicU64::new(0),
             concurrent: AtomicUsize::new(0),
@@ -45,7 +45,7 @@ impl FaultyBucket {
         self.max_concurrent.fetch_max(concurrent, Ordering::Relaxed);
         let delay = *self.delay.lock();
         tokio::time::sleep(delay).await;
-        while self.hangs.load(Ordering::Relaxed) {
+        while self.is_hanging.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         self.concurrent.fetch_sub(1, Ordering::Relaxed);
@@ -171,7 +171,7 @@ async fn an_empty_draw_is_followed_by_a_pause() {
     let bucket = FaultyBucket::new(1000, 1);
     let node = Node::new(&bucket, 1000, None);
     assert!(node.admits(1000).await && !node.admits(500).await);
-    let (mut admitted, before, began) = (0, bucket.draws(), Instant::now());
+    let (mut admitted, before, start) = (0, bucket.draws(), Instant::now());
     for _ in 0..10_000 {
         sleep(0.001).await;
         for _ in 0..3 {
@@ -179,7 +179,7 @@ async fn an_empty_draw_is_followed_by_a_pause() {
             admitted += u64::from(node.admits(1).await);
         }
     }
-    let (round_trips, seconds) = (bucket.draws() - before, began.elapsed().as_secs_f64());
+    let (round_trips, seconds) = (bucket.draws() - before, start.elapsed().as_secs_f64());
     let share = admitted as f64 / (1000.0 * seconds);
     assert!((0.95..=1.01).contains(&share), "{admitted} in {seconds} s");
     assert!(round_trips as f64 <= 12.0 * seconds, "{round_trips} round trips in {seconds} s");
@@ -190,13 +190,13 @@ async fn an_empty_draw_is_followed_by_a_pause() {
 async fn a_steady_stream_costs_few_round_trips() {
     let bucket = FaultyBucket::new(1000, 1);
     let node = Node::new(&bucket, 1000, None);
-    let began = Instant::now();
+    let start = Instant::now();
     for _ in 0..10_000 {
         sleep(0.001).await;
         node.admits(1).await;
     }
     let round_trips = bucket.draws() + bucket.returns.load(Ordering::Relaxed);
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = start.elapsed().as_secs_f64();
     assert!(round_trips as f64 <= 12.0 * seconds, "{round_trips} round trips in {seconds} s");
 }
 
@@ -280,13 +280,13 @@ async fn leased_tokens_are_used_during_an_outage() {
 async fn a_bucket_that_hangs_delays_messages_only_briefly() {
     let bucket = FaultyBucket::new(1000, 1);
     let node = Node::new(&bucket, 1000, None);
-    bucket.hangs.store(true, Ordering::Relaxed);
-    let began = Instant::now();
+    bucket.is_hanging.store(true, Ordering::Relaxed);
+    let start = Instant::now();
     assert!(node.admits(1).await);
-    assert!(began.elapsed() <= Duration::from_secs(2), "{:?}", began.elapsed());
-    let began = Instant::now();
+    assert!(start.elapsed() <= Duration::from_secs(2), "{:?}", start.elapsed());
+    let start = Instant::now();
     assert!(node.admits(1).await);
-    assert!(began.elapsed() < Duration::from_millis(1));
+    assert!(start.elapsed() < Duration::from_millis(1));
 }
 
 /// QUO-9: a refusal raises the alert "throughput quota exceeded". The alert ends when an operator
@@ -374,7 +374,7 @@ async fn three_overloaded_nodes_share_the_budget() {
         let bucket = FaultyBucket::new(1000, 1);
         *bucket.delay.lock() = Duration::from_millis(2);
         let mut nodes: Vec<Node> = (0..3).map(|_| Node::new(&bucket, 1000, None)).collect();
-        let (mut admitted, mut seed, began) = (0_u64, 7_u64, Instant::now());
+        let (mut admitted, mut seed, start) = (0_u64, 7_u64, Instant::now());
         for millis in 0..60_000 {
             sleep(0.001).await;
             if crash && millis == 20_000 {
@@ -390,7 +390,7 @@ async fn three_overloaded_nodes_share_the_budget() {
             }
         }
         // The bucket was full at the beginning.
-        let budget = 1000.0 * (1.0 + began.elapsed().as_secs_f64());
+        let budget = 1000.0 * (1.0 + start.elapsed().as_secs_f64());
         let deviation = (admitted as f64 - budget).abs() / budget;
         assert!(deviation <= 0.05, "{admitted} of {budget} (with a crash: {crash})");
     }

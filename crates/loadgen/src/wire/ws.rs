@@ -87,14 +87,14 @@ impl WsLayer {
 
     /// Moves the payload of binary frames to the start of `bytes`, and returns its length.
     pub(super) fn decode(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let mut at = 0;
+        let mut offset = 0;
         let mut filled = 0;
-        while at < bytes.len() {
-            let rest = bytes.len() - at;
+        while offset < bytes.len() {
+            let rest = bytes.len() - offset;
             match &mut self.stage {
                 WebSocketStage::Upgrade(response) => {
-                    response.push(bytes[at]);
-                    at += 1;
+                    response.push(bytes[offset]);
+                    offset += 1;
                     if response.ends_with(b"\r\n\r\n") {
                         let accepted = response.starts_with(b"HTTP/1.1 101");
                         if !accepted {
@@ -112,26 +112,27 @@ impl WsLayer {
                     }
                 }
                 WebSocketStage::Header(header, length) => {
-                    header[*length] = bytes[at];
+                    header[*length] = bytes[offset];
                     *length += 1;
-                    at += 1;
+                    offset += 1;
                     if let Some(stage) = frame_stage(&header[..*length])? {
                         self.stage = stage;
                     }
                 }
                 WebSocketStage::Payload(left) => {
                     let taken = rest.min(*left as usize);
-                    bytes.copy_within(at..at + taken, filled);
-                    (at, filled, *left) = (at + taken, filled + taken, *left - taken as u64);
+                    bytes.copy_within(offset..offset + taken, filled);
+                    (offset, filled, *left) =
+                        (offset + taken, filled + taken, *left - taken as u64);
                 }
                 WebSocketStage::Ping(left, data) => {
                     let taken = rest.min(*left as usize);
-                    data.extend_from_slice(&bytes[at..at + taken]);
-                    (at, *left) = (at + taken, *left - taken as u64);
+                    data.extend_from_slice(&bytes[offset..offset + taken]);
+                    (offset, *left) = (offset + taken, *left - taken as u64);
                 }
                 WebSocketStage::Skip(left) => {
                     let taken = rest.min(*left as usize);
-                    (at, *left) = (at + taken, *left - taken as u64);
+                    (offset, *left) = (offset + taken, *left - taken as u64);
                 }
             }
             self.finish_frame_if_complete();
@@ -162,7 +163,7 @@ fn frame_stage(header: &[u8]) -> io::Result<Option<WebSocketStage>> {
     let left = match (second, lengths) {
         (126, [high, low]) => u64::from(u16::from_be_bytes([*high, *low])),
         (127, lengths) => match lengths.first_chunk() {
-            Some(all) => u64::from_be_bytes(*all),
+            Some(bytes) => u64::from_be_bytes(*bytes),
             None => return Ok(None),
         },
         (126, _) => return Ok(None),

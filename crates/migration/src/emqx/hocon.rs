@@ -50,9 +50,9 @@ impl<'a> HoconParser<'a> {
     }
 
     /// The error does not quote the text, because the file contains passwords.
-    fn expected(&self, what: &str) -> String {
+    fn expected(&self, expected: &str) -> String {
         let line = self.text[..self.at].matches('\n').count() + 1;
-        format!("line {line}: expected {what}")
+        format!("line {line}: expected {expected}")
     }
 
     /// Parses fields up to a closing brace or the end.

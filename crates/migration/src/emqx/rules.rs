@@ -106,8 +106,8 @@ impl Rules {
         }
         translation.adapt_to_name_overrides(archive, notes);
         let mut rules = BTreeMap::<_, Vec<_>>::new();
-        for (position, (who, rule)) in translation.rules.into_iter().enumerate() {
-            rules.entry(who).or_default().push((position, rule));
+        for (position, (principal, rule)) in translation.rules.into_iter().enumerate() {
+            rules.entry(principal).or_default().push((position, rule));
         }
         Ok(Self {
             rules,
@@ -126,15 +126,18 @@ impl Rules {
         let username = username.map(|name| Principal::Username(name.into()));
         let client_id = client_id.map(|id| Principal::ClientId(id.into()));
         let keys = [Some(Principal::Everybody), username, client_id].into_iter().flatten();
-        let mut rules: Vec<_> = keys.filter_map(|who| self.rules.get(&who)).flatten().collect();
+        let mut rules: Vec<_> =
+            keys.filter_map(|principal| self.rules.get(&principal)).flatten().collect();
         rules.sort_by_key(|(position, _)| *position);
         let mut rules: Vec<Rule> = rules.into_iter().map(|(_, rule)| rule.clone()).collect();
         if self.default_allow {
-            let all = Rule { action: Action::Allow, operation: Operation::All, filter: "#".into() };
-            rules.push(all);
+            let allow_all =
+                Rule { action: Action::Allow, operation: Operation::All, filter: "#".into() };
+            rules.push(allow_all);
         }
-        let restricts = !self.default_allow || rules.iter().any(|rule| rule.action == Action::Deny);
-        restricts.then_some(rules)
+        let is_restricted =
+            !self.default_allow || rules.iter().any(|rule| rule.action == Action::Deny);
+        is_restricted.then_some(rules)
     }
 
     /// Whether clients without a credential may use only some topics. `$SYS` does not count,
@@ -153,7 +156,7 @@ impl Rules {
 
     /// User names and client IDs that have rules, as `(username, client_id)` with one of them set.
     pub(super) fn names(&self) -> impl Iterator<Item = (Option<&str>, Option<&str>)> {
-        self.rules.keys().filter_map(|who| match who {
+        self.rules.keys().filter_map(|principal| match principal {
             Principal::Everybody => None,
             Principal::Username(name) => Some((Some(name.as_str()), None)),
             Principal::ClientId(id) => Some((None, Some(id.as_str()))),
@@ -185,7 +188,7 @@ impl Translation {
     /// Adds the rules of the built-in database. EMQX checks those for the client ID first, and
     /// those for everybody last.
     fn add_table(&mut self, rows: &[Term]) {
-        let rank = |who: &Principal| match who {
+        let rank = |principal: &Principal| match principal {
             Principal::ClientId(_) => 0,
             Principal::Username(_) => 1,
             Principal::Everybody => 2,
@@ -195,9 +198,9 @@ impl Translation {
             self.has_skipped_restriction = true;
         }
         let mut rows: Vec<(Principal, &[Term])> = rows.iter().filter_map(table_row).collect();
-        rows.sort_by_key(|(who, _)| rank(who));
-        for (who, rules) in rows {
-            rules.iter().for_each(|rule| self.add(&who, rule));
+        rows.sort_by_key(|(principal, _)| rank(principal));
+        for (principal, rules) in rows {
+            rules.iter().for_each(|rule| self.add(&principal, rule));
         }
     }
 
@@ -206,9 +209,9 @@ impl Translation {
     fn adapt_to_name_overrides(&mut self, archive: &Archive, notes: &mut Vec<String>) {
         let names = NameOverrides::read(&archive.config);
         if names.client_id_is_username {
-            for (who, rule) in &mut self.rules {
-                if let Principal::ClientId(id) = who {
-                    *who = Principal::Username(std::mem::take(id));
+            for (principal, rule) in &mut self.rules {
+                if let Principal::ClientId(id) = principal {
+                    *principal = Principal::Username(std::mem::take(id));
                 }
                 rule.filter = rule.filter.replace("${clientId}", "${username}");
             }
@@ -233,9 +236,9 @@ impl Translation {
         }
     }
 
-    fn add(&mut self, who: &Principal, rule: &Term) {
+    fn add(&mut self, principal: &Principal, rule: &Term) {
         for rule in split_by_topic(rule) {
-            match (translate(who, &rule), who) {
+            match (translate(principal, &rule), principal) {
                 (Some(translated), _) => self.rules.push(translated),
                 (None, Principal::Everybody) => {
                     self.unsupported.push(rule.to_string());
@@ -260,7 +263,9 @@ fn may_restrict(rule: &Term) -> bool {
     };
     match rule.as_tuple() {
         [permission, ..] if permission.is_atom("allow") => false,
-        [_, who, action, topic] if who.is_atom("all") && action.is_atom("subscribe") => {
+        [_, principal, action, topic]
+            if principal.is_atom("all") && action.is_atom("subscribe") =>
+        {
             !is_default_topic(topic)
         }
         _ => true,
@@ -280,19 +285,19 @@ fn split_by_topic(rule: &Term) -> Vec<Term> {
 
 /// Reads `{emqx_acl, Who, Rules}`. `Who` is `0` (everybody), `{1, UserName}` or `{2, ClientId}`.
 fn table_row(row: &Term) -> Option<(Principal, &[Term])> {
-    let [_, who, rules] = row.as_tuple() else { return None };
-    let who = match who.as_tuple() {
+    let [_, principal, rules] = row.as_tuple() else { return None };
+    let principal = match principal.as_tuple() {
         [] => Principal::Everybody,
         [Term::Integer(1), name] => Principal::Username(name.as_text()?),
         [Term::Integer(2), id] => Principal::ClientId(id.as_text()?),
         _ => return None,
     };
-    Some((who, rules.as_list()))
+    Some((principal, rules.as_list()))
 }
 
 /// Translates `{Permission, all}`, `{Permission, Action, Topic}` or
 /// `{Permission, Condition, Action, Topic}`. `None`: Sluice does not support this rule.
-fn translate(who: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
+fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
     let all = Term::Atom("all".into());
     let (permission, condition, action, topic) = match rule.as_tuple() {
         [permission, condition] => (permission, condition, &all, &all),
@@ -300,11 +305,13 @@ fn translate(who: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
         [permission, condition, action, topic] => (permission, condition, action, topic),
         _ => return None,
     };
-    let who = match condition.as_tuple() {
-        [] if condition.is_atom("all") => who.clone(),
+    let principal = match condition.as_tuple() {
+        [] if condition.is_atom("all") => principal.clone(),
         // The rule applies only if EMQX runs with this security profile. The export does not say
         // which profile is active, so assume the default, `legacy`.
-        [kind, name] if kind.is_atom("security_profile") && name.is_atom("legacy") => who.clone(),
+        [kind, name] if kind.is_atom("security_profile") && name.is_atom("legacy") => {
+            principal.clone()
+        }
         [kind, name] if kind.is_atom("username") || kind.is_atom("user") => {
             Principal::Username(name.as_text()?)
         }
@@ -315,7 +322,7 @@ fn translate(who: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
     };
     let effect = if permission.is_atom("deny") { Action::Deny } else { Action::Allow };
     let operation = operation(action)?;
-    Some((who, Rule { action: effect, operation, filter: filter(topic)? }))
+    Some((principal, Rule { action: effect, operation, filter: filter(topic)? }))
 }
 
 /// Reads an action such as `publish` or `{publish, [{qos, [0, 1, 2]}, {retain, all}]}`.
@@ -386,8 +393,9 @@ mod tests {
     }
 
     fn shown(rules: Option<Vec<Rule>>) -> Vec<String> {
-        let shown = |rule: Rule| format!("{:?} {:?} {}", rule.action, rule.operation, rule.filter);
-        rules.expect("there are rules").into_iter().map(shown).collect()
+        let describe =
+            |rule: Rule| format!("{:?} {:?} {}", rule.action, rule.operation, rule.filter);
+        rules.expect("there are rules").into_iter().map(describe).collect()
     }
 
     #[test]
@@ -404,8 +412,8 @@ mod tests {
         );
         let others = ["Deny All #", "Allow All #"];
         assert_eq!(shown(rules.for_client(None, Some("b"))), others);
-        let of_user = ["Allow Subscribe $SYS/#", "Allow Subscribe ${clientId}/${username}"];
-        assert_eq!(shown(rules.for_client(Some("a"), None)), [&of_user[..], &others].concat());
+        let user_rules = ["Allow Subscribe $SYS/#", "Allow Subscribe ${clientId}/${username}"];
+        assert_eq!(shown(rules.for_client(Some("a"), None)), [&user_rules[..], &others].concat());
         assert_eq!(shown(rules.for_client(None, Some("c")))[0], "Deny Publish x");
         assert_eq!(notes.len(), 1, "{notes:?}");
         let unsupported = r#": {deny, {ipaddr, "10.0.0.0/8"}, all, all}; {deny, all, subscribe, "#;

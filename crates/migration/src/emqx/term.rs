@@ -309,11 +309,11 @@ impl TextTermParser<'_> {
         self.expect(quote)?;
         let mut text = String::new();
         let mut characters = self.0.char_indices();
-        while let Some((at, character)) = characters.next() {
+        while let Some((offset, character)) = characters.next() {
             match character {
                 '\\' => text.extend(characters.next().map(|(_, escaped)| escaped)),
                 end if end == quote => {
-                    self.0 = &self.0[at + 1..];
+                    self.0 = &self.0[offset + 1..];
                     return Ok(text);
                 }
                 other => text.push(other),
@@ -402,8 +402,8 @@ mod tests {
         let text = "%% comment\n{allow, {user, \"a\\\"b\"}, all, [<<\"x/#\">>, 'A b', 12]}. % end\n\n\
                     {deny, all}.\n%";
         let terms = parse(text).expect("the text is valid");
-        let shown: Vec<String> = terms.iter().map(Term::to_string).collect();
-        assert_eq!(shown, [r#"{allow, {user, "a\"b"}, all, ["x/#", A b, 12]}"#, "{deny, all}"]);
+        let texts: Vec<String> = terms.iter().map(Term::to_string).collect();
+        assert_eq!(texts, [r#"{allow, {user, "a\"b"}, all, ["x/#", A b, 12]}"#, "{deny, all}"]);
         for (text, expected) in [
             ("{a, b", "expected ','"),
             ("{a}", "expected '.'"),

@@ -124,7 +124,7 @@ impl PasswordSettings<'_> {
         name: &Term,
         rules: &Rules,
     ) -> Result<ImportedCredential, String> {
-        let text = |at: usize| row.as_tuple().get(at).and_then(Term::as_text);
+        let text = |index: usize| row.as_tuple().get(index).and_then(Term::as_text);
         let name = name.as_text().ok_or_else(|| name.to_string())?;
         let is_global =
             group.is_atom(GLOBAL_GROUP) || group.as_text().as_deref() == Some(GLOBAL_GROUP);
@@ -183,9 +183,9 @@ pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
         match block(row, until, client_id_is_username) {
             Some(block) => import.blocks.push(block),
             None => {
-                let who = row.as_tuple().get(1).map(Term::to_string).unwrap_or_default();
+                let subject = row.as_tuple().get(1).map(Term::to_string).unwrap_or_default();
                 import.notes.push(format!(
-                    "banned {who}: Sluice does not support this ban; use a firewall"
+                    "banned {subject}: Sluice does not support this ban; use a firewall"
                 ));
             }
         }
@@ -195,8 +195,8 @@ pub(super) fn read_banned(archive: &Archive, now_s: u64, import: &mut Import) {
 /// Translates `{emqx_banned, Who, By, Reason, At, Until}`. `until_s` is `None` for a permanent ban.
 /// Returns `None` if Sluice does not support the ban.
 fn block(row: &Term, until_s: Option<i128>, client_id_is_username: bool) -> Option<Block> {
-    let [_, who, _, reason, at, _] = row.as_tuple() else { return None };
-    let [kind, value] = who.as_tuple() else { return None };
+    let [_, subject, _, reason, banned_at, _] = row.as_tuple() else { return None };
+    let [kind, value] = subject.as_tuple() else { return None };
     let Term::Atom(kind) = kind else { return None };
     let kind = match kind.as_str() {
         "clientid" if client_id_is_username => "username",
@@ -218,7 +218,7 @@ fn block(row: &Term, until_s: Option<i128>, client_id_is_username: bool) -> Opti
         target,
         description: reason.as_text().filter(|reason| !reason.is_empty()),
         expires_at_ms: until_s.map(to_ms),
-        created_ms: at.as_integer().map(to_ms).unwrap_or_default(),
+        created_ms: banned_at.as_integer().map(to_ms).unwrap_or_default(),
     };
     block.invalid_reason().is_none().then_some(block)
 }

@@ -96,8 +96,8 @@ impl Acl {
         let allows_all = |entry: &AclEntry| {
             entry.filter == "#" && entry.permission == Permission::Allow(Operation::All)
         };
-        let denies = |entry: &AclEntry| entry.permission == Permission::Deny;
-        self.anonymous.iter().any(denies) || !self.anonymous.iter().any(allows_all)
+        let is_denial = |entry: &AclEntry| entry.permission == Permission::Deny;
+        self.anonymous.iter().any(is_denial) || !self.anonymous.iter().any(allows_all)
     }
 
     /// Whether a rule contains the client ID placeholder, `%c`.

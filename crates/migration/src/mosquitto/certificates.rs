@@ -48,7 +48,7 @@ pub(super) fn credentials(acl: Option<&Acl>) -> Vec<CredentialDraft> {
     let Some(acl) = acl else {
         return vec![credential("all certificates".into(), any_name(Vec::new()))];
     };
-    let of_user = |name: &str| {
+    let user_credential = |name: &str| {
         let rules = vec![(ANY_KEYWORD.to_owned(), acl.rules_of(name))];
         let certificate = Certificate { cn: name.to_owned(), is_expression: false, rules };
         // The suffix avoids a name conflict with the password credential of the same user.
@@ -61,7 +61,7 @@ pub(super) fn credentials(acl: Option<&Acl>) -> Vec<CredentialDraft> {
     let rules =
         keywords_and_usernames.map(|(keyword, name)| (keyword.to_owned(), acl.patterns_for(name)));
     let others = credential("other certificates".into(), any_name(rules.into()));
-    acl.users().map(of_user).chain([others]).collect()
+    acl.users().map(user_credential).chain([others]).collect()
 }
 
 fn any_name(rules: Vec<(String, AuthRules)>) -> Certificate {

@@ -93,10 +93,10 @@ pub(super) fn translate(config: &MosquittoConfig, import: &mut Import) -> Vec<Mo
 
 /// Returns the listeners with their settings, and adds all other settings to `import`.
 fn read_listeners(config: &MosquittoConfig, import: &mut Import) -> Vec<MosquittoListener> {
-    let has = |key| config.last(key).is_some();
-    let configures_default_listener = has("port") || has("bind_address");
+    let has_key = |key| config.last(key).is_some();
+    let configures_default_listener = has_key("port") || has_key("bind_address");
     // Without any listener, Mosquitto accepts local clients, by default also anonymous ones.
-    let is_local_only = !configures_default_listener && !has("listener");
+    let is_local_only = !configures_default_listener && !has_key("listener");
     let mut listeners =
         vec![MosquittoListener::default_on(if is_local_only { "127.0.0.1" } else { "" })];
     listeners[0].access.allows_anonymous = is_local_only;
@@ -281,7 +281,7 @@ mod tests {
             "listener.ssl.config.credentials.pem.ca_file=/ca",
             "listener.ws.bind_address=127.0.0.1",
         ] {
-            assert!(settings.iter().any(|one| one == expected), "{expected}: {settings:?}");
+            assert!(settings.iter().any(|setting| setting == expected), "{expected}: {settings:?}");
         }
         assert!(notes.len() == 2 && notes[0].contains("listener 1885"), "{notes:?}");
         assert!(!access.allows_anonymous);

@@ -240,14 +240,17 @@ mod tests {
         let by_name = format!("listener 8883\n{TLS}\nuse_identity_as_username true");
         let by_subject = format!("listener 8883\n{TLS}\nuse_subject_as_username true");
         let websocket = format!("listener 443\nprotocol websockets\n{TLS}");
-        let both = format!("{by_name}\n{websocket}\nuse_identity_as_username true");
+        let both_listeners = format!("{by_name}\n{websocket}\nuse_identity_as_username true");
         for (lines, skip_reason) in [
             (by_name.clone(), None),
             (by_subject.clone(), None),
-            (both.clone(), None),
+            (both_listeners.clone(), None),
             (format!("{by_subject}\nacl_file /acl"), Some("not by the subject")),
             (format!("{by_name}\n{websocket}"), Some("with passwords")),
-            (format!("per_listener_settings true\n{both}\nacl_file /acl"), Some("other rules")),
+            (
+                format!("per_listener_settings true\n{both_listeners}\nacl_file /acl"),
+                Some("other rules"),
+            ),
             (format!("{by_name}\nrequire_certificate false"), Some("does not require")),
         ] {
             let (_, import) = read(&lines);

@@ -103,18 +103,18 @@ pub(super) fn read_file(path: &Path, import: &mut Import) -> Result<(), ImportEr
 #[derive(Default)]
 struct Skipped {
     /// The names of the credentials whose password hash is missing.
-    without_hash: Vec<String>,
+    missing_hashes: Vec<String>,
     /// One note for each invalid credential.
     invalid: Vec<String>,
 }
 
 impl Skipped {
     fn add_notes(self, import: &mut Import) {
-        if !self.without_hash.is_empty() {
+        if !self.missing_hashes.is_empty() {
             import.notes.push(format!(
                 "this TBMQ release does not return password hashes, so these credentials were \
                  not imported: {}; add --credentials (docs/migration.md)",
-                self.without_hash.join(", ")
+                self.missing_hashes.join(", ")
             ));
         }
         import.notes.extend(self.invalid);
@@ -129,7 +129,7 @@ fn add(credential: TbmqCredential, import: &mut Import, skipped: &mut Skipped) {
     let added = match credential.credentials_type.as_str() {
         "MQTT_BASIC" => credential.basic().map(|basic| match basic {
             Some(basic) => import.credentials.push(basic),
-            None => skipped.without_hash.push(name.clone()),
+            None => skipped.missing_hashes.push(name.clone()),
         }),
         "SCRAM" => credential.scram().map(|draft| import.other_credentials.push(draft)),
         // TBMQ 2.1 and earlier call this type `SSL`.

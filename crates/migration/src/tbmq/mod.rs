@@ -194,7 +194,8 @@ impl RetainedMessage {
             return Err(self.topic);
         }
         let mut properties = Vec::new();
-        for TbmqUserProperty { k, v } in self.user_properties.into_iter().flat_map(|all| all.props)
+        for TbmqUserProperty { k, v } in
+            self.user_properties.into_iter().flat_map(|properties| properties.props)
         {
             // TBMQ has received these values in MQTT packets, so they are not too long.
             let _never_fails =

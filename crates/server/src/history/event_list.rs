@@ -173,8 +173,8 @@ mod tests {
         }
 
         fn read(&self, after: u64) -> BoxFuture<'_, Result<Vec<StoredEvent>, StorageError>> {
-            let all = self.events.lock();
-            let numbered = (1..).zip(all.iter().cloned());
+            let events = self.events.lock();
+            let numbered = (1..).zip(events.iter().cloned());
             let page = numbered.skip(after as usize).take(3).collect();
             Box::pin(async { Ok(page) })
         }

@@ -58,15 +58,15 @@ mod tests {
     #[test]
     fn a_network_contains_the_addresses_with_its_prefix() {
         let networks = Networks::parse("10.0.0.0/8, ::1,192.0.2.7 , fd00::/8").unwrap();
-        for inside in ["10.255.0.1", "::1", "192.0.2.7", "fdff::1", "::ffff:10.1.2.3"] {
-            assert!(networks.contains(inside.parse().unwrap()), "{inside}");
+        for address in ["10.255.0.1", "::1", "192.0.2.7", "fdff::1", "::ffff:10.1.2.3"] {
+            assert!(networks.contains(address.parse().unwrap()), "{address}");
         }
         for outside in ["11.0.0.1", "::2", "192.0.2.8", "fe00::1", "::10.0.0.1"] {
             assert!(!networks.contains(outside.parse().unwrap()), "{outside}");
         }
-        let all = Networks::parse("0.0.0.0/0,::/0").unwrap();
-        assert!(all.contains("203.0.113.9".parse().unwrap()));
-        assert!(all.contains("2001:db8::1".parse().unwrap()));
+        let any_address = Networks::parse("0.0.0.0/0,::/0").unwrap();
+        assert!(any_address.contains("203.0.113.9".parse().unwrap()));
+        assert!(any_address.contains("2001:db8::1".parse().unwrap()));
         assert!(!Networks::parse("").unwrap().contains("127.0.0.1".parse().unwrap()));
     }
 

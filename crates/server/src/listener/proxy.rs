@@ -134,9 +134,9 @@ mod tests {
 
     /// Returns the result, and the number of bytes that were read.
     async fn read_header(mut bytes: &[u8]) -> (Result<Option<SocketAddr>, String>, usize) {
-        let all = bytes.len();
+        let total = bytes.len();
         let read = read(&mut bytes).await.map_err(|error| error.to_string());
-        (read, all - bytes.len())
+        (read, total - bytes.len())
     }
 
     fn v2(command: u8, family: u8, body: &[u8]) -> Vec<u8> {

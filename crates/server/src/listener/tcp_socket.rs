@@ -62,7 +62,7 @@ impl Socket for TcpSocket {
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         // `write` calls `send`, which uses 10 % less CPU time than `writev` (docs/performance.md).
         match slices {
-            [one] => (&self.stream).write(one),
+            [slice] => (&self.stream).write(slice),
             _ => (&self.stream).write_vectored(slices),
         }
     }
@@ -100,8 +100,8 @@ impl TcpHalf {
     }
 
     /// Reads without waiting, and without registering the socket.
-    pub(super) fn try_read(&self, into: &mut [u8]) -> io::Result<usize> {
-        (&self.socket.stream).read(into)
+    pub(super) fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
+        (&self.socket.stream).read(buf)
     }
 
     /// Tries an operation on an unregistered socket. If it would block, this registers the socket

@@ -110,30 +110,32 @@ impl Monitoring {
             {
                 // A request contains the start time, so that it does not outlast a restart.
                 let this_run = (self.node.to_string(), reporter.started_at);
-                let wanted = requests.contains(&this_run);
-                self.draining.send_if_modified(|state| std::mem::replace(state, wanted) != wanted);
+                let is_requested = requests.contains(&this_run);
+                self.draining.send_if_modified(|state| {
+                    std::mem::replace(state, is_requested) != is_requested
+                });
             }
-            let mut own = reporter.report(found, *self.draining.borrow());
-            own.integrations = integrations();
+            let mut own_report = reporter.report(found, *self.draining.borrow());
+            own_report.integrations = integrations();
             let others = match &self.store {
-                Some(store) => self.exchange(&**store, &own).await,
+                Some(store) => self.exchange(&**store, &own_report).await,
                 None => Vec::new(),
             };
             let now_ms = clock::wall_ms();
             let load = others
                 .iter()
                 .filter(|report| report.updated_at + DOWN_AFTER_MS >= now_ms)
-                .fold(own.load, |sum, report| sum.plus(&report.load));
+                .fold(own_report.load, |sum, report| sum.plus(&report.load));
             self.recorder.lock().add(now_ms, &load);
-            *self.reports.write() = std::iter::once(own).chain(others).collect();
+            *self.reports.write() = std::iter::once(own_report).chain(others).collect();
             tokio::time::sleep(REPORT_INTERVAL).await;
         }
     }
 
     /// Stores the report of this node, and returns those of the other nodes. If the store is not
     /// available, returns their previous reports.
-    async fn exchange(&self, store: &dyn NodeReports, own: &NodeReport) -> Vec<NodeReport> {
-        let text = serde_json::to_string(own).unwrap_or_default();
+    async fn exchange(&self, store: &dyn NodeReports, own_report: &NodeReport) -> Vec<NodeReport> {
+        let text = serde_json::to_string(own_report).unwrap_or_default();
         let is_other = |report: &NodeReport| report.node_id != *self.node;
         let Ok(texts) = store.exchange(text).await else {
             return self.reports.read().iter().filter(|report| is_other(report)).cloned().collect();
@@ -141,9 +143,9 @@ impl Monitoring {
         let now_ms = clock::wall_ms();
         let reports = texts.iter().filter_map(|text| serde_json::from_str(text).ok());
         let mut others: Vec<NodeReport> = reports.filter(is_other).collect();
-        for gone in others.extract_if(.., |other| other.updated_at + REMOVE_AFTER_MS < now_ms) {
-            if let Err(error) = store.remove(&gone.node_id).await {
-                tracing::debug!(%error, node = gone.node_id, "cannot remove a stale node report");
+        for stale in others.extract_if(.., |other| other.updated_at + REMOVE_AFTER_MS < now_ms) {
+            if let Err(error) = store.remove(&stale.node_id).await {
+                tracing::debug!(%error, node = stale.node_id, "cannot remove a stale node report");
             }
         }
         others

@@ -163,8 +163,10 @@ impl Sessions {
         let mut views = Vec::new();
         for handle_id in handle_ids {
             let Some(handle) = self.context.session_handles.by_id(handle_id) else { continue };
-            let all = self.subscriptions(handle.client_id().as_str()).into_iter();
-            views.extend(all.filter(|view| sluice_mqtt::matches(view.filter.plain(), topic)));
+            let subscriptions = self.subscriptions(handle.client_id().as_str()).into_iter();
+            views.extend(
+                subscriptions.filter(|view| sluice_mqtt::matches(view.filter.plain(), topic)),
+            );
         }
         views.truncate(limit);
         (total, views)

@@ -389,7 +389,7 @@ impl Conn {
 
     /// Sets the time at which the oldest unconfirmed append began.
     pub(super) fn set_oldest_append(&self, oldest: Option<Instant>) {
-        let since_ms = |at: Instant| at.duration_since(self.started).as_millis() as u64 + 1;
+        let since_ms = |time: Instant| time.duration_since(self.started).as_millis() as u64 + 1;
         self.oldest_append_ms.store(oldest.map_or(0, since_ms), Ordering::Relaxed);
     }
 

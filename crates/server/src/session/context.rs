@@ -215,29 +215,29 @@ impl Context {
         self.directory.is_some()
     }
 
-    /// Stores rows without waiting for the result. If that fails, logs that `what` could not be
-    /// stored.
-    pub(super) fn put(&self, rows: Vec<Row>, what: &'static str) {
-        self.tables.put(rows, Durability::Durable, Arc::new(WarnOnFailure(what)), 0);
+    /// Stores rows without waiting for the result. If that fails, logs that `description` could not
+    /// be stored.
+    pub(super) fn put(&self, rows: Vec<Row>, description: &'static str) {
+        self.tables.put(rows, Durability::Durable, Arc::new(WarnOnFailure(description)), 0);
     }
 
     /// Like [`Self::put`], for rows that need not be stored together. In a cluster, each write must
     /// fit into one Kafka record, so only a write of a single row may exceed [`BATCH_BYTES`].
-    pub(super) fn put_in_parts(&self, rows: Vec<Row>, what: &'static str) {
+    pub(super) fn put_in_parts(&self, rows: Vec<Row>, description: &'static str) {
         let mut part = Vec::new();
         let mut bytes = 0;
         for row in rows {
             let row_bytes = row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
             let is_full = part.len() == MAX_ROWS_PER_WRITE || bytes + row_bytes > BATCH_BYTES;
             if is_full && !part.is_empty() {
-                self.put(std::mem::take(&mut part), what);
+                self.put(std::mem::take(&mut part), description);
                 bytes = 0;
             }
             bytes += row_bytes;
             part.push(row);
         }
         if !part.is_empty() {
-            self.put(part, what);
+            self.put(part, description);
         }
     }
 

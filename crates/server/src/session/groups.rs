@@ -142,7 +142,7 @@ async fn deliver_waiting(context: &Context) -> Result<PassResult, StorageError> 
         if !is_done {
             members_busy = true;
             let later = Instant::now() + STORAGE_RETRY_PAUSE;
-            context.group_members.offline.lock().entry(client_id).and_modify(|at| *at = later);
+            context.group_members.offline.lock().entry(client_id).and_modify(|time| *time = later);
         }
     }
     Ok(match context.groups.deliver_backlogs().await? {

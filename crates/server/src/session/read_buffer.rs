@@ -168,15 +168,15 @@ mod tests {
         let mut buffer = ReadBuffer::default();
         let sent: Vec<u8> = (0..200_000_u32).map(|n| n as u8).collect();
         client_end.write_all(&sent).await.expect("the pipe has space");
-        let mut got = Vec::new();
-        while got.len() < sent.len() {
+        let mut received = Vec::new();
+        while received.len() < sent.len() {
             buffer.fill(&mut broker_end, sent.len()).await.expect("the pipe is open");
             // Leave remainders of odd sizes.
             let taken = buffer.unread().len().min(70_001);
-            got.extend_from_slice(&buffer.unread()[..taken]);
+            received.extend_from_slice(&buffer.unread()[..taken]);
             buffer.consume(taken);
         }
-        assert_eq!(got, sent);
+        assert_eq!(received, sent);
         let idle = tokio::time::timeout(
             std::time::Duration::from_millis(10),
             buffer.fill(&mut broker_end, 0),

@@ -187,8 +187,8 @@ impl Session {
     /// `None` if the client is connected, or if the session never expires.
     pub(super) fn expires_at_ms(&self) -> Option<u64> {
         let since_ms = self.offline_since_ms?;
-        let never = self.expiry_s == NEVER;
-        (!never).then(|| since_ms.saturating_add(u64::from(self.expiry_s) * 1000))
+        let never_expires = self.expiry_s == NEVER;
+        (!never_expires).then(|| since_ms.saturating_add(u64::from(self.expiry_s) * 1000))
     }
 
     /// Whether the session belongs to an identity other than `identity`, and has not expired.

@@ -587,27 +587,28 @@ mod tests {
         let mut offline = read(&first).owned_by(Some("me".into()));
         offline.offline_since_ms = Some(clock::wall_ms() - 3 * 24 * 3600 * 1000);
         let offline = offline.row(&ClientId::new("c"));
-        let by = |owner: &str| {
+        let claim_by = |owner: &str| {
             let row = read(&claim(false, "b", 60)).owned_by(Some(owner.into()));
             resolved(Some(&offline), 20, row.row(&ClientId::new("c")))
         };
-        assert_eq!(read(&by("me").expect("the claim is valid")).incarnation, 10);
-        assert_eq!(by("you"), None);
+        assert_eq!(read(&claim_by("me").expect("the claim is valid")).incarnation, 10);
+        assert_eq!(claim_by("you"), None);
     }
 
     /// SEC-10: a claim by another identity has no effect while the session exists. Any client can
     /// claim a session without an owner.
     #[test]
     fn a_claim_cannot_take_a_session_of_another_identity() {
-        let by = |owner: Option<&str>| {
+        let claim_by = |owner: Option<&str>| {
             let row = claim(true, "a", 60);
             read(&row).owned_by(owner.map(Arc::from)).row(&ClientId::new("c"))
         };
-        let free = resolved(None, 10, by(None)).expect("the claim is valid");
-        let mine = resolved(Some(&free), 20, by(Some("me"))).expect("the session has no owner");
-        assert_eq!(resolved(Some(&mine), 30, by(Some("you"))), None);
-        assert_eq!(resolved(Some(&mine), 30, by(None)), None);
-        assert!(resolved(Some(&mine), 30, by(Some("me"))).is_some());
+        let free = resolved(None, 10, claim_by(None)).expect("the claim is valid");
+        let claimed =
+            resolved(Some(&free), 20, claim_by(Some("me"))).expect("the session has no owner");
+        assert_eq!(resolved(Some(&claimed), 30, claim_by(Some("you"))), None);
+        assert_eq!(resolved(Some(&claimed), 30, claim_by(None)), None);
+        assert!(resolved(Some(&claimed), 30, claim_by(Some("me"))).is_some());
     }
 
     /// MQTT-3.14.4-3, INV-2: a claim does not displace a connection that the claiming node does not

@@ -84,8 +84,8 @@ mod tests {
         let counter = SessionCounter::default();
         let take = || counter.try_acquire(Some(50));
         let held: Vec<SessionPermit> = std::thread::scope(|scope| {
-            let takes = || (0..100).filter_map(|_| take()).collect::<Vec<SessionPermit>>();
-            let threads = [(); 8].map(|()| scope.spawn(takes));
+            let take_permits = || (0..100).filter_map(|_| take()).collect::<Vec<SessionPermit>>();
+            let threads = [(); 8].map(|()| scope.spawn(take_permits));
             threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
         });
         assert_eq!((held.len(), counter.count()), (50, 50));

@@ -269,14 +269,18 @@ mod tests {
         let exceeded_limit: Vec<Option<SessionLimit>> = ["a", "b", "c", "d"]
             .iter()
             .zip(1..)
-            .map(|(name, at)| claim(&mut index, name, row(at, false)))
+            .map(|(name, position)| claim(&mut index, name, row(position, false)))
             .collect();
         let too_many = Some(SessionLimit::Sessions);
         assert_eq!(exceeded_limit, [None, None, too_many, too_many]);
         assert_eq!(claim(&mut index, "a", row(5, false)), None, "its session exists");
         // An update to the row of a rejected claim does not make it count.
-        let again = row(3, false);
-        index.update(&id("c"), &again, (3, again.row(&id("c")).value.expect("not a tombstone")));
+        let updated_row = row(3, false);
+        index.update(
+            &id("c"),
+            &updated_row,
+            (3, updated_row.row(&id("c")).value.expect("not a tombstone")),
+        );
         assert!(index.remove(&id("b")).is_some() && !index.is_full(SessionLimit::Sessions));
         let session = row(6, false);
         let found = index.claim(

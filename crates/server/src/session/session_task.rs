@@ -88,7 +88,7 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
         &mut self,
         try_read: impl FnOnce(&R, &mut [u8]) -> io::Result<usize>,
     ) -> bool {
-        let is_done = self.session.read_and_handle(|into| try_read(&self.read, into));
+        let is_done = self.session.read_and_handle(|buf| try_read(&self.read, buf));
         if !is_done {
             self.session.conn.prevent_polling();
         }
@@ -271,7 +271,7 @@ impl SessionTask {
         if self.conn.is_ended() || self.conn.outbox.is_low_on_credit() {
             return false;
         }
-        let bytes = match self.buffer.fill_with(|into| try_read(&mut into[..POLLED_READ_BYTES])) {
+        let bytes = match self.buffer.fill_with(|buf| try_read(&mut buf[..POLLED_READ_BYTES])) {
             Ok(bytes @ 1..) => bytes,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return true,
             Ok(0) | Err(_) => {

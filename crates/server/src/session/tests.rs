@@ -233,8 +233,8 @@ impl Node {
 
     /// Sends a CONNECT with the given body. Also returns the reason code in CONNACK.
     pub(super) async fn try_connect(&self, level: u8, body: &[u8]) -> (Client, u8) {
-        let (ours, theirs) = tokio::io::duplex(1 << 16);
-        let (read, write) = tokio::io::split(theirs);
+        let (client_end, server_end) = tokio::io::duplex(1 << 16);
+        let (read, write) = tokio::io::split(server_end);
         let sessions = self.sessions.clone();
         let peer = PeerInfo {
             listener: ListenerKind::Tcp,
@@ -245,7 +245,7 @@ impl Node {
         let connect_by = tokio::time::Instant::now() + Duration::from_secs(10);
         let incoming = IncomingConnection::new(peer, 1 << 20, connect_by);
         task::spawn("connection", async move { sessions.serve(read, write, incoming).await });
-        let mut client = Client { stream: ours, level };
+        let mut client = Client { stream: client_end, level };
         client.send(CONNECT, body).await;
         let connack = client.expect(CONNACK).await;
         (client, connack[1])
@@ -312,8 +312,9 @@ impl Client {
     /// Asserts that the next packet starts with `first_byte`, and returns its body.
     pub(super) async fn expect(&mut self, first_byte: u8) -> Vec<u8> {
         let packet = tokio::time::timeout(Duration::from_secs(30), self.recv()).await;
-        let (got, body) = packet.expect("an answer in time").expect("the connection is open");
-        assert_eq!(got, first_byte, "unexpected packet type; its body is {body:02x?}");
+        let (actual, body) =
+            packet.expect("a packet arrives before the timeout").expect("the connection is open");
+        assert_eq!(actual, first_byte, "unexpected packet type; its body is {body:02x?}");
         body
     }
 
@@ -621,7 +622,8 @@ async fn a_paused_connection_still_receives_messages() {
     let mut other = node.connect(5, b'p').await;
     node.sessions.context.set_lagging(true);
     client.publish(false, 1, b"1").await;
-    let mut kinds = [client.recv().await, client.recv().await].map(|got| got.expect("open").0);
+    let mut kinds =
+        [client.recv().await, client.recv().await].map(|packet| packet.expect("open").0);
     kinds.sort_unstable();
     assert_eq!(kinds, [PUBLISH_QOS1, PUBREC], "the client's own message, and its acknowledgement");
     client.send(PINGREQ, &[]).await;

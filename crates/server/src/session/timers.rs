@@ -79,17 +79,17 @@ mod tests {
     #[test]
     fn a_session_has_one_timer() {
         let timers = Timers::default();
-        let [one, other] = ["one", "other"].map(ClientId::new);
-        let (mut one_timer_ms, mut other_timer_ms) = (None, None);
+        let [first, other] = ["one", "other"].map(ClientId::new);
+        let (mut first_timer_ms, mut other_timer_ms) = (None, None);
         timers.set(&mut other_timer_ms, Some(500), &other);
         for due_ms in [900, 300, 700] {
-            timers.set(&mut one_timer_ms, Some(due_ms), &one);
+            timers.set(&mut first_timer_ms, Some(due_ms), &first);
         }
         assert_eq!(timers.due.lock().len(), 2);
         assert_eq!(timers.pop_due(499), None);
         assert_eq!(timers.pop_due(500), Some(other));
         assert_eq!(timers.first_ms(), Some(700));
-        timers.set(&mut one_timer_ms, None, &one);
+        timers.set(&mut first_timer_ms, None, &first);
         assert_eq!((timers.first_ms(), timers.pop_due(u64::MAX)), (None, None));
     }
 }

@@ -204,9 +204,9 @@ pub(super) fn append(
 
 /// Waits for all appends, even after one has failed, and returns whether all were stored.
 pub(super) async fn all_stored(appends: &mut [PendingAppend]) -> bool {
-    let mut all = true;
+    let mut all_stored = true;
     for pending in appends {
-        all &= matches!(pending.outcome().await, AppendOutcome::Stored(_));
+        all_stored &= matches!(pending.outcome().await, AppendOutcome::Stored(_));
     }
-    all
+    all_stored
 }

@@ -50,8 +50,8 @@ impl SystemTopics {
             return Vec::new();
         }
         let Some(state) = self.state.read().clone() else { return Vec::new() };
-        let all = (0..state.len()).map(|index| MessageRef::new(Arc::clone(&state), index));
-        all.filter(|message| matches(filter, message.view().topic)).collect()
+        let messages = (0..state.len()).map(|index| MessageRef::new(Arc::clone(&state), index));
+        messages.filter(|message| matches(filter, message.view().topic)).collect()
     }
 
     /// Publishes the state of the broker every `interval`, until the task is aborted.

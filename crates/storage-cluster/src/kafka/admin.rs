@@ -224,7 +224,8 @@ impl TopicAdmin {
         // This request replaces all settings of the topic, so it must include the unchanged ones.
         let spec = TopicSpec::new(settings, &topic, self.replica_count(&name)?)?;
         let change = AlterConfig::new(ResourceSpecifier::Topic(&name));
-        let change = spec.settings.iter().fold(change, |all, (key, value)| all.set(key, value));
+        let change =
+            spec.settings.iter().fold(change, |change, (key, value)| change.set(key, value));
         let options = AdminOptions::new().request_timeout(Some(self.timeout));
         let failure = format!("cannot change the retention of topic {name}");
         let results = block_on(self.client.alter_configs(&[change], &options))
@@ -526,9 +527,9 @@ impl TopicKind {
             Self::Log | Self::Table | Self::Application => settings.max_message_bytes(),
             Self::State => STATE_BYTES,
         };
-        let mut all = vec![(MAX_MESSAGE_BYTES_KEY, max_message_bytes.to_string())];
-        all.extend(fixed.iter().map(|(key, value)| (*key, (*value).to_owned())));
-        all
+        let mut settings = vec![(MAX_MESSAGE_BYTES_KEY, max_message_bytes.to_string())];
+        settings.extend(fixed.iter().map(|(key, value)| (*key, (*value).to_owned())));
+        settings
     }
 
     /// The warning to log if a topic deviates from [`Self::fixed_settings`].

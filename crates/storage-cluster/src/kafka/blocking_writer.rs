@@ -124,9 +124,9 @@ impl BlockingWriter {
 
     /// Drops the producer after an error, and converts the error. The next writer to call
     /// `fence_others` aborts any transaction left open.
-    fn discard_producer(&mut self, what: &str, error: &KafkaError) -> StorageError {
+    fn discard_producer(&mut self, context: &str, error: &KafkaError) -> StorageError {
         self.producer = None;
-        unavailable(what, error)
+        unavailable(context, error)
     }
 
     /// Writes all records and waits until they are durable, or until `cancelled` returns true.
@@ -157,8 +157,8 @@ impl BlockingWriter {
                 delivery_opaque: (),
             };
             if let Err((error, _)) = producer.send(base_record) {
-                let what = format!("cannot write to topic {}", record.topic);
-                send_error = Some(unavailable(&what, &error));
+                let context = format!("cannot write to topic {}", record.topic);
+                send_error = Some(unavailable(&context, &error));
                 break;
             }
         }

@@ -98,7 +98,7 @@ impl KafkaCheckpointer {
         {
             let pending = self.pending.lock();
             let is_recent =
-                pending.state_encoded_at.is_some_and(|at| at.elapsed() < LARGE_STATE_INTERVAL);
+                pending.state_encoded_at.is_some_and(|time| time.elapsed() < LARGE_STATE_INTERVAL);
             if pending.state_bytes > LARGE_STATE_BYTES && is_recent {
                 return;
             }
@@ -281,7 +281,8 @@ impl KafkaCheckpointer {
         let oldest_commit = state.committed.position.min(oldest_other);
         // Leave rows that arrive from now on to the next checkpoint. While clients keep connecting,
         // this loop would otherwise never end, and this node would write no more commits.
-        let immediate_end = tables.unwritten.lock().immediate.back().map_or(0, |(at, _)| at + 1);
+        let immediate_end =
+            tables.unwritten.lock().immediate.back().map_or(0, |(offset, _)| offset + 1);
         loop {
             let _writing = tables.write_lock.lock();
             let unwritten = tables.unwritten.lock();
@@ -440,12 +441,12 @@ fn table_payload(row: &Row) -> Option<Vec<u8>> {
     stored_value(row).map(|value| encode_value(value))
 }
 
-/// The rows for the next write: the oldest ones whose positions are less than `below`.
-fn next_rows(rows: &VecDeque<(u64, Row)>, below: u64) -> Vec<(u64, Row)> {
+/// The rows for the next write: the oldest ones whose positions are less than `end_offset`.
+fn next_rows(rows: &VecDeque<(u64, Row)>, end_offset: u64) -> Vec<(u64, Row)> {
     let mut next = Vec::new();
     let mut bytes = 0;
     for (position, row) in rows.iter().take(ROWS_PER_WRITE) {
-        if *position >= below || bytes >= BYTES_PER_WRITE {
+        if *position >= end_offset || bytes >= BYTES_PER_WRITE {
             break;
         }
         bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
@@ -472,11 +473,11 @@ mod tests {
     use super::*;
 
     /// How many of 5000 rows with values of this size go into the first write.
-    fn rows_in_write(value_bytes: usize, below: u64) -> usize {
+    fn rows_in_write(value_bytes: usize, end_offset: u64) -> usize {
         let value = Some(Bytes::from(vec![0_u8; value_bytes]));
         let row = Row { table: Table::Retained, key: Bytes::from("key"), value };
         let rows: VecDeque<_> = (0..5000).map(|position| (position, row.clone())).collect();
-        let next = next_rows(&rows, below);
+        let next = next_rows(&rows, end_offset);
         assert!(next.iter().map(|(position, _)| *position).eq(0..next.len() as u64));
         next.len()
     }

@@ -190,9 +190,9 @@ impl ConsumerQueue {
         self.inner.lock().read_to
     }
 
-    fn mark_routed(&self, below: u64) {
+    fn mark_routed(&self, end_offset: u64) {
         let mut inner = self.inner.lock();
-        while let Some(record) = inner.unrouted.pop_front_if(|record| record.offset < below) {
+        while let Some(record) = inner.unrouted.pop_front_if(|record| record.offset < end_offset) {
             inner.unrouted_bytes -= record.bytes;
         }
     }

@@ -447,8 +447,8 @@ fn encode<T: Serialize>(fields: &T) -> Vec<u8> {
     postcard::to_stdvec(fields).expect("serializing plain data into a `Vec` cannot fail")
 }
 
-fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], what: &str) -> Result<T, StorageError> {
-    postcard::from_bytes(bytes).map_err(|error| damaged(&format!("cannot decode {what}: {error}")))
+fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], kind: &str) -> Result<T, StorageError> {
+    postcard::from_bytes(bytes).map_err(|error| damaged(&format!("cannot decode {kind}: {error}")))
 }
 
 pub(super) fn damaged(text: &str) -> StorageError {
@@ -536,9 +536,9 @@ mod tests {
         let bytes = headers.get(0).value.expect("has a value").to_vec();
         assert_eq!(RecordHeader::decode(&bytes).expect("decodes"), header);
         // Byte 0 is the version, and byte 1 the kind.
-        for (at, value) in [(0, 2), (0, 0), (1, 0), (1, 10)] {
+        for (offset, value) in [(0, 2), (0, 0), (1, 0), (1, 10)] {
             let mut other = bytes.clone();
-            other[at] = value;
+            other[offset] = value;
             assert!(RecordHeader::decode(&other).is_err());
         }
         assert!(RecordHeader::decode(&bytes[1..]).is_err());

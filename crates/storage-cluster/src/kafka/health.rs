@@ -94,13 +94,13 @@ pub(super) fn log_line(level: RDKafkaLogLevel, facility: &str, message: &str) {
 
 /// Converts a Kafka error to `Unavailable`. An authorization failure becomes `Rejected` instead,
 /// with a message that names the missing permission.
-pub(super) fn unavailable(what: &str, error: &KafkaError) -> StorageError {
+pub(super) fn unavailable(context: &str, error: &KafkaError) -> StorageError {
     let missing = match error.rdkafka_error_code() {
         Some(RDKafkaErrorCode::TopicAuthorizationFailed) => "the topic",
         Some(RDKafkaErrorCode::ClusterAuthorizationFailed) => "the cluster",
         Some(RDKafkaErrorCode::GroupAuthorizationFailed) => "the consumer group",
         Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => "the transactional ID",
-        Some(_) | None => return StorageError::Unavailable(format!("{what}: {error}")),
+        Some(_) | None => return StorageError::Unavailable(format!("{context}: {error}")),
     };
-    StorageError::Rejected(format!("{what}: no permission for {missing} ({error})"))
+    StorageError::Rejected(format!("{context}: no permission for {missing} ({error})"))
 }

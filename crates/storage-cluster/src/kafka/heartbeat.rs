@@ -30,7 +30,7 @@ impl Heartbeat {
         let mut writer = self.writer.lock();
         let mut last_sent: Option<Instant> = None;
         while !stopped() && !self.peers.is_fenced() {
-            if last_sent.is_some_and(|at| at.elapsed() < self.settings.heartbeat_interval) {
+            if last_sent.is_some_and(|time| time.elapsed() < self.settings.heartbeat_interval) {
                 std::thread::sleep(CHECK_INTERVAL);
                 continue;
             }

@@ -427,32 +427,38 @@ impl KafkaStartup {
         let members = committed.members.clone();
         let mut tail = LogTail { end, decided: Vec::new(), members };
         let mut visit = |record: StoredRecord<'_>| {
-            let at = position(record.offset);
+            let position = position(record.offset);
             let kind = record.header.kind;
             let payload = record.payload.unwrap_or_default();
-            tail.end = tail.end.max(at.offset + 1);
-            let is_after_commit = at.offset >= committed.position;
+            tail.end = tail.end.max(position.offset + 1);
+            let is_after_commit = position.offset >= committed.position;
             // The rows at this position may not be in their table topics yet.
-            let is_unwritten = at.offset >= committed.tables_written_below;
+            let is_unwritten = position.offset >= committed.tables_written_below;
             // Rows and addressed copies that a node wrote after it was declared failed have no
             // effect. The commit's list of members is accurate only from the last membership change
             // before the commit. All records before that change count as valid, because ignoring a
             // valid one would lose its rows.
-            let knows_members = is_after_commit || at.offset > committed.members.last_change();
+            let knows_members =
+                is_after_commit || position.offset > committed.members.last_change();
             let is_valid = !knows_members || tail.members.is_active(record.header.writer);
             match kind {
                 RecordKind::Membership if is_after_commit => {
-                    tail.members.apply(at.offset, record.header.writer, &decode_state(payload)?);
+                    tail.members.apply(
+                        position.offset,
+                        record.header.writer,
+                        &decode_state(payload)?,
+                    );
                 }
                 RecordKind::Rows if is_valid && is_unwritten => {
-                    tables.add_recovered(at.offset, decode_rows(payload)?);
+                    tables.add_recovered(position.offset, decode_rows(payload)?);
                 }
                 RecordKind::PublishesWithRetained if is_unwritten => {
                     let item = decode_messages(kind, payload)?;
                     // As in `LogReader::is_void`, a failed node's messages take effect, but its
                     // Wills do not.
                     if is_valid || !is_will(item.batch()) {
-                        tables.add_recovered(at.offset, retained_rows(payload, item.batch())?);
+                        tables
+                            .add_recovered(position.offset, retained_rows(payload, item.batch())?);
                     }
                 }
                 RecordKind::Addressed | RecordKind::Moved if is_after_commit && is_valid => {
@@ -460,7 +466,7 @@ impl KafkaStartup {
                         let decisions = copies.iter().filter_map(AddressedCopy::decision);
                         let new = decisions
                             .filter(|decision| decision.position.offset >= committed.position);
-                        tail.decided.extend(new.map(|decision| (at, decision)));
+                        tail.decided.extend(new.map(|decision| (position, decision)));
                     }
                 }
                 RecordKind::Rows
@@ -540,9 +546,10 @@ mod tests {
             }
             stored.pinned.expect("is there").incarnation
         };
-        let is_last = |at: usize| records[at + 1..].iter().all(|later| later.0 != records[at].0);
-        let kept = (0..records.len()).filter(|at| is_last(*at));
-        let compacted: Vec<_> = kept.map(|at| &records[at]).collect();
+        let is_last =
+            |index: usize| records[index + 1..].iter().all(|later| later.0 != records[index].0);
+        let kept = (0..records.len()).filter(|index| is_last(*index));
+        let compacted: Vec<_> = kept.map(|index| &records[index]).collect();
         assert_eq!(read(&compacted), read(&records.each_ref()));
     }
 }

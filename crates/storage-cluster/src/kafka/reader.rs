@@ -146,16 +146,16 @@ impl LogReader {
             self.skip_void(&record);
             return Ok(());
         }
-        let at = position(record.offset);
+        let position = position(record.offset);
         match record.header.kind {
             RecordKind::Publishes
             | RecordKind::Addressed
             | RecordKind::Moved
-            | RecordKind::PublishesWithRetained => self.read_messages(at, &record),
-            RecordKind::Rows | RecordKind::UnsyncedRows => self.read_rows(at, &record),
-            RecordKind::Membership => self.read_membership(at, &record),
+            | RecordKind::PublishesWithRetained => self.read_messages(position, &record),
+            RecordKind::Rows | RecordKind::UnsyncedRows => self.read_rows(position, &record),
+            RecordKind::Membership => self.read_membership(position, &record),
             RecordKind::TableRow | RecordKind::State => {
-                self.queue.skip(at.offset);
+                self.queue.skip(position.offset);
                 Ok(())
             }
         }
@@ -202,7 +202,11 @@ impl LogReader {
         appends.run_callbacks();
     }
 
-    fn read_messages(&self, at: Position, record: &StoredRecord<'_>) -> Result<(), StorageError> {
+    fn read_messages(
+        &self,
+        position: Position,
+        record: &StoredRecord<'_>,
+    ) -> Result<(), StorageError> {
         let payload = record.payload.unwrap_or_default();
         let item = decode_messages(record.header.kind, payload)?;
         if record.header.kind == RecordKind::Moved
@@ -210,7 +214,7 @@ impl LogReader {
         {
             returned.add(&item);
         }
-        let unrouted_bytes = self.queue.add_lag(at.offset, &item);
+        let unrouted_bytes = self.queue.add_lag(position.offset, &item);
         self.writer.set_unrouted_bytes(unrouted_bytes);
         let retained = if record.header.kind == RecordKind::PublishesWithRetained {
             retained_rows(payload, item.batch())?
@@ -218,52 +222,56 @@ impl LogReader {
             Vec::new()
         };
         if !retained.is_empty() {
-            self.apply_rows(at, retained.clone(), record.header.kind);
+            self.apply_rows(position, retained.clone(), record.header.kind);
         }
         // Complete the append first, so that the publisher is acknowledged before this node passes
         // the messages to subscribers.
-        self.complete_append(record, AppendOutcome::Stored(at));
-        self.queue.push_messages(at.offset, item, retained);
+        self.complete_append(record, AppendOutcome::Stored(position));
+        self.queue.push_messages(position.offset, item, retained);
         Ok(())
     }
 
-    fn read_rows(&self, at: Position, record: &StoredRecord<'_>) -> Result<(), StorageError> {
+    fn read_rows(&self, position: Position, record: &StoredRecord<'_>) -> Result<(), StorageError> {
         let rows = decode_rows(record.payload.unwrap_or_default())?;
         let retained = rows.iter().filter(|row| row.table == Table::Retained).cloned().collect();
-        self.apply_rows(at, rows, record.header.kind);
-        self.queue.push_retained(at.offset, retained);
-        self.complete_append(record, AppendOutcome::Stored(at));
+        self.apply_rows(position, rows, record.header.kind);
+        self.queue.push_retained(position.offset, retained);
+        self.complete_append(record, AppendOutcome::Stored(position));
         Ok(())
     }
 
     /// Applies the rows of a record to the tables, and tells the dispatcher about claimed sessions.
-    fn apply_rows(&self, at: Position, rows: Vec<Row>, kind: RecordKind) {
-        if at.offset < self.applied_at_start {
+    fn apply_rows(&self, position: Position, rows: Vec<Row>, kind: RecordKind) {
+        if position.offset < self.applied_at_start {
             return;
         }
         // Only durable rows are copied to their table topics.
         let durable = kind != RecordKind::UnsyncedRows;
-        for (client, by) in self.tables.apply(at.offset, rows, durable) {
-            let change = ClusterChange::Claimed { client, by };
-            self.queue.push_change(at.offset, change, NewBatch::AfterAddressedCopies);
+        for (client, claimant) in self.tables.apply(position.offset, rows, durable) {
+            let change = ClusterChange::Claimed { client, claimant };
+            self.queue.push_change(position.offset, change, NewBatch::AfterAddressedCopies);
         }
     }
 
-    fn read_membership(&self, at: Position, record: &StoredRecord<'_>) -> Result<(), StorageError> {
+    fn read_membership(
+        &self,
+        position: Position,
+        record: &StoredRecord<'_>,
+    ) -> Result<(), StorageError> {
         let membership: MembershipRecord = decode_state(record.payload.unwrap_or_default())?;
         let run = record.header.writer;
         if run == self.writer.run {
             self.queue.set_stored_after(record.header.number);
         }
-        if at.offset >= self.applied_at_start {
-            self.peers.apply(at.offset, run, &membership);
+        if position.offset >= self.applied_at_start {
+            self.peers.apply(position.offset, run, &membership);
         }
         let mut members = self.members.lock();
-        let has_changed = members.apply(at.offset, run, &membership);
+        let has_changed = members.apply(position.offset, run, &membership);
         let current = Arc::new(members.clone());
         drop(members);
         let new_batch = if has_changed { NewBatch::Always } else { NewBatch::Never };
-        self.queue.push_change(at.offset, ClusterChange::Nodes(current), new_batch);
+        self.queue.push_change(position.offset, ClusterChange::Nodes(current), new_batch);
         Ok(())
     }
 }

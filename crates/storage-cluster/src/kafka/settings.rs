@@ -266,9 +266,9 @@ impl KafkaSettings {
         let group = format!("{}application-persisted-msg-consumer-group", self.config.prefix);
         consumer.set("group.id", group);
         for (setting, value) in FIXED_APPLICATION_CONSUMER_SETTINGS {
-            let mut given =
+            let mut configured =
                 self.config.common.iter().chain(&self.config.consumer).chain(&topic.consumer);
-            if given.any(|(name, _)| name == setting) {
+            if configured.any(|(name, _)| name == setting) {
                 tracing::info!(
                     setting,
                     "ignoring a Kafka setting that cannot be changed for APPLICATION queues"
@@ -373,8 +373,8 @@ mod tests {
     /// No configuration can change the order or the durability of records (docs/decisions/020).
     #[test]
     fn operators_cannot_weaken_durability_or_order() {
-        let given = [("acks", "1"), ("enable.idempotence", "false"), ("linger.ms", "7")];
-        let producer = settings(&given).log_producer();
+        let configured = [("acks", "1"), ("enable.idempotence", "false"), ("linger.ms", "7")];
+        let producer = settings(&configured).log_producer();
         assert_eq!(producer.get("acks"), Some("all"));
         assert_eq!(producer.get("enable.idempotence"), Some("true"));
         assert_eq!(producer.get("linger.ms"), Some("7"));

@@ -209,7 +209,7 @@ impl MasterConnection {
         let role = parse_role(&(server + &replication));
         let mut replica_seen = self.replica_seen.lock();
         *replica_seen = match role.replicas {
-            0 => replica_seen.filter(|at| self.uses_sentinel && at.elapsed() < PROMOTION_DELAY),
+            0 => replica_seen.filter(|time| self.uses_sentinel && time.elapsed() < PROMOTION_DELAY),
             _ => Some(Instant::now()),
         };
         Ok(role)

@@ -109,6 +109,6 @@ impl RedisHealth {
     /// Whether another node may still have to replay its writes after a failover.
     pub(super) fn is_recovering(&self) -> bool {
         let last_change = self.inner.lock().last_master_change;
-        last_change.is_some_and(|at| at.elapsed() < self.replica_lag)
+        last_change.is_some_and(|time| time.elapsed() < self.replica_lag)
     }
 }

@@ -80,7 +80,7 @@ struct Inner {
 }
 
 impl Inner {
-    fn push(&mut self, at: Instant, write: Arc<RecentWrite>) {
+    fn push(&mut self, time: Instant, write: Arc<RecentWrite>) {
         self.bytes += write.bytes + COMMAND_OVERHEAD;
         if let Some(id) = write.keys.long_id() {
             let writes = self.long_ids.entry(id.as_ptr().addr()).or_default();
@@ -89,7 +89,7 @@ impl Inner {
             }
             *writes += 1;
         }
-        self.writes.push_back((at, write));
+        self.writes.push_back((time, write));
     }
 
     /// Subtracts the size of a write that was removed from `writes`.
@@ -122,8 +122,8 @@ impl RecentWrites {
             inner.push(now, Arc::new(write));
         }
         let mut over_limit = false;
-        while let Some((at, _)) = inner.writes.front() {
-            let is_expired = now.duration_since(*at) > self.window;
+        while let Some((time, _)) = inner.writes.front() {
+            let is_expired = now.duration_since(*time) > self.window;
             if !is_expired && inner.bytes <= RECENT_WRITES_BYTES {
                 break;
             }
@@ -143,11 +143,14 @@ impl RecentWrites {
     }
 
     /// Removes and returns the writes to the selected Redis hash slots, in order.
-    pub(super) fn take(&self, selects: impl Fn(u16) -> bool) -> Vec<(Instant, Arc<RecentWrite>)> {
+    pub(super) fn take(
+        &self,
+        is_selected: impl Fn(u16) -> bool,
+    ) -> Vec<(Instant, Arc<RecentWrite>)> {
         let mut inner = self.inner.lock();
-        let all = std::mem::take(&mut inner.writes);
+        let writes = std::mem::take(&mut inner.writes);
         let (taken, kept): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|(_, write)| selects(write.keys.slot));
+            writes.into_iter().partition(|(_, write)| is_selected(write.keys.slot));
         for (_, write) in &taken {
             inner.release(write);
         }

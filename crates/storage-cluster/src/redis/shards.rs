@@ -322,15 +322,16 @@ impl Shards {
     /// it may still lose any write.
     pub(super) fn durable_before(&self) -> Option<Instant> {
         let replica_lag = self.settings.replica_lag;
-        let of_shard = |shard: Arc<Shard>| {
+        let shard_durable_before = |shard: Arc<Shard>| {
             let master = (*shard.master.lock())?;
             let durable_before = master.last_reply.checked_sub(replica_lag)?;
             // Writes that were replayed on this master count as executed at `replayed_at`.
             (durable_before >= master.replayed_at || replica_lag.is_zero())
                 .then_some(durable_before)
         };
-        let all: Option<Vec<Instant>> = self.masters().into_iter().map(of_shard).collect();
-        all?.into_iter().min()
+        let times: Option<Vec<Instant>> =
+            self.masters().into_iter().map(shard_durable_before).collect();
+        times?.into_iter().min()
     }
 
     /// Replays this node's recent writes on a new master.
@@ -353,7 +354,7 @@ impl Shards {
         let is_in_shard = |slot| std::ptr::eq(&*self.of_slot(slot), shard);
         let mut writes: Vec<_> =
             shards.iter().flat_map(|other| other.recent_writes.take(is_in_shard)).collect();
-        writes.sort_by_key(|(at, _)| *at);
+        writes.sort_by_key(|(time, _)| *time);
         let count = writes.len();
         let started = Instant::now();
         // This guard always puts the writes back when it is dropped. The next replay needs them if
@@ -420,7 +421,7 @@ impl Shards {
     pub(super) async fn refresh_slots(self: &Arc<Self>) {
         let RedisKind::Cluster { nodes, .. } = &self.settings.kind else { return };
         let mut last_refresh = self.last_refresh.lock().await;
-        if last_refresh.is_some_and(|at| at.elapsed() < MIN_REFRESH_INTERVAL) {
+        if last_refresh.is_some_and(|time| time.elapsed() < MIN_REFRESH_INTERVAL) {
             return;
         }
         let shards = self.table.read().shards.clone();

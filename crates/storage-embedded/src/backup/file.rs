@@ -150,8 +150,8 @@ impl<'a> BlockWriter<'a> {
     }
 }
 
-fn u32_at(header: &[u8; BLOCK_HEADER_BYTES], at: usize) -> u32 {
-    u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
+fn u32_at(header: &[u8; BLOCK_HEADER_BYTES], offset: usize) -> u32 {
+    u32::from_le_bytes([header[offset], header[offset + 1], header[offset + 2], header[offset + 3]])
 }
 
 fn block_crc(previous: u32, header: &[u8; BLOCK_HEADER_BYTES], data: &[u8]) -> u32 {

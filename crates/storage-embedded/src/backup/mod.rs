@@ -125,17 +125,17 @@ impl Backup {
             let is_last = next.is_none();
             let (name, file, length) = wal.open_segment(segment, is_last)?;
             out.block(BlockKind::File, format!("log/{name}").as_bytes())?;
-            let (mut at, mut buffer) = (0, vec![0; BATCH_BYTES]);
-            while at < length {
-                let wanted = (length - at).min(BATCH_BYTES as u64) as usize;
-                let count = file.read_at(&mut buffer[..wanted], at)?;
+            let (mut offset, mut buffer) = (0, vec![0; BATCH_BYTES]);
+            while offset < length {
+                let wanted = (length - offset).min(BATCH_BYTES as u64) as usize;
+                let count = file.read_at(&mut buffer[..wanted], offset)?;
                 if count == 0 {
                     return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
                 }
                 // If the backup was cancelled, the file may have been reused for other messages.
                 self.hold.check()?;
                 out.block(BlockKind::Data, &buffer[..count])?;
-                at += count as u64;
+                offset += count as u64;
             }
             // The restored broker reads the segment that contains `replay_from` and all later ones
             // in full. It refuses to start if one is damaged, so check them now. Damage in older

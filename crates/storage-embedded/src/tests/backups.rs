@@ -49,7 +49,7 @@ async fn restore_and_read(bytes: &[u8]) -> Vec<(u64, String)> {
     let read = stores.queues.read(&client("c"), 1, 0, 1000, 1 << 20);
     let page = read.await.expect("reads");
     drop(embedded);
-    page.messages.iter().map(|one| (one.seq, text(&one.message))).collect()
+    page.messages.iter().map(|entry| (entry.seq, text(&entry.message))).collect()
 }
 
 /// Queued messages stay in a backup even if the subscriber acknowledges them while the backup is
@@ -69,9 +69,9 @@ async fn later_changes_are_not_part_of_a_backup() {
         }
     }
     let log_start = engine.embedded.checkpointer.wal.first();
-    let all: Vec<u64> = (1..=200).collect();
+    let expected: Vec<u64> = (1..=200).collect();
     let bytes = back_up(&engine, || {
-        engine.stores.queues.ack(&engine.queue, 1, &all, 201);
+        engine.stores.queues.ack(&engine.queue, 1, &expected, 201);
         engine.checkpoint();
         assert_eq!(engine.embedded.checkpointer.wal.first(), log_start);
     });
@@ -140,10 +140,10 @@ async fn an_incomplete_or_damaged_backup_is_refused() {
     let complete = back_up(&engine, || {});
     let verify = |bytes: &[u8]| BackupReader::open(bytes)?.verify(&mut |_| {});
     verify(&complete).expect("is complete");
-    for at in (0..complete.len()).step_by(7) {
-        assert!(verify(&complete[..at]).is_err(), "cut at {at}");
+    for offset in (0..complete.len()).step_by(7) {
+        assert!(verify(&complete[..offset]).is_err(), "cut at {offset}");
         let mut damaged = complete.clone();
-        damaged[at] ^= 0x10;
-        assert!(verify(&damaged).is_err(), "changed at {at}");
+        damaged[offset] ^= 0x10;
+        assert!(verify(&damaged).is_err(), "changed at {offset}");
     }
 }

@@ -111,15 +111,15 @@ impl Node {
     }
 
     async fn texts(&self) -> Vec<(u64, String)> {
-        let mut all: Vec<(u64, String)> = Vec::new();
+        let mut messages: Vec<(u64, String)> = Vec::new();
         loop {
-            let after = all.last().map_or(0, |last| last.0);
+            let after = messages.last().map_or(0, |last| last.0);
             let read = self.stores.queues.read(&client("c"), 1, after, 99, 9999);
             let page = read.await.expect("reads").messages;
             if page.is_empty() {
-                return all;
+                return messages;
             }
-            all.extend(page.iter().map(|one| (one.seq, text(&one.message))));
+            messages.extend(page.iter().map(|entry| (entry.seq, text(&entry.message))));
         }
     }
 }
@@ -157,8 +157,8 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     let node = node.crash();
     let (committed, mut consumer) = node.stores.log.consumer(0);
     assert_eq!(committed.state, b"1");
-    let again = consumer.next().await.expect("reads");
-    node.stores.queues.append(vec![queue_append(&again)]).await.expect("appends");
+    let replayed = consumer.next().await.expect("reads");
+    node.stores.queues.append(vec![queue_append(&replayed)]).await.expect("appends");
     assert_eq!(node.texts().await, [(1, "1".to_owned()), (2, "2".to_owned())]);
 }
 
@@ -299,7 +299,7 @@ async fn a_replayed_pubrec_does_not_affect_a_later_queue() {
     let engine = engine.crash();
     let page = engine.stores.queues.read(&engine.queue, 1, 0, 99, 9999).await.expect("reads");
     let found: Vec<_> =
-        page.messages.iter().map(|one| (text(&one.message), one.received)).collect();
+        page.messages.iter().map(|entry| (text(&entry.message), entry.received)).collect();
     assert_eq!(found, [("new".to_owned(), false)]);
 }
 

@@ -186,9 +186,9 @@ async fn the_engine_recovers_from_a_full_disk() {
     engine.publish(&["after"]).await;
     assert_eq!(engine.stores.log.problem(), None);
     // The log contains all stored messages, and the one published afterwards.
-    let mut got = 0;
-    while got <= stored {
-        got += engine.next().await.items.len();
+    let mut received = 0;
+    while received <= stored {
+        received += engine.next().await.items.len();
     }
 }
 
@@ -272,8 +272,8 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     engine.checkpoint();
     let segments = engine.embedded.checkpointer.wal.segments();
     assert!(segments.len() > 6, "{segments:?}");
-    let numbers_in_segment = |at: usize| {
-        let (offsets, segment) = (&offsets, segments[at]);
+    let numbers_in_segment = |index: usize| {
+        let (offsets, segment) = (&offsets, segments[index]);
         (1..=MESSAGES)
             .filter(move |n| (segment.base..segment.end).contains(&offsets[*n as usize - 1]))
     };
@@ -281,9 +281,9 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     // Damage a frame of segment 0, truncate segment 1, remove segment 2, and damage the header of
     // segment 4. The damaged header loses no messages, because recovery reconstructs it.
     let corrupted = numbers_in_segment(0).nth(3).expect("a frame");
-    let at = offsets[corrupted as usize - 1] - segments[0].base + SEGMENT_HEADER_BLOCK;
+    let offset = offsets[corrupted as usize - 1] - segments[0].base + SEGMENT_HEADER_BLOCK;
     // Byte 40 is after the frame's header of 32 bytes.
-    engine.disk.damage(&segment_file(segments[0].base), at as usize + 40);
+    engine.disk.damage(&segment_file(segments[0].base), offset as usize + 40);
     let first_truncated = numbers_in_segment(1).nth(9).expect("a frame");
     let cut_at = offsets[first_truncated as usize - 1] - segments[1].base + SEGMENT_HEADER_BLOCK;
     let file = engine.disk.disk().open(&segment_file(segments[1].base)).expect("opens");
@@ -304,8 +304,10 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
     assert!(damage.contains("in 2 place(s)") && damage.contains(".wal"), "{damage}");
     let _guard = DAMAGE_COUNTER_LOCK.lock().await;
     let before = lost();
-    let expected: Vec<_> =
-        numbers(1..MESSAGES + 1).into_iter().filter(|one| !lost_numbers.contains(&one.0)).collect();
+    let expected: Vec<_> = numbers(1..MESSAGES + 1)
+        .into_iter()
+        .filter(|entry| !lost_numbers.contains(&entry.0))
+        .collect();
     assert_eq!(engine.read().await, expected);
     assert_eq!(lost() - before, lost_numbers.len() as u64);
     assert_eq!(engine.stores.queues.depth(&engine.queue), expected.len() as u64);

@@ -126,13 +126,13 @@ impl Harness {
 
     /// Reads the sequence numbers and payloads of the whole queue.
     pub(super) async fn read(&self) -> Vec<(u64, String)> {
-        let (mut after, mut all) = (0, Vec::new());
+        let (mut after, mut messages) = (0, Vec::new());
         loop {
             let read = self.stores.queues.read(&self.queue, 1, after, 100, 1 << 20);
             let page = read.await.expect("reads");
-            let Some(last) = page.messages.last() else { return all };
+            let Some(last) = page.messages.last() else { return messages };
             after = last.seq;
-            all.extend(page.messages.iter().map(|one| (one.seq, text(&one.message))));
+            messages.extend(page.messages.iter().map(|entry| (entry.seq, text(&entry.message))));
         }
     }
 

@@ -44,18 +44,21 @@ async fn a_slow_consumer_reads_older_items_from_the_log() {
     }
     let (lag_bytes, _) = engine.stores.log.lag();
     assert!(lag_bytes > 20_000);
-    let mut got = 0_u64;
-    while got < 500 {
+    let mut received = 0_u64;
+    while received < 500 {
         for (_, item) in engine.next().await.items {
             let LogItem::Publishes(batch) = item else { panic!("only publishes were appended") };
-            assert_eq!(batch.view(0).payload, got.to_string().as_bytes());
+            assert_eq!(batch.view(0).payload, received.to_string().as_bytes());
             let applied = seen.rows().len() as u64;
-            assert!(applied <= got.div_ceil(50), "a row after message {got} was applied too early");
             assert!(
-                applied + 1 >= got.div_ceil(50),
-                "a row before message {got} was applied too late"
+                applied <= received.div_ceil(50),
+                "a row after message {received} was applied too early"
             );
-            got += 1;
+            assert!(
+                applied + 1 >= received.div_ceil(50),
+                "a row before message {received} was applied too late"
+            );
+            received += 1;
         }
     }
 }
@@ -80,7 +83,7 @@ async fn stored_messages_are_evicted_from_memory() {
     engine.publish(&["301"]).await;
     engine.route().await;
     let expected: Vec<_> =
-        numbers(1..302).into_iter().filter(|one| ![1, 2, 7].contains(&one.0)).collect();
+        numbers(1..302).into_iter().filter(|entry| ![1, 2, 7].contains(&entry.0)).collect();
     assert_eq!(engine.read().await, expected, "cold entries and hot ones");
 }
 
@@ -327,7 +330,7 @@ async fn expired_messages_leave_a_full_queue_first() {
         }
         let is_valid = |n: u64| n <= 60 && (n % 2 == 1 || n > 40);
         let mut expected: Vec<_> =
-            numbers(1..101).into_iter().filter(|one| is_valid(one.0)).collect();
+            numbers(1..101).into_iter().filter(|entry| is_valid(entry.0)).collect();
         if cold {
             engine.checkpoint();
             engine.checkpoint();

@@ -163,15 +163,15 @@ impl Node {
     }
 
     async fn read(&self, queue: &ModelQueue) -> Result<Vec<QueuedMessage>, StorageError> {
-        let mut all: Vec<QueuedMessage> = Vec::new();
+        let mut messages: Vec<QueuedMessage> = Vec::new();
         loop {
-            let after = all.last().map_or(0, |last| last.seq);
+            let after = messages.last().map_or(0, |last| last.seq);
             let read = self.stores.queues.read(&queue.key, queue.incarnation, after, 2000, 1 << 30);
             let page = read.await?.messages;
             if page.is_empty() {
-                return Ok(all);
+                return Ok(messages);
             }
-            all.extend(page);
+            messages.extend(page);
         }
     }
 }
@@ -210,8 +210,8 @@ impl ModelQueue {
 
     /// The entries that the test has not removed, with their sequence numbers.
     fn remaining(&mut self) -> impl Iterator<Item = (u64, &mut ModelEntry)> {
-        let all = (1_u64..).zip(&mut self.entries);
-        all.filter(|(_, entry)| !matches!(entry.presence, Presence::RemovedAfter(_)))
+        let entries = (1_u64..).zip(&mut self.entries);
+        entries.filter(|(_, entry)| !matches!(entry.presence, Presence::RemovedAfter(_)))
     }
 
     /// Selects this queue's entries, as the dispatcher would.
@@ -230,7 +230,7 @@ impl ModelQueue {
         let count = self.entries.len() as u64;
         let mut found = found.iter().peekable();
         for (seq, entry) in (1_u64..).zip(&self.entries) {
-            let Some(one) = found.next_if(|one| one.seq == seq) else {
+            let Some(found_entry) = found.next_if(|entry| entry.seq == seq) else {
                 let may_be_trimmed = !key.is_application() && seq + QUEUE_LIMIT <= count;
                 let is_required = entry.presence == Presence::Required && !may_be_trimmed;
                 assert!(!is_required, "{key}: {seq} is lost");
@@ -238,10 +238,10 @@ impl ModelQueue {
             };
             let was_removed = matches!(entry.presence, Presence::RemovedAfter(_));
             assert!(!was_removed, "{key}: the removed entry {seq} has reappeared");
-            assert_eq!(text(&one.message), entry.payload.to_string(), "{key}: {seq}");
-            assert_eq!(one.received, entry.received, "{key}: the PUBREC of {seq}");
+            assert_eq!(text(&found_entry.message), entry.payload.to_string(), "{key}: {seq}");
+            assert_eq!(found_entry.received, entry.received, "{key}: the PUBREC of {seq}");
         }
-        assert_eq!(found.next().map(|one| one.seq), None, "{key}: an unexpected entry");
+        assert_eq!(found.next().map(|entry| entry.seq), None, "{key}: an unexpected entry");
     }
 }
 
@@ -333,8 +333,8 @@ impl Scenario {
         }
         loop {
             let batch = self.node.consumer.next().await.expect("reads");
-            let all = entries(&batch);
-            let appends = self.queues.iter().map(|queue| queue.route(&all)).collect();
+            let entries = entries(&batch);
+            let appends = self.queues.iter().map(|queue| queue.route(&entries)).collect();
             self.node.stores.queues.append(appends).await.expect("appends");
             if self.random.below(4) > 0 {
                 self.node.consumer.commit(batch.end, &mut Vec::new);

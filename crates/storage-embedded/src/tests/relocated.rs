@@ -38,12 +38,12 @@ async fn route_to(engine: &mut Harness, queues: &[QueueKey]) {
 
 /// The sequence number and text of each message in the queue, without leading zeros in the text.
 async fn texts(engine: &Harness, queue: &QueueKey) -> Vec<(u64, String)> {
-    let (mut after, mut all) = (0, Vec::new());
+    let (mut after, mut messages) = (0, Vec::new());
     loop {
         let page = engine.stores.queues.read(queue, 1, after, 100, 1 << 20).await.expect("reads");
-        let Some(last) = page.messages.last() else { return all };
+        let Some(last) = page.messages.last() else { return messages };
         after = last.seq;
-        all.extend(page.messages.iter().map(|queued| {
+        messages.extend(page.messages.iter().map(|queued| {
             let text = text(&queued.message);
             (queued.seq, text.trim_start_matches('0').to_owned())
         }));
@@ -147,15 +147,15 @@ async fn relocated_messages_are_deleted_when_no_queue_needs_them() {
     let mut engine = Harness::new(settings);
     let queues = queues();
     fill_queues_and_log(&mut engine, &queues).await;
-    let all: Vec<u64> = (1..=MESSAGES).collect();
+    let expected: Vec<u64> = (1..=MESSAGES).collect();
     let (last, others) = queues.split_last().expect("there are queues");
     for queue in others {
-        engine.stores.queues.ack(queue, 1, &all, MESSAGES + 1);
+        engine.stores.queues.ack(queue, 1, &expected, MESSAGES + 1);
     }
     engine.checkpoint();
     assert_eq!(texts(&engine, last).await, numbers(1..MESSAGES + 1));
     assert!(engine.database.bytes(Space::Relocated) > MESSAGES * 500);
-    engine.stores.queues.ack(last, 1, &all, MESSAGES + 1);
+    engine.stores.queues.ack(last, 1, &expected, MESSAGES + 1);
     engine.checkpoint();
     assert_eq!(engine.database.bytes(Space::Relocated), 0);
     assert_eq!(engine.database.bytes(Space::Entries), 0);

@@ -124,8 +124,8 @@ impl Unrouted {
         (bytes, inner.lag.front().map(|batch| batch.received_at_ms))
     }
 
-    fn routed(&self, below: u64) {
-        self.inner.lock().lag.retain(|batch| batch.position >= below);
+    fn routed(&self, end_offset: u64) {
+        self.inner.lock().lag.retain(|batch| batch.position >= end_offset);
     }
 
     fn take(&self, max_items: usize) -> ConsumerStep {

@@ -248,8 +248,10 @@ impl SharedLog {
                 known.rows.extend(new.map(|row| (position, row.clone())));
                 known.complete_below = position + 1;
             } else if table == Table::Sessions {
-                let from = known.rows.partition_point(|(at, _)| *at < position);
-                let stored = known.rows[from..].iter().take_while(|(at, _)| *at == position);
+                let from = known.rows.partition_point(|(row_position, _)| *row_position < position);
+                let stored = known.rows[from..]
+                    .iter()
+                    .take_while(|(row_position, _)| *row_position == position);
                 assert!(stored.map(|(_, row)| row).eq(new), "nodes disagree about {rows:?}");
             }
         }

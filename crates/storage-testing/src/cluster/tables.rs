@@ -39,8 +39,8 @@ impl SimulatedObservers {
 /// Whether the row would replace a retained message from a later connection of the same client.
 fn is_outdated(current: Option<&(u64, Bytes)>, value: &Bytes) -> bool {
     let message = |value| retained_message(value).ok();
-    let both = current.and_then(|(_, current)| message(current)).zip(message(value));
-    both.is_some_and(|(current, new)| {
+    let messages = current.and_then(|(_, current)| message(current)).zip(message(value));
+    messages.is_some_and(|(current, new)| {
         new.batch().publisher().is_before(current.batch().publisher())
     })
 }
@@ -59,9 +59,9 @@ impl NodeLog {
         for row in rows {
             let resolved = observers.resolve(position, row.clone());
             let Some(ResolvedRow { row, claimed }) = resolved else { continue };
-            if let Some(by) = claimed {
+            if let Some(claimant) = claimed {
                 let client = ClientId::new(&String::from_utf8_lossy(&row.key));
-                claims.push(ClusterChange::Claimed { client, by });
+                claims.push(ClusterChange::Claimed { client, claimant });
             }
             // Rows of retained messages are applied when the dispatcher has reached them.
             let observer = observers.by_table.get(&row.table);

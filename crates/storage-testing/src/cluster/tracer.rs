@@ -42,9 +42,9 @@ fn describe_batch(batch: &Batch) -> String {
         let view = batch.view(index);
         format!("{:?} {} {:?}", view.kind, view.topic, payload_prefix(view.payload))
     };
-    let all: Vec<String> = (0..batch.len()).map(message).collect();
+    let messages: Vec<String> = (0..batch.len()).map(message).collect();
     let publisher = batch.publisher();
-    format!("{}@{} {}", publisher.client_id, publisher.epoch, all.join(", "))
+    format!("{}@{} {}", publisher.client_id, publisher.epoch, messages.join(", "))
 }
 
 /// Returns `None` for heartbeats. `is_void` means that the record has no effect, because its writer

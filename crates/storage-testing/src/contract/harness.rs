@@ -20,11 +20,11 @@ use super::{Backend, Factory, Options};
 /// A test case fails if one of its operations takes longer than this.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Waits for the future. If it times out, panics with a message that includes `what`.
-pub(super) async fn within_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
+/// Waits for the future. If it times out, panics with a message that includes `description`.
+pub(super) async fn within_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(TIMEOUT, future).await {
         Ok(done) => done,
-        Err(_) => panic!("timed out waiting for {what}"),
+        Err(_) => panic!("timed out waiting for {description}"),
     }
 }
 
@@ -129,16 +129,16 @@ pub(super) const QOS1: Delivery = Delivery { qos: QoS::AtLeastOnce, retain: fals
 
 /// All messages of a batch, each with the [`SourceId`] that locates it in the log.
 pub(super) fn messages(batch: &LogBatch) -> Vec<(SourceId, MessageRef)> {
-    let mut all = Vec::new();
+    let mut messages = Vec::new();
     for (position, item) in &batch.items {
         let (LogItem::Publishes(item_batch) | LogItem::Addressed { batch: item_batch, .. }) = item;
         for index in 0..item_batch.len() {
             let incarnation = batch.incarnation;
             let source = SourceId { incarnation, position: *position, index: index as u32 };
-            all.push((source, MessageRef::new(Arc::clone(item_batch), index)));
+            messages.push((source, MessageRef::new(Arc::clone(item_batch), index)));
         }
     }
-    all
+    messages
 }
 
 /// A QoS 1 queue entry with an arbitrary subscription ID.
@@ -354,17 +354,17 @@ impl Harness {
     pub async fn queue(&self, queue: &QueueKey, incarnation: u64) -> Vec<(u64, String)> {
         // Small pages make even short queues span several of them.
         const PAGE_MESSAGES: usize = 3;
-        let (mut after, mut all) = (0, Vec::new());
+        let (mut after, mut messages) = (0, Vec::new());
         loop {
             let page = self.page(queue, incarnation, after, PAGE_MESSAGES).await;
-            let Some(last) = page.messages.last() else { return all };
+            let Some(last) = page.messages.last() else { return messages };
             assert!(
                 page.messages[0].seq > after,
                 "a page starts after the requested sequence number"
             );
             assert!(last.seq < page.next_seq, "a page ends before the queue's end");
             after = last.seq;
-            all.extend(page.messages.iter().map(|found| (found.seq, text(&found.message))));
+            messages.extend(page.messages.iter().map(|found| (found.seq, text(&found.message))));
         }
     }
 

@@ -30,17 +30,17 @@ pub async fn appends_complete_and_are_consumed_in_order(factory: &dyn Factory) {
     }
     let completed: Vec<u64> = harness.outcomes.all().iter().map(|completed| completed.0).collect();
     assert_eq!(completed, append_ids, "each completes once, in the order of the calls");
-    let (mut got, mut previous) = (Vec::new(), None);
-    while got.len() < texts.len() {
+    let (mut received, mut previous) = (Vec::new(), None);
+    while received.len() < texts.len() {
         let batch = harness.next().await;
         for (position, _) in &batch.items {
             assert!(Some(*position) > previous, "positions increase within and between batches");
             previous = Some(*position);
         }
         assert!(batch.end > batch.items[batch.items.len() - 1].0);
-        got.extend(messages(&batch).iter().map(|(_, message)| text(message)));
+        received.extend(messages(&batch).iter().map(|(_, message)| text(message)));
     }
-    assert_eq!(got, texts);
+    assert_eq!(received, texts);
 }
 
 /// Unsynced appends (QoS 0) keep their order when they are mixed with durable ones.
@@ -52,11 +52,11 @@ pub async fn unsynced_appends_keep_their_order(factory: &dyn Factory) {
         last = harness.append(&[&n.to_string()], durability);
     }
     harness.outcomes.stored(last).await;
-    let mut got = Vec::new();
-    while got.len() < 20 {
-        got.extend(messages(&harness.next().await).iter().map(|(_, message)| text(message)));
+    let mut received = Vec::new();
+    while received.len() < 20 {
+        received.extend(messages(&harness.next().await).iter().map(|(_, message)| text(message)));
     }
-    assert_eq!(got, (0..20).map(|n| n.to_string()).collect::<Vec<_>>());
+    assert_eq!(received, (0..20).map(|n| n.to_string()).collect::<Vec<_>>());
 }
 
 /// Durable records that were reported as `Stored` survive a crash.
@@ -110,10 +110,10 @@ pub async fn uncommitted_messages_are_replayed_with_the_same_identity(factory: &
     harness.publish(&["one", "two"]).await;
     let first = messages(&harness.next().await);
     harness.crash().await;
-    let again = messages(&harness.next().await);
-    let sources = |all: &[(_, _)]| all.iter().map(|pair| pair.0).collect::<Vec<_>>();
-    assert_eq!(sources(&first), sources(&again));
-    assert_eq!(text(&again[1].1), "two");
+    let replayed = messages(&harness.next().await);
+    let sources = |messages: &[(_, _)]| messages.iter().map(|pair| pair.0).collect::<Vec<_>>();
+    assert_eq!(sources(&first), sources(&replayed));
+    assert_eq!(text(&replayed[1].1), "two");
 }
 
 /// Addressed copies are read in log order, with their recipient and delivery options unchanged,

@@ -74,8 +74,8 @@ pub async fn each_message_is_added_once(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
     let entries = fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
-    let again = harness.enqueue(&queue, 1, entries.clone()).await;
-    assert_eq!(again, Appended::Added { first_seq: 4, skipped: 3 });
+    let repeated = harness.enqueue(&queue, 1, entries.clone()).await;
+    assert_eq!(repeated, Appended::Added { first_seq: 4, skipped: 3 });
     harness.publish(&["d"]).await;
     let fresh = entries_of(&harness.next().await);
     let overlap: Vec<QueueEntry> = entries[1..].iter().cloned().chain(fresh).collect();

@@ -74,12 +74,12 @@ impl Model {
 
 /// Returns the sequence number and text of each queued message, and whether its PUBREC has arrived.
 async fn read_all(harness: &Harness, queue: &QueueKey) -> Vec<(u64, String, bool)> {
-    let (mut after, mut all) = (0, Vec::new());
+    let (mut after, mut messages) = (0, Vec::new());
     loop {
         let page = harness.page(queue, 1, after, 5).await;
-        let Some(last) = page.messages.last() else { return all };
+        let Some(last) = page.messages.last() else { return messages };
         after = last.seq;
-        all.extend(
+        messages.extend(
             page.messages.iter().map(|queued| (queued.seq, text(&queued.message), queued.received)),
         );
     }
@@ -166,8 +166,8 @@ pub async fn queues_survive_random_crashes(factory: &dyn Factory) {
             let state = harness.open(&queue, 1).await;
             assert_eq!(state.next_seq, model.published + 1, "{context}");
             let is_needed = |range: &&PacketIdRange| {
-                let covers = range.first_seq..range.first_seq + u64::from(range.count);
-                found.iter().any(|(seq, ..)| covers.contains(seq)) || covers.end > state.next_seq
+                let covered = range.first_seq..range.first_seq + u64::from(range.count);
+                found.iter().any(|(seq, ..)| covered.contains(seq)) || covered.end > state.next_seq
             };
             let id_ranges: Vec<PacketIdRange> =
                 model.id_ranges.iter().filter(is_needed).copied().collect();

@@ -84,8 +84,11 @@ pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
         assert_eq!(state.id_ranges, [id_range(1, 10, 8)], "round {round}");
         assert!(state.sent_below >= 4, "round {round}: a resend carries DUP=1");
         let page = harness.page(&queue, 1, 0, 9).await;
-        let found: Vec<(u64, String, bool)> =
-            page.messages.iter().map(|one| (one.seq, text(&one.message), one.received)).collect();
+        let found: Vec<(u64, String, bool)> = page
+            .messages
+            .iter()
+            .map(|entry| (entry.seq, text(&entry.message), entry.received))
+            .collect();
         let expected =
             [(1, "a".to_owned(), false), (2, "b".to_owned(), true), (3, "c".to_owned(), false)];
         assert_eq!(found, expected, "round {round}");
@@ -140,13 +143,13 @@ pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
 /// does not add the messages of the previous incarnation to the new one.
 pub async fn opened_and_removed_queues_survive_crashes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let (kept, gone) = (client("kept"), client("gone"));
+    let (kept, removed) = (client("kept"), client("gone"));
     harness.open(&kept, 1).await;
-    harness.open(&gone, 1).await;
+    harness.open(&removed, 1).await;
     harness.publish(&["for the first"]).await;
     harness.route(&kept, 1).await;
     harness.open(&kept, 2).await;
-    harness.stores.queues.remove(&gone, 1);
+    harness.stores.queues.remove(&removed, 1);
     harness.publish(&["for the second"]).await;
     harness.route(&kept, 2).await;
     for round in 0..3 {
@@ -170,8 +173,8 @@ pub async fn opened_and_removed_queues_survive_crashes(factory: &dyn Factory) {
         }
         let found = harness.queue(&kept, 2).await;
         assert_eq!(found, [(1, "for the second".to_owned())], "round {round}");
-        assert_eq!(harness.stores.queues.depth(&gone), 0, "round {round}");
-        let read = harness.stores.queues.read(&gone, 1, 0, 9, 9).await;
+        assert_eq!(harness.stores.queues.depth(&removed), 0, "round {round}");
+        let read = harness.stores.queues.read(&removed, 1, 0, 9, 9).await;
         assert!(read.is_err(), "round {round}");
     }
 }

@@ -28,8 +28,8 @@ pub async fn a_put_is_applied_before_it_completes(factory: &dyn Factory) {
         let position = harness.put(put.clone(), durability).await;
         assert_eq!(seen.newest("k"), Some((position, put[0].clone())), "{durability:?}");
     }
-    let at = harness.put(vec![row(Table::Sessions, "k", None)], Durability::Durable).await;
-    assert_eq!(seen.newest("k"), Some((at, row(Table::Sessions, "k", None))));
+    let position = harness.put(vec![row(Table::Sessions, "k", None)], Durability::Durable).await;
+    assert_eq!(seen.newest("k"), Some((position, row(Table::Sessions, "k", None))));
 }
 
 /// The rows of one put are applied together and in order, each by the observer of its table.
@@ -43,15 +43,15 @@ pub async fn rows_of_one_put_are_applied_together(factory: &dyn Factory) {
         row(Table::Sessions, "b", Some("3")),
         row(Table::Sessions, "a", Some("4")),
     ];
-    let at = harness.put(rows.clone(), Durability::Durable).await;
+    let position = harness.put(rows.clone(), Durability::Durable).await;
     let rows_at = |indexes: &[usize]| -> Vec<(Position, Row)> {
-        indexes.iter().map(|index| (at, rows[*index].clone())).collect()
+        indexes.iter().map(|index| (position, rows[*index].clone())).collect()
     };
     assert_eq!(sessions.rows(), rows_at(&[0, 2, 3]));
     assert_eq!(settings.rows(), rows_at(&[1]));
     harness.crash().await;
-    assert_eq!(harness.load(Table::Sessions)["a"], (at, "4".to_owned()));
-    assert_eq!(harness.load(Table::Settings)["s"], (at, "2".to_owned()));
+    assert_eq!(harness.load(Table::Sessions)["a"], (position, "4".to_owned()));
+    assert_eq!(harness.load(Table::Settings)["s"], (position, "2".to_owned()));
 }
 
 /// `load` visits the newest row of every key, with its position, after a crash and after a clean
@@ -107,8 +107,8 @@ pub async fn subscriptions_are_loaded_as_of_the_last_commit(factory: &dyn Factor
         for key in ["a", "b"] {
             let newest = committed.iter().rev().find(|(_, row)| row.key == key.as_bytes());
             let newest = newest.filter(|(_, row)| row.value.is_some());
-            let at = found.get(key).map(|(position, _)| *position);
-            assert_eq!(at, newest.map(|(position, _)| *position), "{key} in round {n}");
+            let position = found.get(key).map(|(position, _)| *position);
+            assert_eq!(position, newest.map(|(position, _)| *position), "{key} in round {n}");
         }
         assert_eq!(observe(&harness, table).rows(), uncommitted, "round {n}");
     }
@@ -166,15 +166,16 @@ pub async fn retained_rows_wait_for_the_consumer(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let seen = observe(&harness, Table::Retained);
     harness.publish(&["before"]).await;
-    let at = harness.put(vec![row(Table::Retained, "t", Some("v"))], Durability::Durable).await;
+    let position =
+        harness.put(vec![row(Table::Retained, "t", Some("v"))], Durability::Durable).await;
     harness.publish(&["after"]).await;
     assert!(seen.rows().is_empty(), "the message before the row has not been read yet");
     harness.next().await;
     assert!(seen.rows().is_empty(), "the message before the row is still being dispatched");
     harness.drain().await;
     assert!(harness.next_within(SHORT_WAIT).await.is_none());
-    assert_eq!(seen.rows(), [(at, row(Table::Retained, "t", Some("v")))]);
-    let at = harness.put(vec![row(Table::Retained, "t", None)], Durability::Durable).await;
+    assert_eq!(seen.rows(), [(position, row(Table::Retained, "t", Some("v")))]);
+    let position = harness.put(vec![row(Table::Retained, "t", None)], Durability::Durable).await;
     assert!(harness.next_within(SHORT_WAIT).await.is_none());
-    assert_eq!(seen.newest("t"), Some((at, row(Table::Retained, "t", None))));
+    assert_eq!(seen.newest("t"), Some((position, row(Table::Retained, "t", None))));
 }

@@ -425,7 +425,8 @@ impl EngineState {
 
     /// Removes a random number of records after the last durable one.
     fn lose_tail(&mut self) {
-        let durable_len = self.log.iter().rposition(|logged| logged.durable).map_or(0, |at| at + 1);
+        let durable_len =
+            self.log.iter().rposition(|logged| logged.durable).map_or(0, |index| index + 1);
         let keep = durable_len as u64 + self.rng.below((self.log.len() - durable_len) as u64 + 1);
         self.log.truncate(keep as usize);
         // The offsets of removed records are not used again. Skip one more, as an engine may do

@@ -106,7 +106,9 @@ async fn injected_faults_never_report_a_wrong_outcome() {
     }
     for (append_id, outcome) in completed {
         match outcome {
-            AppendOutcome::Stored(at) => assert!(positions.contains(&at), "{append_id} is lost"),
+            AppendOutcome::Stored(position) => {
+                assert!(positions.contains(&position), "{append_id} is lost")
+            }
             AppendOutcome::NotStored | AppendOutcome::InDoubt => {}
         }
     }

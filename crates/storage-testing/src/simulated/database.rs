@@ -82,9 +82,13 @@ impl Database for MemoryDatabase {
     ) -> Result<(), StorageError> {
         let found: Vec<(Vec<u8>, Vec<u8>)> = {
             let state = self.state.lock();
-            let all = state.contents.range((space, from.to_vec())..);
-            let within = |key: &(Space, Vec<u8>)| key.0 == space && (to.is_empty() || *key.1 < *to);
-            all.take_while(|(key, _)| within(key)).map(|(k, v)| (k.1.clone(), v.clone())).collect()
+            let entries = state.contents.range((space, from.to_vec())..);
+            let is_in_range =
+                |key: &(Space, Vec<u8>)| key.0 == space && (to.is_empty() || *key.1 < *to);
+            entries
+                .take_while(|(key, _)| is_in_range(key))
+                .map(|(k, v)| (k.1.clone(), v.clone()))
+                .collect()
         };
         for (key, value) in found {
             if !visit(&key, &value)? {
@@ -142,8 +146,8 @@ impl Database for MemoryDatabase {
 
     fn bytes(&self, space: Space) -> u64 {
         let state = self.state.lock();
-        let all = state.contents.iter().filter(|((key_space, _), _)| *key_space == space);
-        all.map(|((_, key), value)| (key.len() + value.len()) as u64).sum()
+        let entries = state.contents.iter().filter(|((key_space, _), _)| *key_space == space);
+        entries.map(|((_, key), value)| (key.len() + value.len()) as u64).sum()
     }
 
     fn close(&self) {}

@@ -164,11 +164,11 @@ impl Inode {
     }
 }
 
-fn write_extending(data: &mut Vec<u8>, at: usize, bytes: &[u8]) {
-    if data.len() < at + bytes.len() {
-        data.resize(at + bytes.len(), 0);
+fn write_extending(data: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
+    if data.len() < offset + bytes.len() {
+        data.resize(offset + bytes.len(), 0);
     }
-    data[at..at + bytes.len()].copy_from_slice(bytes);
+    data[offset..offset + bytes.len()].copy_from_slice(bytes);
 }
 
 impl DiskState {
@@ -223,9 +223,11 @@ impl DiskState {
         self.name_ops.push(op);
     }
 
-    fn check_space(&self, more: u64) -> io::Result<()> {
+    fn check_space(&self, extra_bytes: u64) -> io::Result<()> {
         match self.faults.bytes_max {
-            Some(max) if self.used_bytes() + more > max => Err(io::ErrorKind::StorageFull.into()),
+            Some(max) if self.used_bytes() + extra_bytes > max => {
+                Err(io::ErrorKind::StorageFull.into())
+            }
             Some(_) | None => Ok(()),
         }
     }
@@ -335,12 +337,12 @@ impl SimDisk {
     }
 
     /// Flips bits of one byte, as a failing disk does.
-    pub fn damage(&self, name: &str, at: usize) {
+    pub fn damage(&self, name: &str, offset: usize) {
         let state = self.state.lock();
         if let Some(inode) = state.names.get(name) {
             let mut inode = inode.lock();
-            inode.data[at] ^= 0x55;
-            if let Some(byte) = inode.durable.get_mut(at) {
+            inode.data[offset] ^= 0x55;
+            if let Some(byte) = inode.durable.get_mut(offset) {
                 *byte ^= 0x55;
             }
         }
@@ -428,7 +430,7 @@ struct SimFile {
 }
 
 impl DiskFile for SimFile {
-    fn write_at(&self, parts: &[IoSlice<'_>], at: u64) -> io::Result<usize> {
+    fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> io::Result<usize> {
         let mut bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
         let mut state = self.disk.state.lock();
         state.tick();
@@ -447,24 +449,24 @@ impl DiskFile for SimFile {
             bytes.truncate(left.min(bytes.len() as u64) as usize);
             state.faults.write_bytes_left = Some(left - bytes.len() as u64);
         }
-        let at_byte = at as usize;
+        let at_byte = offset as usize;
         let count = bytes.len();
         let mut inode = self.inode.lock();
         write_extending(&mut inode.data, at_byte, &bytes);
         inode.pending.push(FileChange::Write { at: at_byte, bytes });
         drop(inode);
-        state.record(SimOp::Write { at, bytes: count });
+        state.record(SimOp::Write { at: offset, bytes: count });
         Ok(count)
     }
 
-    fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize> {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         let inode = self.inode.lock();
-        let from = (at as usize).min(inode.data.len());
-        let count = into.len().min(inode.data.len() - from);
-        if inode.unreadable.start.max(at) < inode.unreadable.end.min(at + count as u64) {
+        let from = (offset as usize).min(inode.data.len());
+        let count = buf.len().min(inode.data.len() - from);
+        if inode.unreadable.start.max(offset) < inode.unreadable.end.min(offset + count as u64) {
             return Err(io::Error::from_raw_os_error(EIO));
         }
-        into[..count].copy_from_slice(&inode.data[from..from + count]);
+        buf[..count].copy_from_slice(&inode.data[from..from + count]);
         Ok(count)
     }
 

@@ -42,8 +42,9 @@ impl FailureDetector {
     /// The time since which this node has read back its heartbeats without interruption. `None` if
     /// the log is unavailable.
     fn log_available_since(&self, now_ms: u64) -> Option<u64> {
-        let own = self.own_heartbeats?;
-        (now_ms.saturating_sub(own.last_ms) <= self.own_timeout_ms).then_some(own.first_ms)
+        let heartbeats = self.own_heartbeats?;
+        (now_ms.saturating_sub(heartbeats.last_ms) <= self.own_timeout_ms)
+            .then_some(heartbeats.first_ms)
     }
 
     /// Returns which of these runs have failed. After the log was unavailable, all timeouts start

@@ -116,13 +116,13 @@ impl Members {
         let is_finished = |name: &str, left_at: u64| {
             let mut others = self.nodes.iter().filter(|(other, _)| *other != name);
             others.all(|(_, other)| {
-                let may_take_over = other.left_at.is_none_or(|at| at > left_at);
+                let may_take_over = other.left_at.is_none_or(|time| time > left_at);
                 !may_take_over || other.commit > left_at
             })
         };
         let mut nodes = self.nodes.iter();
         let finished =
-            nodes.find(|(name, node)| node.left_at.is_some_and(|at| is_finished(name, at)));
+            nodes.find(|(name, node)| node.left_at.is_some_and(|time| is_finished(name, time)));
         finished.map(|(name, _)| name.as_str())
     }
 
@@ -214,8 +214,8 @@ mod tests {
     /// The nodes a, b and c, with the runs 100 to 102. They join at the positions 10 to 12.
     fn three_nodes() -> Members {
         let mut members = Members::default();
-        for (at, node) in ["a", "b", "c"].into_iter().enumerate() {
-            assert!(members.apply(10 + at as u64, 100 + at as u64, &joined(node, 5)));
+        for (index, node) in ["a", "b", "c"].into_iter().enumerate() {
+            assert!(members.apply(10 + index as u64, 100 + index as u64, &joined(node, 5)));
         }
         members
     }
@@ -260,8 +260,8 @@ mod tests {
     #[test]
     fn a_node_is_kept_until_its_work_is_taken_over() {
         let mut members = three_nodes();
-        for (at, node) in ["a", "b", "c"].into_iter().enumerate() {
-            members.apply(15, 100 + at as u64, &heartbeat(node, 14));
+        for (index, node) in ["a", "b", "c"].into_iter().enumerate() {
+            members.apply(15, 100 + index as u64, &heartbeat(node, 14));
         }
         members.apply(20, 100, &MembershipRecord::Failed { node: "b".into(), run: 101 });
         members.apply(30, 100, &heartbeat("a", 29));

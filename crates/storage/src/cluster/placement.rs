@@ -31,14 +31,14 @@ mod tests {
     /// The keys of a lost node are distributed evenly, and no others move.
     #[test]
     fn only_keys_of_the_lost_node_move() {
-        let (all, remaining) = (["a", "b", "c"], ["a", "c"]);
+        let (all_nodes, remaining) = (["a", "b", "c"], ["a", "c"]);
         for client in 0..3000 {
             let key = hash_name(&format!("client {client}"));
-            let before = rendezvous(key, all.into_iter());
+            let before = rendezvous(key, all_nodes.into_iter());
             let after = rendezvous(key, remaining.into_iter());
             assert!(before == Some("b") || before == after);
         }
-        assert!(keys_per_node(&all).iter().all(|keys| (900..1100).contains(keys)));
+        assert!(keys_per_node(&all_nodes).iter().all(|keys| (900..1100).contains(keys)));
         assert!(keys_per_node(&remaining).iter().all(|keys| (1400..1600).contains(keys)));
         assert_eq!(rendezvous(1, std::iter::empty()), None);
     }

@@ -36,7 +36,7 @@ impl Authentications {
 
     /// Returns `(provider, result, count)` for each series.
     pub(super) fn series() -> Vec<(&'static str, &'static str, u64)> {
-        let of_provider = |counters: &&'static Self| {
+        let provider_series = |counters: &&'static Self| {
             [
                 ("success", &counters.success),
                 ("failure", &counters.failure),
@@ -44,6 +44,6 @@ impl Authentications {
             ]
             .map(|(result, counter)| (counters.provider, result, counter.get()))
         };
-        PROVIDERS.lock().iter().flat_map(of_provider).collect()
+        PROVIDERS.lock().iter().flat_map(provider_series).collect()
     }
 }

@@ -218,7 +218,10 @@ fn metrics_of(family: &Family, integrations: &[IntegrationMetrics]) -> Vec<proto
 }
 
 /// Returns `None` if `family` is not an integration metric.
-fn integration_metrics(family: &str, all: &[IntegrationMetrics]) -> Option<Vec<proto::Metric>> {
+fn integration_metrics(
+    family: &str,
+    integrations: &[IntegrationMetrics],
+) -> Option<Vec<proto::Metric>> {
     let results = |stats: &IntegrationMetrics| {
         [
             ("sent", stats.sent),
@@ -228,18 +231,18 @@ fn integration_metrics(family: &str, all: &[IntegrationMetrics]) -> Option<Vec<p
         ]
         .map(|(result, n)| counter(&[("integration", &stats.name), ("result", result)], n))
     };
-    let all = all.iter();
+    let integrations = integrations.iter();
     Some(match family {
-        name if name == integrations::MESSAGES.name => all.flat_map(results).collect(),
-        name if name == integrations::RETRIES.name => {
-            all.map(|stats| counter(&[("integration", &stats.name)], stats.retries)).collect()
-        }
-        name if name == integrations::LAG_MESSAGES.name => all
+        name if name == integrations::MESSAGES.name => integrations.flat_map(results).collect(),
+        name if name == integrations::RETRIES.name => integrations
+            .map(|stats| counter(&[("integration", &stats.name)], stats.retries))
+            .collect(),
+        name if name == integrations::LAG_MESSAGES.name => integrations
             .map(|stats| gauge(&[("integration", &stats.name)], stats.lag_messages as f64))
             .collect(),
-        name if name == integrations::LAG_SECONDS.name => {
-            all.map(|stats| gauge(&[("integration", &stats.name)], stats.lag_seconds)).collect()
-        }
+        name if name == integrations::LAG_SECONDS.name => integrations
+            .map(|stats| gauge(&[("integration", &stats.name)], stats.lag_seconds))
+            .collect(),
         _ => return None,
     })
 }

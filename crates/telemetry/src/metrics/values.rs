@@ -17,11 +17,11 @@ thread_local! {
 /// Returns the shard of this thread. Shards are assigned round-robin on first use.
 fn shard() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
-    SHARD.with(|mine| {
-        if mine.get() == UNASSIGNED {
-            mine.set(NEXT.fetch_add(1, Ordering::Relaxed) % SHARDS);
+    SHARD.with(|shard| {
+        if shard.get() == UNASSIGNED {
+            shard.set(NEXT.fetch_add(1, Ordering::Relaxed) % SHARDS);
         }
-        mine.get()
+        shard.get()
     })
 }
 

@@ -65,37 +65,37 @@ pub(super) fn any_packet() -> impl Strategy<Value = (ProtocolVersion, Peer, Samp
 
 pub(super) fn packet(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Sample> {
     let other = |strategy: BoxedStrategy<Packet<'static>>| strategy.prop_map(Sample::Other).boxed();
-    let mut all =
+    let mut strategies =
         vec![publish(version, from), other(ack(version)), ping_disconnect_or_auth(version, from)];
     match from {
         Peer::Client => {
-            all.push(other(connect(version)));
-            all.push(other(subscribe(version)));
-            all.push(other(unsubscribe(version)));
+            strategies.push(other(connect(version)));
+            strategies.push(other(subscribe(version)));
+            strategies.push(other(unsubscribe(version)));
         }
         Peer::Server => {
-            all.push(other(connack(version)));
-            all.push(other(suback(version)));
-            all.push(other(unsuback(version)));
+            strategies.push(other(connack(version)));
+            strategies.push(other(suback(version)));
+            strategies.push(other(unsuback(version)));
         }
     }
-    Union::new(all).boxed()
+    Union::new(strategies).boxed()
 }
 
 /// Like [`packet`], but only PINGREQ, PINGRESP, DISCONNECT and AUTH.
 fn ping_disconnect_or_auth(version: ProtocolVersion, from: Peer) -> BoxedStrategy<Sample> {
     let v5 = version.is_v5();
-    let mut all = vec![match from {
+    let mut strategies = vec![match from {
         Peer::Client => Just(Packet::Pingreq).boxed(),
         Peer::Server => Just(Packet::Pingresp).boxed(),
     }];
     if v5 || from == Peer::Client {
-        all.push(disconnect(version, from));
+        strategies.push(disconnect(version, from));
     }
     if v5 {
-        all.push(auth());
+        strategies.push(auth());
     }
-    Union::new(all).prop_map(Sample::Other).boxed()
+    Union::new(strategies).prop_map(Sample::Other).boxed()
 }
 
 // === fields ===
@@ -127,10 +127,10 @@ fn binary() -> BoxedStrategy<Vec<u8>> {
 
 /// Small payloads, and payloads near the sizes at which Remaining Length needs another byte.
 fn payload() -> BoxedStrategy<Vec<u8>> {
-    let around = |size: usize| {
+    let near_size = |size: usize| {
         (size - 40..size + 8, any::<u8>()).prop_map(|(len, byte)| vec![byte; len]).boxed()
     };
-    Union::new(vec![binary(), binary(), around(128), around(16_384)]).boxed()
+    Union::new(vec![binary(), binary(), near_size(128), near_size(16_384)]).boxed()
 }
 
 fn packet_id() -> BoxedStrategy<PacketId> {
@@ -155,15 +155,26 @@ fn forwarded() -> BoxedStrategy<Vec<u8>> {
     let user = (text(), text())
         .prop_map(move |(name, value)| encoded(ForwardedProperty::User(&name, &value)));
     (
-        option::of(any::<bool>().prop_map(move |it| encoded(ForwardedProperty::PayloadIsText(it)))),
-        option::of(text().prop_map(move |it| encoded(ForwardedProperty::ContentType(&it)))),
-        option::of(topic().prop_map(move |it| encoded(ForwardedProperty::ResponseTopic(&it)))),
-        option::of(binary().prop_map(move |it| encoded(ForwardedProperty::CorrelationData(&it)))),
+        option::of(
+            any::<bool>()
+                .prop_map(move |is_text| encoded(ForwardedProperty::PayloadIsText(is_text))),
+        ),
+        option::of(
+            text().prop_map(move |content_type| {
+                encoded(ForwardedProperty::ContentType(&content_type))
+            }),
+        ),
+        option::of(
+            topic().prop_map(move |topic| encoded(ForwardedProperty::ResponseTopic(&topic))),
+        ),
+        option::of(
+            binary().prop_map(move |data| encoded(ForwardedProperty::CorrelationData(&data))),
+        ),
         vec(user, 0..4),
     )
         .prop_map(|(format, content, response, correlation, users)| {
-            let once = [format, content, response, correlation].into_iter().flatten();
-            once.chain(users).collect::<Vec<_>>()
+            let single_properties = [format, content, response, correlation].into_iter().flatten();
+            single_properties.chain(users).collect::<Vec<_>>()
         })
         .prop_shuffle()
         .prop_map(|properties| properties.concat())

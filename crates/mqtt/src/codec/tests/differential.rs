@@ -23,18 +23,18 @@ pub(super) fn check(
     normalize: impl Fn(&mut Packet<'_>),
 ) {
     let mut packet = sample.packet();
-    let mut ours = Vec::new();
-    encode(&packet, version, &mut ours).unwrap();
-    let theirs = reencode(&ours).unwrap_or_else(|error| {
-        panic!("the other codec rejects {packet:?} = {ours:02x?}: {error}");
+    let mut encoded = Vec::new();
+    encode(&packet, version, &mut encoded).unwrap();
+    let reencoded = reencode(&encoded).unwrap_or_else(|error| {
+        panic!("the other codec rejects {packet:?} = {encoded:02x?}: {error}");
     });
-    let mut decoded = decode(&theirs, sample.known_version(version), from)
-        .unwrap_or_else(|error| panic!("Sluice rejects {theirs:02x?} for {packet:?}: {error}"));
+    let mut decoded = decode(&reencoded, sample.known_version(version), from)
+        .unwrap_or_else(|error| panic!("Sluice rejects {reencoded:02x?} for {packet:?}: {error}"));
     for packet in [&mut packet, &mut decoded] {
         sort_properties(packet);
         normalize(packet);
     }
-    assert_eq!(decoded, packet, "{ours:02x?} was changed to {theirs:02x?}");
+    assert_eq!(decoded, packet, "{encoded:02x?} was changed to {reencoded:02x?}");
 }
 
 /// Sorts the properties, because their order matters only among User Properties (MQTT-3.3.2-18).

@@ -84,7 +84,9 @@ fn heap_size(packet: &Packet<'_>) -> usize {
         Packet::Ack(_, ack) => ack_properties_size(&ack.properties),
         Packet::Subscribe(subscribe) => {
             let filters = &subscribe.filters;
-            let texts = filters.iter().filter_map(|it| it.filter.as_ref().ok().map(filter_size));
+            let texts = filters
+                .iter()
+                .filter_map(|subscription| subscription.filter.as_ref().ok().map(filter_size));
             filters.capacity() * size_of_val(&filters[0])
                 + texts.sum::<usize>()
                 + user_properties_size(&subscribe.user_properties)
@@ -281,8 +283,8 @@ fn invalid_packets_are_rejected_before_their_body_arrives() {
     assert_eq!(frame_error(&[0x30, 0x80], V5, 127), too_large);
     assert_eq!(frame_error(&[0x30, 0x80, 0x80], V5, 16_383), too_large);
     assert_eq!(frame_error(&[0x10, 0xff, 0xff, 0xff], None, 1_000_000), too_large);
-    let whole = frame_length(&[0x30, 0x7e], V5, Peer::Client, 128).expect("fits");
-    assert_eq!(whole, Some(FrameLength { header: 2, total: 128 }));
+    let length = frame_length(&[0x30, 0x7e], V5, Peer::Client, 128).expect("fits");
+    assert_eq!(length, Some(FrameLength { header: 2, total: 128 }));
     assert_eq!(frame_length(&[0x30, 0x80], V5, Peer::Client, 130), Ok(None));
     let largest = [0x30, 0xff, 0xff, 0xff, 0x7f];
     let largest = frame_length(&largest, V5, Peer::Client, MAX)

@@ -24,17 +24,17 @@ fn reencode_v4(frame: &[u8]) -> Result<Vec<u8>, String> {
     let packet = v4::read(&mut bytes, MAX_PACKET_BYTES).map_err(|error| format!("{error:?}"))?;
     let mut out = BytesMut::new();
     let written = match packet {
-        v4::Packet::Connect(it) => it.write(&mut out),
-        v4::Packet::ConnAck(it) => it.write(&mut out),
-        v4::Packet::Publish(it) => it.write(&mut out),
-        v4::Packet::PubAck(it) => it.write(&mut out),
-        v4::Packet::PubRec(it) => it.write(&mut out),
-        v4::Packet::PubRel(it) => it.write(&mut out),
-        v4::Packet::PubComp(it) => it.write(&mut out),
-        v4::Packet::Subscribe(it) => it.write(&mut out),
-        v4::Packet::SubAck(it) => it.write(&mut out),
-        v4::Packet::Unsubscribe(it) => it.write(&mut out),
-        v4::Packet::UnsubAck(it) => it.write(&mut out),
+        v4::Packet::Connect(packet) => packet.write(&mut out),
+        v4::Packet::ConnAck(packet) => packet.write(&mut out),
+        v4::Packet::Publish(packet) => packet.write(&mut out),
+        v4::Packet::PubAck(packet) => packet.write(&mut out),
+        v4::Packet::PubRec(packet) => packet.write(&mut out),
+        v4::Packet::PubRel(packet) => packet.write(&mut out),
+        v4::Packet::PubComp(packet) => packet.write(&mut out),
+        v4::Packet::Subscribe(packet) => packet.write(&mut out),
+        v4::Packet::SubAck(packet) => packet.write(&mut out),
+        v4::Packet::Unsubscribe(packet) => packet.write(&mut out),
+        v4::Packet::UnsubAck(packet) => packet.write(&mut out),
         v4::Packet::PingReq => v4::PingReq.write(&mut out),
         v4::Packet::PingResp => v4::PingResp.write(&mut out),
         v4::Packet::Disconnect => v4::Disconnect.write(&mut out),
@@ -48,20 +48,20 @@ fn reencode_v5(frame: &[u8]) -> Result<Vec<u8>, String> {
     let packet = v5::read(&mut bytes, MAX_PACKET_BYTES).map_err(|error| format!("{error:?}"))?;
     let mut out = BytesMut::new();
     let written = match packet {
-        v5::Packet::Connect(it) => it.write(&mut out),
-        v5::Packet::ConnAck(it) => it.write(&mut out),
-        v5::Packet::Publish(it) => it.write(&mut out),
-        v5::Packet::PubAck(it) => it.write(&mut out),
-        v5::Packet::PubRec(it) => it.write(&mut out),
-        v5::Packet::PubRel(it) => it.write(&mut out),
-        v5::Packet::PubComp(it) => it.write(&mut out),
-        v5::Packet::Subscribe(it) => it.write(&mut out),
-        v5::Packet::SubAck(it) => it.write(&mut out),
-        v5::Packet::Unsubscribe(it) => it.write(&mut out),
-        v5::Packet::UnsubAck(it) => it.write(&mut out),
+        v5::Packet::Connect(packet) => packet.write(&mut out),
+        v5::Packet::ConnAck(packet) => packet.write(&mut out),
+        v5::Packet::Publish(packet) => packet.write(&mut out),
+        v5::Packet::PubAck(packet) => packet.write(&mut out),
+        v5::Packet::PubRec(packet) => packet.write(&mut out),
+        v5::Packet::PubRel(packet) => packet.write(&mut out),
+        v5::Packet::PubComp(packet) => packet.write(&mut out),
+        v5::Packet::Subscribe(packet) => packet.write(&mut out),
+        v5::Packet::SubAck(packet) => packet.write(&mut out),
+        v5::Packet::Unsubscribe(packet) => packet.write(&mut out),
+        v5::Packet::UnsubAck(packet) => packet.write(&mut out),
         v5::Packet::PingReq => v5::PingReq.write(&mut out),
         v5::Packet::PingResp => v5::PingResp.write(&mut out),
-        v5::Packet::Disconnect(it) => it.write(&mut out),
+        v5::Packet::Disconnect(packet) => packet.write(&mut out),
     };
     written.map_err(|error| format!("{error:?}"))?;
     Ok(out.to_vec())
@@ -71,7 +71,9 @@ fn reencode_v5(frame: &[u8]) -> Result<Vec<u8>, String> {
 fn has_supported_login(connect: &Connect) -> bool {
     let is_name_supported = connect.username.as_ref().is_none_or(|name| !name.is_empty());
     let password = connect.password.as_ref();
-    is_name_supported && password.is_none_or(|it| !it.is_empty() && std::str::from_utf8(it).is_ok())
+    is_name_supported
+        && password
+            .is_none_or(|password| !password.is_empty() && std::str::from_utf8(password).is_ok())
 }
 
 fn is_supported_in_v5(packet: &Packet<'_>) -> bool {
@@ -162,9 +164,9 @@ proptest! {
         let read = decode(&out, Some(ProtocolVersion::V5), Peer::Server).unwrap();
         let Packet::Publish(read) = read else { panic!("not a PUBLISH: {read:?}") };
         prop_assert_eq!(mqttbytes_publish(&read), mqttbytes_publish(publish));
-        let mut ours = Vec::new();
-        encode(&packet, ProtocolVersion::V5, &mut ours).unwrap();
-        prop_assert_eq!(ours.len(), out.len());
+        let mut encoded = Vec::new();
+        encode(&packet, ProtocolVersion::V5, &mut encoded).unwrap();
+        prop_assert_eq!(encoded.len(), out.len());
     }
 }
 
@@ -173,7 +175,7 @@ fn qos(qos: QoS) -> mqttbytes::QoS {
 }
 
 fn mqttbytes_connect(connect: &Connect) -> v5::Connect {
-    let ours = &connect.properties;
+    let properties = &connect.properties;
     v5::Connect {
         protocol: mqttbytes::Protocol::V5,
         keep_alive: connect.keep_alive_s,
@@ -192,49 +194,51 @@ fn mqttbytes_connect(connect: &Connect) -> v5::Connect {
                 .expect("text"),
         }),
         properties: Some(v5::ConnectProperties {
-            session_expiry_interval: ours.session_expiry_s,
-            receive_maximum: ours.receive_maximum,
-            max_packet_size: ours.maximum_packet_size,
-            topic_alias_max: ours.topic_alias_maximum,
-            request_response_info: ours.request_response_information.map(u8::from),
-            request_problem_info: ours.request_problem_information.map(u8::from),
-            user_properties: ours.user_properties.clone(),
-            authentication_method: ours.authentication_method.clone(),
-            authentication_data: ours.authentication_data.clone().map(Bytes::from),
+            session_expiry_interval: properties.session_expiry_s,
+            receive_maximum: properties.receive_maximum,
+            max_packet_size: properties.maximum_packet_size,
+            topic_alias_max: properties.topic_alias_maximum,
+            request_response_info: properties.request_response_information.map(u8::from),
+            request_problem_info: properties.request_problem_information.map(u8::from),
+            user_properties: properties.user_properties.clone(),
+            authentication_method: properties.authentication_method.clone(),
+            authentication_data: properties.authentication_data.clone().map(Bytes::from),
         }),
     }
 }
 
 fn mqttbytes_connack(connack: &Connack) -> v5::ConnAck {
-    let ours = &connack.properties;
+    let properties = &connack.properties;
     v5::ConnAck {
         session_present: connack.session_present,
         code: connack_code(connack.code),
         properties: Some(v5::ConnAckProperties {
-            session_expiry_interval: ours.session_expiry_s,
-            receive_max: ours.receive_maximum,
-            max_qos: ours.maximum_qos.map(QoS::bits),
-            retain_available: ours.retain_available.map(u8::from),
-            max_packet_size: ours.maximum_packet_size,
-            assigned_client_identifier: ours.assigned_client_id.clone(),
-            topic_alias_max: ours.topic_alias_maximum,
-            reason_string: ours.reason_string.clone(),
-            user_properties: ours.user_properties.clone(),
-            wildcard_subscription_available: ours.wildcard_subscription_available.map(u8::from),
-            subscription_identifiers_available: ours.subscription_ids_available.map(u8::from),
-            shared_subscription_available: ours.shared_subscription_available.map(u8::from),
-            server_keep_alive: ours.server_keep_alive_s,
-            response_information: ours.response_information.clone(),
-            server_reference: ours.server_reference.clone(),
-            authentication_method: ours.authentication_method.clone(),
-            authentication_data: ours.authentication_data.clone().map(Bytes::from),
+            session_expiry_interval: properties.session_expiry_s,
+            receive_max: properties.receive_maximum,
+            max_qos: properties.maximum_qos.map(QoS::bits),
+            retain_available: properties.retain_available.map(u8::from),
+            max_packet_size: properties.maximum_packet_size,
+            assigned_client_identifier: properties.assigned_client_id.clone(),
+            topic_alias_max: properties.topic_alias_maximum,
+            reason_string: properties.reason_string.clone(),
+            user_properties: properties.user_properties.clone(),
+            wildcard_subscription_available: properties
+                .wildcard_subscription_available
+                .map(u8::from),
+            subscription_identifiers_available: properties.subscription_ids_available.map(u8::from),
+            shared_subscription_available: properties.shared_subscription_available.map(u8::from),
+            server_keep_alive: properties.server_keep_alive_s,
+            response_information: properties.response_information.clone(),
+            server_reference: properties.server_reference.clone(),
+            authentication_method: properties.authentication_method.clone(),
+            authentication_data: properties.authentication_data.clone().map(Bytes::from),
         }),
     }
 }
 
 fn connack_code(code: u8) -> v5::ConnectReturnCode {
     use v5::ConnectReturnCode as Code;
-    let all = [
+    let codes = [
         Code::Success,
         Code::UnspecifiedError,
         Code::MalformedPacket,
@@ -258,7 +262,7 @@ fn connack_code(code: u8) -> v5::ConnectReturnCode {
         Code::ServerMoved,
         Code::ConnectionRateExceeded,
     ];
-    all.into_iter().find(|it| *it as u8 == code).expect("a CONNACK reason code")
+    codes.into_iter().find(|candidate| *candidate as u8 == code).expect("a CONNACK reason code")
 }
 
 fn mqttbytes_publish(publish: &Publish<'_>) -> v5::Publish {
@@ -303,7 +307,7 @@ fn mqttbytes_publish(publish: &Publish<'_>) -> v5::Publish {
 /// Covers DISCONNECT, which `packets_survive_mqttbytes_v5` skips.
 #[test]
 fn a_disconnect_from_mqttbytes_is_decoded() {
-    let theirs = v5::Disconnect {
+    let disconnect = v5::Disconnect {
         reason_code: v5::DisconnectReasonCode::DisconnectWithWillMessage,
         properties: Some(v5::DisconnectProperties {
             session_expiry_interval: Some(9),
@@ -313,7 +317,7 @@ fn a_disconnect_from_mqttbytes_is_decoded() {
         }),
     };
     let mut out = BytesMut::new();
-    theirs.write(&mut out).expect("mqttbytes encodes the packet");
+    disconnect.write(&mut out).expect("mqttbytes encodes the packet");
     let mut expected = Disconnect::new(ReasonCode::DisconnectWithWill);
     expected.session_expiry_s = Some(9);
     expected.reason_string = Some("bye".to_owned());

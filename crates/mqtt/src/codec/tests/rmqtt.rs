@@ -22,8 +22,8 @@ fn reencode_v3(frame: &[u8]) -> Result<Vec<u8>, String> {
     // `rmqtt-codec` decodes level 3, but encodes level 4 after the protocol name of v3.1. Change
     // the level back to 3.
     let v31_name = out.windows(7).position(|window| window == b"MQIsdp\x04");
-    if let (CONNECT_FIRST_BYTE, Some(at)) = (frame[0], v31_name) {
-        out[at + 6] = 3;
+    if let (CONNECT_FIRST_BYTE, Some(offset)) = (frame[0], v31_name) {
+        out[offset + 6] = 3;
     }
     Ok(out.to_vec())
 }

@@ -25,15 +25,15 @@ fn decode_stream(
     from: Peer,
     mut next_chunk_size: impl FnMut() -> usize,
 ) -> (Vec<String>, Option<DecodeError>) {
-    let (mut packets, mut at, mut end) = (Vec::new(), 0, 0);
+    let (mut packets, mut offset, mut end) = (Vec::new(), 0, 0);
     loop {
-        let length = match frame_length(&stream[at..end], version, from, MAX_PACKET_SIZE) {
+        let length = match frame_length(&stream[offset..end], version, from, MAX_PACKET_SIZE) {
             Ok(length) => length,
             Err(error) => return (packets, Some(error)),
         };
         match length {
-            Some(length) if at + length.total <= end => {
-                match decode(&stream[at..at + length.total], version, from) {
+            Some(length) if offset + length.total <= end => {
+                match decode(&stream[offset..offset + length.total], version, from) {
                     Ok(packet) => {
                         if let Packet::Connect(connect) = &packet {
                             version = Some(connect.version);
@@ -42,7 +42,7 @@ fn decode_stream(
                     }
                     Err(error) => return (packets, Some(error)),
                 }
-                at += length.total;
+                offset += length.total;
             }
             Some(_) | None if end == stream.len() => return (packets, None),
             Some(_) | None => end = stream.len().min(end + next_chunk_size().max(1)),
@@ -89,8 +89,8 @@ proptest! {
         }
         for (index, byte) in changes {
             if !stream.is_empty() {
-                let at = index.index(stream.len());
-                stream[at] = byte;
+                let offset = index.index(stream.len());
+                stream[offset] = byte;
             }
         }
         let whole = decode_stream(&stream, Some(version), Peer::Client, || stream.len());
@@ -232,18 +232,18 @@ fn user_properties_are_left_out_before_the_reason_string() {
         user_properties: vec![("name".to_owned(), "value".to_owned())],
     }));
     let packet = Packet::Ack(AckKind::Puback, ack);
-    let within = |maximum_packet_size| {
+    let encode_limited = |maximum_packet_size| {
         let limits = EncodeLimits { maximum_packet_size, problem_information: true };
         let mut out = Vec::new();
         encode_within(&packet, ProtocolVersion::V5, limits, &mut out).map(|()| out)
     };
-    let all = within(100).unwrap();
-    assert_eq!(all.len(), 25);
-    assert_eq!(within(25).unwrap(), all);
+    let complete = encode_limited(100).unwrap();
+    assert_eq!(complete.len(), 25);
+    assert_eq!(encode_limited(25).unwrap(), complete);
     let reason = [0x40, 9, 0, 1, 0x87, 5, 0x1f, 0, 2, b'n', b'o'];
-    assert_eq!(within(24).unwrap(), reason);
-    assert_eq!(within(10).unwrap(), [0x40, 3, 0, 1, 0x87]);
-    assert_eq!(within(4), Err(EncodeError::TooLarge { limit: 4 }));
+    assert_eq!(encode_limited(24).unwrap(), reason);
+    assert_eq!(encode_limited(10).unwrap(), [0x40, 3, 0, 1, 0x87]);
+    assert_eq!(encode_limited(4), Err(EncodeError::TooLarge { limit: 4 }));
 }
 
 /// CON-14: reserved bits have the required values. In MQTT 5, acknowledgements omit the reason code
@@ -304,8 +304,8 @@ fn forwarded_properties_are_borrowed_if_they_are_contiguous() {
     assert_eq!(forwarded[3], ForwardedProperty::User("c", "c"));
 
     let is_binary = [0x01, 0];
-    let together = [&expiry[..], &user(b'a'), &is_binary, &user(b'b'), &alias].concat();
-    let frame = publish(&together);
+    let properties = [&expiry[..], &user(b'a'), &is_binary, &user(b'b'), &alias].concat();
+    let frame = publish(&properties);
     let Ok(Packet::Publish(read)) = decode(&frame, Some(ProtocolVersion::V5), Peer::Client) else {
         panic!("not a PUBLISH");
     };

@@ -61,7 +61,7 @@ fn parse(line: &'static str) -> Vector {
 }
 
 fn from_hex(hex: &str) -> Vec<u8> {
-    let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
+    let byte = |offset: usize| u8::from_str_radix(&hex[offset..offset + 2], 16).expect("hex");
     (0..hex.len()).step_by(2).map(byte).collect()
 }
 

@@ -400,8 +400,8 @@ fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
         return AuthOutcome::Failure("the service's decision has expired".into());
     }
     match decision {
-        Decision::Failure(why) => AuthOutcome::Failure(why),
-        Decision::Skipped(why) => AuthOutcome::Skipped(why),
+        Decision::Failure(reason) => AuthOutcome::Failure(reason),
+        Decision::Skipped(reason) => AuthOutcome::Skipped(reason),
         Decision::Success { client_type, rules, expires_at_ms } => {
             let user = attempt.username.map(owner_of_user);
             let owner = user.or_else(|| attempt.cn().map(owner_of_certificate));

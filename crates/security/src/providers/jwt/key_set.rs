@@ -110,20 +110,20 @@ impl KeySet {
         self.reload().await
     }
 
-    /// Reloads the set for a token without a key ID that was rejected with the keys in `tried`.
-    /// Such a token matches every key for its algorithm, so `keys_for` cannot tell that its key is
-    /// new. Returns `None` for other tokens, or if the keys have not been replaced.
+    /// Reloads the set for a token without a key ID that was rejected with the keys in
+    /// `tried_keys`. Such a token matches every key for its algorithm, so `keys_for` cannot tell
+    /// that its key is new. Returns `None` for other tokens, or if the keys have not been replaced.
     pub(super) async fn newer_keys_for(
         &self,
         token: &str,
-        tried: &Arc<Vec<JwksKey>>,
+        tried_keys: &Arc<Vec<JwksKey>>,
     ) -> Option<Arc<Vec<JwksKey>>> {
         let header = decode_header(token).ok()?;
-        if header.kid.is_some() || !tried.iter().any(|key| key.matches(&header)) {
+        if header.kid.is_some() || !tried_keys.iter().any(|key| key.matches(&header)) {
             return None;
         }
         let keys = self.reload().await;
-        (!Arc::ptr_eq(&keys, tried)).then_some(keys)
+        (!Arc::ptr_eq(&keys, tried_keys)).then_some(keys)
     }
 
     /// Waits for a reload, unless one was attempted very recently, and returns the current keys.

@@ -220,8 +220,8 @@ async fn client_certificates_are_verified() {
         };
         let peer = handshake(authority.client(Some(&good))).await.unwrap();
         assert_eq!(peer.chain.len(), 1);
-        let without = handshake(authority.client(None)).await;
-        assert_eq!(without.is_ok(), is_optional, "{auth:?}");
+        let without_certificate = handshake(authority.client(None)).await;
+        assert_eq!(without_certificate.is_ok(), is_optional, "{auth:?}");
         for bad in [&revoked, &untrusted] {
             let error = handshake(authority.client(Some(bad))).await.unwrap_err();
             assert_eq!(reject_reason(&error), RejectReason::Certificate, "{error}");
@@ -242,15 +242,15 @@ async fn the_verified_chain_contains_no_revoked_certificate() {
         Issuer::signed_by(params, KeyPair::from_pem(&key).unwrap(), &authority.authority).unwrap()
     });
     let key = KeyPair::generate().unwrap();
-    let own = CertificateParams::default().signed_by(&key, &valid).unwrap();
-    let cert = [own.pem(), revoked.pem(), valid.pem()].concat();
+    let self_signed = CertificateParams::default().signed_by(&key, &valid).unwrap();
+    let cert = [self_signed.pem(), revoked.pem(), valid.pem()].concat();
     let device = SignedCertificate { cert, key, serial: 9.into() };
     // Revoke serial number 7. A revocation list contains only serial numbers, so any certificate
     // with this number will do.
     let config = authority.verifying_config(ClientAuth::Required, &[&authority.sign("any", 7)]);
     let client = authority.client(Some(&device));
     let peer = handshake(load(&config).unwrap(), &client, "localhost").await.0.unwrap();
-    assert!(peer.chain == [own.der().to_vec(), valid.der().to_vec()]);
+    assert!(peer.chain == [self_signed.der().to_vec(), valid.der().to_vec()]);
 }
 
 /// Clients can resume a session with a ticket in both TLS versions, but not after a reload, which
@@ -301,13 +301,13 @@ async fn a_session_with_an_expired_certificate_is_not_resumed() {
 
         let mut config = rustls::ServerConfig::clone(&server.config);
         config.time_provider = Arc::new(PastClock);
-        let past = LoadedTls { config: Arc::new(config), ..server.clone() };
+        let past_server = LoadedTls { config: Arc::new(config), ..server.clone() };
         let client = authority.client_with_versions(Some(&expired), &versions);
-        let (_, kind) = handshake(past.clone(), &client, "localhost").await;
+        let (_, kind) = handshake(past_server.clone(), &client, "localhost").await;
         assert_eq!(kind, Some(HandshakeKind::Full));
         let error = handshake(server, &client, "localhost").await.0.unwrap_err();
         assert_eq!(reject_reason(&error), RejectReason::Certificate, "{error}");
-        assert_eq!(handshake(past, &client, "localhost").await.1, Some(HandshakeKind::Full));
+        assert_eq!(handshake(past_server, &client, "localhost").await.1, Some(HandshakeKind::Full));
     }
 }
 

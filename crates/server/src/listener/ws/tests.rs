@@ -44,23 +44,23 @@ async fn bytes_arrive_in_order_in_both_directions() {
     let sent: Vec<u8> = (0..300_000_u32).map(|n| (n % 251) as u8).collect();
     let expected = sent.clone();
     let (mut ws, client) = pair(move |mut client: Client| {
-        let mut got = Vec::new();
-        while got.len() < expected.len() {
+        let mut received = Vec::new();
+        while received.len() < expected.len() {
             match client.read().unwrap() {
-                Message::Binary(bytes) => got.extend_from_slice(&bytes),
+                Message::Binary(bytes) => received.extend_from_slice(&bytes),
                 other => panic!("{other:?}"),
             }
         }
-        assert!(got == expected, "the client received the wrong bytes");
-        for piece in got.chunks(997) {
+        assert!(received == expected, "the client received the wrong bytes");
+        for piece in received.chunks(997) {
             client.send(Message::binary(piece.to_vec())).unwrap();
         }
     })
     .await;
     ws.write_all(&sent).await.unwrap();
-    let mut got = vec![0; sent.len()];
-    ws.read_exact(&mut got).await.unwrap();
-    assert!(got == sent, "the broker received the wrong bytes");
+    let mut received = vec![0; sent.len()];
+    ws.read_exact(&mut received).await.unwrap();
+    assert!(received == sent, "the broker received the wrong bytes");
     client.await.unwrap();
 }
 
@@ -129,9 +129,9 @@ async fn data_can_be_read_until_the_client_answers_the_close_frame() {
     })
     .await;
     ws.shutdown().await.unwrap();
-    let mut got = Vec::new();
-    ws.read_to_end(&mut got).await.unwrap();
-    assert_eq!(got, b"late");
+    let mut received = Vec::new();
+    ws.read_to_end(&mut received).await.unwrap();
+    assert_eq!(received, b"late");
     client.await.unwrap();
 }
 
@@ -151,9 +151,9 @@ async fn a_frame_may_arrive_byte_by_byte() {
         rest
     })
     .await;
-    let mut got = Vec::new();
-    ws.read_to_end(&mut got).await.unwrap();
-    assert_eq!(got, [1, 2, 3]);
+    let mut received = Vec::new();
+    ws.read_to_end(&mut received).await.unwrap();
+    assert_eq!(received, [1, 2, 3]);
     drop(ws);
     assert_eq!(client.await.unwrap(), b"");
 }

@@ -127,8 +127,8 @@ async fn read_head(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<(Vec<
         // The empty line at the end may be split over two reads.
         let from = head.len().saturating_sub(3);
         head.extend_from_slice(&piece[..read]);
-        if let Some(at) = head[from..].windows(4).position(|four| four == b"\r\n\r\n") {
-            let early = head.split_off(from + at + 4);
+        if let Some(offset) = head[from..].windows(4).position(|four| four == b"\r\n\r\n") {
+            let early = head.split_off(from + offset + 4);
             return Ok((head.len() <= UPGRADE_HEAD_BYTES).then_some((head, early)));
         }
         // An HTTP method is upper case. This detects a client that speaks MQTT without WebSocket.
@@ -194,7 +194,8 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse
     let origin = values("Origin").next();
     let is_allowed = |origin: &str| {
         let allowed = &config.allowed_origins;
-        allowed.is_empty() || allowed.iter().any(|one| one.eq_ignore_ascii_case(origin))
+        allowed.is_empty()
+            || allowed.iter().any(|allowed_origin| allowed_origin.eq_ignore_ascii_case(origin))
     };
     if !origin.is_none_or(is_allowed) {
         return Err(ORIGIN_NOT_ALLOWED);
@@ -216,8 +217,8 @@ fn parse(head: &[u8], config: &WsConfig) -> Result<UpgradeRequest, ErrorResponse
 /// The response to a client that offers none of the `enabled` subprotocols.
 fn no_subprotocol(enabled: &[String]) -> ErrorResponse {
     let text = match enabled {
-        [only] if only == "mqtt" => "Sec-WebSocket-Protocol must contain mqtt.\n",
-        [only] if only == "mqttv3.1" => "Sec-WebSocket-Protocol must contain mqttv3.1.\n",
+        [protocol] if protocol == "mqtt" => "Sec-WebSocket-Protocol must contain mqtt.\n",
+        [protocol] if protocol == "mqttv3.1" => "Sec-WebSocket-Protocol must contain mqttv3.1.\n",
         _ => return NO_SUBPROTOCOL,
     };
     ErrorResponse("400 Bad Request", "", text)
@@ -315,28 +316,29 @@ mod tests {
     /// WSS-2.
     #[test]
     fn invalid_requests_get_a_matching_error() {
-        let all = ["Host: h", UPGRADE, KEY, VERSION, "Sec-WebSocket-Protocol: mqtt"];
+        let valid_headers = ["Host: h", UPGRADE, KEY, VERSION, "Sec-WebSocket-Protocol: mqtt"];
         for path in ["/mqtt", "/mqtt/", "/mqtt?token=1"] {
-            let request = parse_lines(&format!("GET {path} HTTP/1.1"), &all).unwrap();
+            let request = parse_lines(&format!("GET {path} HTTP/1.1"), &valid_headers).unwrap();
             assert_eq!(request.accept, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=", "RFC 6455, section 1.3");
         }
         for path in ["/", "/mqtt2", "/ws", "/MQTT", "//mqtt"] {
-            let result = parse_lines(&format!("GET {path} HTTP/1.1"), &all);
+            let result = parse_lines(&format!("GET {path} HTTP/1.1"), &valid_headers);
             assert_eq!(result, Err(WRONG_PATH), "{path}");
         }
-        assert_eq!(parse_lines("POST /mqtt HTTP/1.1", &all), Err(NOT_GET));
+        assert_eq!(parse_lines("POST /mqtt HTTP/1.1", &valid_headers), Err(NOT_GET));
         for missing in [UPGRADE, KEY, VERSION] {
-            let mut lines = all.to_vec();
+            let mut lines = valid_headers.to_vec();
             lines.retain(|line| *line != missing);
             let expected = if missing == KEY { BAD_REQUEST } else { UPGRADE_REQUIRED };
             let result = parse_lines("GET /mqtt HTTP/1.1", &lines);
             assert_eq!(result, Err(expected), "without {missing}");
         }
-        let two_keys = [&all[..], &[KEY]].concat();
+        let two_keys = [&valid_headers[..], &[KEY]].concat();
         assert_eq!(parse_lines("GET /mqtt HTTP/1.1", &two_keys), Err(BAD_REQUEST));
-        let many: Vec<String> = (0..UPGRADE_HEADERS).map(|n| format!("X-{n}: y")).collect();
-        let many = [&all[..], &many.iter().map(String::as_str).collect::<Vec<_>>()].concat();
-        assert_eq!(parse_lines("GET /mqtt HTTP/1.1", &many), Err(TOO_LARGE));
+        let headers: Vec<String> = (0..UPGRADE_HEADERS).map(|n| format!("X-{n}: y")).collect();
+        let headers =
+            [&valid_headers[..], &headers.iter().map(String::as_str).collect::<Vec<_>>()].concat();
+        assert_eq!(parse_lines("GET /mqtt HTTP/1.1", &headers), Err(TOO_LARGE));
     }
 
     #[test]

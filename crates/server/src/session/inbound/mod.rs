@@ -334,9 +334,9 @@ impl Inbound {
     /// Whether the message does not fit into the table of retained messages. If it fits, this
     /// reserves space for it.
     fn exceeds_retained_limit(&self, topic: &str, publish: &Publish<'_>) -> bool {
-        let retains = publish.retain && !publish.payload.is_empty();
+        let is_retained = publish.retain && !publish.payload.is_empty();
         let bytes = publish.payload.len() + publish.properties.len();
-        retains && !self.context.retained.admit(&self.publisher.client_id, topic, bytes)
+        is_retained && !self.context.retained.admit(&self.publisher.client_id, topic, bytes)
     }
 
     /// LIM-2, QUO-5: rejects a message that exceeds a rate limit. QoS 1 and 2 messages of v5

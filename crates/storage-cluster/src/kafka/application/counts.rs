@@ -75,8 +75,8 @@ impl MessageCounts {
 
     /// Keeps the marks before and after a record that the integration has read.
     pub(super) fn register(&mut self, record: RecordSummary) {
-        let own = record.mark.filter(|mark| mark.record == record.number);
-        let before = own.unwrap_or_else(|| self.estimate(record.number));
+        let own_mark = record.mark.filter(|mark| mark.record == record.number);
+        let before = own_mark.unwrap_or_else(|| self.estimate(record.number));
         self.insert(before);
         self.insert(before.after(record.messages));
     }
@@ -114,13 +114,13 @@ impl MessageCounts {
 
     /// Calculates the mark of a record from consecutive records around it. Also returns whether the
     /// result is exact, which needs a mark for one of these records.
-    pub(super) fn calculate(&self, record: u64, around: &[RecordSummary]) -> (Mark, bool) {
-        let Some(first) = around.first() else { return (self.estimate(record), false) };
+    pub(super) fn calculate(&self, record: u64, neighbors: &[RecordSummary]) -> (Mark, bool) {
+        let Some(first) = neighbors.first() else { return (self.estimate(record), false) };
         let messages_below = |end: u64| -> u64 {
-            let earlier = around.iter().filter(|record| record.number < end);
+            let earlier = neighbors.iter().filter(|record| record.number < end);
             earlier.map(|record| record.messages as u64).sum()
         };
-        let marks = around.iter().filter_map(|record| record.mark);
+        let marks = neighbors.iter().filter_map(|record| record.mark);
         let newest = marks.fold(self.nearest(record), Mark::max);
         let base = newest.extended_to(newest.record.max(first.number));
         let messages =

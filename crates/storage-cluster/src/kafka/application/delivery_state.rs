@@ -460,16 +460,16 @@ mod tests {
     /// memory nor time may depend on that number.
     #[test]
     fn a_long_gap_in_the_log_needs_no_memory() {
-        const FAR: u64 = 1 << 60;
+        const HUGE_NUMBER: u64 = 1 << 60;
         let mut state = DeliveryState::new();
         assert_eq!(state.register_record(1, source(1)), Some(false));
         state.remove_entries(&[2]);
-        assert_eq!(state.register_record(FAR, source(FAR)), Some(false));
+        assert_eq!(state.register_record(HUGE_NUMBER, source(HUGE_NUMBER)), Some(false));
         state.remove_entries(&[1]);
-        assert_eq!((state.acked_below(), state.depth(FAR + 1)), (FAR, 1));
-        state.remove_entries(&[FAR + 1]);
-        assert_eq!(state.discard_below(2 * FAR), FAR - 1);
-        assert_eq!((state.acked_below(), state.depth(2 * FAR + 1)), (2 * FAR, 1));
+        assert_eq!((state.acked_below(), state.depth(HUGE_NUMBER + 1)), (HUGE_NUMBER, 1));
+        state.remove_entries(&[HUGE_NUMBER + 1]);
+        assert_eq!(state.discard_below(2 * HUGE_NUMBER), HUGE_NUMBER - 1);
+        assert_eq!((state.acked_below(), state.depth(2 * HUGE_NUMBER + 1)), (2 * HUGE_NUMBER, 1));
     }
 
     /// Only one node reads the backlog of a group. The others remove entries without reading them.

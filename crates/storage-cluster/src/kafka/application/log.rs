@@ -535,7 +535,7 @@ impl ApplicationLog {
     fn commit_to_consumer_group(&self, context: &LogContext, acked_below: u64, is_final: bool) {
         let mut pending = self.pending_save.lock();
         let is_recent =
-            pending.last_group_commit.is_some_and(|at| at.elapsed() < GROUP_COMMIT_INTERVAL);
+            pending.last_group_commit.is_some_and(|time| time.elapsed() < GROUP_COMMIT_INTERVAL);
         // Always commit the final position of a connection.
         if is_recent && !is_final {
             return;

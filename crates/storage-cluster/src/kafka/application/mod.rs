@@ -450,18 +450,21 @@ impl DurableQueues for ApplicationQueues {
         Box::pin(async move {
             let is_ours = |append: &QueueAppend| append.queue.is_application();
             let ours_by_index: Vec<bool> = appends.iter().map(is_ours).collect();
-            let (ours, others): (Vec<_>, Vec<_>) = appends.into_iter().partition(is_ours);
+            let (application_appends, others): (Vec<_>, Vec<_>) =
+                appends.into_iter().partition(is_ours);
             let append_others = async {
                 if others.is_empty() {
                     return Ok(Vec::new());
                 }
                 self.0.other_queues.append(others).await
             };
-            let (ours, others) = tokio::try_join!(self.0.append(&ours), append_others)?;
+            let (application_results, others) =
+                tokio::try_join!(self.0.append(&application_appends), append_others)?;
             // Merge the results in the order of the appends.
-            let mut ours = ours.into_iter();
+            let mut application_results = application_results.into_iter();
             let mut others = others.into_iter();
-            let next = |is_ours: bool| if is_ours { ours.next() } else { others.next() };
+            let next =
+                |is_ours: bool| if is_ours { application_results.next() } else { others.next() };
             Ok(ours_by_index.into_iter().filter_map(next).collect())
         })
     }

@@ -185,8 +185,8 @@ mod tests {
             "tbmq.msg.app.b.5".to_owned(),
             "q.tbmq.msg.app.b.5".to_owned(),
         ];
-        let all = orphans.iter().chain(&others).cloned().collect();
-        assert_eq!(prefixes.orphans(all, &owners), orphans);
+        let topics = orphans.iter().chain(&others).cloned().collect();
+        assert_eq!(prefixes.orphans(topics, &owners), orphans);
         assert!(prefixes.orphans(others.to_vec(), &owners).is_empty());
     }
 }

@@ -134,13 +134,13 @@ impl ApplicationLog {
             let mut best = log.counts.lock().estimate(record);
             for distance in SEARCH_DISTANCES {
                 let numbers = record.saturating_sub(distance)..record + distance;
-                let around = consumers.look_up(&log.topic, numbers, |found| found.summary())?;
-                let reaches_record = around.first().is_some_and(|first| first.number <= record)
-                    && around.last().is_some_and(|last| last.number + 1 >= record);
+                let neighbors = consumers.look_up(&log.topic, numbers, |found| found.summary())?;
+                let reaches_record = neighbors.first().is_some_and(|first| first.number <= record)
+                    && neighbors.last().is_some_and(|last| last.number + 1 >= record);
                 if !reaches_record {
                     break;
                 }
-                let (mark, is_exact) = log.counts.lock().calculate(record, &around);
+                let (mark, is_exact) = log.counts.lock().calculate(record, &neighbors);
                 best = mark;
                 if is_exact {
                     break;

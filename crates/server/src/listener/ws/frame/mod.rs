@@ -93,14 +93,14 @@ impl Decoder {
     /// Decodes the next bytes of the stream, and moves the payload to the start of `bytes`.
     pub(super) fn decode(&mut self, bytes: &mut [u8]) -> DecodeOutcome {
         let mut decoded = DecodeOutcome::default();
-        let mut at = 0;
-        while at < bytes.len() || self.payload_left == Some(0) {
+        let mut offset = 0;
+        while offset < bytes.len() || self.payload_left == Some(0) {
             let result = match self.payload_left {
-                None => self.decode_head_byte(bytes[at]).map_continue(|()| 1),
-                Some(left) => self.decode_payload(bytes, at, left, &mut decoded),
+                None => self.decode_head_byte(bytes[offset]).map_continue(|()| 1),
+                Some(left) => self.decode_payload(bytes, offset, left, &mut decoded),
             };
             match result {
-                ControlFlow::Continue(consumed) => at += consumed,
+                ControlFlow::Continue(consumed) => offset += consumed,
                 ControlFlow::Break(cause) => {
                     decoded.close_cause = Some(cause);
                     break;
@@ -156,17 +156,17 @@ impl Decoder {
     fn decode_payload(
         &mut self,
         bytes: &mut [u8],
-        at: usize,
+        offset: usize,
         left: u64,
         decoded: &mut DecodeOutcome,
     ) -> ControlFlow<CloseCause, usize> {
-        let taken = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len() - at);
-        let payload = &mut bytes[at..at + taken];
+        let taken = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len() - offset);
+        let payload = &mut bytes[offset..offset + taken];
         unmask(payload, self.mask, self.mask_at);
         self.mask_at = (self.mask_at + taken) % 4;
         let is_data_frame = self.opcode() < opcode::CLOSE;
         if is_data_frame {
-            bytes.copy_within(at..at + taken, decoded.payload_len);
+            bytes.copy_within(offset..offset + taken, decoded.payload_len);
             decoded.payload_len += taken;
         } else {
             self.control.extend_from_slice(payload);
@@ -236,8 +236,8 @@ fn parse_close(payload: Vec<u8>) -> CloseCause {
 }
 
 /// XORs `bytes` with the mask, starting at `mask[at]`, eight bytes at a time.
-fn unmask(bytes: &mut [u8], mut mask: [u8; 4], at: usize) {
-    mask.rotate_left(at);
+fn unmask(bytes: &mut [u8], mut mask: [u8; 4], offset: usize) {
+    mask.rotate_left(offset);
     let [a, b, c, d] = mask;
     let mask_twice = u64::from_ne_bytes([a, b, c, d, a, b, c, d]);
     let (chunks, rest) = bytes.as_chunks_mut::<8>();
