@@ -43,8 +43,9 @@ impl ClusterStorage {
         let mut redis_settings = config.storage.redis.clone();
         redis_settings.queue_limit = config.storage.device_queue_messages as u64;
         redis_settings.queue_ttl = config.storage.device_message_ttl;
-        redis_settings.bucket = limits::bucket_windows(config.session.total_rate.windows.as_ref());
-        redis_settings.device_bucket =
+        redis_settings.quota_windows =
+            limits::bucket_windows(config.session.total_rate.windows.as_ref());
+        redis_settings.device_rate_windows =
             limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
         let redis = Redis::start(redis_settings);
         waiting_for.when_available("Redis", || redis.connect_to_masters()).await?;

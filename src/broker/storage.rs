@@ -184,8 +184,8 @@ async fn open_embedded(config: &Config) -> Result<(StorageEngine, Stores), BoxEr
     settings.shared_bytes = config.storage.application_shared.bytes;
     settings.shared_ttl = config.storage.application_shared.ttl;
     let total_rate = config.session.total_rate.windows.as_ref();
-    settings.bucket = super::limits::bucket_windows(total_rate);
-    settings.device_bucket =
+    settings.quota_windows = super::limits::bucket_windows(total_rate);
+    settings.device_rate_windows =
         super::limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
     if embedded.sync == SyncMode::Never {
         tracing::warn!(

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::http_service::HttpService;
 use crate::listeners::Listeners;
-use crate::programs::{chromium, installed, skipped};
+use crate::programs::{chromium, packages_folder, skipped};
 use crate::support::{Start, Transport};
 
 /// Long, because a browser starts slowly on a loaded machine.
@@ -26,7 +26,7 @@ impl Drop for Browser {
 
 /// The JavaScript source of MQTT.js.
 fn library() -> Option<String> {
-    std::fs::read_to_string(installed().join("node_modules/mqtt/dist/mqtt.min.js")).ok()
+    std::fs::read_to_string(packages_folder().join("node_modules/mqtt/dist/mqtt.min.js")).ok()
 }
 
 /// Covers all protocol versions and QoS levels, with small payloads and payloads of 50 KB.

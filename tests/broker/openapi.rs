@@ -4,12 +4,12 @@ use std::io::Write;
 use std::process::Command;
 
 use crate::operator::{self, Operator};
-use crate::third_party_clients::{installed, skipped, succeeds, text};
+use crate::third_party_clients::{packages_folder, skipped, succeeds, text};
 
 /// SEC-9: the document is valid OpenAPI.
 #[test]
 fn the_openapi_document_is_valid() {
-    let python = installed().join("venv/bin/python");
+    let python = packages_folder().join("venv/bin/python");
     if !succeeds(&python, &["-c", "import openapi_spec_validator"]) {
         return skipped("openapi-spec-validator");
     }
@@ -38,7 +38,7 @@ print(auth_user.sync(client=AuthenticatedClient(url, login.token)).username)
 /// SEC-9: a code generator accepts the whole document without a warning, and its client works.
 #[test]
 fn a_client_generated_from_the_openapi_document_works() {
-    let python = installed().join("venv/bin/python");
+    let python = packages_folder().join("venv/bin/python");
     if !succeeds(&python, &["-c", "import openapi_python_client"]) {
         return skipped("openapi-python-client");
     }

@@ -7,7 +7,7 @@ use crate::operator::PASSWORD;
 use crate::support::Broker;
 
 /// The folder where `tests/run` installs Python and npm packages.
-pub(crate) fn installed() -> PathBuf {
+pub(crate) fn packages_folder() -> PathBuf {
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or("target".into(), PathBuf::from);
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(target).join("third_party")
 }
@@ -22,7 +22,7 @@ pub(crate) fn skipped(program: &str) {
 
 pub(crate) fn succeeds(program: &PathBuf, arguments: &[&str]) -> bool {
     let mut command = Command::new(program);
-    command.args(arguments).env("NODE_PATH", installed().join("node_modules"));
+    command.args(arguments).env("NODE_PATH", packages_folder().join("node_modules"));
     command.output().is_ok_and(|output| output.status.success())
 }
 
@@ -66,7 +66,7 @@ impl Console {
             .arg(script("console.js"))
             .args([scenario, &format!("http://{}", broker.http_address())])
             .args([PASSWORD, client_id, self.chromium])
-            .env("NODE_PATH", installed().join("node_modules"))
+            .env("NODE_PATH", packages_folder().join("node_modules"))
             .output()
             .unwrap();
         assert!(output.status.success(), "{}", text(&output));

@@ -86,11 +86,11 @@ impl RandomTest {
             if peer.filters.iter().any(plain) {
                 peer.expected.push(payload.clone());
             }
-            let expected = peer.filters.iter().filter(|filter| {
+            let shared_filters = peer.filters.iter().filter(|filter| {
                 let parts: Vec<&str> = filter.splitn(3, '/').collect();
                 filter.starts_with('$') && matches(parts[2], topic)
             });
-            groups.extend(expected.map(String::as_str));
+            groups.extend(shared_filters.map(String::as_str));
         }
         groups.sort_unstable();
         groups.dedup();

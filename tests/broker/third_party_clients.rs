@@ -8,7 +8,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use crate::certificate_authority::Authority;
-pub(crate) use crate::programs::{installed, script, skipped, succeeds, text};
+pub(crate) use crate::programs::{packages_folder, script, skipped, succeeds, text};
 use crate::support::{Broker, Client, Connect, Start, Transport, free_port, server_certificate};
 
 /// Starts a broker, and runs one scenario of a script with it.
@@ -26,7 +26,7 @@ fn run_scenario(program: PathBuf, file: &str, name: &str, transport: Transport) 
     let output = Command::new(program)
         .args([script(file), port.to_string().into(), name.into(), protocol.into()])
         .arg(server_certificate().file("server.pem"))
-        .env("NODE_PATH", installed().join("node_modules"))
+        .env("NODE_PATH", packages_folder().join("node_modules"))
         .output()
         .unwrap();
     assert!(output.status.success(), "{file} {name}: {}", text(&output));
@@ -37,7 +37,7 @@ fn paho(name: &str) {
 }
 
 fn paho_over(name: &str, transport: Transport) {
-    let python = installed().join("venv/bin/python");
+    let python = packages_folder().join("venv/bin/python");
     if succeeds(&python, &["-c", "import paho.mqtt"]) {
         run_scenario(python, "paho_client.py", name, transport);
     } else {

@@ -93,7 +93,7 @@ impl Factory for KafkaAndRedis {
                 prefix: prefix.as_str().into(),
                 queue_limit: options.queue_limit,
                 queue_ttl: Duration::from_millis(options.queue_ttl_ms),
-                bucket: vec![window],
+                quota_windows: vec![window],
                 ..RedisSettings::default()
             };
             let kafka_settings = KafkaSettings::new(KafkaConfig {

@@ -60,7 +60,7 @@ impl Factory for OnRedis {
             let settings = RedisSettings {
                 queue_limit: options.queue_limit,
                 queue_ttl: Duration::from_millis(options.queue_ttl_ms),
-                bucket: vec![Window {
+                quota_windows: vec![Window {
                     capacity: options.tokens,
                     period: Duration::from_secs(3600),
                 }],

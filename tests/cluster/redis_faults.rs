@@ -463,7 +463,7 @@ async fn an_acl_user_needs_only_the_documented_rights() {
     let settings = RedisSettings {
         username: Some("broker".into()),
         password: Some(sluice_storage_cluster::RedisPassword::new("secret")),
-        bucket: vec![Window { capacity: 10, period: Duration::from_secs(1) }],
+        quota_windows: vec![Window { capacity: 10, period: Duration::from_secs(1) }],
         ..settings
     };
     let redis = Redis::connect(settings).await.unwrap();

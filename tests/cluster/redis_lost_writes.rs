@@ -70,9 +70,9 @@ async fn recent_writes_are_restored_after_redis_restarts_empty() {
 #[tokio::test]
 async fn recent_writes_are_restored_even_if_a_call_is_cancelled() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
-    let bucket = vec![Window { capacity: 1000, period: Duration::from_secs(1) }];
+    let quota_windows = vec![Window { capacity: 1000, period: Duration::from_secs(1) }];
     let replica_lag = Duration::from_secs(600);
-    let settings = RedisSettings { bucket, replica_lag, ..settings(&server) };
+    let settings = RedisSettings { quota_windows, replica_lag, ..settings(&server) };
     let redis = Redis::connect(settings).await.unwrap();
     let (queue, queues, bucket) = (client("c"), redis.queues(), redis.bucket());
     queues.open(&queue, 1).await.unwrap();

@@ -178,7 +178,7 @@ fn wait_until_healthy(container: &str) {
 /// Restarts one node after another. A stopping node disconnects its clients in steps, so that the
 /// other nodes are not overloaded.
 fn restart_all_nodes(load: &Load) {
-    let (_, offline) = load.during("rolling restart", || {
+    let (_, offline) = load.check_fault("rolling restart", || {
         for node in nodes() {
             run(&format!("docker restart {node}"));
             wait_until_healthy(&node);
@@ -202,7 +202,7 @@ fn prometheus_finds_new_nodes() {
 
 fn change_the_number_of_nodes(load: &Load) {
     for (name, count) in [("from 3 to 4 nodes", 4), ("to 2 nodes", 2), ("to 3 nodes", 3)] {
-        load.during(name, || scale(count));
+        load.check_fault(name, || scale(count));
     }
 }
 
@@ -210,7 +210,7 @@ fn change_the_number_of_nodes(load: &Load) {
 fn kill(load: &Load, name: &str, service: &str) -> f64 {
     let containers = run(&format!("docker compose ps -q {service}"));
     let container = containers.lines().next().unwrap();
-    let (interruption, _) = load.during(&format!("{name} killed"), || {
+    let (interruption, _) = load.check_fault(&format!("{name} killed"), || {
         run(&format!("docker kill {container}"));
         std::thread::sleep(Duration::from_secs(5));
         run(&format!("docker start {container}"));

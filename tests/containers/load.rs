@@ -46,7 +46,7 @@ impl Load {
             runtime.spawn(Publisher::new(&load.shared, pair).run());
         }
         for number in 0..idle {
-            runtime.spawn(listen(Arc::clone(&load.idle), balancer, number));
+            runtime.spawn(run_idle_client(Arc::clone(&load.idle), balancer, number));
             if number % 500 == 0 {
                 std::thread::sleep(Duration::from_millis(500));
             }
@@ -70,7 +70,7 @@ impl Load {
 
     /// Runs `fault` under load, and checks that no acknowledged message is lost. Returns the
     /// longest delivery gap and the longest time that an idle client was disconnected, in seconds.
-    pub(crate) fn during(&self, name: &str, fault: impl FnOnce()) -> (f64, f64) {
+    pub(crate) fn check_fault(&self, name: &str, fault: impl FnOnce()) -> (f64, f64) {
         self.shared.begin();
         self.shared.set_rate(RATE);
         std::thread::sleep(Duration::from_secs(2));
@@ -108,8 +108,8 @@ impl Drop for Load {
 }
 
 /// A client that stays connected. It reconnects after a random delay, as devices do.
-async fn listen(idle: Arc<IdleClients>, balancer: SocketAddr, number: usize) {
-    let connect = Connect::v5(format!("listener-{number}")).keep_alive(600).bytes();
+async fn run_idle_client(idle: Arc<IdleClients>, balancer: SocketAddr, number: usize) {
+    let connect = Connect::v5(format!("idle-{number}")).keep_alive(600).bytes();
     let (mut random, mut since) = (Random::seeded(number as u64 + 1), Instant::now());
     loop {
         if let Ok(mut connection) = Connection::open(balancer, &connect, 128).await {

@@ -48,9 +48,9 @@ async fn check_quiet(sim: &Simulation, cluster: &Cluster) {
     // A storage fault can lose an acknowledgement. The message then stays queued until its client
     // reconnects.
     let backlogs = if sim.plan.faults.storage_errors { vec![] } else { cluster.backlogs() };
-    let temporary = sim.temporary.lock();
+    let non_persistent = sim.non_persistent.lock();
     let left: Vec<String> =
-        cluster.sessions().into_iter().filter(|client| temporary.contains(client)).collect();
+        cluster.sessions().into_iter().filter(|client| non_persistent.contains(client)).collect();
     if written > 0 || !backlogs.is_empty() || !left.is_empty() {
         let text = format!(
             "{written} records were written while idle; backlogs: {backlogs:?}; sessions that did \
@@ -98,7 +98,7 @@ fn expects(session: &Session, message: &Message) -> bool {
 /// be lost if the session of their member ends. Members without a persistent session can lose
 /// messages when their buffers are full, so the check is skipped if the run has such members.
 fn check_shared(sim: &Simulation) {
-    if sim.plan.temporary_members > 0 {
+    if sim.plan.non_persistent_members > 0 {
         return;
     }
     let history = sim.history.lock();

@@ -253,7 +253,7 @@ fn open_disk(
     settings.max_log_bytes = rng.between(32, 512) << 10;
     settings.consumer_buffer_items = rng.between(1, 64) as usize;
     settings.batch_messages = rng.between(1, 64) as usize;
-    settings.hot_bytes = rng.between(4, 256) << 10;
+    settings.max_hot_bytes = rng.between(4, 256) << 10;
     let opened = Embedded::simulated(Arc::new(disk.clone()), database, settings);
     let (embedded, stores) = opened.expect("stored data can be opened");
     (Backend::Disk(disk, embedded), stores)

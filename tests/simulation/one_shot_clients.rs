@@ -14,7 +14,7 @@ pub(crate) async fn run(sim: Arc<Simulation>, mut rng: Rng) {
     sim.subscribed().await;
     for number in (0..).take_while(|_| sim.phase() == Phase::Run) {
         let name = format!("v{number}");
-        sim.temporary.lock().insert(name.clone());
+        sim.non_persistent.lock().insert(name.clone());
         drop(try_open(&sim, &name, &Connect::new(Level::V5, &name), 1024, &mut rng).await);
         sleep(rng.ms(0, 2000)).await;
     }

@@ -35,12 +35,12 @@ pub(crate) struct Plan {
     pub(crate) faults: FaultKinds,
     pub(crate) publishers: u32,
     pub(crate) persistent_subscribers: u32,
-    pub(crate) temporary_subscribers: u32,
+    pub(crate) non_persistent_subscribers: u32,
     pub(crate) will_clients: u32,
     /// Members of the shared subscription with persistent sessions.
     pub(crate) members: u32,
     /// Members whose sessions end with their connections.
-    pub(crate) temporary_members: u32,
+    pub(crate) non_persistent_members: u32,
     /// The maximum number of messages per publisher.
     pub(crate) messages: u32,
     /// The longest pause of a subscriber between two actions, such as disconnecting.
@@ -72,7 +72,7 @@ impl Plan {
             // failed.
             plan.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
         }
-        if plan.temporary_members > 0 && rng.chance(500) {
+        if plan.non_persistent_members > 0 && rng.chance(500) {
             // With just one persistent member, the non-persistent member is often the only one that
             // is connected.
             plan.members = 1;
@@ -97,10 +97,10 @@ impl Plan {
             faults: FaultKinds { unreliable_clients, crashes, storage_errors },
             publishers: rng.between(2, 4) as u32,
             persistent_subscribers: rng.between(2, 4) as u32,
-            temporary_subscribers: rng.between(1, 3) as u32,
+            non_persistent_subscribers: rng.between(1, 3) as u32,
             will_clients: if unreliable_clients { rng.between(1, 2) as u32 } else { 0 },
             members: rng.between(2, 3) as u32,
-            temporary_members: u32::from(rng.chance(300)),
+            non_persistent_members: u32::from(rng.chance(300)),
             messages: rng.between(20, 60) as u32,
             max_client_pause_ms: *rng.pick(&[400, 2000]),
             max_fault_pause_ms: *rng.pick(&[4000, 4000, 16_000]),

@@ -60,7 +60,7 @@ impl Publisher {
         // its session is persistent.
         let persistent = number == 0 || rng.chance(700);
         if !persistent {
-            sim.temporary.lock().insert(format!("p{number}"));
+            sim.non_persistent.lock().insert(format!("p{number}"));
         }
         let window = rng.between(1, 12) as usize;
         Publisher {
@@ -89,10 +89,10 @@ impl Publisher {
             let connect = Connect::new(self.level, &self.name);
             let connect = if self.persistent { connect.persistent() } else { connect };
             let sim = Arc::clone(&self.sim);
-            let (mut connection, present, maximum) =
+            let (mut connection, present, receive_maximum) =
                 open(&sim, &self.name, &connect, &mut self.rng).await;
             self.begin(&mut connection, present);
-            let mode = self.serve(&mut connection, maximum).await;
+            let mode = self.serve(&mut connection, receive_maximum).await;
             match mode {
                 DisconnectMode::Done => {
                     connection.disconnect(&sim, &self.name).await;
@@ -168,8 +168,12 @@ impl Publisher {
         }
     }
 
-    async fn serve(&mut self, connection: &mut Connection, maximum: usize) -> DisconnectMode {
-        let window = self.window.min(maximum);
+    async fn serve(
+        &mut self,
+        connection: &mut Connection,
+        receive_maximum: usize,
+    ) -> DisconnectMode {
+        let window = self.window.min(receive_maximum);
         let mut next_at = Instant::now() + self.rng.ms(0, 50);
         let sim = Arc::clone(&self.sim);
         loop {

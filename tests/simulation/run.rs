@@ -54,7 +54,7 @@ pub(crate) struct Simulation {
     pub(crate) hosts: Vec<Host>,
     /// Clients, other than subscribers, whose sessions are not persistent. The final checks verify
     /// that none of these sessions remains in a cluster.
-    pub(crate) temporary: Mutex<BTreeSet<String>>,
+    pub(crate) non_persistent: Mutex<BTreeSet<String>>,
     /// The services that all nodes of a cluster share.
     pub(crate) cluster: OnceLock<Cluster>,
     /// Each Will, what must happen to it, and when it became due or was cancelled, in milliseconds.
@@ -217,7 +217,7 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         trace: Trace::new(print),
         history: Mutex::new(History::new(&plan)),
         plan,
-        temporary: Mutex::default(),
+        non_persistent: Mutex::default(),
         cluster: OnceLock::new(),
         wills: Mutex::default(),
         outages: Mutex::default(),
@@ -276,11 +276,11 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
         let subscriber = Subscriber::new(sim, format!("k{number}"), true, rng.fork());
         task::spawn("persistent subscriber", subscriber.run());
     }
-    for number in 0..plan.temporary_subscribers {
+    for number in 0..plan.non_persistent_subscribers {
         let subscriber = Subscriber::new(sim, format!("q{number}"), false, rng.fork());
-        task::spawn("temporary subscriber", subscriber.run());
+        task::spawn("non-persistent subscriber", subscriber.run());
     }
-    for number in 0..plan.members + plan.temporary_members {
+    for number in 0..plan.members + plan.non_persistent_members {
         let persistent = number < plan.members;
         let member = Subscriber::member(sim, number, persistent, rng.fork());
         task::spawn("member", member.run());
@@ -300,10 +300,10 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
 
 /// Starts the phases one after the other. Returns `false` if a check has failed.
 async fn run_phases(sim: &Simulation) -> bool {
-    let members = sim.plan.members + sim.plan.temporary_members;
+    let members = sim.plan.members + sim.plan.non_persistent_members;
     // The additional subscriber is the one that receives all Wills.
     let subscribers =
-        sim.plan.persistent_subscribers + sim.plan.temporary_subscribers + members + 1;
+        sim.plan.persistent_subscribers + sim.plan.non_persistent_subscribers + members + 1;
     let mut run_until = RUN_MAX_MS;
     loop {
         sleep(Duration::from_millis(100)).await;
@@ -337,7 +337,7 @@ async fn probe(sim: Arc<Simulation>) {
     let bound = sim.plan.high_bytes + MAX_PACKET_BYTES + CONTROL_PACKET_BYTES;
     let subscribers = (0..sim.plan.persistent_subscribers).map(|n| format!("k{n}"));
     let subscribers =
-        subscribers.chain((0..sim.plan.temporary_subscribers).map(|n| format!("q{n}")));
+        subscribers.chain((0..sim.plan.non_persistent_subscribers).map(|n| format!("q{n}")));
     let names: Vec<String> =
         subscribers.chain((0..sim.plan.publishers).map(|n| format!("p{n}"))).collect();
     while sim.phase() < Phase::End {

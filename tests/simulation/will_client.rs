@@ -26,7 +26,7 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
     let level = *rng.pick(&[Level::V311, Level::V5]);
     let persistent = rng.chance(500);
     if !persistent {
-        sim.temporary.lock().insert(name.clone());
+        sim.non_persistent.lock().insert(name.clone());
     }
     let publisher = FIRST_WILL_PUBLISHER + number;
     let mut connection = 0;

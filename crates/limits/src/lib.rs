@@ -113,15 +113,14 @@ pub const READ_CHUNK_BYTES: usize = 64 * KB;
 /// yet. Larger ones are refused with 0x95 (v3: the connection is closed).
 pub const CONNECT_BYTES: u32 = 128 * KB as u32;
 /// The minimum transfer rate for a packet larger than [`READ_CHUNK_BYTES`], in bytes per
-/// [`LARGE_PACKET_PACE_MS`]. At this rate, the Keep Alive does not expire during the transfer. A
+/// [`LARGE_PACKET_PERIOD_MS`]. At this rate, the Keep Alive does not expire during the transfer. A
 /// slower client is disconnected if other connections are waiting for memory (v5: 0x97).
-pub const LARGE_PACKET_PACE_BYTES: usize = 128 * KB;
-/// See [`LARGE_PACKET_PACE_BYTES`].
-pub const LARGE_PACKET_PACE_MS: u64 = 5_000;
+pub const LARGE_PACKET_MIN_BYTES_PER_PERIOD: usize = 128 * KB;
+/// The transfer rate of a large packet is checked after each period of this length.
+pub const LARGE_PACKET_PERIOD_MS: u64 = 5_000;
 /// If other connections are waiting for memory, a client must also send a large packet fast enough
-/// to finish it within this many periods of [`LARGE_PACKET_PACE_MS`]. The rate is checked after
-/// each period.
-pub const LARGE_PACKET_PERIODS: usize = 6;
+/// to finish it within this many periods.
+pub const LARGE_PACKET_MAX_PERIODS: usize = 6;
 /// Room above the high-water mark for a connection's unsent acknowledgements, PINGRESPs and
 /// DISCONNECTs (OUT-4). When it is used up, nothing is read from the client, so that it cannot
 /// trigger more responses.

@@ -134,7 +134,7 @@ impl Dispatcher {
                 None => self.abandon_hold(&mut state).await,
             }
             state.decisions.routed_below(end);
-            self.subscriptions.advance(end.offset);
+            self.subscriptions.apply_changes_before(end.offset);
             self.queue_writer.mark_routed(&self.progress, end.offset);
             if let Some(cluster) = &self.cluster {
                 self.progress.set_pending_pick_bytes(cluster.pending_pick_bytes());
@@ -303,7 +303,7 @@ impl Dispatcher {
             let LogItem::Publishes(publishes) = log_item else { continue };
             if subscriptions.is_behind(position.offset) {
                 drop(subscriptions);
-                self.subscriptions.advance(position.offset);
+                self.subscriptions.apply_changes_before(position.offset);
                 subscriptions = self.subscriptions.read();
             }
             for index in 0..publishes.len() {

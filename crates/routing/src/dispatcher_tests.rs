@@ -237,7 +237,7 @@ async fn the_returns_of_a_batch_are_appended_together() {
     let session = SessionSnapshot { incarnation: 1, ..SessionSnapshot::default() };
     dispatcher.session_handles.ensure(&member).set(session);
     subscribe(&dispatcher.subscriptions, &member, FILTER, QoS::AtLeastOnce);
-    dispatcher.subscriptions.advance(1);
+    dispatcher.subscriptions.apply_changes_before(1);
     let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
     for index in 0..500 {
         append(&stores, "for nobody");

@@ -56,7 +56,7 @@ impl Node {
         let outbox = Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&stores.queues));
         join(&dispatcher, "offline", true);
         join(&dispatcher, MEMBER, false).attach(1, Arc::clone(&outbox));
-        dispatcher.subscriptions.advance(1);
+        dispatcher.subscriptions.apply_changes_before(1);
         let (committed, consumer) = stores.log.consumer(0);
         let decisions = Decisions::default();
         Self { memory, dispatcher, consumer, decisions, routed: committed.position, outbox }
@@ -113,7 +113,7 @@ impl Node {
         let group_state = Arc::new(group_state);
         let dispatcher = Dispatcher { group_state, replay_end, ..Dispatcher::for_test(&stores) };
         join(&dispatcher, "offline", true);
-        dispatcher.subscriptions.advance(1);
+        dispatcher.subscriptions.apply_changes_before(1);
         GroupRedelivery::new(dispatcher.clone()).return_after_crash(committed.position).await;
         let task = dispatcher.start(consumer, committed.decided);
         tokio::time::sleep(Duration::from_secs(5)).await;

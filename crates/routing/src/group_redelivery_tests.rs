@@ -49,7 +49,7 @@ async fn queue_unsent_message(dispatcher: &Dispatcher, queue: &QueueKey) {
 /// SHR-5: if an attempt to return a member's messages to its group is cancelled, an unsent QoS 2
 /// message must not count as sent. Otherwise, it would be lost when the session ends.
 #[tokio::test(start_paused = true)]
-async fn an_unsent_message_is_returned_after_a_cancelled_return() {
+async fn an_unsent_message_is_returned_after_a_cancelled_attempt() {
     let (memory, cluster) = (Memory::new(MemoryConfig::default()), Cluster::new(1));
     let (stores, node) = (memory.stores(), cluster.start("a").await);
     // Use the queues of a cluster, because they forget which messages were sent whenever they are
@@ -69,7 +69,7 @@ async fn an_unsent_message_is_returned_after_a_cancelled_return() {
 
     memory.set_faults(Faults { reject_messages: true, ..Faults::default() });
     let returned = tokio::time::timeout(Duration::from_secs(1), groups.return_messages(&member));
-    returned.await.expect_err("the return times out, because the log keeps rejecting the move");
+    returned.await.expect_err("times out, because the log keeps rejecting the move");
     // Appends complete in order, so after this, the log has also rejected the last attempt.
     let (callback, mut rejected) = pending_append();
     stores.log.append(batch("later"), Durability::Durable, callback, 0);
@@ -81,10 +81,10 @@ async fn an_unsent_message_is_returned_after_a_cancelled_return() {
     task.abort();
 }
 
-/// SHR-5: a member's session is locked while it returns messages. The return must therefore end
+/// SHR-5: a member's session is locked while it returns messages. So `return_messages` must finish
 /// even if the member's other subscriptions keep adding messages to its queue.
 #[tokio::test(start_paused = true)]
-async fn a_return_ends_while_messages_keep_arriving() {
+async fn returning_messages_finishes_while_new_ones_keep_arriving() {
     let memory = Memory::new(MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() });
     let dispatcher = Dispatcher::for_test(&memory.stores());
     let queue = QueueKey::Device(ClientId::new("offline"));
@@ -105,7 +105,7 @@ async fn a_return_ends_while_messages_keep_arriving() {
     append(1).await.expect("the message is stored");
     let publish = async {
         for offset in 2..100 {
-            // The return takes this fair lock for each page, so a message arrives after each read.
+            // `return_messages` takes this fair lock per page, so a message follows each read.
             let _planned = dispatcher.group_state.planned_moves.write().await;
             tokio::task::yield_now().await;
             append(offset).await.expect("the message is stored");
@@ -116,7 +116,7 @@ async fn a_return_ends_while_messages_keep_arriving() {
     let groups = GroupRedelivery::new(dispatcher.clone());
     tokio::select! {
         biased;
-        () = publish => panic!("the return lasts as long as messages arrive"),
+        () = publish => panic!("`return_messages` does not finish while messages arrive"),
         returned = groups.return_messages(&member) => {
             assert!(returned.expect("the queue is available"));
         }
@@ -141,7 +141,7 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
             subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
             handle
         });
-        dispatcher.subscriptions.advance(1);
+        dispatcher.subscriptions.apply_changes_before(1);
         let new_outbox = |settings: OutboxSettings| {
             Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&dispatcher.queues))
         };
@@ -184,7 +184,7 @@ async fn denied_messages_are_skipped_while_new_ones_arrive() {
         subscribe(&dispatcher.subscriptions, &client_id, FILTER, QoS::AtLeastOnce);
         handle
     });
-    dispatcher.subscriptions.advance(1);
+    dispatcher.subscriptions.apply_changes_before(1);
     let mut settings = outbox_settings(denied.client_id());
     settings.permissions = Some(Arc::new(|_: &str| false));
     let outbox = Outbox::new(settings, Arc::new(delivery_config()), Arc::clone(&dispatcher.queues));

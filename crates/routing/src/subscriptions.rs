@@ -153,7 +153,7 @@ impl Subscriptions {
     }
 
     /// Applies all changes that precede a message at this log offset.
-    pub(super) fn advance(&self, offset: u64) {
+    pub(super) fn apply_changes_before(&self, offset: u64) {
         if !self.state.read().is_behind(offset) {
             return;
         }
@@ -571,11 +571,11 @@ mod tests {
         subscriptions.apply(at(30), &row(&client_id, Some(9)));
         assert_eq!((seen_by_session(), subscriptions.count(handle)), (Some(Some(9)), 1));
         for (position, expected) in [(10, Some(7)), (11, Some(8)), (31, Some(9))] {
-            subscriptions.advance(position);
+            subscriptions.apply_changes_before(position);
             assert_eq!(matching(&subscriptions), [expected], "at {position}");
         }
         subscriptions.apply(at(40), &deletion(&client_id));
-        subscriptions.advance(41);
+        subscriptions.apply_changes_before(41);
         assert_eq!(subscriptions.state.read().index.len(), 0);
     }
 
@@ -600,11 +600,11 @@ mod tests {
         subscriptions.apply(at(1), &row(&client_id, Some(7)));
         subscriptions.apply(at(10), &deletion(&client_id));
         subscriptions.apply(at(20), &row(&client_id, Some(8)));
-        subscriptions.advance(15);
+        subscriptions.apply_changes_before(15);
         assert!(matching(&subscriptions).is_empty());
         subscriptions.apply(at(30), &row(&client_id, Some(9)));
         for (position, expected) in [(21, Some(8)), (31, Some(9))] {
-            subscriptions.advance(position);
+            subscriptions.apply_changes_before(position);
             assert_eq!(matching(&subscriptions), [expected], "at {position}");
         }
     }
@@ -620,13 +620,13 @@ mod tests {
         subscriptions.remove_all(handle);
         subscriptions.apply(at(20), &row(&client_id, Some(8)));
         subscriptions.apply(at(30), &row(&client_id, Some(9)));
-        subscriptions.advance(25);
+        subscriptions.apply_changes_before(25);
         assert_eq!(matching(&subscriptions), [Some(8)]);
         let newest = subscriptions
             .get(handle, &filter())
             .map(|subscription| subscription.options.subscription_id);
         assert_eq!(newest, Some(Some(9)));
-        subscriptions.advance(31);
+        subscriptions.apply_changes_before(31);
         assert_eq!(matching(&subscriptions), [Some(9)]);
         assert_eq!((subscriptions.count(handle), subscriptions.count_shared(handle)), (1, 0));
         let bytes = subscription_bytes(&filter());
@@ -642,7 +642,7 @@ mod tests {
         subscriptions.apply(at(20), &row(&client_id, Some(8)));
         subscriptions.remove_all(handle);
         assert!(matching(&subscriptions).is_empty());
-        subscriptions.advance(100);
+        subscriptions.apply_changes_before(100);
         assert_eq!(subscriptions.state.read().index.len(), 0);
     }
 

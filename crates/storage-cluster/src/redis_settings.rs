@@ -94,9 +94,9 @@ pub struct RedisSettings {
     /// The time to live of messages without an expiry of their own (DEV-6).
     pub queue_ttl: Duration,
     /// The limits of the throughput quota (QUO-1). Empty: no limit.
-    pub bucket: Vec<Window>,
+    pub quota_windows: Vec<Window>,
     /// The rate limit for messages that are added to DEVICE queues. Empty: no limit.
-    pub device_bucket: Vec<Window>,
+    pub device_rate_windows: Vec<Window>,
 }
 
 impl Default for RedisSettings {
@@ -115,8 +115,8 @@ impl Default for RedisSettings {
             prefix: Arc::from(""),
             queue_limit: 10_000,
             queue_ttl: Duration::from_secs(7 * 24 * 3600),
-            bucket: Vec::new(),
-            device_bucket: Vec::new(),
+            quota_windows: Vec::new(),
+            device_rate_windows: Vec::new(),
         }
     }
 }

@@ -422,7 +422,7 @@ impl Checkpointer {
         queue.dirty = false;
         let number = queue.meta.number;
         let end_seq = queue.meta.next_seq;
-        let (ChunkChanges { chunks, list_changed, deleted }, delta) = queue.begin_batch(&log_range);
+        let (ChunkChanges { chunks, list_changed, deleted }, delta) = queue.begin_write(&log_range);
         let list = queue.chunks().list();
         // A short list of chunks is part of the queue record. A long one needs its own record.
         let list_record = (list_changed && !has_short_list(list)).then(|| chunk_list_record(list));
@@ -445,7 +445,7 @@ impl Checkpointer {
     fn finish_queue(&self, written: WrittenQueue, stored: bool, evict: Evict) {
         let WrittenQueue { key, number, end_seq, deleted } = written;
         self.queues.update(&key, number, |queue: &mut Queue| {
-            let delta = queue.finish_batch(stored.then_some(end_seq), deleted, evict);
+            let delta = queue.finish_write(stored.then_some(end_seq), deleted, evict);
             (delta, queue.has_changes())
         });
     }

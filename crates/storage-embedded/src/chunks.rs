@@ -306,7 +306,7 @@ impl Chunks {
 
     /// Finishes a write to the database. `stored` is `false` if the write failed; `deleted` are
     /// the chunks that it should have deleted.
-    pub(super) fn finish_batch(&mut self, stored: bool, deleted: Vec<Chunk>) {
+    pub(super) fn finish_write(&mut self, stored: bool, deleted: Vec<Chunk>) {
         if stored {
             self.closed.retain(|closed| !closed.being_written);
             self.closed_bytes = self.closed.iter().map(|closed| closed.bytes.len()).sum();

@@ -49,7 +49,7 @@ pub(super) struct EmbeddedQueues {
 }
 
 pub(super) fn log_range(wal: &Wal) -> LogRange {
-    LogRange { log: wal.incarnation(), offsets: wal.first()..wal.end() }
+    LogRange { incarnation: wal.incarnation(), offsets: wal.first()..wal.end() }
 }
 
 /// Writes the removal of a queue to the log. If that fails, the next checkpoint tries again.

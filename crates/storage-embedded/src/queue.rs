@@ -807,9 +807,9 @@ impl Queue {
 
     // === checkpoints ===
 
-    /// Begins a write to the database, which [`Self::finish_batch`] ends. Adds the hot entries to
+    /// Begins a write to the database, which [`Self::finish_write`] ends. Adds the hot entries to
     /// chunks, and returns the chunks to store and to delete.
-    pub(super) fn begin_batch(&mut self, log_range: &LogRange) -> (ChunkChanges, CounterDelta) {
+    pub(super) fn begin_write(&mut self, log_range: &LogRange) -> (ChunkChanges, CounterDelta) {
         let mut delta = CounterDelta::default();
         self.pack(log_range, &mut delta);
         let before = self.chunks.unstored_bytes();
@@ -825,7 +825,7 @@ impl Queue {
     /// Finishes a write to the database. The database now contains all entries below
     /// `written_below`. If the write failed, `written_below` is `None`, and the next write must
     /// repeat the deletions.
-    pub(super) fn finish_batch(
+    pub(super) fn finish_write(
         &mut self,
         written_below: Option<u64>,
         deleted: Vec<Chunk>,
@@ -833,7 +833,7 @@ impl Queue {
     ) -> CounterDelta {
         let mut delta = CounterDelta::default();
         let before = self.chunks.unstored_bytes();
-        self.chunks.finish_batch(written_below.is_some(), deleted);
+        self.chunks.finish_write(written_below.is_some(), deleted);
         delta.unstored_chunk_bytes += self.chunks.unstored_bytes() as isize - before as isize;
         if let Some(end_seq) = written_below.filter(|_| evict != Evict::Nothing) {
             let keep_from = if evict == Evict::All { end_seq } else { self.stored_below };
@@ -855,7 +855,7 @@ impl Queue {
 }
 
 fn is_in_log(source: &SourceId, log_range: &LogRange) -> bool {
-    source.incarnation == log_range.log
+    source.incarnation == log_range.incarnation
         && source.position.partition == 0
         && log_range.offsets.contains(&source.position.offset)
 }

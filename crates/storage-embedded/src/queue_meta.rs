@@ -69,8 +69,7 @@ pub(super) struct Expiry {
 /// The part of the log that entries can point to.
 #[derive(Clone, Debug)]
 pub(super) struct LogRange {
-    /// The incarnation of the log.
-    pub(super) log: u64,
+    pub(super) incarnation: u64,
     pub(super) offsets: Range<u64>,
 }
 

@@ -141,8 +141,8 @@ impl Queues {
 
     fn memory_pressure(&self) -> MemoryPressure {
         match self.hot_bytes() {
-            bytes if bytes > 2 * self.settings.hot_bytes => MemoryPressure::Critical,
-            bytes if bytes > self.settings.hot_bytes => MemoryPressure::High,
+            bytes if bytes > 2 * self.settings.max_hot_bytes => MemoryPressure::Critical,
+            bytes if bytes > self.settings.max_hot_bytes => MemoryPressure::High,
             _ => MemoryPressure::Low,
         }
     }
@@ -155,7 +155,7 @@ impl Queues {
     /// Whether so many chunks are waiting that the next checkpoint must start early.
     pub(super) fn has_too_many_unstored_chunks(&self) -> bool {
         u64::try_from(self.unstored_chunk_bytes.load(Ordering::Relaxed)).unwrap_or(0)
-            > self.settings.hot_bytes
+            > self.settings.max_hot_bytes
     }
 
     /// Applies `delta` to the memory counters and to the metrics of dropped messages.
@@ -726,7 +726,7 @@ mod tests {
             group: None,
         };
         let append = QueueAppend { queue: key.clone(), incarnation: second, entries: vec![entry] };
-        let log_range = LogRange { log: 1, offsets: 0..100 };
+        let log_range = LogRange { incarnation: 1, offsets: 0..100 };
         assert_eq!(
             queues.append(append, &log_range, 0),
             Appended::Added { first_seq: 1, skipped: 0 }

@@ -40,10 +40,10 @@ pub struct EmbeddedSettings {
     /// Size limit for queued messages in memory. Above it, messages are evicted early. Above twice
     /// the limit, new messages are not kept in memory. The same limit applies separately to the
     /// encoded queue entries that are not in the database yet: above it, a checkpoint starts early.
-    pub hot_bytes: u64,
+    pub max_hot_bytes: u64,
     /// Size limit for table rows that no checkpoint has stored yet. Above it, further durable rows
     /// are rejected (`NotStored`) until a checkpoint succeeds.
-    pub row_bytes: u64,
+    pub max_unsaved_row_bytes: u64,
     /// Size limit of the log. Above it, messages that queues still need are copied out of the
     /// oldest segments, which are then removed. Messages that have not been dispatched yet always
     /// stay (IN-8). The size of the largest integration queue is added to this limit.
@@ -52,9 +52,9 @@ pub struct EmbeddedSettings {
     /// one queue need the same block twice.
     pub cache_bytes: u64,
     /// The limits of the throughput quota (QUO-1). Empty: no limit.
-    pub bucket: Vec<Window>,
+    pub quota_windows: Vec<Window>,
     /// Rate limits for messages that are added to DEVICE queues (DEV-7).
-    pub device_bucket: Vec<Window>,
+    pub device_rate_windows: Vec<Window>,
 }
 
 impl Default for EmbeddedSettings {
@@ -73,12 +73,12 @@ impl Default for EmbeddedSettings {
             application_ttl: Some(Duration::from_secs(SECONDS_PER_WEEK)),
             shared_bytes: Some(1000 << 20),
             shared_ttl: Some(Duration::from_secs(SECONDS_PER_WEEK)),
-            hot_bytes: 64 << 20,
-            row_bytes: 256 << 20,
+            max_hot_bytes: 64 << 20,
+            max_unsaved_row_bytes: 256 << 20,
             max_log_bytes: 1 << 30,
             cache_bytes: 4 << 20,
-            bucket: Vec::new(),
-            device_bucket: Vec::new(),
+            quota_windows: Vec::new(),
+            device_rate_windows: Vec::new(),
         }
     }
 }

@@ -209,7 +209,7 @@ fn create_stores(
         tables: Arc::clone(&checkpointer.tables),
         wal: checkpointer.wal.clone(),
         database: Arc::clone(&checkpointer.database),
-        max_dirty_bytes: settings.row_bytes,
+        max_dirty_bytes: settings.max_unsaved_row_bytes,
     };
     let queues = EmbeddedQueues {
         queues: Arc::clone(&checkpointer.queues),
@@ -226,8 +226,8 @@ fn create_stores(
         log: Arc::new(log),
         tables: Arc::new(tables),
         queues: Arc::new(queues),
-        bucket: Arc::new(LocalBucket::new(&settings.bucket)),
-        device_bucket: Arc::new(LocalBucket::new(&settings.device_bucket)),
+        bucket: Arc::new(LocalBucket::new(&settings.quota_windows)),
+        device_bucket: Arc::new(LocalBucket::new(&settings.device_rate_windows)),
         peers: None,
     }
 }

@@ -358,8 +358,7 @@ mod tests {
         }
     }
 
-    /// Sluice has no pre-shared keys, so it would serve this port without TLS, and without keys to
-    /// restrict who connects.
+    /// Sluice does not support pre-shared keys, so it would serve this port without TLS.
     #[test]
     fn a_listener_with_pre_shared_keys_is_not_imported() {
         let (settings, notes, _) = translated("listener 8883\npsk_hint h\nlistener 1884");

@@ -84,7 +84,7 @@ pub(super) struct GroupMembers {
     /// Clients that have left a group. When they are next offline, this node moves the group's
     /// messages from their queues back to the group. This set is not stored, so a session that ends
     /// checks `Session::has_left_group` as well.
-    pub(super) left: Mutex<BTreeSet<ClientId>>,
+    pub(super) former: Mutex<BTreeSet<ClientId>>,
 }
 
 /// The broker's components, and the state of all sessions of this node.

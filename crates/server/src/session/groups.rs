@@ -112,7 +112,7 @@ async fn deliver_waiting(context: &Context) -> Result<PassResult, StorageError> 
             group_states.clear();
         }
         // A member that has unsubscribed returns its messages even if nobody can take them yet.
-        let has_left = context.group_members.left.lock().contains(&client_id);
+        let has_left = context.group_members.former.lock().contains(&client_id);
         if has_left {
             // Until the dispatcher has read the UNSUBSCRIBE, it may assign further messages.
             context.progress.wait_routed(context.log.end(0).offset).await;
@@ -169,7 +169,7 @@ async fn return_messages_of_offline_member(
     let mut is_done = true;
     if let Some(session) = locked.session() {
         if session.conn.is_some() {
-            // The client stays in `left`, because it may still hold messages of its former groups.
+            // The client stays in `former`, because it may still hold messages of groups it left.
             members.offline.lock().remove(client_id);
             return Ok(true);
         }
@@ -186,7 +186,7 @@ async fn return_messages_of_offline_member(
     }
     if has_left {
         // Any remaining messages belong to groups of which the client is still a member.
-        members.left.lock().remove(client_id);
+        members.former.lock().remove(client_id);
     }
     Ok(is_done)
 }
@@ -202,7 +202,7 @@ fn member_queue(client_id: &ClientId, session: &Session) -> MemberQueue {
 pub(super) fn is_member(context: &Context, client_id: &ClientId) -> bool {
     let Some(handle) = context.session_handles.by_client(client_id.as_str()) else { return false };
     context.subscriptions.count_shared(handle.id()) > 0
-        || context.group_members.left.lock().contains(client_id)
+        || context.group_members.former.lock().contains(client_id)
 }
 
 /// Closes the outbox of a connection whose session has no queue, and collects the unacknowledged
@@ -235,13 +235,13 @@ pub(super) fn client_disconnected(context: &Context, client_id: &ClientId) {
 /// Makes a former member return its messages the next time it is offline. Call this when a client
 /// leaves a group, and when this node loads or takes over a session that has left one.
 pub(super) fn track_former_member(context: &Context, client_id: &ClientId) {
-    context.group_members.left.lock().insert(client_id.clone());
+    context.group_members.former.lock().insert(client_id.clone());
 }
 
 /// Stops tracking a session that ends, or that belongs to another node now.
 pub(super) fn forget(context: &Context, client_id: &ClientId) {
     context.group_members.offline.lock().remove(client_id);
-    context.group_members.left.lock().remove(client_id);
+    context.group_members.former.lock().remove(client_id);
 }
 
 /// Whether a session has to return messages to its groups before it ends.

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use sluice_limits::{
-    LARGE_PACKET_PACE_BYTES, LARGE_PACKET_PACE_MS, LARGE_PACKET_PERIODS, READ_CHUNK_BYTES,
+    LARGE_PACKET_MAX_PERIODS, LARGE_PACKET_MIN_BYTES_PER_PERIOD, LARGE_PACKET_PERIOD_MS,
+    READ_CHUNK_BYTES,
 };
 use sluice_mqtt::{ReasonCode, codec};
 use sluice_telemetry::ListenerKind;
@@ -95,9 +96,9 @@ impl LargePackets {
             memory = self.take(packet_len) => memory,
         };
         conn.set_read_paused(false);
-        let check_interval = Duration::from_millis(LARGE_PACKET_PACE_MS);
+        let check_interval = Duration::from_millis(LARGE_PACKET_PERIOD_MS);
         let min_bytes_if_others_wait =
-            LARGE_PACKET_PACE_BYTES.max(packet_len / LARGE_PACKET_PERIODS);
+            LARGE_PACKET_MIN_BYTES_PER_PERIOD.max(packet_len / LARGE_PACKET_MAX_PERIODS);
         let mut next_check = Instant::now() + check_interval;
         let mut bytes_before = buffer.unread().len();
         while buffer.unread().len() < packet_len {
@@ -113,7 +114,7 @@ impl LargePackets {
                     if others_wait && received < min_bytes_if_others_wait {
                         return Err(EndReason::Server(ReasonCode::QuotaExceeded));
                     }
-                    if received >= LARGE_PACKET_PACE_BYTES {
+                    if received >= LARGE_PACKET_MIN_BYTES_PER_PERIOD {
                         conn.packet_received();
                     }
                     next_check = Instant::now() + check_interval;
@@ -177,8 +178,8 @@ mod tests {
     }
 
     /// IN-4: a client that would hold the memory for longer than 30 s is also disconnected when
-    /// others need the memory. The slow client sends more than [`LARGE_PACKET_PACE_BYTES`] in each
-    /// period of 5 s, but needs more than [`LARGE_PACKET_PERIODS`] periods.
+    /// others need the memory. The slow client exceeds [`LARGE_PACKET_MIN_BYTES_PER_PERIOD`], but
+    /// needs more than [`LARGE_PACKET_MAX_PERIODS`] periods of 5 s.
     #[tokio::test(start_paused = true)]
     async fn a_slow_large_packet_is_abandoned_when_others_need_memory() {
         let node = Node::new(1 << 20);

@@ -28,8 +28,8 @@ pub(super) struct RedisKeys {
     /// A byte for the kind of the queue, followed by the ID or its digest. Scripts compare this
     /// with the value stored in the queue.
     pub(super) identity: Vec<u8>,
-    /// The queue, if `identity` only contains the digest of its ID. It shares the ID with the
-    /// caller, because every recent write keeps its keys, and an ID can have 64 KiB.
+    /// The queue, if `identity` only contains the digest of its ID. The ID is reference-counted
+    /// rather than copied, because it can be 64 KiB long and every `RecentWrite` holds its keys.
     long_key: Option<QueueKey>,
 }
 

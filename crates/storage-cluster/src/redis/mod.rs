@@ -111,13 +111,13 @@ impl Redis {
 
     /// The token bucket of the throughput quota, shared by all nodes (QUO-1).
     pub fn bucket(&self) -> Arc<dyn TokenBucket> {
-        let windows = self.shards.settings.bucket.clone();
+        let windows = self.shards.settings.quota_windows.clone();
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "bucket", windows))
     }
 
     /// The cluster-wide rate limit for messages that are stored in DEVICE queues (DEV-7).
     pub fn device_bucket(&self) -> Arc<dyn TokenBucket> {
-        let windows = self.shards.settings.device_bucket.clone();
+        let windows = self.shards.settings.device_rate_windows.clone();
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "device-bucket", windows))
     }
 

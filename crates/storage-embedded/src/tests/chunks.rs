@@ -69,7 +69,7 @@ proptest! {
                         deletes.iter().for_each(|chunk| drop(stored.remove(&chunk.first)));
                         stored.extend(batch);
                     }
-                    chunks.finish_batch(succeeds, deletes);
+                    chunks.finish_write(succeeds, deletes);
                 }
             }
             let (Some(first), Some(last)) = (unacked.first(), unacked.above(0).last()) else {

@@ -1,4 +1,4 @@
-//! Tests damaged, full, failing and locked storage.
+//! Tests for damaged, full, failing and locked storage.
 
 use std::fs;
 use std::path::Path;
@@ -136,7 +136,7 @@ async fn failed_checkpoints_are_reported_and_retried() {
 #[tokio::test]
 async fn rows_are_rejected_while_too_many_are_unsaved() {
     let mut settings = settings();
-    settings.row_bytes = 10_000;
+    settings.max_unsaved_row_bytes = 10_000;
     let engine = Harness::new(settings);
     engine.database.fail(true);
     let put = |append_id: u64| {
@@ -376,7 +376,7 @@ async fn a_segment_with_a_permanent_read_error_is_removed() {
     expect_loss_of_bad_sector(&engine).await;
 }
 
-/// INV-2: the time in which the whole disk fails does not count towards the five minutes.
+/// INV-2: a read error counts as damage after five minutes, excluding outages of the whole disk.
 #[tokio::test(start_paused = true)]
 async fn a_temporary_read_error_loses_no_message() {
     let (mut engine, file) = engine_with_bad_sector().await;

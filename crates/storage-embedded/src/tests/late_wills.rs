@@ -1,4 +1,4 @@
-//! Tests retained Wills that reach the log after messages of the client's next connection.
+//! Tests for retained Wills that reach the log after messages of the client's next connection.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -115,7 +115,7 @@ impl Node {
             settings.sync_every = Duration::from_secs(3600);
         }
         if random.below(3) == 0 {
-            settings.hot_bytes = 64 << 10;
+            settings.max_hot_bytes = 64 << 10;
         }
         let database = Arc::new(PausingDatabase(database));
         let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings);

@@ -54,13 +54,13 @@ pub struct MemoryConfig {
     /// Time to live of queued messages (DEV-6).
     pub queue_ttl: Duration,
     /// Rate limits of the token bucket. Empty: no limit.
-    pub bucket: Vec<Window>,
+    pub quota_windows: Vec<Window>,
 }
 
 impl Default for MemoryConfig {
     fn default() -> Self {
         let queue_ttl = Duration::from_secs(7 * 24 * 60 * 60);
-        Self { seed: 1, queue_limit: 10_000, queue_ttl, bucket: Vec::new() }
+        Self { seed: 1, queue_limit: 10_000, queue_ttl, quota_windows: Vec::new() }
     }
 }
 
@@ -90,7 +90,7 @@ impl Memory {
             log: Arc::new(MemoryLog { engine: engine() }),
             tables: Arc::new(MemoryTables { engine: engine() }),
             queues: Arc::new(MemoryQueues { engine: engine() }),
-            bucket: Arc::new(LocalBucket::new(&self.config.bucket)),
+            bucket: Arc::new(LocalBucket::new(&self.config.quota_windows)),
             device_bucket: Arc::new(LocalBucket::new(&[])),
             peers: None,
         }

@@ -43,7 +43,7 @@ impl Factory for MemoryFactory {
                 seed: options.seed,
                 queue_limit: options.queue_limit,
                 queue_ttl: Duration::from_millis(options.queue_ttl_ms),
-                bucket: vec![Window {
+                quota_windows: vec![Window {
                     capacity: options.tokens,
                     period: Duration::from_secs(3600),
                 }],
