@@ -64,7 +64,7 @@ impl ClusterStorage {
             log: kafka.log(),
             tables: kafka.tables(),
             queues: applications.queues(),
-            bucket: redis.bucket(),
+            quota_bucket: redis.quota_bucket(),
             device_bucket: redis.device_bucket(),
             peers: Some(kafka.peers()),
         };

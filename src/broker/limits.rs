@@ -23,7 +23,7 @@ pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
         let block_size = total.block_size;
         let lease_return = total.lease_return;
         let settings = QuotaSettings::new(QuotaKind::Throughput, windows, block_size, lease_return);
-        Quota::new(settings, Arc::clone(&stores.bucket))
+        Quota::new(settings, Arc::clone(&stores.quota_bucket))
     });
     let device_queues = config.routing.device_persisted_rate.as_ref().map(|windows| {
         let block_size = None;

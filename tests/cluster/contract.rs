@@ -67,8 +67,8 @@ impl Backend for ClusterBackend {
             log: kafka.log(),
             tables: kafka.tables(),
             queues: applications.queues(),
-            bucket: redis.bucket(),
-            device_bucket: redis.bucket(),
+            quota_bucket: redis.quota_bucket(),
+            device_bucket: redis.quota_bucket(),
             peers: None,
         }
     }

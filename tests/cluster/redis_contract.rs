@@ -30,7 +30,7 @@ impl Backend for RedisBackend {
     fn stores(&self) -> Stores {
         let stores = self.memory.as_ref().expect("the backend is open").stores();
         let redis = self.redis.as_ref().expect("the backend is open");
-        Stores { queues: redis.queues(), bucket: redis.bucket(), ..stores }
+        Stores { queues: redis.queues(), quota_bucket: redis.quota_bucket(), ..stores }
     }
 
     fn crash(&mut self) -> BoxFuture<'_, ()> {

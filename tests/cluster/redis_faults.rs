@@ -46,7 +46,10 @@ async fn calls_during_an_outage_are_executed_afterwards() {
     let opened = queues.open(&queue, 1).await;
     assert!(matches!(opened, Err(StorageError::Unavailable(_))));
     assert!(queues.append(vec![copy(&queue, 6, "6")]).await.is_err());
-    assert!(redis.bucket().draw(1).await.is_ok(), "without a rate limit, there are always tokens");
+    assert!(
+        redis.quota_bucket().draw(1).await.is_ok(),
+        "without a rate limit, there are always tokens"
+    );
     wait_until("a failing health check", async || redis.problem().is_some()).await;
     assert!(outcomes.all().is_empty());
     server.run();
@@ -470,7 +473,7 @@ async fn an_acl_user_needs_only_the_documented_rights() {
     let queue = client("c");
     fill(&redis, &queue, 2).await;
     assert_eq!(texts(&*redis.queues(), &queue).await, ["0", "1"]);
-    assert_eq!(redis.bucket().draw(3).await.unwrap(), 3);
+    assert_eq!(redis.quota_bucket().draw(3).await.unwrap(), 3);
 }
 
 #[tokio::test]

@@ -74,7 +74,7 @@ async fn recent_writes_are_restored_even_if_a_call_is_cancelled() {
     let replica_lag = Duration::from_secs(600);
     let settings = RedisSettings { quota_windows, replica_lag, ..settings(&server) };
     let redis = Redis::connect(settings).await.unwrap();
-    let (queue, queues, bucket) = (client("c"), redis.queues(), redis.bucket());
+    let (queue, queues, bucket) = (client("c"), redis.queues(), redis.quota_bucket());
     queues.open(&queue, 1).await.unwrap();
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 500)).await;
     server.kill();

@@ -54,7 +54,7 @@ fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-fn is_last(topic: &str, key: &str, text: &str) -> bool {
+fn last_value_contains(topic: &str, key: &str, text: &str) -> bool {
     stored_values(topic, key).last().is_some_and(|value| value.contains(text))
 }
 
@@ -79,7 +79,7 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     let mut client = Client::connect(&nodes[1], &Connect::v5("client"));
     client.retain("k", "first");
     let topic = format!("{prefix}tbmq.msg.retained");
-    wait_until("the first node writes rows", || is_last(&topic, "k", "first"));
+    wait_until("the first node writes rows", || last_value_contains(&topic, "k", "first"));
     // When the first node next reaches the fail point `rows.sent`, it deletes this file and
     // suspends itself.
     std::fs::write(&trigger, "stop").unwrap();
@@ -87,14 +87,14 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     wait_until("the first node is suspended", || !trigger.exists());
     wait_until("the first node is fenced", || nodes[1].log().contains("missed its heartbeats"));
     client.retain("k", "newest");
-    wait_until("the successor writes", || is_last(&topic, "k", "newest"));
+    wait_until("the successor writes", || last_value_contains(&topic, "k", "newest"));
     nodes[0].resume();
     let status = nodes[0].await_exit();
     assert_eq!(status.code(), Some(1), "{}", nodes[0].log());
     let values = stored_values(&topic, "k");
     assert!(values.last().is_some_and(|value| value.contains("newest")), "{values:?}");
     client.retain("k", "next");
-    wait_until("the successor continues", || is_last(&topic, "k", "next"));
+    wait_until("the successor continues", || last_value_contains(&topic, "k", "next"));
 }
 
 /// CLU: every CONNECT writes a session row, so new rows may never stop arriving. The table writer

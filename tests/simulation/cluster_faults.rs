@@ -87,7 +87,7 @@ async fn restart_after(
 ) -> Running {
     sim.record_outage();
     set_faults(&running, LinkFaults::default());
-    let stopped_storage = if rng.chance(300) {
+    let stopped_storage = if rng.chance_per_mille(300) {
         sim.trace.note(&host.name, "stops");
         host.stop(running).await
     } else {
@@ -111,8 +111,8 @@ async fn inject_fault(
     let faults = sim.plan.faults;
     // The probability grows with the pause between faults, so that all plans have about the same
     // rate of crashes.
-    if faults.crashes && rng.chance(sim.plan.max_fault_pause_ms / 20) {
-        if rng.chance(400) {
+    if faults.crashes && rng.chance_per_mille(sim.plan.max_fault_pause_ms / 20) {
+        if rng.chance_per_mille(400) {
             // Make the node lag behind the log first, so that the others must take over more work.
             if faults.storage_errors {
                 block(&[Traffic::LogReads], rng.ms(0, 4000), sim, host, &running).await;
@@ -124,7 +124,7 @@ async fn inject_fault(
     }
     let delay = Duration::from_millis(*rng.pick(&[0, 1, 20, 60]));
     let in_doubt_per_mille = if faults.storage_errors { *rng.pick(&[0, 0, 10, 100]) } else { 0 };
-    if faults.storage_errors && rng.chance(200) {
+    if faults.storage_errors && rng.chance_per_mille(200) {
         stall(sim, host, &running, rng).await;
     }
     let injected = LinkFaults { delay, in_doubt_per_mille, ..LinkFaults::default() };
@@ -136,7 +136,7 @@ async fn inject_fault(
 /// Restarts some nodes just before they would take over the work of a crashed node.
 async fn restart_during_takeover(sim: Arc<Simulation>, mut rng: Rng) {
     sleep(rng.ms(3500, 5500)).await;
-    for host in sim.hosts.iter().filter(|_| rng.chance(500)) {
+    for host in sim.hosts.iter().filter(|_| rng.chance_per_mille(500)) {
         host.restart_now.notify_waiters();
     }
 }
@@ -183,7 +183,7 @@ pub(crate) async fn run_redis_failovers(sim: Arc<Simulation>, cluster: Cluster, 
         sleep(rng.ms(0, max_ms)).await;
         cluster.stop_replication();
         sleep(rng.ms(0, REPLICA_LAG.as_millis() as u64 - 1000)).await;
-        if rng.chance(700) {
+        if rng.chance_per_mille(700) {
             sim.trace.note("redis", "loses its newest writes");
             cluster.fail_over();
         } else {

@@ -29,7 +29,7 @@ pub(crate) async fn run_host(sim: Arc<Simulation>, stopped_storage: StoppedStora
                 drop(timeout(delay, running.power.lost()).await);
                 true
             }
-            () = quiet => sim.plan.faults.crashes && rng.chance(300),
+            () = quiet => sim.plan.faults.crashes && rng.chance_per_mille(300),
         };
         if must_restart {
             running = restart(&sim, running, &mut rng).await;
@@ -49,7 +49,7 @@ pub(crate) async fn run_host(sim: Arc<Simulation>, stopped_storage: StoppedStora
 /// Restarts the node after a power failure or a clean shutdown.
 async fn restart(sim: &Simulation, running: Running, rng: &mut Rng) -> Running {
     sim.record_outage();
-    let is_clean = !running.power.is_lost() && rng.chance(250);
+    let is_clean = !running.power.is_lost() && rng.chance_per_mille(250);
     let stopped_storage = if is_clean {
         sim.trace.note(NAME, "stops");
         sim.hosts[0].stop(running).await

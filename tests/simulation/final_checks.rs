@@ -30,13 +30,13 @@ pub(crate) async fn check(sim: &Simulation, dropped: u64, rng: Rng) {
     }
     check_retained(sim, rng).await;
     if let Some(cluster) = sim.cluster.get() {
-        check_quiet(sim, cluster).await;
+        check_idle_cluster(sim, cluster).await;
     }
 }
 
 /// When the clients are idle, the nodes of a cluster write nothing but heartbeats, and no messages
 /// remain queued. No non-persistent session is left behind.
-async fn check_quiet(sim: &Simulation, cluster: &Cluster) {
+async fn check_idle_cluster(sim: &Simulation, cluster: &Cluster) {
     // Wait until all nodes are running, because a starting node writes a join record.
     while !sim.hosts.iter().all(Host::is_running) {
         sleep(Duration::from_millis(100)).await;
@@ -115,8 +115,8 @@ fn check_shared(sim: &Simulation) {
         }
         let counts = members.iter().filter_map(|member| member.counts.get(key));
         let copies: u32 = counts.map(|count| count.total).sum();
-        let ended = session_ended && message.qos == 2;
-        let lost = message.outcome == Outcome::Acknowledged && copies == 0 && !ended;
+        let may_be_lost = session_ended && message.qos == 2;
+        let lost = message.outcome == Outcome::Acknowledged && copies == 0 && !may_be_lost;
         let twice = all_use_qos_2 && message.qos == 2 && copies > 1;
         if lost || twice {
             let text = format!("{copies} copies of {key:?} were sent to members: {message:?}");
@@ -134,7 +134,7 @@ fn check_wills(sim: &Simulation) {
     let outages = sim.outages.lock();
     // When a client moves to another node, that node waits only half a second for the old node to
     // process the DISCONNECT. If storage is slow, the takeover can come first and publish the Will.
-    let may_overtake = sim.plan.nodes > 1 && sim.plan.faults.storage_errors;
+    let takeover_may_come_first = sim.plan.nodes > 1 && sim.plan.faults.storage_errors;
     for (key, expected, at_ms) in sim.wills.lock().iter() {
         let near_outage =
             outages.iter().any(|out| (*at_ms..at_ms + WILL_STORED_WITHIN_MS).contains(out));
@@ -142,7 +142,7 @@ fn check_wills(sim: &Simulation) {
         let allowed = match expected {
             _ if near_outage => received_count <= 1,
             ExpectedWill::Published => received_count == 1,
-            ExpectedWill::Cancelled if !may_overtake => received_count == 0,
+            ExpectedWill::Cancelled if !takeover_may_come_first => received_count == 0,
             ExpectedWill::Cancelled | ExpectedWill::Either => received_count <= 1,
         };
         if !allowed {

@@ -64,15 +64,15 @@ impl Plan {
         let mut plan = Plan { storage_kind: StorageKind::Cluster, nodes, ..Plan::new(rng) };
         if plan.faults.unreliable_clients {
             // Most bugs in a cluster need several faults at once.
-            plan.faults.storage_errors |= rng.chance(600);
+            plan.faults.storage_errors |= rng.chance_per_mille(600);
         }
         if plan.faults.storage_errors {
-            plan.has_redis_failovers = rng.chance(650);
+            plan.has_redis_failovers = rng.chance_per_mille(650);
             // With this short timeout, a stalled node refuses a CONNECT long before it is declared
             // failed.
             plan.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
         }
-        if plan.non_persistent_members > 0 && rng.chance(500) {
+        if plan.non_persistent_members > 0 && rng.chance_per_mille(500) {
             // With just one persistent member, the non-persistent member is often the only one that
             // is connected.
             plan.members = 1;
@@ -100,7 +100,7 @@ impl Plan {
             non_persistent_subscribers: rng.between(1, 3) as u32,
             will_clients: if unreliable_clients { rng.between(1, 2) as u32 } else { 0 },
             members: rng.between(2, 3) as u32,
-            non_persistent_members: u32::from(rng.chance(300)),
+            non_persistent_members: u32::from(rng.chance_per_mille(300)),
             messages: rng.between(20, 60) as u32,
             max_client_pause_ms: *rng.pick(&[400, 2000]),
             max_fault_pause_ms: *rng.pick(&[4000, 4000, 16_000]),

@@ -58,7 +58,7 @@ impl Publisher {
         let level = *rng.pick(&[Level::V311, Level::V5]);
         // The first publisher sends retained messages. The final checks must know their outcome, so
         // its session is persistent.
-        let persistent = number == 0 || rng.chance(700);
+        let persistent = number == 0 || rng.chance_per_mille(700);
         if !persistent {
             sim.non_persistent.lock().insert(format!("p{number}"));
         }
@@ -190,7 +190,7 @@ impl Publisher {
                     Err(end) => return DisconnectMode::Lost(end),
                 },
                 () = sleep_until(next_at), if may_send => {
-                    if sim.plan.faults.unreliable_clients && self.rng.chance(60) {
+                    if sim.plan.faults.unreliable_clients && self.rng.chance_per_mille(60) {
                         return match self.rng.below(3) {
                             0 => DisconnectMode::Drop,
                             1 => DisconnectMode::KeepOpen,
@@ -203,7 +203,7 @@ impl Publisher {
                         }
                     }
                     next_at = Instant::now() + self.rng.ms(0, 400);
-                    if sim.plan.faults.unreliable_clients && self.rng.chance(20) {
+                    if sim.plan.faults.unreliable_clients && self.rng.chance_per_mille(20) {
                         // The client neither reads nor writes for a while.
                         tokio::time::sleep(self.rng.ms(100, 3000)).await;
                     }
@@ -216,14 +216,14 @@ impl Publisher {
     fn publish(&mut self, connection: &mut Connection) {
         let number = self.sent;
         self.sent += 1;
-        let is_retained = self.number == 0 && self.rng.chance(300);
+        let is_retained = self.number == 0 && self.rng.chance_per_mille(300);
         let qos = if is_retained { self.rng.between(1, 2) } else { self.rng.below(3) } as u8;
         let topic = match self.rng.below(5) {
             _ if is_retained => format!("r/{}", self.rng.below(3)),
             0 | 1 => format!("c/{}", self.rng.below(2)),
             _ => format!("s/{}", self.rng.below(3)),
         };
-        let filler = if self.rng.chance(100) { 3000 } else { self.rng.below(200) };
+        let filler = if self.rng.chance_per_mille(100) { 3000 } else { self.rng.below(200) };
         let mut payload = format!("{}/{number}/", self.number).into_bytes();
         payload.resize(payload.len() + filler as usize, b'.');
         let id = if qos == 0 { 0 } else { self.fresh_id() };

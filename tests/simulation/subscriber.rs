@@ -295,7 +295,7 @@ impl Subscriber {
             3 if self.is_unreliable => return Some(DisconnectMode::KeepOpen),
             4 if self.is_unreliable => return Some(DisconnectMode::Disconnect),
             5 | 6 if self.is_unreliable && self.request.is_none() && self.subscribed => {
-                let is_stalled = self.rng.chance(150) && self.sim.stall(&connection.node);
+                let is_stalled = self.rng.chance_per_mille(150) && self.sim.stall(&connection.node);
                 self.change_subscription(connection);
                 // The client reconnects without waiting for the stalled node, which may store the
                 // request late.
@@ -306,21 +306,24 @@ impl Subscriber {
                 }
             }
             // Ends the session, and starts a new one on the next connection.
-            8 if self.is_unreliable && self.may_restart_session() && self.rng.chance(500) => {
+            8 if self.is_unreliable
+                && self.may_restart_session()
+                && self.rng.chance_per_mille(500) =>
+            {
                 self.clean_start = true;
-                if self.rng.chance(300) {
+                if self.rng.chance_per_mille(300) {
                     self.sim.trace.note(&self.name, "ends its session");
                     connection.send(&DISCONNECT_AND_EXPIRE);
                     return Some(DisconnectMode::Disconnect);
                 }
                 // With a take-over, the session ends while the group is still assigning messages to
                 // it.
-                if self.sim.plan.nodes == 1 && self.rng.chance(500) {
+                if self.sim.plan.nodes == 1 && self.rng.chance_per_mille(500) {
                     return Some(DisconnectMode::TakeOver);
                 }
                 return Some(DisconnectMode::Drop);
             }
-            9 if self.is_unreliable && self.may_leave_group() && self.rng.chance(500) => {
+            9 if self.is_unreliable && self.may_leave_group() && self.rng.chance_per_mille(500) => {
                 self.sim.history.lock().sessions[self.session].group_exits += 1;
                 (self.is_outside_group, self.was_outside_group) = (true, true);
                 self.unsubscribe(connection, SHARED);
@@ -346,10 +349,10 @@ impl Subscriber {
     /// Subscribes to [`CHANGING_FILTER`] with a random QoS, or unsubscribes.
     fn change_subscription(&mut self, connection: &mut Connection) {
         self.sim.history.lock().end_subscription(self.session, CHANGING_FILTER);
-        if self.rng.chance(300) {
+        if self.rng.chance_per_mille(300) {
             self.sim.crash_soon.notify_one();
         }
-        if self.rng.chance(500) {
+        if self.rng.chance_per_mille(500) {
             let qos = self.rng.below(3) as u8;
             return self.subscribe(connection, vec![(CHANGING_FILTER, qos)]);
         }

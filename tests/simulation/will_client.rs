@@ -24,7 +24,7 @@ pub(crate) enum ExpectedWill {
 pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
     let name = format!("m{number}");
     let level = *rng.pick(&[Level::V311, Level::V5]);
-    let persistent = rng.chance(500);
+    let persistent = rng.chance_per_mille(500);
     if !persistent {
         sim.non_persistent.lock().insert(name.clone());
     }

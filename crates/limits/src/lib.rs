@@ -232,16 +232,16 @@ pub const HASHING_QUEUE: usize = 4096;
 /// Timeout for each wait during authentication. A client is refused with 0x89 (v3: 3) if it waits
 /// longer for its password check, or for its turn to call the HTTP authentication service. The same
 /// timeout applies to a client's SCRAM response, and to the wait for a reloaded JSON Web Key Set.
-pub const AUTHENTICATION_MS: u64 = 10_000;
+pub const AUTHENTICATION_TIMEOUT_MS: u64 = 10_000;
 /// Clients that wait for the HTTP authentication service; at most half of them from one address.
 /// Further ones are refused with 0x89 (v3: 3).
-pub const SERVICE_QUEUE: usize = 4096;
+pub const HTTP_AUTH_WAITING_CLIENTS: usize = 4096;
 /// Consecutive failed requests after which the HTTP authentication service is not called for a
 /// while.
-pub const SERVICE_FAILURES: u32 = 3;
-/// How long the HTTP authentication service is not called after [`SERVICE_FAILURES`] failures.
+pub const HTTP_AUTH_FAILURES: u32 = 3;
+/// How long the HTTP authentication service is not called after [`HTTP_AUTH_FAILURES`] failures.
 /// During this time, clients are refused with 0x88 (v3: 3).
-pub const SERVICE_PAUSE_MS: u64 = 1000;
+pub const HTTP_AUTH_PAUSE_MS: u64 = 1000;
 /// Keys in a JSON Web Key Set. A set with more is ignored.
 pub const JWKS_KEYS: usize = 64;
 /// Shortest interval between two requests for a JSON Web Key Set.

@@ -846,6 +846,7 @@ fn count_dropped(
 }
 
 impl MovePlan {
+    /// Whether the plan skips every message: none is dropped or moved, and none waits for capacity.
     fn is_empty(&self) -> bool {
         self.dropped.is_empty() && self.moves.is_empty() && !self.has_waiting
     }

@@ -263,7 +263,7 @@ impl Subscriptions {
     pub fn resolver(this: &Arc<Self>) -> Resolver {
         let this = Arc::clone(this);
         let resolve = move |_: Position, before: Option<&[u8]>, row: Row| {
-            this.resolve(before, row).map(|row| ResolvedRow { row, claimed: None })
+            this.resolve(before, row).map(|row| ResolvedRow { row, claimant: None })
         };
         Resolver { resolve: Arc::new(resolve), needs_previous: false }
     }

@@ -285,7 +285,7 @@ impl Drop for HashingPool {
 
 /// Waits for work that was submitted to the pool.
 async fn wait_for_result<T>(receiver: oneshot::Receiver<T>) -> Result<T, Busy> {
-    let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);
+    let max_wait = Duration::from_millis(limits::AUTHENTICATION_TIMEOUT_MS);
     match tokio::time::timeout(max_wait, receiver).await {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(_)) | Err(_) => {

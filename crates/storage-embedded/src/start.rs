@@ -226,7 +226,7 @@ fn create_stores(
         log: Arc::new(log),
         tables: Arc::new(tables),
         queues: Arc::new(queues),
-        bucket: Arc::new(LocalBucket::new(&settings.quota_windows)),
+        quota_bucket: Arc::new(LocalBucket::new(&settings.quota_windows)),
         device_bucket: Arc::new(LocalBucket::new(&settings.device_rate_windows)),
         peers: None,
     }

@@ -110,7 +110,7 @@ pub trait AppendCallback: Send + Sync {
 
     /// Called before `on_complete` if the log has stored the messages, and the append now waits
     /// only for the read-back (see [`Self::waits_for_read_back`]). That wait has no time limit.
-    fn on_awaiting_reader(&self, _append_id: u64) {}
+    fn on_awaiting_read_back(&self, _append_id: u64) {}
 }
 
 #[derive(Clone, Debug)]
@@ -378,7 +378,7 @@ pub trait TableObserver: Send + Sync {
 pub struct ResolvedRow {
     pub row: Row,
     /// The node that has claimed the session, if the row is a claim.
-    pub claimed: Option<Arc<str>>,
+    pub claimant: Option<Arc<str>>,
 }
 
 /// Decides what a row changes, given its position and the previous value of the key. Returns `None`
@@ -846,7 +846,7 @@ pub struct Stores {
     pub tables: Arc<dyn TableStore>,
     pub queues: Arc<dyn DurableQueues>,
     /// For the throughput quota, which limits the messages received and delivered (QUO-1).
-    pub bucket: Arc<dyn TokenBucket>,
+    pub quota_bucket: Arc<dyn TokenBucket>,
     /// Limits the rate at which messages are stored in DEVICE queues (DEV-7).
     pub device_bucket: Arc<dyn TokenBucket>,
     /// The other nodes. `None` for a single node.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_limits::AUTHENTICATION_MS;
+use sluice_limits::AUTHENTICATION_TIMEOUT_MS;
 use sluice_mqtt::codec::{self, Auth, Connect, DecodeError, Packet, Peer};
 use sluice_mqtt::{ProtocolVersion, ReasonCode};
 use sluice_security::{
@@ -93,7 +93,7 @@ where
     let data = connect.properties.authentication_data.as_deref();
     let exchange = security.begin_scram(method, data, attempt)?;
     let challenge = auth_packet(ReasonCode::ContinueAuthentication, method, exchange.challenge());
-    let time_limit = Duration::from_millis(AUTHENTICATION_MS);
+    let time_limit = Duration::from_millis(AUTHENTICATION_TIMEOUT_MS);
     let response = tokio::select! {
         biased;
         response = timeout(time_limit, send_challenge(stream, &challenge)) => {

@@ -384,15 +384,15 @@ fn with_command(known: Option<SessionRow>, value: &[u8]) -> Option<SessionRow> {
 /// other row takes effect only if it has the epoch of the newest claim.
 pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Option<ResolvedRow> {
     let known = before.and_then(|value| SessionRow::decode(value).ok());
-    let Some(value) = &row.value else { return Some(ResolvedRow { row, claimed: None }) };
+    let Some(value) = &row.value else { return Some(ResolvedRow { row, claimant: None }) };
     if let Some((&ENDED, epoch)) = value.split_first() {
         let epoch = u64::from_le_bytes(epoch.try_into().ok()?);
         known.filter(|known| known.epoch == epoch)?;
-        return Some(ResolvedRow { row: Row { value: None, ..row }, claimed: None });
+        return Some(ResolvedRow { row: Row { value: None, ..row }, claimant: None });
     }
     if let Some((&COMMAND, command)) = value.split_first() {
         let value = encode_row(&with_command(known, command)?);
-        return Some(ResolvedRow { row: Row { value: Some(value), ..row }, claimed: None });
+        return Some(ResolvedRow { row: Row { value: Some(value), ..row }, claimant: None });
     }
     let mut new_row = SessionRow::decode(value).ok()?;
     if new_row.claim.is_none() {
@@ -415,11 +415,11 @@ pub(super) fn resolve(position: Position, before: Option<&[u8]>, row: Row) -> Op
         new_row.client = known.client;
         new_row.owner = known.owner;
         let row = Row { value: Some(encode_row(&new_row)), ..row };
-        return Some(ResolvedRow { row, claimed: None });
+        return Some(ResolvedRow { row, claimant: None });
     }
     let new_row = new_row.evaluate(known.as_ref(), position.offset)?;
-    let claimed = Some(Arc::from(&*new_row.node));
-    Some(ResolvedRow { row: Row { value: Some(encode_row(&new_row)), ..row }, claimed })
+    let claimant = Some(Arc::from(&*new_row.node));
+    Some(ResolvedRow { row: Row { value: Some(encode_row(&new_row)), ..row }, claimant })
 }
 
 fn key(client_id: &ClientId) -> Bytes {

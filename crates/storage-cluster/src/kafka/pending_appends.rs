@@ -134,7 +134,7 @@ impl PendingAppends {
                     let (callback, append_id) = (Arc::clone(&append.callback), append.append_id);
                     inner.awaiting_reader.push_back((number, append, outcome));
                     drop(inner);
-                    callback.on_awaiting_reader(append_id);
+                    callback.on_awaiting_read_back(append_id);
                     continue;
                 }
             }
@@ -234,7 +234,7 @@ mod tests {
             true
         }
 
-        fn on_awaiting_reader(&self, append_id: u64) {
+        fn on_awaiting_read_back(&self, append_id: u64) {
             self.0.lock().push(append_id);
         }
     }

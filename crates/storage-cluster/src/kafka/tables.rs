@@ -60,7 +60,7 @@ impl Observers {
     /// Applies the table's resolver. Returns `None` if the row has no effect.
     fn resolve(&mut self, position: u64, row: Row) -> Option<ResolvedRow> {
         let Some(resolver) = self.resolvers.get(&row.table) else {
-            return Some(ResolvedRow { row, claimed: None });
+            return Some(ResolvedRow { row, claimant: None });
         };
         let observer = self.by_table.get(&row.table);
         if !resolver.needs_previous && observer.is_some() {
@@ -252,10 +252,10 @@ impl KafkaTableStore {
         let mut accepted = Vec::with_capacity(rows.len());
         let is_startup_over = self.is_startup_over.load(Ordering::Acquire);
         for row in rows {
-            let Some(ResolvedRow { row, claimed }) = observers.resolve(position, row) else {
+            let Some(ResolvedRow { row, claimant }) = observers.resolve(position, row) else {
                 continue;
             };
-            if let Some(node) = claimed {
+            if let Some(node) = claimant {
                 let client = ClientId::new(&String::from_utf8_lossy(&row.key));
                 claims.push((client, node));
             }
@@ -426,7 +426,7 @@ mod tests {
     fn a_row_that_arrives_during_a_load_is_resolved_with_the_loaded_rows() {
         let (table, key) = (Table::Sessions, Bytes::from("client"));
         let only_updates =
-            |_, previous: Option<&[u8]>, row| previous.map(|_| ResolvedRow { row, claimed: None });
+            |_, previous: Option<&[u8]>, row| previous.map(|_| ResolvedRow { row, claimant: None });
         let (mut observers, mut unwritten) = (Observers::default(), UnwrittenRows::default());
         observers.set_resolver(
             table,
@@ -448,7 +448,7 @@ mod tests {
         let table = Table::Subscriptions;
         let row = |key: &'static str| Row { table, key: key.into(), value: Some("new".into()) };
         let only_inserts = |_, previous: Option<&[u8]>, row| {
-            previous.is_none().then_some(ResolvedRow { row, claimed: None })
+            previous.is_none().then_some(ResolvedRow { row, claimant: None })
         };
         let (mut observers, mut unwritten) = (Observers::default(), UnwrittenRows::default());
         let resolver = Resolver { resolve: Arc::new(only_inserts), needs_previous: false };

@@ -110,7 +110,7 @@ impl Redis {
     }
 
     /// The token bucket of the throughput quota, shared by all nodes (QUO-1).
-    pub fn bucket(&self) -> Arc<dyn TokenBucket> {
+    pub fn quota_bucket(&self) -> Arc<dyn TokenBucket> {
         let windows = self.shards.settings.quota_windows.clone();
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "bucket", windows))
     }

@@ -176,7 +176,7 @@ impl ClusterNode {
             log: Arc::new(LogStores(Arc::clone(&self.log))),
             tables: Arc::new(LogStores(Arc::clone(&self.log))),
             queues: Arc::<NodeQueues>::clone(&self.queues),
-            bucket: Arc::new(LocalBucket::new(&[])),
+            quota_bucket: Arc::new(LocalBucket::new(&[])),
             device_bucket: Arc::new(LocalBucket::new(&[])),
             peers: Some(Arc::clone(&self.log.peers)),
         }

@@ -41,7 +41,7 @@ impl NodeAppends {
         let Some(append) = pending.iter().find(|append| append.number == number) else { return };
         let (callback, append_id) = (Arc::clone(&append.callback), append.append_id);
         drop(pending);
-        callback.on_awaiting_reader(append_id);
+        callback.on_awaiting_read_back(append_id);
     }
 
     /// Sets the outcome of every append that does not have one yet.

@@ -31,7 +31,7 @@ impl SimulatedObservers {
     fn resolve_with(&self, position: u64, current: Option<&[u8]>, row: Row) -> Option<ResolvedRow> {
         match self.resolvers.get(&row.table) {
             Some(resolver) => (resolver.resolve)(at(position), current, row),
-            None => Some(ResolvedRow { row, claimed: None }),
+            None => Some(ResolvedRow { row, claimant: None }),
         }
     }
 }
@@ -58,8 +58,8 @@ impl NodeLog {
         let (mut claims, mut accepted) = (Vec::new(), Vec::new());
         for row in rows {
             let resolved = observers.resolve(position, row.clone());
-            let Some(ResolvedRow { row, claimed }) = resolved else { continue };
-            if let Some(claimant) = claimed {
+            let Some(ResolvedRow { row, claimant }) = resolved else { continue };
+            if let Some(claimant) = claimant {
                 let client = ClientId::new(&String::from_utf8_lossy(&row.key));
                 claims.push(ClusterChange::Claimed { client, claimant });
             }

@@ -382,7 +382,7 @@ pub async fn messages_without_an_expiry_get_the_configured_one(factory: &dyn Fac
 pub async fn the_token_bucket_is_limited(factory: &dyn Factory) {
     let options = Options { tokens: 10, ..Options::default() };
     let harness = Harness::with(factory, options).await;
-    let bucket = &harness.stores.bucket;
+    let bucket = &harness.stores.quota_bucket;
     assert_eq!(bucket.draw(4).await.expect("tokens can be drawn"), 4);
     assert_eq!(bucket.draw(100).await.expect("tokens can be drawn"), 6);
     assert_eq!(bucket.draw(1).await.expect("tokens can be drawn"), 0);

@@ -90,7 +90,7 @@ impl Memory {
             log: Arc::new(MemoryLog { engine: engine() }),
             tables: Arc::new(MemoryTables { engine: engine() }),
             queues: Arc::new(MemoryQueues { engine: engine() }),
-            bucket: Arc::new(LocalBucket::new(&self.config.quota_windows)),
+            quota_bucket: Arc::new(LocalBucket::new(&self.config.quota_windows)),
             device_bucket: Arc::new(LocalBucket::new(&[])),
             peers: None,
         }

@@ -232,7 +232,7 @@ impl HttpAuthenticator {
             Err(reason) => return Ok(AuthOutcome::Skipped(reason)),
         };
         let waiting_client = self.enqueue(attempt.peer.address).ok_or(Busy)?;
-        let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);
+        let max_wait = Duration::from_millis(limits::AUTHENTICATION_TIMEOUT_MS);
         let permit = timeout(max_wait, self.permits.acquire()).await;
         // The semaphore is never closed, so an error means that the wait timed out.
         let Ok(Ok(_permit)) = permit else { return Err(Busy) };
@@ -278,11 +278,11 @@ impl HttpAuthenticator {
         let mut circuit_breaker = self.circuit_breaker.lock();
         *circuit_breaker = match *circuit_breaker {
             _ if !is_down => CircuitBreaker::Closed(0),
-            CircuitBreaker::Closed(failed) if failed + 1 < limits::SERVICE_FAILURES => {
+            CircuitBreaker::Closed(failed) if failed + 1 < limits::HTTP_AUTH_FAILURES => {
                 CircuitBreaker::Closed(failed + 1)
             }
             CircuitBreaker::Closed(_) | CircuitBreaker::Open(_) => {
-                let pause = Duration::from_millis(limits::SERVICE_PAUSE_MS);
+                let pause = Duration::from_millis(limits::HTTP_AUTH_PAUSE_MS);
                 CircuitBreaker::Open(Instant::now() + pause)
             }
         };
@@ -307,10 +307,10 @@ impl HttpAuthenticator {
         let address = address.map(limits::source_of);
         let mut waiting = self.waiting.lock();
         let from_address = waiting.by_address.get(&address).copied().unwrap_or(0);
-        let is_full = waiting.total >= limits::SERVICE_QUEUE;
+        let is_full = waiting.total >= limits::HTTP_AUTH_WAITING_CLIENTS;
         // One address may fill only half of the queue, so that it cannot lock out all others.
         // Clients without an address are local, and may fill all of it.
-        if is_full || (address.is_some() && from_address >= limits::SERVICE_QUEUE / 2) {
+        if is_full || (address.is_some() && from_address >= limits::HTTP_AUTH_WAITING_CLIENTS / 2) {
             return None;
         }
         waiting.total += 1;
@@ -478,7 +478,8 @@ mod tests {
         };
         let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
         let wait = |address: &str| provider.enqueue(Some(address.parse().expect("an address")));
-        let waiting: Vec<_> = (0..limits::SERVICE_QUEUE / 2).map(|_| wait("2001:db8::1")).collect();
+        let waiting: Vec<_> =
+            (0..limits::HTTP_AUTH_WAITING_CLIENTS / 2).map(|_| wait("2001:db8::1")).collect();
         assert!(wait("2001:db8::2").is_none());
         assert!(wait("2001:db8:0:1::1").is_some());
         drop(waiting);
@@ -518,7 +519,7 @@ mod tests {
         let long = "%".repeat(30_000);
         let username = Some(long.as_str());
         let attempt = ConnectAttempt { client_id: "c", username, password: None, peer: &peer };
-        for _ in 0..limits::SERVICE_FAILURES {
+        for _ in 0..limits::HTTP_AUTH_FAILURES {
             assert!(matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_))));
         }
         assert_eq!(*provider.circuit_breaker.lock(), CircuitBreaker::Closed(0));
@@ -543,7 +544,7 @@ mod tests {
         let peer = PeerIdentity::default();
         let attempt =
             ConnectAttempt { client_id: "c", username: None, password: None, peer: &peer };
-        for _ in 0..limits::SERVICE_FAILURES {
+        for _ in 0..limits::HTTP_AUTH_FAILURES {
             let close = async {
                 let (mut stream, _) = service.accept().await.expect("a connection");
                 stream.read_u8().await.expect("a request");
@@ -554,7 +555,7 @@ mod tests {
         assert_eq!(*provider.circuit_breaker.lock(), CircuitBreaker::Closed(0));
         // A service that cannot be reached still opens the circuit breaker.
         drop(service);
-        for _ in 0..limits::SERVICE_FAILURES {
+        for _ in 0..limits::HTTP_AUTH_FAILURES {
             assert!(matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_))));
         }
         assert!(matches!(*provider.circuit_breaker.lock(), CircuitBreaker::Open(_)));

@@ -135,7 +135,7 @@ impl KeySet {
             return Arc::clone(&self.keys.read());
         }
         self.refresh_requested.notify_one();
-        let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);
+        let max_wait = Duration::from_millis(limits::AUTHENTICATION_TIMEOUT_MS);
         // If the load fails or takes too long, the previous keys are used.
         drop(timeout(max_wait, attempts.changed()).await);
         Arc::clone(&self.keys.read())

@@ -51,7 +51,7 @@ impl AppendCallback for OwnershipCheck {
         true
     }
 
-    fn on_awaiting_reader(&self, append_id: u64) {
+    fn on_awaiting_read_back(&self, append_id: u64) {
         self.window.stop_timeout(append_id);
     }
 }
