@@ -14,7 +14,7 @@ use std::time::Duration;
 use criterion::Criterion;
 use sluice_allocator as _;
 use sluice_delivery::{SessionHandles, SessionSnapshot};
-use sluice_limits::quota::{Purpose, Quota, QuotaSettings};
+use sluice_limits::quota::{Quota, QuotaKind, QuotaSettings};
 use sluice_limits::{RateTable, RateWindows};
 use sluice_mqtt::codec::{self, Packet, Peer, Publish};
 use sluice_mqtt::{ClientId, ProtocolVersion, QoS, SubscriptionOptions, TopicFilter};
@@ -30,7 +30,7 @@ fn windows(text: &str) -> RateWindows {
 /// Limits that are never reached, so that all checks run.
 fn limits(runtime: &tokio::runtime::Runtime) -> RateLimits {
     let never_reached = windows("4294967295:1");
-    let settings = QuotaSettings::new(Purpose::Throughput, &never_reached, None, None);
+    let settings = QuotaSettings::new(QuotaKind::Throughput, &never_reached, None, None);
     let quota = Quota::new(settings, Arc::new(LocalBucket::new(&[])));
     let background_quota = Arc::clone(&quota);
     let run = async move { background_quota.run().await };
@@ -91,13 +91,13 @@ fn main() {
     let mut criterion = Criterion::default().configure_from_args();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime");
-    let on = limits(&runtime);
+    let all_limits = limits(&runtime);
     let mut group = criterion.benchmark_group("admission");
     let cases = [
         ("off", &RateLimits::default(), subscribed(0, "none"), 1),
-        ("all on", &on, subscribed(0, "none"), 1),
-        ("all on, varying topics", &on, subscribed(1000, "other/+"), 1000),
-        ("all on, fan-out of 1000", &on, subscribed(1000, "site/#"), 1),
+        ("all on", &all_limits, subscribed(0, "none"), 1),
+        ("all on, varying topics", &all_limits, subscribed(1000, "other/+"), 1000),
+        ("all on, fan-out of 1000", &all_limits, subscribed(1000, "site/#"), 1),
     ];
     for (name, limits, subscriptions, topics) in cases {
         let frames = frames(topics);

@@ -67,8 +67,8 @@ impl Backend for ClusterBackend {
             log: kafka.log(),
             tables: kafka.tables(),
             queues: applications.queues(),
-            bucket: redis.bucket(),
-            device_bucket: redis.bucket(),
+            quota_bucket: redis.quota_bucket(),
+            device_bucket: redis.quota_bucket(),
             peers: None,
         }
     }
@@ -93,7 +93,7 @@ impl Factory for KafkaAndRedis {
                 prefix: prefix.as_str().into(),
                 queue_limit: options.queue_limit,
                 queue_ttl: Duration::from_millis(options.queue_ttl_ms),
-                bucket: vec![window],
+                quota_windows: vec![window],
                 ..RedisSettings::default()
             };
             let kafka_settings = KafkaSettings::new(KafkaConfig {

@@ -30,7 +30,7 @@ impl Backend for RedisBackend {
     fn stores(&self) -> Stores {
         let stores = self.memory.as_ref().expect("the backend is open").stores();
         let redis = self.redis.as_ref().expect("the backend is open");
-        Stores { queues: redis.queues(), bucket: redis.bucket(), ..stores }
+        Stores { queues: redis.queues(), quota_bucket: redis.quota_bucket(), ..stores }
     }
 
     fn crash(&mut self) -> BoxFuture<'_, ()> {
@@ -60,7 +60,7 @@ impl Factory for OnRedis {
             let settings = RedisSettings {
                 queue_limit: options.queue_limit,
                 queue_ttl: Duration::from_millis(options.queue_ttl_ms),
-                bucket: vec![Window {
+                quota_windows: vec![Window {
                     capacity: options.tokens,
                     period: Duration::from_secs(3600),
                 }],

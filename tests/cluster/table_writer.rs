@@ -29,9 +29,9 @@ fn kafka_consumer() -> Option<BaseConsumer> {
 /// All values of one key in a table's topic, as text and in order.
 fn stored_values(topic: &str, key: &str) -> Vec<String> {
     let Some(consumer) = kafka_consumer() else { return Vec::new() };
-    let mut all = TopicPartitionList::new();
-    all.add_partition_offset(topic, 0, Offset::Beginning).unwrap();
-    consumer.assign(&all).unwrap();
+    let mut partitions = TopicPartitionList::new();
+    partitions.add_partition_offset(topic, 0, Offset::Beginning).unwrap();
+    consumer.assign(&partitions).unwrap();
     let (mut found, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
     loop {
         assert!(Instant::now() < deadline, "timed out reading {topic}");
@@ -46,15 +46,15 @@ fn stored_values(topic: &str, key: &str) -> Vec<String> {
     }
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {description}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-fn is_last(topic: &str, key: &str, text: &str) -> bool {
+fn last_value_contains(topic: &str, key: &str, text: &str) -> bool {
     stored_values(topic, key).last().is_some_and(|value| value.contains(text))
 }
 
@@ -79,7 +79,7 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     let mut client = Client::connect(&nodes[1], &Connect::v5("client"));
     client.retain("k", "first");
     let topic = format!("{prefix}tbmq.msg.retained");
-    wait_until("the first node writes rows", || is_last(&topic, "k", "first"));
+    wait_until("the first node writes rows", || last_value_contains(&topic, "k", "first"));
     // When the first node next reaches the fail point `rows.sent`, it deletes this file and
     // suspends itself.
     std::fs::write(&trigger, "stop").unwrap();
@@ -87,14 +87,14 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
     wait_until("the first node is suspended", || !trigger.exists());
     wait_until("the first node is fenced", || nodes[1].log().contains("missed its heartbeats"));
     client.retain("k", "newest");
-    wait_until("the successor writes", || is_last(&topic, "k", "newest"));
+    wait_until("the successor writes", || last_value_contains(&topic, "k", "newest"));
     nodes[0].resume();
     let status = nodes[0].await_exit();
     assert_eq!(status.code(), Some(1), "{}", nodes[0].log());
     let values = stored_values(&topic, "k");
     assert!(values.last().is_some_and(|value| value.contains("newest")), "{values:?}");
     client.retain("k", "next");
-    wait_until("the successor continues", || is_last(&topic, "k", "next"));
+    wait_until("the successor continues", || last_value_contains(&topic, "k", "next"));
 }
 
 /// CLU: every CONNECT writes a session row, so new rows may never stop arriving. The table writer
@@ -131,10 +131,13 @@ fn the_table_writer_commits_while_clients_keep_connecting() {
 #[test]
 fn a_second_process_with_the_same_node_name_replaces_the_first() {
     let Some(prefix) = services().map(|services| services.prefix()) else { return };
-    let named = ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| (name.to_owned(), prefix.clone()));
+    let prefix_settings =
+        ["TB_KAFKA_PREFIX", "CACHE_PREFIX"].map(|name| (name.to_owned(), prefix.clone()));
     let allowed = ["WARN", "excluded this node"];
-    let start =
-        || nodes_with_own_settings(&[named.to_vec()], &allowed).and_then(|mut nodes| nodes.pop());
+    let start = || {
+        nodes_with_own_settings(&[prefix_settings.to_vec()], &allowed)
+            .and_then(|mut nodes| nodes.pop())
+    };
     let Some(mut first) = start() else { return };
     let persistent = Connect::v5("c").persistent();
     let mut client = Client::connect(&first, &persistent);

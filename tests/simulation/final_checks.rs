@@ -7,7 +7,9 @@ use sluice_storage_testing::cluster::Cluster;
 use tokio::time::{sleep, timeout};
 
 use crate::connection::open;
-use crate::history::{History, Key, Message, Outcome, SHARED_TOPICS, Session, WILLS_FROM, matches};
+use crate::history::{
+    FIRST_WILL_PUBLISHER, History, Key, Message, Outcome, SHARED_TOPICS, Session, matches,
+};
 use crate::host::Host;
 use crate::rng::Rng;
 use crate::run::Simulation;
@@ -28,13 +30,13 @@ pub(crate) async fn check(sim: &Simulation, dropped: u64, rng: Rng) {
     }
     check_retained(sim, rng).await;
     if let Some(cluster) = sim.cluster.get() {
-        check_quiet(sim, cluster).await;
+        check_idle_cluster(sim, cluster).await;
     }
 }
 
 /// When the clients are idle, the nodes of a cluster write nothing but heartbeats, and no messages
 /// remain queued. No non-persistent session is left behind.
-async fn check_quiet(sim: &Simulation, cluster: &Cluster) {
+async fn check_idle_cluster(sim: &Simulation, cluster: &Cluster) {
     // Wait until all nodes are running, because a starting node writes a join record.
     while !sim.hosts.iter().all(Host::is_running) {
         sleep(Duration::from_millis(100)).await;
@@ -46,9 +48,9 @@ async fn check_quiet(sim: &Simulation, cluster: &Cluster) {
     // A storage fault can lose an acknowledgement. The message then stays queued until its client
     // reconnects.
     let backlogs = if sim.plan.faults.storage_errors { vec![] } else { cluster.backlogs() };
-    let temporary = sim.temporary.lock();
+    let non_persistent = sim.non_persistent.lock();
     let left: Vec<String> =
-        cluster.sessions().into_iter().filter(|client| temporary.contains(client)).collect();
+        cluster.sessions().into_iter().filter(|client| non_persistent.contains(client)).collect();
     if written > 0 || !backlogs.is_empty() || !left.is_empty() {
         let text = format!(
             "{written} records were written while idle; backlogs: {backlogs:?}; sessions that did \
@@ -64,7 +66,7 @@ fn check_received(sim: &Simulation) {
     let history = sim.history.lock();
     for session in &history.sessions {
         for (key, message) in &history.messages {
-            let count = session.counts.get(key).map_or(0, |count| count.all);
+            let count = session.counts.get(key).map_or(0, |count| count.total);
             let expected = !session.ended && session.persistent && expects(session, message);
             if expected && message.outcome == Outcome::Acknowledged && count == 0 {
                 let text = format!("{} did not receive {key:?}: {message:?}", session.name);
@@ -82,7 +84,7 @@ fn check_received(sim: &Simulation) {
 /// message with QoS 1 or 2, and that existed from before the PUBLISH until its acknowledgement.
 fn expects(session: &Session, message: &Message) -> bool {
     let is_earlier = |from: u64| message.attempts.first().is_some_and(|sent| from < *sent);
-    let is_later = |until: u64| message.acknowledged.is_some_and(|at| at < until);
+    let is_later = |until: u64| message.acknowledged.is_some_and(|time| time < until);
     session.subscriptions.iter().any(|subscription| {
         subscription.until.is_none_or(is_later)
             && subscription.qos.min(message.qos) > 0
@@ -96,23 +98,25 @@ fn expects(session: &Session, message: &Message) -> bool {
 /// be lost if the session of their member ends. Members without a persistent session can lose
 /// messages when their buffers are full, so the check is skipped if the run has such members.
 fn check_shared(sim: &Simulation) {
-    if sim.plan.temporary_members > 0 {
+    if sim.plan.non_persistent_members > 0 {
         return;
     }
     let history = sim.history.lock();
-    let members: Vec<&Session> = history.sessions.iter().filter(|one| one.is_member()).collect();
+    let members: Vec<&Session> =
+        history.sessions.iter().filter(|session| session.is_member()).collect();
     let session_ended = members.iter().any(|member| member.persistent && member.ended);
-    let subscriptions = members.iter().flat_map(|one| &one.subscriptions);
-    let all_use_qos_2 =
-        subscriptions.filter(|one| one.filter == SHARED).all(|subscription| subscription.qos == 2);
+    let subscriptions = members.iter().flat_map(|member| &member.subscriptions);
+    let all_use_qos_2 = subscriptions
+        .filter(|subscription| subscription.filter == SHARED)
+        .all(|subscription| subscription.qos == 2);
     for (key, message) in &history.messages {
         if message.qos == 0 || !matches(SHARED_TOPICS, &message.topic) {
             continue;
         }
-        let counts = members.iter().filter_map(|one| one.counts.get(key));
-        let copies: u32 = counts.map(|count| count.all).sum();
-        let ended = session_ended && message.qos == 2;
-        let lost = message.outcome == Outcome::Acknowledged && copies == 0 && !ended;
+        let counts = members.iter().filter_map(|member| member.counts.get(key));
+        let copies: u32 = counts.map(|count| count.total).sum();
+        let may_be_lost = session_ended && message.qos == 2;
+        let lost = message.outcome == Outcome::Acknowledged && copies == 0 && !may_be_lost;
         let twice = all_use_qos_2 && message.qos == 2 && copies > 1;
         if lost || twice {
             let text = format!("{copies} copies of {key:?} were sent to members: {message:?}");
@@ -130,15 +134,15 @@ fn check_wills(sim: &Simulation) {
     let outages = sim.outages.lock();
     // When a client moves to another node, that node waits only half a second for the old node to
     // process the DISCONNECT. If storage is slow, the takeover can come first and publish the Will.
-    let may_overtake = sim.plan.nodes > 1 && sim.plan.faults.storage_errors;
+    let takeover_may_come_first = sim.plan.nodes > 1 && sim.plan.faults.storage_errors;
     for (key, expected, at_ms) in sim.wills.lock().iter() {
         let near_outage =
             outages.iter().any(|out| (*at_ms..at_ms + WILL_STORED_WITHIN_MS).contains(out));
-        let received_count = collector.counts.get(key).map_or(0, |count| count.all);
+        let received_count = collector.counts.get(key).map_or(0, |count| count.total);
         let allowed = match expected {
             _ if near_outage => received_count <= 1,
             ExpectedWill::Published => received_count == 1,
-            ExpectedWill::Cancelled if !may_overtake => received_count == 0,
+            ExpectedWill::Cancelled if !takeover_may_come_first => received_count == 0,
             ExpectedWill::Cancelled | ExpectedWill::Either => received_count <= 1,
         };
         if !allowed {
@@ -161,7 +165,7 @@ fn check_drop_counters(sim: &Simulation, dropped: u64) {
             filters.iter().any(|subscription| matches(&subscription.filter, &message.topic))
         };
         expected_copies += history.messages.values().filter(matching).count() as u64;
-        received_count += session.counts.values().map(|count| u64::from(count.all)).sum::<u64>();
+        received_count += session.counts.values().map(|count| u64::from(count.total)).sum::<u64>();
     }
     let is_for_group = |message: &&Message| matches(SHARED_TOPICS, &message.topic);
     expected_copies += history.messages.values().filter(is_for_group).count() as u64;
@@ -211,9 +215,10 @@ async fn check_retained(sim: &Simulation, mut rng: Rng) {
 /// The last acknowledged value, and later ones that may have been stored.
 fn allowed_retained(history: &History, topic: &str) -> Vec<Option<Key>> {
     let mut allowed = Vec::new();
-    let all = history.messages.iter().rev();
-    let of_topic = all.filter(|(key, m)| key.0 < WILLS_FROM && m.retain && m.topic == topic);
-    for (key, message) in of_topic {
+    let messages = history.messages.iter().rev();
+    let retained =
+        messages.filter(|(key, m)| key.0 < FIRST_WILL_PUBLISHER && m.retain && m.topic == topic);
+    for (key, message) in retained {
         match message.outcome {
             Outcome::Acknowledged => {
                 allowed.push(Some(*key));

@@ -86,8 +86,8 @@ impl Host {
             tokio::pin!(changed);
             changed.as_mut().enable();
             if let Some(endpoint) = self.endpoint.lock().as_mut() {
-                let (ours, theirs) = tokio::io::duplex(buffer_bytes);
-                let link = Link { stream: theirs, power: Arc::clone(&endpoint.power) };
+                let (client_end, server_end) = tokio::io::duplex(buffer_bytes);
+                let link = Link { stream: server_end, power: Arc::clone(&endpoint.power) };
                 let (read, write) = tokio::io::split(link);
                 let write = SharedWriter::new(write);
                 let sessions = endpoint.sessions.clone();
@@ -104,7 +104,7 @@ impl Host {
                 let serve = async move { sessions.serve(read, write, incoming).await };
                 endpoint.serving.retain(|serving| !serving.is_finished());
                 endpoint.serving.push(task::spawn("session", serve));
-                return (ours, Arc::clone(&endpoint.power));
+                return (client_end, Arc::clone(&endpoint.power));
             }
             changed.await;
         }
@@ -253,7 +253,7 @@ fn open_disk(
     settings.max_log_bytes = rng.between(32, 512) << 10;
     settings.consumer_buffer_items = rng.between(1, 64) as usize;
     settings.batch_messages = rng.between(1, 64) as usize;
-    settings.hot_bytes = rng.between(4, 256) << 10;
+    settings.max_hot_bytes = rng.between(4, 256) << 10;
     let opened = Embedded::simulated(Arc::new(disk.clone()), database, settings);
     let (embedded, stores) = opened.expect("stored data can be opened");
     (Backend::Disk(disk, embedded), stores)

@@ -113,15 +113,14 @@ pub const READ_CHUNK_BYTES: usize = 64 * KB;
 /// yet. Larger ones are refused with 0x95 (v3: the connection is closed).
 pub const CONNECT_BYTES: u32 = 128 * KB as u32;
 /// The minimum transfer rate for a packet larger than [`READ_CHUNK_BYTES`], in bytes per
-/// [`LARGE_PACKET_PACE_MS`]. At this rate, the Keep Alive does not expire during the transfer. A
+/// [`LARGE_PACKET_PERIOD_MS`]. At this rate, the Keep Alive does not expire during the transfer. A
 /// slower client is disconnected if other connections are waiting for memory (v5: 0x97).
-pub const LARGE_PACKET_PACE_BYTES: usize = 128 * KB;
-/// See [`LARGE_PACKET_PACE_BYTES`].
-pub const LARGE_PACKET_PACE_MS: u64 = 5_000;
+pub const LARGE_PACKET_MIN_BYTES_PER_PERIOD: usize = 128 * KB;
+/// The transfer rate of a large packet is checked after each period of this length.
+pub const LARGE_PACKET_PERIOD_MS: u64 = 5_000;
 /// If other connections are waiting for memory, a client must also send a large packet fast enough
-/// to finish it within this many periods of [`LARGE_PACKET_PACE_MS`]. The rate is checked after
-/// each period.
-pub const LARGE_PACKET_PERIODS: usize = 6;
+/// to finish it within this many periods.
+pub const LARGE_PACKET_MAX_PERIODS: usize = 6;
 /// Room above the high-water mark for a connection's unsent acknowledgements, PINGRESPs and
 /// DISCONNECTs (OUT-4). When it is used up, nothing is read from the client, so that it cannot
 /// trigger more responses.
@@ -233,16 +232,16 @@ pub const HASHING_QUEUE: usize = 4096;
 /// Timeout for each wait during authentication. A client is refused with 0x89 (v3: 3) if it waits
 /// longer for its password check, or for its turn to call the HTTP authentication service. The same
 /// timeout applies to a client's SCRAM response, and to the wait for a reloaded JSON Web Key Set.
-pub const AUTHENTICATION_MS: u64 = 10_000;
+pub const AUTHENTICATION_TIMEOUT_MS: u64 = 10_000;
 /// Clients that wait for the HTTP authentication service; at most half of them from one address.
 /// Further ones are refused with 0x89 (v3: 3).
-pub const SERVICE_QUEUE: usize = 4096;
+pub const HTTP_AUTH_WAITING_CLIENTS: usize = 4096;
 /// Consecutive failed requests after which the HTTP authentication service is not called for a
 /// while.
-pub const SERVICE_FAILURES: u32 = 3;
-/// How long the HTTP authentication service is not called after [`SERVICE_FAILURES`] failures.
+pub const HTTP_AUTH_FAILURES: u32 = 3;
+/// How long the HTTP authentication service is not called after [`HTTP_AUTH_FAILURES`] failures.
 /// During this time, clients are refused with 0x88 (v3: 3).
-pub const SERVICE_PAUSE_MS: u64 = 1000;
+pub const HTTP_AUTH_PAUSE_MS: u64 = 1000;
 /// Keys in a JSON Web Key Set. A set with more is ignored.
 pub const JWKS_KEYS: usize = 64;
 /// Shortest interval between two requests for a JSON Web Key Set.

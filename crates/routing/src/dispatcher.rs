@@ -134,7 +134,7 @@ impl Dispatcher {
                 None => self.abandon_hold(&mut state).await,
             }
             state.decisions.routed_below(end);
-            self.subscriptions.advance(end.offset);
+            self.subscriptions.apply_changes_before(end.offset);
             self.queue_writer.mark_routed(&self.progress, end.offset);
             if let Some(cluster) = &self.cluster {
                 self.progress.set_pending_pick_bytes(cluster.pending_pick_bytes());
@@ -236,8 +236,8 @@ impl Dispatcher {
             return;
         }
         let picked = self.pick_late(messages, reason, Arc::make_mut(matches), decisions);
-        let all = 0..picked.items.len();
-        self.deliver(&Arc::new(picked), all, matches, decisions, picks).await;
+        let range = 0..picked.items.len();
+        self.deliver(&Arc::new(picked), range, matches, decisions, picks).await;
     }
 
     /// Commits as much as is safe, given that everything below `end` is routed. `pending` is `None`
@@ -303,7 +303,7 @@ impl Dispatcher {
             let LogItem::Publishes(publishes) = log_item else { continue };
             if subscriptions.is_behind(position.offset) {
                 drop(subscriptions);
-                self.subscriptions.advance(position.offset);
+                self.subscriptions.apply_changes_before(position.offset);
                 subscriptions = self.subscriptions.read();
             }
             for index in 0..publishes.len() {
@@ -312,8 +312,15 @@ impl Dispatcher {
                     for observer in observers.iter().flat_map(|observers| observers.iter()) {
                         observer.offer(publishes, index);
                     }
-                    let at = (item, index);
-                    self.route(&subscriptions, matches, publishes, *position, at, decisions);
+                    let message_index = (item, index);
+                    self.route(
+                        &subscriptions,
+                        matches,
+                        publishes,
+                        *position,
+                        message_index,
+                        decisions,
+                    );
                 }
             }
         }

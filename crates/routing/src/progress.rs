@@ -46,7 +46,7 @@ impl Progress {
     }
 
     /// Returns once a task waits for messages that are not stored yet. Cancel safe: yes.
-    pub(super) async fn storing_is_awaited(&self) {
+    pub(super) async fn wait_for_store_waiter(&self) {
         loop {
             let changed = self.awaited_changed.notified();
             if self.awaited.load(Ordering::Acquire) > self.stored_offset() {
@@ -152,19 +152,19 @@ mod tests {
     async fn a_task_is_woken_only_when_its_offset_is_reached() {
         let offset = Arc::new(WaitableOffset::at(5));
         offset.wait(5).await;
-        let wait = |wanted| {
+        let wait = |target| {
             let offset = Arc::clone(&offset);
-            sluice_telemetry::task::spawn("waiting task", async move { offset.wait(wanted).await })
+            sluice_telemetry::task::spawn("waiting task", async move { offset.wait(target).await })
         };
-        let (near, far) = (wait(7), wait(9));
+        let (near_waiter, far_waiter) = (wait(7), wait(9));
         while offset.waiting.lock().by_offset.len() < 2 {
             tokio::task::yield_now().await;
         }
         offset.set(8);
-        near.await.unwrap();
-        assert!(!far.is_finished() && offset.waiting.lock().by_offset.len() == 1);
+        near_waiter.await.unwrap();
+        assert!(!far_waiter.is_finished() && offset.waiting.lock().by_offset.len() == 1);
         offset.set(9);
-        far.await.unwrap();
+        far_waiter.await.unwrap();
         offset.set(3);
         assert_eq!(offset.get(), 9, "the offset never decreases");
     }

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::config::HashingConfig;
 use super::credential::random;
-use super::other_hashes::OtherHash;
+use super::imported_hashes::ImportedHash;
 
 /// The nice value of the pool's threads, which lowers their priority. Other threads run at 0.
 const NICENESS: i32 = 5;
@@ -64,9 +64,9 @@ impl JobQueue {
     fn push(&mut self, source: JobSource, job: Job) {
         let source = source.map(limits::source_of);
         if self.len >= limits::HASHING_QUEUE {
-            let own = self.jobs.get(&source).map_or(0, VecDeque::len);
+            let source_jobs = self.jobs.get(&source).map_or(0, VecDeque::len);
             let longest = self.jobs.iter().max_by_key(|(_, jobs)| jobs.len());
-            let Some((&busiest, _)) = longest.filter(|(_, jobs)| jobs.len() > own) else {
+            let Some((&busiest, _)) = longest.filter(|(_, jobs)| jobs.len() > source_jobs) else {
                 return;
             };
             self.jobs.get_mut(&busiest).and_then(VecDeque::pop_back);
@@ -106,7 +106,7 @@ impl HashingPool {
         Self {
             queue: Arc::default(),
             threads: match config.threads {
-                0 => std::thread::available_parallelism().map_or(1, |all| (all.get() - 1).max(1)),
+                0 => std::thread::available_parallelism().map_or(1, |cpus| (cpus.get() - 1).max(1)),
                 configured => configured,
             },
             started: Once::new(),
@@ -214,7 +214,7 @@ impl HashingPool {
         let password = password.to_vec();
         let check = move || {
             let is_correct = verify_blocking(&hash, &password);
-            if !is_correct && OtherHash::parse(&hash).is_some() {
+            if !is_correct && ImportedHash::parse(&hash).is_some() {
                 // Imported hashes can be much cheaper than Argon2. Spend as much time as for an
                 // unknown user, so that the response time does not show which users exist.
                 hash_blocking(&argon2, &password);
@@ -285,7 +285,7 @@ impl Drop for HashingPool {
 
 /// Waits for work that was submitted to the pool.
 async fn wait_for_result<T>(receiver: oneshot::Receiver<T>) -> Result<T, Busy> {
-    let max_wait = Duration::from_millis(limits::AUTHENTICATION_MS);
+    let max_wait = Duration::from_millis(limits::AUTHENTICATION_TIMEOUT_MS);
     match tokio::time::timeout(max_wait, receiver).await {
         Ok(Ok(done)) => Ok(done),
         Ok(Err(_)) | Err(_) => {
@@ -332,8 +332,8 @@ fn hash_blocking(argon2: &Argon2<'_>, password: &[u8]) -> Option<String> {
 
 /// Whether `password` matches `hash`. The comparison takes constant time.
 fn verify_blocking(hash: &str, password: &[u8]) -> bool {
-    if let Some(other) = OtherHash::parse(hash) {
-        return other.matches(password);
+    if let Some(imported) = ImportedHash::parse(hash) {
+        return imported.matches(password);
     }
     let Ok(hash) = PasswordHash::new(hash) else { return false };
     Argon2::default().verify_password(password, &hash).is_ok()
@@ -341,8 +341,8 @@ fn verify_blocking(hash: &str, password: &[u8]) -> bool {
 
 /// Returns why passwords cannot be checked against this hash, or `None` if they can.
 pub(super) fn hash_error(hash: &str) -> Option<String> {
-    if let Some(other) = OtherHash::parse(hash) {
-        return other.cost_error();
+    if let Some(imported) = ImportedHash::parse(hash) {
+        return imported.cost_error();
     }
     let Some(params) = argon2_params(hash) else {
         return Some(
@@ -407,15 +407,15 @@ mod tests {
     #[tokio::test]
     async fn invalid_and_expensive_hashes_are_refused() {
         let hash = pool().hash(None, b"1").await.expect("the queue has space");
-        let with = |params: &str| hash_error(&hash.replace("m=64,t=1", params));
+        let error_for = |params: &str| hash_error(&hash.replace("m=64,t=1", params));
         for params in ["m=64,t=1", "m=65536,t=3", "m=262144,t=4", "m=1048576,t=1"] {
-            assert_eq!(with(params), None, "{params}");
+            assert_eq!(error_for(params), None, "{params}");
         }
-        let error = with("m=1048576,t=100").expect("the hash is too expensive");
+        let error = error_for("m=1048576,t=100").expect("the hash is too expensive");
         assert!(error.contains("t=100 is 104857600 KiB"), "{error}");
         assert!(error.contains("the maximum is 1048576 KiB"), "{error}");
         for expensive in ["m=4194304,t=1", "m=64,t=4294967295", "m=1048577,t=1"] {
-            assert!(with(expensive).is_some(), "{expensive}");
+            assert!(error_for(expensive).is_some(), "{expensive}");
         }
         for invalid in ["", "$argon2id$v=19$m=64,t=1,p=1", "$2b$10$abc"] {
             assert!(hash_error(invalid).is_some_and(|error| error.contains("PHC")), "{invalid}");

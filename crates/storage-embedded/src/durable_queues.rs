@@ -49,7 +49,7 @@ pub(super) struct EmbeddedQueues {
 }
 
 pub(super) fn log_range(wal: &Wal) -> LogRange {
-    LogRange { log: wal.incarnation(), offsets: wal.first()..wal.end() }
+    LogRange { incarnation: wal.incarnation(), offsets: wal.first()..wal.end() }
 }
 
 /// Writes the removal of a queue to the log. If that fails, the next checkpoint tries again.
@@ -244,7 +244,7 @@ impl EmbeddedQueues {
         seqs: &[u64],
         damage: &[String],
     ) {
-        damage.iter().for_each(|what| self.damage.report(what));
+        damage.iter().for_each(|description| self.damage.report(description));
         if damage.is_empty() {
             let first = seqs.first().copied().unwrap_or_default();
             self.damage.report(&format!("queue of {key}: message {first} is missing"));

@@ -624,8 +624,8 @@ impl Queue {
             let oldest = unacked.above(known.first_seq.saturating_sub(1)).next();
             known.first_seq > range.first_seq || oldest.unwrap_or(*next_seq) < range_end(known)
         });
-        let at = self.meta.id_ranges.partition_point(|known| known.first_seq < range.first_seq);
-        self.meta.id_ranges.insert(at, range);
+        let index = self.meta.id_ranges.partition_point(|known| known.first_seq < range.first_seq);
+        self.meta.id_ranges.insert(index, range);
         self.meta.sent_below_exact = false;
     }
 
@@ -805,9 +805,9 @@ impl Queue {
 
     // === checkpoints ===
 
-    /// Begins a write to the database, which [`Self::finish_batch`] ends. Adds the hot entries to
+    /// Begins a write to the database, which [`Self::finish_write`] ends. Adds the hot entries to
     /// chunks, and returns the chunks to store and to delete.
-    pub(super) fn begin_batch(&mut self, log_range: &LogRange) -> (ChunkChanges, CounterDelta) {
+    pub(super) fn begin_write(&mut self, log_range: &LogRange) -> (ChunkChanges, CounterDelta) {
         let mut delta = CounterDelta::default();
         self.pack(log_range, &mut delta);
         let before = self.chunks.unstored_bytes();
@@ -823,7 +823,7 @@ impl Queue {
     /// Finishes a write to the database. The database now contains all entries below
     /// `written_below`. If the write failed, `written_below` is `None`, and the next write must
     /// repeat the deletions.
-    pub(super) fn finish_batch(
+    pub(super) fn finish_write(
         &mut self,
         written_below: Option<u64>,
         deleted: Vec<Chunk>,
@@ -831,11 +831,11 @@ impl Queue {
     ) -> CounterDelta {
         let mut delta = CounterDelta::default();
         let before = self.chunks.unstored_bytes();
-        self.chunks.finish_batch(written_below.is_some(), deleted);
+        self.chunks.finish_write(written_below.is_some(), deleted);
         delta.unstored_chunk_bytes += self.chunks.unstored_bytes() as isize - before as isize;
-        if let Some(below) = written_below.filter(|_| evict != Evict::Nothing) {
-            let keep_from = if evict == Evict::All { below } else { self.stored_below };
-            self.stored_below = self.stored_below.max(below);
+        if let Some(end_seq) = written_below.filter(|_| evict != Evict::Nothing) {
+            let keep_from = if evict == Evict::All { end_seq } else { self.stored_below };
+            self.stored_below = self.stored_below.max(end_seq);
             self.evict_below(keep_from, &mut delta);
         }
         // Release unused capacity: no memory limit accounts for it, and there can be millions of
@@ -853,13 +853,13 @@ impl Queue {
 }
 
 fn is_in_log(source: &SourceId, log_range: &LogRange) -> bool {
-    source.incarnation == log_range.log
+    source.incarnation == log_range.incarnation
         && source.position.partition == 0
         && log_range.offsets.contains(&source.position.offset)
 }
 
-fn same_partition(one: &SourceId, other: &SourceId) -> bool {
-    one.incarnation == other.incarnation && one.position.partition == other.position.partition
+fn same_partition(first: &SourceId, other: &SourceId) -> bool {
+    first.incarnation == other.incarnation && first.position.partition == other.position.partition
 }
 
 /// A pointer to the message, or the message itself if the log no longer contains it or never did.

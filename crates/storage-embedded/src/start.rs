@@ -209,7 +209,7 @@ fn create_stores(
         tables: Arc::clone(&checkpointer.tables),
         wal: checkpointer.wal.clone(),
         database: Arc::clone(&checkpointer.database),
-        max_dirty_bytes: settings.row_bytes,
+        max_dirty_bytes: settings.max_unsaved_row_bytes,
     };
     let queues = EmbeddedQueues {
         queues: Arc::clone(&checkpointer.queues),
@@ -226,19 +226,19 @@ fn create_stores(
         log: Arc::new(log),
         tables: Arc::new(tables),
         queues: Arc::new(queues),
-        bucket: Arc::new(LocalBucket::new(&settings.bucket)),
-        device_bucket: Arc::new(LocalBucket::new(&settings.device_bucket)),
+        quota_bucket: Arc::new(LocalBucket::new(&settings.quota_windows)),
+        device_bucket: Arc::new(LocalBucket::new(&settings.device_rate_windows)),
         peers: None,
     }
 }
 
 /// Writes checkpoints until the engine stops. If a checkpoint fails, the next one retries its work.
-async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
+async fn write_checkpoints(checkpointer: Arc<Checkpointer>, interval: Duration) {
     let mut last_duration = Duration::ZERO;
     let mut last_regular = Instant::now();
     loop {
         let pause = (last_duration * PAUSE_FACTOR).min(LONGEST_PAUSE);
-        let regular = every.max(pause);
+        let regular = interval.max(pause);
         let soon = ACK_PAUSE.max(pause).min(regular);
         checkpointer
             .checkpoint_trigger
@@ -255,7 +255,7 @@ async fn write_checkpoints(checkpointer: Arc<Checkpointer>, every: Duration) {
         let kind = if is_regular { CheckpointKind::Regular } else { CheckpointKind::Early };
         // Treat a failed checkpoint as slow. It has freed no memory, so the next one would
         // otherwise be triggered immediately.
-        last_duration = if checkpointer.write(kind).is_ok() { started.elapsed() } else { every };
+        last_duration = if checkpointer.write(kind).is_ok() { started.elapsed() } else { interval };
     }
 }
 

@@ -52,7 +52,8 @@ impl QueueState {
             return None;
         }
         self.id_ranges.iter().rev().find_map(|range| {
-            let index = seq.checked_sub(range.first_seq).filter(|at| *at < range.count.into())?;
+            let index =
+                seq.checked_sub(range.first_seq).filter(|offset| *offset < range.count.into())?;
             // Packet IDs wrap around from 65,535 to 1.
             let id = (u64::from(range.first_id.get()) - 1 + index) % u64::from(u16::MAX) + 1;
             PacketId::new(id as u16)
@@ -63,10 +64,10 @@ impl QueueState {
 /// Unacknowledged messages that members have returned to their shared groups during a backup. They
 /// are collected separately, because they may move to a queue that the backup has already read.
 #[derive(Debug, Default)]
-pub struct ReturnedMessages(Mutex<Collected>);
+pub struct ReturnedMessages(Mutex<ReturnedMessagesState>);
 
 #[derive(Debug, Default)]
-struct Collected {
+struct ReturnedMessagesState {
     /// Each message with the hash of its group's filter.
     messages: Vec<(u64, MessageRef)>,
     /// The queue and the sequence number of each entry collected so far. This detects duplicates:

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 use parking_lot::Mutex;
-use sluice_delivery::{self as delivery, Outbox, Owner, Socket};
+use sluice_delivery::{self as delivery, Outbox, OutboxOwner, Socket};
 use sluice_telemetry::task;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -62,12 +62,12 @@ impl Socket for TcpSocket {
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         // `write` calls `send`, which uses 10 % less CPU time than `writev` (docs/performance.md).
         match slices {
-            [one] => (&self.stream).write(one),
+            [slice] => (&self.stream).write(slice),
             _ => (&self.stream).write_vectored(slices),
         }
     }
 
-    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn Owner>) {
+    fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn OutboxOwner>) {
         let write = delivery::write(outbox, self.half(), owner);
         task::spawn_on(&self.hibernation.runtime, "writer", write);
     }
@@ -100,8 +100,8 @@ impl TcpHalf {
     }
 
     /// Reads without waiting, and without registering the socket.
-    pub(super) fn try_read(&self, into: &mut [u8]) -> io::Result<usize> {
-        (&self.socket.stream).read(into)
+    pub(super) fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
+        (&self.socket.stream).read(buf)
     }
 
     /// Tries an operation on an unregistered socket. If it would block, this registers the socket

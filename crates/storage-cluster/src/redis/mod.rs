@@ -110,14 +110,14 @@ impl Redis {
     }
 
     /// The token bucket of the throughput quota, shared by all nodes (QUO-1).
-    pub fn bucket(&self) -> Arc<dyn TokenBucket> {
-        let windows = self.shards.settings.bucket.clone();
+    pub fn quota_bucket(&self) -> Arc<dyn TokenBucket> {
+        let windows = self.shards.settings.quota_windows.clone();
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "bucket", windows))
     }
 
     /// The cluster-wide rate limit for messages that are stored in DEVICE queues (DEV-7).
     pub fn device_bucket(&self) -> Arc<dyn TokenBucket> {
-        let windows = self.shards.settings.device_bucket.clone();
+        let windows = self.shards.settings.device_rate_windows.clone();
         Arc::new(RedisBucket::new(Arc::clone(&self.shards), "device-bucket", windows))
     }
 
@@ -167,8 +167,7 @@ impl Redis {
         Ok(())
     }
 
-    /// Marks the send position as final again for each queue from which nothing was sent since it
-    /// was opened.
+    /// Restores the final send position of each queue that was opened but has sent nothing since.
     ///
     /// The *send position* is the sequence number below which a queue's entries were sent to the
     /// client (see [`SendPositionKind`]). An MQTT connection stores its final send position when it

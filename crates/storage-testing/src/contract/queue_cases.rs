@@ -74,8 +74,8 @@ pub async fn each_message_is_added_once(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
     let entries = fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
-    let again = harness.enqueue(&queue, 1, entries.clone()).await;
-    assert_eq!(again, Appended::Added { first_seq: 4, skipped: 3 });
+    let repeated = harness.enqueue(&queue, 1, entries.clone()).await;
+    assert_eq!(repeated, Appended::Added { first_seq: 4, skipped: 3 });
     harness.publish(&["d"]).await;
     let fresh = entries_of(&harness.next().await);
     let overlap: Vec<QueueEntry> = entries[1..].iter().cloned().chain(fresh).collect();
@@ -382,7 +382,7 @@ pub async fn messages_without_an_expiry_get_the_configured_one(factory: &dyn Fac
 pub async fn the_token_bucket_is_limited(factory: &dyn Factory) {
     let options = Options { tokens: 10, ..Options::default() };
     let harness = Harness::with(factory, options).await;
-    let bucket = &harness.stores.bucket;
+    let bucket = &harness.stores.quota_bucket;
     assert_eq!(bucket.draw(4).await.expect("tokens can be drawn"), 4);
     assert_eq!(bucket.draw(100).await.expect("tokens can be drawn"), 6);
     assert_eq!(bucket.draw(1).await.expect("tokens can be drawn"), 0);

@@ -43,7 +43,7 @@ impl Factory for MemoryFactory {
                 seed: options.seed,
                 queue_limit: options.queue_limit,
                 queue_ttl: Duration::from_millis(options.queue_ttl_ms),
-                bucket: vec![Window {
+                quota_windows: vec![Window {
                     capacity: options.tokens,
                     period: Duration::from_secs(3600),
                 }],
@@ -106,7 +106,9 @@ async fn injected_faults_never_report_a_wrong_outcome() {
     }
     for (append_id, outcome) in completed {
         match outcome {
-            AppendOutcome::Stored(at) => assert!(positions.contains(&at), "{append_id} is lost"),
+            AppendOutcome::Stored(position) => {
+                assert!(positions.contains(&position), "{append_id} is lost")
+            }
             AppendOutcome::NotStored | AppendOutcome::InDoubt => {}
         }
     }
