@@ -154,7 +154,7 @@ fn headers_count_towards_the_size_of_a_backlog() {
     let Some(nodes) = nodes_with(1, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]) else { return };
     let operator = Operator::login(&nodes[0]);
     create_paused(&operator, 1 << 20);
-    let mut publisher = Client::connect(&nodes[0], &Connect::v5(&"c".repeat(200)));
+    let mut publisher = Client::connect(&nodes[0], &Connect::v5("c".repeat(200)));
     for _ in 0..100 {
         publisher.publish("t", "1", 1);
     }
