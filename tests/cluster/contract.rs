@@ -68,7 +68,7 @@ impl Backend for ClusterBackend {
             tables: kafka.tables(),
             queues: applications.queues(),
             quota_bucket: redis.quota_bucket(),
-            device_bucket: redis.quota_bucket(),
+            device_bucket: redis.device_bucket(),
             peers: None,
         }
     }
