@@ -28,6 +28,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> ListenerConfig {
         wss,
         so_receive_buffer_bytes: buffer_bytes("listener.so_receive_buffer"),
         so_send_buffer_bytes: buffer_bytes("listener.so_send_buffer"),
+        io_uring: r.flag("listener.io_uring"),
         unix: unix(r, default_proxy),
         max_connections: r.limit("listener.max_connections", "connections", CONNECTIONS_MAX),
         max_connections_per_address: r.limit(

@@ -7,6 +7,7 @@
 //!
 //! Labels such as OUT-1 and RM-2 refer to docs/requirements.md.
 
+mod ack_batch;
 mod ack_timer;
 mod alias;
 mod client_acks;
@@ -44,6 +45,7 @@ use std::sync::Arc;
 use sluice_mqtt::{ClientId, Delivery, ProtocolVersion};
 use sluice_storage::Batch;
 
+pub use ack_batch::AckBatch;
 pub use client_acks::{ClientAck, WrongAck};
 pub use config::DeliveryConfig;
 pub use delayed::DelayedMemory;

@@ -3,17 +3,24 @@
 //! rest, and for other work such as reading the queue or closing the connection.
 
 use std::io::{self, IoSlice};
+use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
 
 use sluice_telemetry::metrics;
 
 use super::Outbox;
+use super::out_buffer::OutBuffer;
 use super::write_state::WriteState;
 
 /// A connection's write half. Any task can write to it.
 pub trait Socket: Send + Sync {
     /// Writes as much as fits without blocking. Returns `WouldBlock` if nothing fits.
     fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize>;
+
+    /// The file descriptor, if an [`AckBatch`](super::AckBatch) may write to it.
+    fn fd(&self) -> Option<BorrowedFd<'_>> {
+        None
+    }
 
     /// Starts a task that runs [`write`](super::write) on this socket. May be called from any
     /// thread.
@@ -44,34 +51,46 @@ impl WriteState {
     /// Writes as much as the socket accepts at once. The rest, and any error, is left to the writer
     /// task. Returns `true` if tasks waiting for buffer space should be woken.
     pub(super) fn write_now(&mut self) -> bool {
-        if self.writing || self.closing {
-            return false;
-        }
-        let Some(mut out) = self.out.take() else { return false };
         let mut should_wake = false;
-        while !out.is_empty()
-            && let Some(direct) = &self.socket
-        {
+        while let Some((socket, out)) = self.direct_output() {
             let written = if let Some(slice) = out.only_slice() {
-                direct.socket.try_write(&[IoSlice::new(slice)])
+                socket.try_write(&[IoSlice::new(slice)])
             } else {
                 let (slices, count) = out.slices();
-                direct.socket.try_write(&slices[..count])
+                socket.try_write(&slices[..count])
             };
             let Ok(written @ 1..) = written else { break };
-            let client = &self.settings().client_id;
-            // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
-            tracing::trace!(step = 11, %client, bytes = written, "writing at once");
-            let released = out.advance(written);
-            metrics::SENT_BYTES.add(released.sent as u64);
-            should_wake |= self.bytes_released(released.memory) || self.watermark.buffered() == 0;
-        }
-        if out.is_empty() {
-            out.observe(&metrics::DELIVERY);
-            out.recycle();
-        } else {
-            self.out = Some(out);
+            should_wake |= self.advance_output(written);
         }
         should_wake
+    }
+
+    /// The socket and the unsent bytes, if there are any and they need no writer task.
+    pub(super) fn direct_output(&self) -> Option<(&dyn Socket, &OutBuffer)> {
+        if self.writing || self.closing {
+            return None;
+        }
+        let out = self.out.as_deref().filter(|out| !out.is_empty())?;
+        Some((&*self.socket.as_ref()?.socket, out))
+    }
+
+    /// Removes bytes that were written without a writer task. Returns `true` if tasks waiting for
+    /// buffer space should be woken.
+    pub(super) fn advance_output(&mut self, written: usize) -> bool {
+        let Some(out) = &mut self.out else { return false };
+        let released = out.advance(written);
+        let client = &self.settings().client_id;
+        // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
+        tracing::trace!(step = 11, %client, bytes = written, "writing at once");
+        metrics::SENT_BYTES.add(released.sent as u64);
+        self.bytes_released(released.memory) || self.watermark.buffered() == 0
+    }
+
+    /// Gives up the output buffer if it has been written in full.
+    pub(super) fn recycle_output(&mut self) {
+        if let Some(out) = self.out.take_if(|out| out.is_empty()) {
+            out.observe(&metrics::DELIVERY);
+            out.recycle();
+        }
     }
 }

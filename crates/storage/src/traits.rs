@@ -283,6 +283,10 @@ pub trait AppendSource: Send + Sync {
     /// other threads.
     fn poll(self: Arc<Self>) -> bool;
 
+    /// Calls `write`, which writes appends and completes them. The source may hold back its
+    /// replies to these appends until `write` returns, to send them together.
+    fn batch_replies(&self, write: &mut dyn FnMut());
+
     /// From now on, the source must append messages without being polled.
     fn polling_stopped(&self);
 }

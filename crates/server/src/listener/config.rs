@@ -20,6 +20,8 @@ pub struct ListenerConfig {
     pub so_receive_buffer_bytes: Option<usize>,
     /// SO_SNDBUF (OUT-1). `None` keeps the default of the operating system.
     pub so_send_buffer_bytes: Option<usize>,
+    /// Whether to use io_uring for polled sockets, if the system allows it.
+    pub io_uring: bool,
     /// Maximum number of connections to all listeners. Further clients wait in the listen backlog.
     /// `None` means no limit. At startup, the broker caps this value to fit the open file limit.
     pub max_connections: Option<usize>,
@@ -143,6 +145,7 @@ mod tests {
                 unix: None,
                 so_receive_buffer_bytes: None,
                 so_send_buffer_bytes: None,
+                io_uring: true,
                 max_connections: None,
                 max_connections_per_address: None,
                 connection_rate: ConnectionRateConfig::default(),

@@ -10,14 +10,16 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use mio::event::Event;
 use mio::unix::SourceFd;
 use mio::{Events, Token};
 use parking_lot::Mutex;
+use sluice_delivery::AckBatch;
 use sluice_storage::AppendSource;
 use sluice_telemetry::{metrics, task};
 use tokio::io::Interest;
@@ -26,6 +28,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::batch_io::{BATCH_SOCKETS, BatchIo};
 use super::limits::{AddressPermit, ConnectionPermit};
 use super::tcp_socket::TcpHalf;
 use crate::session::AcceptedClient;
@@ -34,6 +37,8 @@ use crate::session::AcceptedClient;
 const EVENTS_PER_POLL: usize = 256;
 /// How long the log thread serves connections in one poll. The remaining ones get session tasks.
 const POLL_BUDGET: Duration = Duration::from_micros(500);
+/// The log thread reads at most this much from a socket. A client that sends more gets a task.
+const POLLED_READ_BYTES: usize = 4096;
 /// If the log does not poll for this long, its disk has stalled, and the task watches the sockets
 /// again. This is longer than the longest `storage.embedded.group-commit-ms`.
 const STALL_TIMEOUT: Duration = Duration::from_millis(25);
@@ -55,6 +60,8 @@ pub(super) struct Hibernation {
     /// to serve it, so an event that the task fetched meanwhile would be lost.
     poller: Mutex<Poller>,
     log_is_polling: AtomicBool,
+    /// Used only by the log thread.
+    batch_io: Mutex<BatchIo>,
     /// Notified when the log starts or stops polling.
     polling_changed: Notify,
     /// Needed to spawn session and writer tasks from threads outside the runtime.
@@ -66,6 +73,8 @@ struct Poller {
     events: Events,
     /// When the sockets were last polled.
     polled_at: Instant,
+    /// Space for one batch of reads. Allocated at the first poll by the log.
+    read_buffers: Vec<u8>,
 }
 
 impl Poller {
@@ -81,14 +90,20 @@ impl Poller {
 impl Hibernation {
     /// Starts the task that watches the sockets. It runs as long as the runtime, because
     /// connections outlive their listener during a shutdown.
-    pub(super) fn start() -> io::Result<Arc<Self>> {
+    pub(super) fn start(use_io_uring: bool) -> io::Result<Arc<Self>> {
         let poll = mio::Poll::new()?;
         let events = Events::with_capacity(EVENTS_PER_POLL);
         let hibernation = Arc::new(Self {
             connections: Mutex::default(),
             sockets: poll.registry().try_clone()?,
-            poller: Mutex::new(Poller { poll, events, polled_at: Instant::now() }),
+            poller: Mutex::new(Poller {
+                poll,
+                events,
+                polled_at: Instant::now(),
+                read_buffers: Vec::new(),
+            }),
             log_is_polling: AtomicBool::new(false),
+            batch_io: Mutex::new(BatchIo::new(use_io_uring)),
             polling_changed: Notify::new(),
             runtime: Handle::current(),
         });
@@ -144,19 +159,61 @@ impl Hibernation {
         is_drained
     }
 
-    /// Handles the packets of a hibernating connection on this thread, as far as possible.
-    fn serve_without_task(self: &Arc<Self>, fd: RawFd) {
-        let Some(mut connection) = self.take(fd) else { return };
-        if connection.client.serve_without_task(TcpHalf::try_read) {
-            let log_is_polling = true;
-            let waker = connection.client.read.resume_waker();
-            // The lock makes `resume` wait until the connection is back in the list.
-            let mut connections = self.connections.lock();
-            if connection.client.prepare_hibernation(&waker, log_is_polling) {
-                connections[fd as usize] = Some(connection);
-                return;
-            }
+    /// Takes the connection of an event out of the list, if the log thread may read its socket.
+    /// Otherwise, resumes the connection.
+    fn take_for_polling(self: &Arc<Self>, event: &Event) -> Option<Box<TcpConnection>> {
+        let connection = self.take(event.token().0 as RawFd)?;
+        // A single read would return the data but not the EOF, and no further event follows.
+        if event.is_read_closed() || event.is_error() || !connection.client.allows_polled_read() {
+            self.end_hibernation(connection);
+            return None;
         }
+        Some(connection)
+    }
+
+    /// Reads once from each connection, and handles the packets on this thread, as far as possible.
+    /// After `deadline`, session tasks handle them.
+    #[expect(clippy::vec_box, reason = "connections move between lists together with their boxes")]
+    fn serve_without_tasks(
+        self: &Arc<Self>,
+        connections: Vec<Box<TcpConnection>>,
+        buffers: &mut [u8],
+        deadline: Instant,
+    ) {
+        let sockets = connections.iter().map(|connection| connection.client.read.as_fd());
+        let mut reads: Vec<_> = sockets.zip(buffers.chunks_mut(POLLED_READ_BYTES)).collect();
+        let results = self.batch_io.lock().recv_all(&mut reads);
+        metrics::POLLED_READS.add(results.len() as u64);
+        let results = results.into_iter().zip(buffers.chunks(POLLED_READ_BYTES));
+        for (mut connection, (result, buffer)) in connections.into_iter().zip(results) {
+            task::catch_sync_panic("session", || {
+                let is_drained = !matches!(result, Ok(POLLED_READ_BYTES));
+                let client = &mut connection.client;
+                client.add_received(result.map(|bytes| &buffer[..bytes]));
+                if !is_drained {
+                    client.prevent_polling();
+                }
+                if is_drained && Instant::now() <= deadline && client.serve_without_task() {
+                    self.continue_hibernation(connection);
+                } else {
+                    self.end_hibernation(connection);
+                }
+            });
+        }
+    }
+
+    /// Puts a polled connection back into the list, or starts a session task if it needs one.
+    fn continue_hibernation(self: &Arc<Self>, mut connection: Box<TcpConnection>) {
+        let log_is_polling = true;
+        let index = connection.client.read.as_fd().as_raw_fd() as usize;
+        let waker = connection.client.read.resume_waker();
+        // The lock makes `resume` wait until the connection is back in the list.
+        let mut connections = self.connections.lock();
+        if connection.client.prepare_hibernation(&waker, log_is_polling) {
+            connections[index] = Some(connection);
+            return;
+        }
+        drop(connections);
         self.end_hibernation(connection);
     }
 
@@ -164,7 +221,7 @@ impl Hibernation {
     pub(super) fn hibernate_or_serve(self: &Arc<Self>, mut connection: Box<TcpConnection>) {
         let client = &mut connection.client;
         client.read.deregister();
-        let fd = client.read.as_raw_fd();
+        let fd = client.read.as_fd().as_raw_fd();
         let index = fd as usize;
         let waker = client.read.resume_waker();
         // The lock makes `resume` wait until the connection is in the list.
@@ -200,8 +257,9 @@ impl Hibernation {
     }
 
     fn end_hibernation(self: &Arc<Self>, connection: Box<TcpConnection>) {
+        let fd = connection.client.read.as_fd().as_raw_fd();
         // This cannot fail, because the socket is open and registered.
-        drop(self.sockets.deregister(&mut SourceFd(&connection.client.read.as_raw_fd())));
+        drop(self.sockets.deregister(&mut SourceFd(&fd)));
         self.start_session_task(connection);
     }
 
@@ -229,19 +287,23 @@ impl AppendSource for Hibernation {
             self.polling_stopped();
         }
         let deadline = poller.polled_at + POLL_BUDGET;
-        let mut reads = 0;
-        for event in &poller.events {
-            let fd = event.token().0 as RawFd;
-            // A single read would return the data but not the EOF, and no further event follows.
-            if event.is_read_closed() || event.is_error() || Instant::now() > deadline {
-                self.resume(fd);
-            } else {
-                task::catch_sync_panic("session", || self.serve_without_task(fd));
-                reads += 1;
-            }
+        let Poller { events, read_buffers, .. } = &mut *poller;
+        read_buffers.resize(BATCH_SOCKETS * POLLED_READ_BYTES, 0);
+        let mut events = events.iter().peekable();
+        while events.peek().is_some() && Instant::now() <= deadline {
+            let mut connections = Vec::with_capacity(BATCH_SOCKETS);
+            let batch = events.by_ref().take(BATCH_SOCKETS);
+            connections.extend(batch.filter_map(|event| self.take_for_polling(event)));
+            self.serve_without_tasks(connections, read_buffers, deadline);
         }
-        metrics::POLLED_READS.add(reads);
+        events.for_each(|event| self.resume(event.token().0 as RawFd));
         Instant::now() <= deadline
+    }
+
+    fn batch_replies(&self, write: &mut dyn FnMut()) {
+        let acks = AckBatch::begin();
+        write();
+        acks.write(|writes| self.batch_io.lock().send_all(writes));
     }
 
     fn polling_stopped(&self) {

@@ -6,7 +6,7 @@
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker, ready};
@@ -67,6 +67,10 @@ impl Socket for TcpSocket {
         }
     }
 
+    fn fd(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.stream.as_fd())
+    }
+
     fn start_writer(self: Arc<Self>, outbox: Arc<Outbox>, owner: Weak<dyn OutboxOwner>) {
         let write = delivery::write(outbox, self.half(), owner);
         task::spawn_on(&self.hibernation.runtime, "writer", write);
@@ -99,11 +103,6 @@ impl TcpHalf {
         Waker::from(Arc::clone(&self.socket))
     }
 
-    /// Reads without waiting, and without registering the socket.
-    pub(super) fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
-        (&self.socket.stream).read(buf)
-    }
-
     /// Tries an operation on an unregistered socket. If it would block, this registers the socket
     /// and returns `None`.
     fn try_or_register(
@@ -132,9 +131,9 @@ impl Drop for TcpHalf {
     }
 }
 
-impl AsRawFd for TcpHalf {
-    fn as_raw_fd(&self) -> RawFd {
-        self.socket.stream.as_raw_fd()
+impl AsFd for TcpHalf {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.stream.as_fd()
     }
 }
 

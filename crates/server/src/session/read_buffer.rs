@@ -88,13 +88,11 @@ impl ReadBuffer {
         }
     }
 
-    /// Calls `read` once with the free space, which is [`READ_CHUNK_BYTES`] if nothing is unread.
-    pub(super) fn fill_with(
-        &mut self,
-        read: impl FnOnce(&mut [u8]) -> io::Result<usize>,
-    ) -> io::Result<usize> {
+    /// Adds at most [`READ_CHUNK_BYTES`] to a buffer that has nothing unread.
+    pub(super) fn append(&mut self, received: &[u8]) {
         self.reserve_for_packet(0);
-        read(&mut self.bytes[self.end..]).inspect(|bytes| self.end += bytes)
+        self.bytes[self.end..][..received.len()].copy_from_slice(received);
+        self.end += received.len();
     }
 
     /// Makes space for the next read, and moves the unread bytes to the start of the buffer.

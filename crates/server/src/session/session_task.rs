@@ -51,9 +51,8 @@ const UNEXPECTED_PACKET: DecodeError =
 /// A client that pings at intervals shorter than this keeps its task, which is cheaper than waking
 /// the connection from hibernation for each ping.
 const RAPID_PING_MS: u64 = 500;
-/// The log thread reads at most this much from a socket. A client that sends more gets a task.
-const POLLED_READ_BYTES: usize = 4096;
-/// Likewise for the number of packets, not counting acknowledgements, which are cheap to handle.
+/// The log thread handles at most this many packets from one read, not counting acknowledgements,
+/// which are cheap. A client that sends more gets a task.
 const POLLED_PACKETS: usize = 16;
 
 /// A client that was accepted, and the read side of its connection.
@@ -82,17 +81,52 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
         self.session.run(&mut self.read, RunUntil::Hibernation { log_is_polling })
     }
 
-    /// Reads once with `try_read`, and handles the packets that need no waiting. Returns `false` if
-    /// a session task has to continue.
-    pub(crate) fn serve_without_task(
-        &mut self,
-        try_read: impl FnOnce(&R, &mut [u8]) -> io::Result<usize>,
-    ) -> bool {
-        let is_done = self.session.read_and_handle(|buf| try_read(&self.read, buf));
+    /// Whether the log thread may read the socket of this hibernating connection.
+    pub(crate) fn allows_polled_read(&self) -> bool {
+        let conn = &self.session.conn;
+        // A subscriber with little credit would receive fewer messages per second if its
+        // acknowledgements had to wait for polls.
+        let is_allowed = !conn.is_ended() && !conn.outbox.is_low_on_credit();
+        if !is_allowed {
+            self.prevent_polling();
+        }
+        is_allowed
+    }
+
+    /// Takes the result of a read from the socket of this hibernating connection.
+    pub(crate) fn add_received(&mut self, received: io::Result<&[u8]>) {
+        let SessionTask { conn, buffer, .. } = &mut *self.session;
+        match received {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Ok([]) | Err(_) => conn.end(EndReason::Closed),
+            Ok(received) => {
+                let bytes = received.len();
+                buffer.append(received);
+                metrics::RECEIVED_BYTES.add(bytes as u64);
+                tracing::trace!(step = 2, client = %conn.client_id, bytes, "read");
+            }
+        }
+    }
+
+    /// Handles the received packets that need no waiting. Returns `false` if a session task has to
+    /// continue.
+    pub(crate) fn serve_without_task(&mut self) -> bool {
+        let session = &mut *self.session;
+        if session.buffer.unread().is_empty() {
+            return true;
+        }
+        fail_point::hit("socket.polled");
+        session.deferred_stop = session.handle_buffered(POLLED_PACKETS);
+        let is_done = session.deferred_stop.is_none() && session.buffer.unread().is_empty();
         if !is_done {
-            self.session.conn.prevent_polling();
+            self.prevent_polling();
         }
         is_done
+    }
+
+    /// Keeps an active connection from being polled, until the next keep-alive check.
+    pub(crate) fn prevent_polling(&self) {
+        self.session.conn.prevent_polling();
     }
 
     /// Closes the connection, and then drops `permits`.
@@ -198,7 +232,7 @@ struct SessionTask {
     inbound: Option<Box<Inbound>>,
     /// The memory reserved for a packet that is larger than one read.
     packet_memory: Option<Box<PacketMemory>>,
-    /// Work that [`Self::read_and_handle`] has left to the next session task.
+    /// Work that [`AcceptedClient::serve_without_task`] has left to the next session task.
     deferred_stop: Option<Box<DecodeStop>>,
     /// Acknowledgements from the client that are decoded, but not yet passed to the outbox.
     acks: ThinVec<ClientAck>,
@@ -261,32 +295,6 @@ impl SessionTask {
 
     fn can_hibernate(&self, log_is_polling: bool) -> bool {
         self.conn.can_hibernate(log_is_polling) && self.buffer.unread().is_empty()
-    }
-
-    /// One round of [`Self::run`] for a hibernating connection. Returns whether the socket is
-    /// drained, and all its packets are handled.
-    fn read_and_handle(&mut self, try_read: impl FnOnce(&mut [u8]) -> io::Result<usize>) -> bool {
-        // A subscriber with little credit would receive fewer messages per second if its
-        // acknowledgements had to wait for polls.
-        if self.conn.is_ended() || self.conn.outbox.is_low_on_credit() {
-            return false;
-        }
-        let bytes = match self.buffer.fill_with(|buf| try_read(&mut buf[..POLLED_READ_BYTES])) {
-            Ok(bytes @ 1..) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return true,
-            Ok(0) | Err(_) => {
-                self.conn.end(EndReason::Closed);
-                return false;
-            }
-        };
-        metrics::RECEIVED_BYTES.add(bytes as u64);
-        tracing::trace!(step = 2, client = %self.conn.client_id, bytes, "read");
-        if bytes == POLLED_READ_BYTES {
-            return false;
-        }
-        fail_point::hit("socket.polled");
-        self.deferred_stop = self.handle_buffered(POLLED_PACKETS);
-        self.deferred_stop.is_none() && self.buffer.unread().is_empty()
     }
 
     fn poll_read(

@@ -1,0 +1,81 @@
+//! Writes the acknowledgements for many connections together, so that they can share a system call
+//! (docs/decisions/033).
+
+use std::cell::RefCell;
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
+
+use super::Outbox;
+use super::write_state::WriteState;
+
+/// How many outboxes are written together. They are all locked meanwhile.
+const OUTBOXES_PER_WRITE: usize = 32;
+
+thread_local! {
+    /// The outboxes in this thread's batch, or `None` if it has no batch.
+    static BATCH: RefCell<Option<Vec<Arc<Outbox>>>> = const { RefCell::new(None) };
+}
+
+/// While this exists, [`Outbox::send_acks`] only buffers the acknowledgements of the current thread.
+/// Dropping it writes them with one system call per connection.
+pub struct AckBatch(());
+
+impl AckBatch {
+    pub fn begin() -> Self {
+        BATCH.set(Some(Vec::with_capacity(OUTBOXES_PER_WRITE)));
+        Self(())
+    }
+
+    /// Writes the acknowledgements with `send_all`, which must not block. It returns the number of
+    /// bytes that each socket has accepted. The outboxes write the rest in the usual way.
+    pub fn write(
+        self,
+        mut send_all: impl FnMut(&[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>>,
+    ) {
+        for outboxes in BATCH.take().unwrap_or_default().chunks(OUTBOXES_PER_WRITE) {
+            let mut locked = Vec::with_capacity(outboxes.len());
+            let mut others = Vec::new();
+            // Waiting for a lock while holding others could deadlock. An outbox can also be in the
+            // batch twice.
+            for outbox in outboxes {
+                match outbox.state.try_lock().filter(|state| state.next_write().is_some()) {
+                    Some(state) => locked.push((outbox, state)),
+                    None => others.push(outbox),
+                }
+            }
+            let writes: Vec<_> = locked.iter().flat_map(|(_, state)| state.next_write()).collect();
+            let results = send_all(&writes);
+            for ((outbox, mut state), written) in locked.into_iter().zip(results) {
+                let has_space = written.is_ok_and(|bytes| state.advance_output(bytes));
+                outbox.finish_write(state, has_space);
+            }
+            others.into_iter().for_each(flush);
+        }
+    }
+
+    /// Adds the outbox to this thread's batch. Returns `false` if there is none.
+    pub(super) fn add(outbox: &Outbox) -> bool {
+        BATCH.with_borrow_mut(|batch| {
+            batch.as_mut().map(|batch| batch.extend(outbox.this.upgrade())).is_some()
+        })
+    }
+}
+
+impl Drop for AckBatch {
+    fn drop(&mut self) {
+        BATCH.take().iter().flatten().for_each(flush);
+    }
+}
+
+fn flush(outbox: &Arc<Outbox>) {
+    outbox.flush(outbox.state.lock());
+}
+
+impl WriteState {
+    /// The socket and all unsent bytes, if a single `send` may write them now.
+    fn next_write(&self) -> Option<(BorrowedFd<'_>, &[u8])> {
+        let (socket, out) = self.direct_output()?;
+        Some((socket.fd()?, out.only_slice()?))
+    }
+}
