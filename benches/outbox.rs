@@ -19,7 +19,7 @@ use sluice_delivery::{
 };
 use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::{ClientId, Delivery, ProtocolVersion, QoS};
-use sluice_storage::{Batch, BatchBuilder, Kind, MessageView, Publisher};
+use sluice_storage::{Batch, BatchBuilder, MessageKind, MessageView, Publisher};
 use sluice_storage_testing::{Memory, MemoryConfig};
 
 const OUTBOXES: usize = 500;
@@ -49,7 +49,7 @@ fn batch() -> Arc<Batch> {
     let mut builder = BatchBuilder::new(Arc::new(publisher), 1);
     for _ in 0..BATCH_MESSAGES {
         builder.push(&MessageView {
-            kind: Kind::Publish,
+            kind: MessageKind::Publish,
             qos: QoS::AtMostOnce,
             retain: false,
             packet_id: None,

@@ -17,8 +17,8 @@ use rustix::time::{ClockId, clock_gettime};
 use sluice_allocator as _;
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    BatchBuilder, DurableQueues, Kind, MessageRef, MessageView, PacketIdRange, Position, Publisher,
-    QueueAppend, QueueEntry, QueueKey, SourceId,
+    BatchBuilder, DurableQueues, MessageKind, MessageRef, MessageView, PacketIdRange, Position,
+    Publisher, QueueAppend, QueueEntry, QueueKey, SourceId,
 };
 use sluice_storage_cluster::{Redis, RedisAddress, RedisKind, RedisSettings};
 use sluice_storage_testing::contract::AppendOutcomes;
@@ -112,7 +112,7 @@ fn message() -> MessageRef {
     let publisher = Arc::new(Publisher { client_id, incarnation: 1, epoch: 1 });
     let mut builder = BatchBuilder::new(publisher, 1_700_000_000_000);
     builder.push(&MessageView {
-        kind: Kind::Publish,
+        kind: MessageKind::Publish,
         qos: QoS::AtLeastOnce,
         retain: false,
         packet_id: PacketId::new(1),

@@ -11,8 +11,8 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use sluice_allocator as _;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    BatchBuilder, Durability, Kind, MessageRef, MessageView, Position, Publisher, QueueAppend,
-    QueueEntry, Row, SourceId, Stores, Table,
+    BatchBuilder, Durability, MessageKind, MessageRef, MessageView, Position, Publisher,
+    QueueAppend, QueueEntry, Row, SourceId, Stores, Table,
 };
 use sluice_storage_embedded::{Embedded, EmbeddedSettings};
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client};
@@ -74,7 +74,7 @@ fn batch(count: usize) -> Arc<sluice_storage::Batch> {
     let mut builder = BatchBuilder::new(publisher, 1);
     for _ in 0..count {
         builder.push(&MessageView {
-            kind: Kind::Publish,
+            kind: MessageKind::Publish,
             qos: QoS::AtLeastOnce,
             retain: false,
             packet_id: None,

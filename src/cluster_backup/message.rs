@@ -19,7 +19,7 @@ struct MessageFields<'a> {
     /// 0: the message was not sent.
     packet_id: u16,
     /// The client has sent PUBREC.
-    received: bool,
+    has_pubrec: bool,
     /// A batch with one message.
     batch: &'a [u8],
 }
@@ -46,7 +46,7 @@ pub(super) fn encode_message(queued: &QueuedMessage, packet_id: Option<PacketId>
         expires_at_ms: queued.expires_at_ms,
         group: queued.group,
         packet_id: packet_id.map_or(0, PacketId::get),
-        received: queued.received,
+        has_pubrec: queued.has_pubrec,
         batch: queued.message.detached().batch().body(),
     })
 }
@@ -68,7 +68,7 @@ pub(crate) fn decode_message(
         subscription_ids: fields.subscription_ids.into(),
         expires_at_ms: fields.expires_at_ms,
         group: fields.group,
-        received: fields.received,
+        has_pubrec: fields.has_pubrec,
     };
     Ok((queued, PacketId::new(fields.packet_id)))
 }

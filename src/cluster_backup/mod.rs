@@ -245,7 +245,7 @@ fn write_returned(
             subscription_ids: Arc::from([]),
             expires_at_ms: message.expires_at_ms(),
             group: Some(group),
-            received: false,
+            has_pubrec: false,
             message,
         };
         out.message(&encode_queue(backlog), &encode_message(&queued, None))?;

@@ -55,7 +55,7 @@ pub(crate) async fn try_all(
         let Some(last) = page.messages.last() else { return Ok(found) };
         after = last.seq;
         found.extend(
-            page.messages.iter().map(|entry| (entry.seq, text(&entry.message), entry.received)),
+            page.messages.iter().map(|entry| (entry.seq, text(&entry.message), entry.has_pubrec)),
         );
     }
 }

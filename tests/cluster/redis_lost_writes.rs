@@ -353,8 +353,8 @@ async fn a_pubrec_and_reserved_packet_ids_survive_a_failover() {
     replica.kill();
     replica.replace(&master);
     let found = retry("the queue", async || queues.read(&queue, 1, 0, 9, 999).await).await;
-    let received: Vec<bool> = found.messages.iter().map(|entry| entry.received).collect();
-    assert_eq!(received, [false, true, false, false]);
+    let has_pubrec: Vec<bool> = found.messages.iter().map(|entry| entry.has_pubrec).collect();
+    assert_eq!(has_pubrec, [false, true, false, false]);
     let state = queues.open(&queue, 1).await.unwrap();
     assert_eq!(state.id_ranges, [id_range(1, 40, 16)]);
     assert!(state.sent_below >= 5, "all four messages must count as possibly sent");

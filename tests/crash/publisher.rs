@@ -18,7 +18,7 @@ struct PendingPublish {
     number: usize,
     padding: usize,
     /// PUBREC was received, so PUBREL must be sent.
-    received: bool,
+    has_pubrec: bool,
 }
 
 pub(crate) struct Publisher {
@@ -109,7 +109,7 @@ impl Publisher {
                 series,
                 number,
                 padding,
-                received: false,
+                has_pubrec: false,
             });
         }
         self.send(connection, count, false)
@@ -124,7 +124,7 @@ impl Publisher {
     ) -> Result<(), ConnectionEnd> {
         let mut bytes = Vec::new();
         for pending in self.pending.iter().skip(self.sent).take(count) {
-            if pending.received {
+            if pending.has_pubrec {
                 bytes.extend(wire::ack(6, pending.id));
                 continue;
             }
@@ -158,21 +158,21 @@ impl Publisher {
         let qos = self.pending[index].series.qos;
         match kind {
             AckKind::Puback | AckKind::Pubrec => {
-                if (*kind == AckKind::Puback) != (qos == 1) || self.pending[index].received {
+                if (*kind == AckKind::Puback) != (qos == 1) || self.pending[index].has_pubrec {
                     return wrong("unexpected acknowledgement");
                 }
                 // INV-3: acknowledgements are in the order of the packets.
-                if self.pending.iter().take(index).any(|pending| !pending.received) {
+                if self.pending.iter().take(index).any(|pending| !pending.has_pubrec) {
                     return wrong("acknowledged before an earlier one");
                 }
                 if qos == 1 {
                     self.finish(index);
                     return Ok(());
                 }
-                self.pending[index].received = true;
+                self.pending[index].has_pubrec = true;
                 connection.send(&wire::ack(6, *id))
             }
-            AckKind::Pubcomp if self.pending[index].received => {
+            AckKind::Pubcomp if self.pending[index].has_pubrec => {
                 self.finish(index);
                 Ok(())
             }

@@ -20,7 +20,7 @@ struct PendingPublish {
     flags: u8,
     payload: Vec<u8>,
     /// PUBREC was received, so PUBREL must be sent.
-    received: bool,
+    has_pubrec: bool,
     /// If PUBREL was sent more than once, PUBCOMP may report an unknown packet ID.
     pubrels_sent: u32,
 }
@@ -144,7 +144,7 @@ impl Publisher {
     fn send(&mut self, connection: &mut Connection, index: usize, is_resend: bool) {
         let pending = &mut self.pending[index];
         let (id, qos) = (pending.id, pending.flags >> 1 & 3);
-        if pending.received {
+        if pending.has_pubrec {
             pending.pubrels_sent += 1;
             connection.send(&wire::ack(6, id));
             self.expected_acks.push_back((AckKind::Pubcomp, id));
@@ -230,8 +230,9 @@ impl Publisher {
         let key = (self.number, number);
         self.sim.history.lock().publish(key, &topic, qos, is_retained);
         let flags = qos << 1 | u8::from(is_retained);
-        let (received, pubrels_sent) = (false, 0);
-        let pending = PendingPublish { number, id, topic, flags, payload, received, pubrels_sent };
+        let (has_pubrec, pubrels_sent) = (false, 0);
+        let pending =
+            PendingPublish { number, id, topic, flags, payload, has_pubrec, pubrels_sent };
         self.pending.push_back(pending);
         self.send(connection, self.pending.len() - 1, false);
         if qos == 0 {
@@ -273,7 +274,7 @@ impl Publisher {
         let key = (self.number, self.pending[index].number);
         match (kind, code) {
             (AckKind::Pubrec, 0 | 0x10) => {
-                self.pending[index].received = true;
+                self.pending[index].has_pubrec = true;
                 self.sim.history.lock().finish(key, Outcome::Acknowledged);
                 self.send(connection, index, false);
             }

@@ -167,8 +167,8 @@ fn show(integration: &Value, output: &Output) -> Result<()> {
 
 /// Prints one line for each value that is not empty.
 fn show_facts(facts: &[(&str, String)], output: &Output) -> Result<()> {
-    let mut known = facts.iter().filter(|(_, value)| !value.is_empty());
-    known.try_for_each(|(title, value)| output.line(&format!("{title:20}{value}")))
+    let mut non_empty = facts.iter().filter(|(_, value)| !value.is_empty());
+    non_empty.try_for_each(|(title, value)| output.line(&format!("{title:20}{value}")))
 }
 
 fn show_json(value: &Value, output: &Output) -> Result<()> {
@@ -224,14 +224,14 @@ fn save(
     client: &mut Client,
     integration: &Value,
     args: &SaveIntegrationArgs,
-    done: &str,
+    confirmation: &str,
     output: &Output,
 ) -> Result<()> {
     if args.dry_run {
         return check(client, integration, output);
     }
     let saved = client.post(&format!("/api/integration?check={}", !args.no_check), integration)?;
-    output.value(&saved, |output| output.line(done))
+    output.value(&saved, |output| output.line(confirmation))
 }
 
 fn check(client: &mut Client, integration: &Value, output: &Output) -> Result<()> {
@@ -289,7 +289,8 @@ fn dead_letters(client: &mut Client, args: &DeadLettersArgs, output: &Output) ->
 
 fn find_dead_letter(client: &mut Client, path: &str, number: u64) -> Result<Value> {
     let page = client.get(path, &[("pageSize", FULL_PAGE_SIZE)])?;
-    let found = page["data"].as_array().into_iter().flatten().find(|one| one["number"] == number);
+    let found =
+        page["data"].as_array().into_iter().flatten().find(|letter| letter["number"] == number);
     found.cloned().ok_or_else(|| CtlError::NotFound(format!("dead letter {number} not found")))
 }
 

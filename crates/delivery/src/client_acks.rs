@@ -58,7 +58,7 @@ struct AckedMessages {
     /// Messages to remove from the queue.
     finished: Vec<u64>,
     /// Messages for which the client has sent PUBREC.
-    received: Vec<(PacketId, u64)>,
+    pubrecs: Vec<(PacketId, u64)>,
 }
 
 impl Outbox {
@@ -83,7 +83,7 @@ impl Outbox {
                 pubcomps += acked.finished.len() - before;
             }
         }
-        let AckedMessages { finished, received } = acked;
+        let AckedMessages { finished, pubrecs } = acked;
         state.send_delayed(&self.config);
         state.resume_if_drained();
         let reservation = state.reserve_ids();
@@ -108,15 +108,15 @@ impl Outbox {
         self.store_reservation(reservation);
         if let Some((queue, incarnation, sent_below)) = queue {
             if queue.is_application() {
-                metrics::APP_PUBLISH_ACKS.add((finished.len() + received.len() - pubcomps) as u64);
+                metrics::APP_PUBLISH_ACKS.add((finished.len() + pubrecs.len() - pubcomps) as u64);
                 metrics::APP_PUBREL_ACKS.add(pubcomps as u64);
             }
             if !finished.is_empty() {
                 fail_point::hit("delivery.acknowledged");
                 self.queues.ack(&queue, incarnation, &finished, sent_below);
             }
-            if !received.is_empty() {
-                self.store_pubrecs(&queue, incarnation, &received);
+            if !pubrecs.is_empty() {
+                self.store_pubrecs(&queue, incarnation, &pubrecs);
             }
         }
         if wake_waiters {
@@ -147,7 +147,7 @@ impl Outbox {
                 // PUBREL waits until the PUBREC is stored.
                 Some(entry) if entry.is_queued() => {
                     state.ids.set_stage(ack.id, Stage::StoringPubrec);
-                    acked.received.push((ack.id, entry.seq));
+                    acked.pubrecs.push((ack.id, entry.seq));
                 }
                 _ => {
                     state.ids.set_stage(ack.id, Stage::Pubcomp);
@@ -186,10 +186,10 @@ impl Outbox {
         }
     }
 
-    fn store_pubrecs(&self, queue: &QueueKey, incarnation: u64, received: &[(PacketId, u64)]) {
+    fn store_pubrecs(&self, queue: &QueueKey, incarnation: u64, pubrecs: &[(PacketId, u64)]) {
         let Some(outbox) = self.this.upgrade() else { return };
-        let ids = received.iter().map(|(id, _)| *id).collect();
-        let seqs: Vec<u64> = received.iter().map(|(_, seq)| *seq).collect();
+        let ids = pubrecs.iter().map(|(id, _)| *id).collect();
+        let seqs: Vec<u64> = pubrecs.iter().map(|(_, seq)| *seq).collect();
         let append_id = self.pubrecs.lock().get_or_insert_default().add(ids);
         self.queues.mark_received(queue, incarnation, &seqs, outbox, append_id);
     }

@@ -262,7 +262,7 @@ impl Outbox {
         let Some(cursor) = state.queue.as_deref_mut() else { return false };
         cursor.skip_to(message.seq);
         let dup = cursor.is_dup(message.seq);
-        let has_pubrec = message.received;
+        let has_pubrec = message.has_pubrec;
         if !has_pubrec && !can_send {
             return false;
         }

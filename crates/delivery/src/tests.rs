@@ -7,7 +7,7 @@ use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::codec::{self, AckKind, Packet, Peer};
 use sluice_mqtt::{ClientId, Delivery, PacketId, ProtocolVersion, QoS, ReasonCode};
 use sluice_storage::{
-    Batch, BatchBuilder, DurableQueues, GroupDecision, Kind, MessageRef, MessageView,
+    Batch, BatchBuilder, DurableQueues, GroupDecision, MessageKind, MessageRef, MessageView,
     PacketIdRange, Position, Publisher, QueueAppend, QueueEntry, QueueKey, SourceId, StorageError,
     pending_append,
 };
@@ -66,7 +66,7 @@ fn batch_with_payload(count: usize, qos: QoS, retain: bool, payload_bytes: usize
         let mut payload = vec![0; payload_bytes];
         payload[..4].copy_from_slice(&(number as u32).to_be_bytes());
         builder.push(&MessageView {
-            kind: Kind::Publish,
+            kind: MessageKind::Publish,
             qos,
             retain,
             packet_id: PacketId::new(1),

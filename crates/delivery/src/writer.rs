@@ -146,8 +146,8 @@ async fn read_queue(
     max_messages: usize,
 ) -> Result<Page, StorageError> {
     let page = queues.read(queue, incarnation, after_seq, max_messages, QUEUE_PAGE_BYTES).await?;
-    let received = page.messages.iter().filter(|message| message.received);
-    let seqs: Vec<u64> = received.map(|message| message.seq).collect();
+    let with_pubrec = page.messages.iter().filter(|message| message.has_pubrec);
+    let seqs: Vec<u64> = with_pubrec.map(|message| message.seq).collect();
     if !seqs.is_empty() {
         let (callback, mut pending) = pending_append();
         // The callback serves only this append, so any ID will do.

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use crate::expression::View;
+use crate::expression::ExpressionContext;
 use crate::{IsStopped, Message, Outcome, TemporaryError};
 
 /// Why a part of a batch was not delivered.
@@ -45,12 +45,12 @@ impl<'a, T> TargetBatch<'a, T> {
     pub(crate) fn new(
         messages: &'a [Message],
         max_part_len: usize,
-        prepare: impl Fn(&View<'a>) -> Result<Option<T>, String>,
+        prepare: impl Fn(&ExpressionContext<'a>) -> Result<Option<T>, String>,
     ) -> Self {
         let mut outcomes = Vec::with_capacity(messages.len());
         let mut items = Vec::new();
         for (index, message) in messages.iter().enumerate() {
-            outcomes.push(match prepare(&View::new(message)) {
+            outcomes.push(match prepare(&ExpressionContext::new(message)) {
                 Ok(Some(content)) => {
                     items.push(PreparedMessage { message, content, index });
                     None
@@ -148,8 +148,8 @@ mod tests {
         payloads.iter().map(message).collect()
     }
 
-    fn prepare<'a>(view: &View<'a>) -> Result<Option<&'a [u8]>, String> {
-        match &view.message.payload[..] {
+    fn prepare<'a>(context: &ExpressionContext<'a>) -> Result<Option<&'a [u8]>, String> {
+        match &context.message.payload[..] {
             b"invalid" => Err("invalid".into()),
             b"skipped" => Ok(None),
             payload => Ok(Some(payload)),

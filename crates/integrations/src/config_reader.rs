@@ -29,7 +29,7 @@ impl<'a> ConfigReader<'a> {
     }
 
     /// Returns the value, or reports the error and returns the default.
-    pub(crate) fn checked<T: Default>(&mut self, key: &str, value: Result<T, String>) -> T {
+    pub(crate) fn value_or_report<T: Default>(&mut self, key: &str, value: Result<T, String>) -> T {
         value.unwrap_or_else(|reason| {
             self.error(key, reason);
             T::default()

@@ -226,7 +226,7 @@ fn destination(configuration: &Value) -> Vec<Value> {
 
 /// Returns the value of `result`, or records its error for the field that caused it.
 /// `address_field` is the key of the URL or the host.
-pub(crate) fn checked<T>(
+pub(crate) fn value_or_report<T>(
     settings: &mut ConfigReader<'_>,
     address_field: &str,
     result: Result<T, InvalidSetting>,

@@ -70,13 +70,13 @@ pub(crate) const VARIABLES: [&str; 13] = [
 
 /// A message as expressions see it. The payload is parsed on first use, and all expressions share
 /// the result.
-pub(crate) struct View<'a> {
+pub(crate) struct ExpressionContext<'a> {
     pub(crate) message: &'a Message,
     payload: OnceCell<Value>,
     cel_payload: OnceCell<cel::Value>,
 }
 
-impl<'a> View<'a> {
+impl<'a> ExpressionContext<'a> {
     pub(crate) fn new(message: &'a Message) -> Self {
         Self { message, payload: OnceCell::new(), cel_payload: OnceCell::new() }
     }
@@ -89,7 +89,7 @@ impl<'a> View<'a> {
                 Ok(text) => text.into(),
                 Err(_) => STANDARD.encode(payload).into(),
             };
-            self.compute(|| json::parse(payload).unwrap_or_else(|_| as_string()))
+            self.run_blocking_if_large(|| json::parse(payload).unwrap_or_else(|_| as_string()))
         })
     }
 
@@ -103,7 +103,7 @@ impl<'a> View<'a> {
     /// Runs `work`. If the payload is large, uses `block_in_place`, so that the other tasks of this
     /// Tokio worker continue on another thread.
     #[allow(clippy::disallowed_methods, reason = "nothing else runs in the task of an integration")]
-    fn compute<T>(&self, work: impl FnOnce() -> T) -> T {
+    fn run_blocking_if_large<T>(&self, work: impl FnOnce() -> T) -> T {
         let is_multi_threaded = || {
             Handle::try_current()
                 .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
@@ -175,8 +175,8 @@ impl Expression {
     }
 
     /// Evaluates the expression. Returns `null` if it refers to a missing field.
-    pub(crate) fn value(&self, view: &View<'_>) -> Result<Value, String> {
-        match self.evaluate(view) {
+    pub(crate) fn value(&self, context: &ExpressionContext<'_>) -> Result<Value, String> {
+        match self.evaluate(context) {
             Ok(value) => Ok(value),
             Err(EvaluationError::MissingField) => Ok(Value::Null),
             Err(EvaluationError::Other(reason)) => Err(reason),
@@ -185,25 +185,25 @@ impl Expression {
 
     /// Returns whether the message satisfies this condition. A condition is false if it evaluates
     /// to `null`, for example because it needs a field that is missing.
-    pub(crate) fn is_true(&self, view: &View<'_>) -> Result<bool, String> {
-        match self.value(view)? {
+    pub(crate) fn is_true(&self, context: &ExpressionContext<'_>) -> Result<bool, String> {
+        match self.value(context)? {
             Value::Bool(value) => Ok(value),
             Value::Null => Ok(false),
             other => Err(format!("the condition evaluates to {other}, expected true or false")),
         }
     }
 
-    fn evaluate(&self, view: &View<'_>) -> Result<Value, EvaluationError> {
+    fn evaluate(&self, context: &ExpressionContext<'_>) -> Result<Value, EvaluationError> {
         let (program, variables) = match self {
-            Expression::Path { variable, steps } => return resolve_path(view, variable, steps),
+            Expression::Path { variable, steps } => return resolve_path(context, variable, steps),
             Expression::Program { program, variables } => (program, variables),
         };
-        view.compute(|| {
-            let mut context = Context::with_env(Arc::clone(&ENVIRONMENT));
+        context.run_blocking_if_large(|| {
+            let mut cel_context = Context::with_env(Arc::clone(&ENVIRONMENT));
             for variable in variables {
-                context.add_variable_from_value(*variable, view.cel_variable(variable));
+                cel_context.add_variable_from_value(*variable, context.cel_variable(variable));
             }
-            match program.execute(&context) {
+            match program.execute(&cel_context) {
                 Ok(value) => from_cel(&value).map_err(EvaluationError::Other),
                 Err(ExecutionError::NoSuchKey(_)) => Err(EvaluationError::MissingField),
                 Err(error) => Err(EvaluationError::Other(error.to_string())),
@@ -296,15 +296,15 @@ fn parse_path(text: &str) -> Option<Result<Expression, String>> {
 }
 
 fn resolve_path(
-    view: &View<'_>,
+    context: &ExpressionContext<'_>,
     variable: &str,
     steps: &[String],
 ) -> Result<Value, EvaluationError> {
     let owned;
     let mut value = if variable == "payload" {
-        view.payload()
+        context.payload()
     } else {
-        owned = view.variable(variable);
+        owned = context.variable(variable);
         if steps.is_empty() {
             return Ok(owned);
         }
@@ -396,10 +396,14 @@ mod tests {
         }
         let message = Message::default();
         let deepest = nested("[", MAX_DEPTH, "]");
-        let value = Expression::parse(&deepest).expect("it is allowed").value(&View::new(&message));
+        let value = Expression::parse(&deepest)
+            .expect("it is allowed")
+            .value(&ExpressionContext::new(&message));
         assert!(value.expect("it can be evaluated").is_array());
         let sum = format!("1{}", "+1".repeat(MAX_DEPTH));
-        let value = Expression::parse(&sum).expect("it is allowed").value(&View::new(&message));
+        let value = Expression::parse(&sum)
+            .expect("it is allowed")
+            .value(&ExpressionContext::new(&message));
         assert_eq!(value, Ok((MAX_DEPTH + 1).into()));
     }
 
@@ -410,7 +414,7 @@ mod tests {
     fn no_key_of_a_payload_is_special() {
         let parse = |text: String| {
             let message = Message { payload: text.into(), ..Message::default() };
-            View::new(&message).payload().clone()
+            ExpressionContext::new(&message).payload().clone()
         };
         let object = serde_json::json!({ "$serde_json::private::RawValue": "[1]" });
         let list = serde_json::json!([object, null, true, -1, u64::MAX, 1.5, "a\n", {}]);
@@ -436,7 +440,7 @@ mod tests {
         let message = Message::default();
         let is_true = |text: &str| {
             let expression = Expression::parse(text).expect("it is valid");
-            expression.is_true(&View::new(&message)).expect("it can be evaluated")
+            expression.is_true(&ExpressionContext::new(&message)).expect("it can be evaluated")
         };
         for text in [
             "bool('true') && int('1') == 1 && uint('1') == 1u && double('1') == 1.0",
@@ -454,7 +458,10 @@ mod tests {
         let expression = Expression::parse("[payload]").expect("it is valid");
         for number in [Value::from(i64::MIN), i64::MAX.into(), u64::MAX.into()] {
             let message = Message { payload: number.to_string().into(), ..Message::default() };
-            assert_eq!(expression.value(&View::new(&message)), Ok(Value::Array(vec![number])));
+            assert_eq!(
+                expression.value(&ExpressionContext::new(&message)),
+                Ok(Value::Array(vec![number]))
+            );
         }
     }
 }

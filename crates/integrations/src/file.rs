@@ -16,7 +16,7 @@ use sluice_telemetry::{clock, task};
 
 use crate::batch::{Failure, TargetBatch};
 use crate::config_reader::ConfigReader;
-use crate::expression::View;
+use crate::expression::ExpressionContext;
 use crate::format::Format;
 use crate::{
     BoxFuture, FieldError, IsStopped, Message, Outcome, Target, TargetRestrictions, TemporaryError,
@@ -80,8 +80,8 @@ impl FileTarget {
         Some(Self { format, max_file_age, max_total_bytes, writer: Arc::new(Mutex::new(writer)) })
     }
 
-    fn prepare(&self, view: &View<'_>) -> Result<Option<Vec<u8>>, String> {
-        if self.format.includes(view)? { self.format.json(view).map(Some) } else { Ok(None) }
+    fn prepare(&self, context: &ExpressionContext<'_>) -> Result<Option<Vec<u8>>, String> {
+        if self.format.includes(context)? { self.format.json(context).map(Some) } else { Ok(None) }
     }
 
     async fn write(&self, lines: Vec<u8>) -> Result<(), Failure> {
@@ -271,7 +271,7 @@ impl Target for FileTarget {
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
         Box::pin(async move {
             let mut batch =
-                TargetBatch::new(messages, messages.len().max(1), |view| self.prepare(view));
+                TargetBatch::new(messages, messages.len().max(1), |context| self.prepare(context));
             while let Some(items) = batch.next_part(is_stopped)? {
                 let mut lines = Vec::new();
                 for item in items {
@@ -309,7 +309,7 @@ impl Target for FileTarget {
     }
 
     fn preview(&self, message: &Message) -> Value {
-        match self.prepare(&View::new(message)) {
+        match self.prepare(&ExpressionContext::new(message)) {
             Ok(Some(line)) => json!({ "line": String::from_utf8_lossy(&line) }),
             Ok(None) => json!({ "skipped": true }),
             Err(reason) => json!({ "rejected": reason }),

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::MessageId;
 use crate::config_reader::ConfigReader;
-use crate::expression::{Expression, View};
+use crate::expression::{Expression, ExpressionContext};
 
 /// A special name in `fields`: its expression yields an object, and all fields of that object are
 /// added to the result.
@@ -102,7 +102,7 @@ impl Format {
         fields.sort_by_key(|(name, _)| name != ALL_FIELDS);
         let metadata = settings.pairs("metadata").into_iter();
         Self {
-            condition: settings.checked("condition", condition),
+            condition: settings.value_or_report("condition", condition),
             fields,
             metadata: metadata.map(|(name, value)| (name.to_owned(), value.into())).collect(),
             only_payload: settings
@@ -126,8 +126,8 @@ impl Format {
     }
 
     /// Whether the message satisfies the configured condition, if any.
-    pub(crate) fn includes(&self, view: &View<'_>) -> Result<bool, String> {
-        self.condition.as_ref().map_or(Ok(true), |condition| condition.is_true(view))
+    pub(crate) fn includes(&self, context: &ExpressionContext<'_>) -> Result<bool, String> {
+        self.condition.as_ref().map_or(Ok(true), |condition| condition.is_true(context))
     }
 
     /// Whether [`Format::body`] returns the payload unchanged, rather than in a JSON object.
@@ -137,56 +137,60 @@ impl Format {
 
     /// Returns the raw payload if [`Format::is_raw_payload`], and otherwise the same as
     /// [`Format::json`].
-    pub(crate) fn body(&self, view: &View<'_>) -> Result<Bytes, String> {
+    pub(crate) fn body(&self, context: &ExpressionContext<'_>) -> Result<Bytes, String> {
         if !self.is_raw_payload() {
-            return Ok(self.json(view)?.into());
+            return Ok(self.json(context)?.into());
         }
         // Only checks that the payload is of the configured type.
-        self.payload(view)?;
-        Ok(view.message.payload.clone())
+        self.payload(context)?;
+        Ok(context.message.payload.clone())
     }
 
     /// Returns one line of JSON.
-    pub(crate) fn json(&self, view: &View<'_>) -> Result<Vec<u8>, String> {
+    pub(crate) fn json(&self, context: &ExpressionContext<'_>) -> Result<Vec<u8>, String> {
         let json = if !self.fields.is_empty() {
-            serde_json::to_vec(&self.selected(view)?)
+            serde_json::to_vec(&self.evaluate_fields(context)?)
         } else if self.only_payload {
-            serde_json::to_vec(&self.payload(view)?)
+            serde_json::to_vec(&self.payload(context)?)
         } else {
-            let mut json = Vec::with_capacity(ENVELOPE_BYTES + view.message.payload.len());
-            serde_json::to_writer(&mut json, &self.envelope(view)?).map(|()| json)
+            let mut json = Vec::with_capacity(ENVELOPE_BYTES + context.message.payload.len());
+            serde_json::to_writer(&mut json, &self.envelope(context)?).map(|()| json)
         };
         let mut json = json.map_err(|error| error.to_string())?;
         // Line breaks in strings are escaped, so any that remain are whitespace in a JSON payload.
-        if view.message.payload.contains(&b'\n') || view.message.payload.contains(&b'\r') {
+        if context.message.payload.contains(&b'\n') || context.message.payload.contains(&b'\r') {
             json.iter_mut().filter(|byte| matches!(**byte, b'\n' | b'\r')).for_each(|c| *c = b' ');
         }
         Ok(json)
     }
 
     /// Returns the object with the configured fields.
-    pub(crate) fn selected(&self, view: &View<'_>) -> Result<Map<String, Value>, String> {
-        let mut selected = Map::new();
+    pub(crate) fn evaluate_fields(
+        &self,
+        context: &ExpressionContext<'_>,
+    ) -> Result<Map<String, Value>, String> {
+        let mut fields = Map::new();
         for (name, expression) in &self.fields {
-            let value = expression.value(view).map_err(|reason| format!("fields.{name}: {reason}"));
+            let value =
+                expression.value(context).map_err(|reason| format!("fields.{name}: {reason}"));
             match value? {
-                Value::Object(object) if name == ALL_FIELDS => selected.extend(object),
+                Value::Object(object) if name == ALL_FIELDS => fields.extend(object),
                 Value::Null if name == ALL_FIELDS => {}
                 _ if name == ALL_FIELDS => {
                     return Err("fields.*: the value is not an object".into());
                 }
-                value => drop(selected.insert(name.clone(), value)),
+                value => drop(fields.insert(name.clone(), value)),
             }
         }
-        Ok(selected)
+        Ok(fields)
     }
 
-    fn envelope<'a>(&'a self, view: &View<'a>) -> Result<Envelope<'a>, String> {
-        let message = view.message;
+    fn envelope<'a>(&'a self, context: &ExpressionContext<'a>) -> Result<Envelope<'a>, String> {
+        let message = context.message;
         let props = message.user_properties.iter();
         Ok(Envelope {
             id: message.id,
-            payload: self.payload(view)?,
+            payload: self.payload(context)?,
             topic_name: &message.topic,
             client_id: &message.client_id,
             event_type: "PUBLISH_MSG",
@@ -201,8 +205,8 @@ impl Format {
         })
     }
 
-    fn payload<'a>(&self, view: &View<'a>) -> Result<Payload<'a>, String> {
-        let payload = &view.message.payload;
+    fn payload<'a>(&self, context: &ExpressionContext<'a>) -> Result<Payload<'a>, String> {
+        let payload = &context.message.payload;
         let json = || serde_json::from_slice(payload).map(Payload::Json);
         let text = || str::from_utf8(payload).map(Payload::Text);
         let binary = || Payload::Binary(STANDARD.encode(payload));

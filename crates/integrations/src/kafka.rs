@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 use crate::batch::{PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
 use crate::credentials::{CA, CREDENTIALS, Credentials, is_secret};
-use crate::expression::View;
+use crate::expression::ExpressionContext;
 use crate::format::Format;
 use crate::template::{Escape, Template};
 use crate::{
@@ -85,16 +85,16 @@ struct KafkaRecord {
 
 /// Collects the delivery reports for one call of [`KafkaTarget::send`]. librdkafka may spread the
 /// messages over several Kafka batches.
-struct Reports {
+struct ReportCollector {
     /// Whether the topic depends on the message. Only then is an unknown topic the message's fault.
     has_topic_template: bool,
     /// For each message, whether it is too large to share a Kafka batch with another one. For a
     /// smaller message, the error "too large" may refer to the batch instead of the message.
-    is_alone: Vec<bool>,
-    results: Mutex<Results>,
+    fills_batch: Vec<bool>,
+    reports: Mutex<CollectedReports>,
 }
 
-struct Results {
+struct CollectedReports {
     outcomes: Vec<Option<Outcome>>,
     /// The first temporary error.
     error: Option<KafkaError>,
@@ -105,36 +105,36 @@ struct Results {
     finished: Option<oneshot::Sender<()>>,
 }
 
-impl Reports {
-    fn new(is_alone: Vec<bool>, has_topic_template: bool) -> (Arc<Self>, oneshot::Receiver<()>) {
-        let messages = is_alone.len();
+impl ReportCollector {
+    fn new(fills_batch: Vec<bool>, has_topic_template: bool) -> (Arc<Self>, oneshot::Receiver<()>) {
+        let messages = fills_batch.len();
         let (sender, receiver) = oneshot::channel();
-        let results = Results {
+        let reports = CollectedReports {
             outcomes: vec![None; messages],
             error: None,
             needs_smaller_batches: false,
             missing_reports: messages,
             finished: Some(sender),
         };
-        (Arc::new(Self { has_topic_template, is_alone, results: Mutex::new(results) }), receiver)
+        (Arc::new(Self { has_topic_template, fills_batch, reports: Mutex::new(reports) }), receiver)
     }
 
     fn add(&self, index: usize, result: Result<(), KafkaError>) {
-        let mut results = self.results.lock();
+        let mut reports = self.reports.lock();
         match result {
-            Ok(()) => results.outcomes[index] = Some(Outcome::Delivered),
-            Err(error) if is_too_large(&error) && !self.is_alone[index] => {
-                results.needs_smaller_batches = true;
-                results.error.get_or_insert(error);
+            Ok(()) => reports.outcomes[index] = Some(Outcome::Delivered),
+            Err(error) if is_too_large(&error) && !self.fills_batch[index] => {
+                reports.needs_smaller_batches = true;
+                reports.error.get_or_insert(error);
             }
             Err(error) if self.is_rejection(&error) => {
-                results.outcomes[index] = Some(Outcome::Rejected(error.to_string()));
+                reports.outcomes[index] = Some(Outcome::Rejected(error.to_string()));
             }
-            Err(error) => drop(results.error.get_or_insert(error)),
+            Err(error) => drop(reports.error.get_or_insert(error)),
         }
-        results.missing_reports -= 1;
-        if results.missing_reports == 0
-            && let Some(finished) = results.finished.take()
+        reports.missing_reports -= 1;
+        if reports.missing_reports == 0
+            && let Some(finished) = reports.finished.take()
         {
             // The caller may have been cancelled.
             finished.send(()).ok();
@@ -196,12 +196,12 @@ impl ClientContext for DeliveryContext {
 }
 
 impl ProducerContext for DeliveryContext {
-    /// Where to report the result, and the index of the message for [`Reports::add`].
-    type DeliveryOpaque = Box<(Arc<Reports>, usize)>;
+    /// Where to report the result, and the index of the message for [`ReportCollector::add`].
+    type DeliveryOpaque = Box<(Arc<ReportCollector>, usize)>;
 
     fn delivery(&self, result: &DeliveryResult<'_>, report: Self::DeliveryOpaque) {
-        let (reports, index) = *report;
-        reports.add(index, result.as_ref().map(|_| ()).map_err(|(error, _)| error.clone()));
+        let (collector, index) = *report;
+        collector.add(index, result.as_ref().map(|_| ()).map_err(|(error, _)| error.clone()));
     }
 }
 
@@ -223,10 +223,10 @@ impl KafkaTarget {
             .set("topic.metadata.refresh.interval.ms", "60000")
             .set("socket.keepalive.enable", "true");
         let topic = settings.required_text(TOPIC, "sensors");
-        let topic = settings.checked(TOPIC, parse_topic(topic));
+        let topic = settings.value_or_report(TOPIC, parse_topic(topic));
         // Kafka keeps the order only among records with the same key.
         let key = settings.text(KEY).unwrap_or("${clientId}");
-        let key = settings.checked(KEY, Template::parse(key));
+        let key = settings.value_or_report(KEY, Template::parse(key));
         let headers = read_headers(settings);
         // The default is short, because messages already arrive in batches, and lingering delays
         // the next batch.
@@ -234,7 +234,7 @@ impl KafkaTarget {
         configure_producer(settings, &mut config, linger_ms);
         configure_security(settings, &mut config);
         let format = Format::read(settings);
-        let acks_setting_is_all = waits_for_all(&config);
+        let acks_setting_is_all = has_acks_all(&config);
         set_other_properties(settings, &mut config);
         let is_idempotent = configure_idempotence(&mut config, acks_setting_is_all, linger_ms);
         match config.create_native_config() {
@@ -266,11 +266,11 @@ impl KafkaTarget {
         })
     }
 
-    fn prepare(&self, view: &View<'_>) -> Result<Option<KafkaRecord>, String> {
-        if !self.format.includes(view)? {
+    fn prepare(&self, context: &ExpressionContext<'_>) -> Result<Option<KafkaRecord>, String> {
+        if !self.format.includes(context)? {
             return Ok(None);
         }
-        let fill = |template: &Template| template.fill(view, Escape::No);
+        let fill = |template: &Template| template.fill(context, Escape::No);
         let headers = self.headers.iter().map(|(name, value)| Ok((name.clone(), fill(value)?)));
         let topic = fill(&self.topic)?;
         check_topic(&topic)?;
@@ -279,7 +279,7 @@ impl KafkaTarget {
             // Without a key, Kafka distributes the messages over all partitions.
             key: Some(fill(&self.key)?).filter(|key| !key.is_empty()),
             headers: headers.collect::<Result<_, String>>()?,
-            payload: self.format.body(view)?,
+            payload: self.format.body(context)?,
         }))
     }
 
@@ -314,10 +314,11 @@ impl KafkaTarget {
             Err(error) => return (vec![None; items.len()], Some(error)),
         };
         let batch_bytes = producer.context().batch_bytes;
-        let is_alone = items.iter().map(|item| item.content.min_bytes() >= batch_bytes).collect();
-        let (reports, finished) = Reports::new(is_alone, self.topic.has_expressions());
+        let fills_batch =
+            items.iter().map(|item| item.content.min_bytes() >= batch_bytes).collect();
+        let (collector, finished) = ReportCollector::new(fills_batch, self.topic.has_expressions());
         for (index, PreparedMessage { content, .. }) in items.iter().enumerate() {
-            let opaque = Box::new((Arc::clone(&reports), index));
+            let opaque = Box::new((Arc::clone(&collector), index));
             let mut record =
                 BaseRecord::with_opaque_to(&content.topic, opaque).payload(&content.payload[..]);
             if !content.headers.is_empty() {
@@ -327,17 +328,17 @@ impl KafkaTarget {
                 record = record.key(key.as_str());
             }
             if let Err((error, _)) = producer.send(record) {
-                reports.add(index, Err(error));
+                collector.add(index, Err(error));
             }
         }
         drop(enqueuing);
         self.finish_round(producer, finished).await;
-        let mut results = reports.results.lock();
-        if results.needs_smaller_batches {
+        let mut reports = collector.reports.lock();
+        if reports.needs_smaller_batches {
             // Shrink the batches to a quarter at once, because each step costs a retry.
             self.batch_bytes.fetch_min(batch_bytes / 4, Ordering::Relaxed);
         }
-        (std::mem::take(&mut results.outcomes), results.error.take())
+        (std::mem::take(&mut reports.outcomes), reports.error.take())
     }
 
     /// Sends the enqueued records, and waits for `reported`, which resolves when all of the
@@ -448,7 +449,10 @@ fn read_headers(settings: &mut ConfigReader<'_>) -> Vec<(String, Template)> {
             continue;
         }
         let template = Template::parse(value);
-        headers.push((name.to_owned(), settings.checked(&format!("{HEADERS}.{name}"), template)));
+        headers.push((
+            name.to_owned(),
+            settings.value_or_report(&format!("{HEADERS}.{name}"), template),
+        ));
     }
     headers
 }
@@ -487,7 +491,7 @@ fn is_true(value: &str) -> bool {
     matches!(value.to_ascii_lowercase().as_str(), "true" | "t" | "1")
 }
 
-fn waits_for_all(config: &ClientConfig) -> bool {
+fn has_acks_all(config: &ClientConfig) -> bool {
     config.get("acks").is_some_and(|acks| acks == "-1" || acks.eq_ignore_ascii_case("all"))
 }
 
@@ -502,7 +506,7 @@ fn configure_idempotence(
         // Idempotence prevents duplicates and reordering when a request is retried. If only
         // `otherProperties` sets `acks` to `all`, it may also contain properties that librdkafka
         // rejects for an idempotent producer, such as a `max.in.flight` above 5.
-        let is_enabled = acks_setting_is_all && waits_for_all(config);
+        let is_enabled = acks_setting_is_all && has_acks_all(config);
         config.set("enable.idempotence", is_enabled.to_string());
     }
     let is_idempotent = config.get("enable.idempotence").is_some_and(is_true);
@@ -623,7 +627,7 @@ impl Target for KafkaTarget {
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
         Box::pin(async move {
             let mut batch =
-                TargetBatch::new(messages, messages.len().max(1), |view| self.prepare(view));
+                TargetBatch::new(messages, messages.len().max(1), |context| self.prepare(context));
             while let Some(items) = batch.next_part(is_stopped)? {
                 let (outcomes, error) = self.send(items).await;
                 batch.report_each(outcomes, error)?;
@@ -645,7 +649,7 @@ impl Target for KafkaTarget {
     }
 
     fn preview(&self, message: &Message) -> Value {
-        match self.prepare(&View::new(message)) {
+        match self.prepare(&ExpressionContext::new(message)) {
             Ok(Some(record)) => json!({
                 "topic": record.topic,
                 "key": record.key,

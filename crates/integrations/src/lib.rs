@@ -119,11 +119,11 @@ pub trait Inbox: Send + Sync {
 
     /// Starts to publish the message in Sluice, without waiting for it to be stored. Fails with the
     /// reason if Sluice cannot accept the message now.
-    fn publish(&self, message: ReceivedMessage) -> Result<Storing, String>;
+    fn publish(&self, message: ReceivedMessage) -> Result<StoreFuture, String>;
 }
 
 /// Resolves when a received message is stored, or fails with the reason why storing it has failed.
-pub type Storing = BoxFuture<'static, Result<(), String>>;
+pub type StoreFuture = BoxFuture<'static, Result<(), String>>;
 
 /// Restrictions from the broker's configuration. They apply to all integrations, no matter who
 /// creates the integration.

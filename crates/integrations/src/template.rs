@@ -3,7 +3,7 @@
 use serde_json::Value;
 use sluice_outbound::percent_encode;
 
-use crate::expression::{Expression, View};
+use crate::expression::{Expression, ExpressionContext};
 
 #[derive(Debug, Default)]
 pub(crate) struct Template(Vec<TemplatePart>);
@@ -74,7 +74,11 @@ impl Template {
         parts.collect()
     }
 
-    pub(crate) fn fill(&self, view: &View<'_>, escape: Escape) -> Result<String, String> {
+    pub(crate) fn fill(
+        &self,
+        context: &ExpressionContext<'_>,
+        escape: Escape,
+    ) -> Result<String, String> {
         let mut text = String::new();
         let mut is_quoted = false;
         for part in &self.0 {
@@ -84,7 +88,7 @@ impl Template {
                     text.push_str(part);
                 }
                 TemplatePart::Expression(expression) => {
-                    escape.append(&expression.value(view)?, is_quoted, &mut text)?
+                    escape.append(&expression.value(context)?, is_quoted, &mut text)?
                 }
             }
         }

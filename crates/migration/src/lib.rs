@@ -78,7 +78,7 @@ pub struct ImportedQueuedMessage {
 pub struct ImportedInFlight {
     pub packet_id: PacketId,
     /// The client has sent PUBREC.
-    pub received: bool,
+    pub has_pubrec: bool,
 }
 
 /// Why the data of another broker cannot be read.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use sluice_delivery::{GroupCopy, Outgoing, SessionHandle, SessionHandles};
 use sluice_mqtt::QoS;
 use sluice_storage::{
-    Batch, DurableQueues, GroupDecision, Kind, LogBatch, LogConsumer, LogItem, Position,
+    Batch, DurableQueues, GroupDecision, LogBatch, LogConsumer, LogItem, MessageKind, Position,
     PublishLog, Publisher,
 };
 use sluice_telemetry::{Direction, DropReason, fail_point, metrics, task};
@@ -307,7 +307,7 @@ impl Dispatcher {
                 subscriptions = self.subscriptions.read();
             }
             for index in 0..publishes.len() {
-                messages += u64::from(publishes.kind(index) != Kind::Release);
+                messages += u64::from(publishes.kind(index) != MessageKind::Release);
                 if self.is_new_message(publishes, index) {
                     for observer in observers.iter().flat_map(|observers| observers.iter()) {
                         observer.offer(publishes, index);
@@ -333,15 +333,15 @@ impl Dispatcher {
         let view = batch.view(index);
         let publisher = batch.publisher();
         match (view.kind, view.packet_id) {
-            (Kind::Publish, Some(id)) if view.qos == QoS::ExactlyOnce => {
+            (MessageKind::Publish, Some(id)) if view.qos == QoS::ExactlyOnce => {
                 // Ignore a PUBLISH from a superseded connection: a later connection may already
                 // have repeated and finished this exchange. If it has not, nothing is lost: the
                 // client never got a PUBREC, so it will repeat the PUBLISH.
                 !self.is_superseded(publisher) && self.dedup.admit_publish(publisher, id)
             }
-            (Kind::Publish, _) => true,
-            (Kind::Will, _) => self.dedup.admit_will(publisher),
-            (Kind::Release, id) => {
+            (MessageKind::Publish, _) => true,
+            (MessageKind::Will, _) => self.dedup.admit_will(publisher),
+            (MessageKind::Release, id) => {
                 if let Some(id) = id {
                     self.dedup.release(publisher, id);
                 }

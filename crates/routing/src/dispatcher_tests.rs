@@ -19,8 +19,8 @@ use sluice_mqtt::{
 use sluice_storage::cluster::Members;
 use sluice_storage::{
     AddressedCopy, AppendCallback, AppendOutcome, Batch, BatchBuilder, CopyOrigin, Durability,
-    GroupDecision, Kind, LogBatch, LogItem, MessageRef, MessageView, Peers, Position, Publisher,
-    QueueKey, Row, Stores, Table, TableObserver, retained_row,
+    GroupDecision, LogBatch, LogItem, MessageKind, MessageRef, MessageView, Peers, Position,
+    Publisher, QueueKey, Row, Stores, Table, TableObserver, retained_row,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
@@ -43,7 +43,7 @@ pub(super) fn batch(payload: &str) -> Arc<Batch> {
     let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
     let mut builder = BatchBuilder::new(Arc::new(publisher), 1000);
     builder.push(&MessageView {
-        kind: Kind::Publish,
+        kind: MessageKind::Publish,
         qos: QoS::AtLeastOnce,
         retain: false,
         packet_id: None,

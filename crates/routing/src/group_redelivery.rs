@@ -903,7 +903,7 @@ impl MovePlan {
 fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool {
     let was_sent = message.seq < sent_below;
     let may_return_sent = has_left && message.delivery.qos == QoS::AtLeastOnce;
-    !message.received && (!was_sent || may_return_sent)
+    !message.has_pubrec && (!was_sent || may_return_sent)
 }
 
 #[cfg(test)]

@@ -121,7 +121,7 @@ impl LiveSubscription {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, QoS};
-    use sluice_storage::{Kind, Publisher};
+    use sluice_storage::{MessageKind, Publisher};
     use sluice_storage_testing::contract::batch_of;
 
     use super::*;
@@ -149,7 +149,7 @@ mod tests {
         let mut builder = BatchBuilder::new(Arc::new(publisher), 1);
         for topic in ["a", "b"] {
             builder.push(&MessageView {
-                kind: Kind::Publish,
+                kind: MessageKind::Publish,
                 qos: QoS::AtMostOnce,
                 retain: false,
                 packet_id: None,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_mqtt::QoS;
-use sluice_storage::{Kind, LogBatch, LogItem, MessageView};
+use sluice_storage::{LogBatch, LogItem, MessageKind, MessageView};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
@@ -116,7 +116,7 @@ impl Dispatcher {
 /// Whether routing this message depends on earlier messages. QoS 2 messages and Wills may be
 /// duplicates, and the members of a shared group take turns.
 fn depends_on_order(message: &MessageView<'_>, subscriptions: &SubscriptionState) -> bool {
-    if message.kind != Kind::Publish || message.qos == QoS::ExactlyOnce {
+    if message.kind != MessageKind::Publish || message.qos == QoS::ExactlyOnce {
         return true;
     }
     let mut has_group = false;

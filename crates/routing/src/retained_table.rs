@@ -369,14 +369,20 @@ impl TableObserver for RetainedTable {
 mod tests {
     use sluice_mqtt::{ClientId, QoS};
     use sluice_storage::{
-        Batch, BatchBuilder, Kind, MessageView, Publisher, pending_append, retained_row,
+        Batch, BatchBuilder, MessageKind, MessageView, Publisher, pending_append, retained_row,
         retained_row_with_publisher,
     };
     use sluice_storage_testing::cluster::Cluster;
 
     use super::*;
 
-    fn batch(kind: Kind, client: &str, epoch: u64, topic: &str, payload: &str) -> Arc<Batch> {
+    fn batch(
+        kind: MessageKind,
+        client: &str,
+        epoch: u64,
+        topic: &str,
+        payload: &str,
+    ) -> Arc<Batch> {
         let publisher = Publisher { client_id: ClientId::new(client), incarnation: 1, epoch };
         let mut builder = BatchBuilder::new(Arc::new(publisher), 0);
         builder.push(&MessageView {
@@ -394,7 +400,10 @@ mod tests {
 
     /// The row of a retained PUBLISH. With an empty payload, it deletes the topic's message.
     fn row(client: &str, epoch: u64, topic: &str, payload: &str) -> Row {
-        retained_row(&MessageRef::new(batch(Kind::Publish, client, epoch, topic, payload), 0))
+        retained_row(&MessageRef::new(
+            batch(MessageKind::Publish, client, epoch, topic, payload),
+            0,
+        ))
     }
 
     /// RET-18, CLU-1.
@@ -408,12 +417,12 @@ mod tests {
         let (_, mut consumer) = stores.log.consumer(0);
         // Each message, and whether the topic has a retained message afterwards.
         for (kind, client, epoch, payload, is_retained) in [
-            (Kind::Publish, "p", 2, "online", true),
-            (Kind::Will, "p", 1, "", true),
-            (Kind::Publish, "p", 1, "", true),
-            (Kind::Will, "p", 2, "", false),
-            (Kind::Publish, "p", 3, "online", true),
-            (Kind::Will, "q", 1, "", false),
+            (MessageKind::Publish, "p", 2, "online", true),
+            (MessageKind::Will, "p", 1, "", true),
+            (MessageKind::Publish, "p", 1, "", true),
+            (MessageKind::Will, "p", 2, "", false),
+            (MessageKind::Publish, "p", 3, "online", true),
+            (MessageKind::Will, "q", 1, "", false),
         ] {
             let (callback, _pending) = pending_append();
             stores.log.append_retaining(
@@ -458,7 +467,7 @@ mod tests {
         table.apply(Position::default(), &row("p", 2, "t", "online"));
         assert!(table.admit(&ClientId::new("q"), "t", 1));
         for (epoch, is_accepted) in [(1, false), (2, true)] {
-            let will = MessageRef::new(batch(Kind::Will, "p", epoch, "t", ""), 0);
+            let will = MessageRef::new(batch(MessageKind::Will, "p", epoch, "t", ""), 0);
             assert_eq!(
                 table.accept(Position::default(), &retained_row_with_publisher(&will)),
                 is_accepted

@@ -207,7 +207,7 @@ pub(super) fn read_cold(
             batch_start = found.len();
         }
         // The caller looks up whether the PUBREC has arrived.
-        let received = false;
+        let has_pubrec = false;
         found.push(QueuedMessage {
             seq,
             message,
@@ -215,7 +215,7 @@ pub(super) fn read_cold(
             subscription_ids,
             expires_at_ms,
             group,
-            received,
+            has_pubrec,
         });
     }
     detach_if_small(&mut found[batch_start..]);
@@ -328,7 +328,7 @@ mod tests {
                 subscription_ids: Arc::from([]),
                 expires_at_ms: None,
                 group: None,
-                received: false,
+                has_pubrec: false,
             };
             let mut messages: Vec<_> = (0..count).map(queued).collect();
             detach_if_small(&mut messages);

@@ -267,10 +267,10 @@ fn unacknowledged(
     let mut found = found.into_iter().peekable();
     let mut page = Vec::new();
     let mut lost = Vec::new();
-    for (seq, received) in unacked.into_iter().take_while(|(seq, _)| *seq < end) {
+    for (seq, has_pubrec) in unacked.into_iter().take_while(|(seq, _)| *seq < end) {
         while found.next_if(|message| message.seq < seq).is_some() {}
         match found.next_if(|message| message.seq == seq) {
-            Some(message) => page.push(QueuedMessage { received, ..message }),
+            Some(message) => page.push(QueuedMessage { has_pubrec, ..message }),
             None => lost.push(seq),
         }
     }

@@ -194,8 +194,8 @@ impl Queue {
     /// remove undelivered messages instead.
     fn recovered_pubrecs(&self) -> impl Iterator<Item = u64> + '_ {
         let end = self.first_seq_after_replay.unwrap_or(self.meta.next_seq);
-        let received = self.meta.received.range(self.exempt_below()..).copied();
-        received.take_while(move |seq| *seq < end).filter(|seq| self.meta.unacked.contains(*seq))
+        let pubrecs = self.meta.pubrecs.range(self.exempt_below()..).copied();
+        pubrecs.take_while(move |seq| *seq < end).filter(|seq| self.meta.unacked.contains(*seq))
     }
 
     pub(super) fn stored_floor(&self) -> u64 {
@@ -371,10 +371,10 @@ impl Queue {
     /// other entry with a reserved packet ID may or may not have been sent: it is removed, and
     /// recorded in `trimmed`.
     fn trim_oldest(&mut self, end: u64, delta: &mut CounterDelta) -> bool {
-        let received = &self.meta.received;
+        let pubrecs = &self.meta.pubrecs;
         let from = self.exempt_below();
         let unsent = self.meta.unacked.above(from.saturating_sub(1));
-        let oldest = unsent.take_while(|seq| *seq < end).find(|seq| !received.contains(seq));
+        let oldest = unsent.take_while(|seq| *seq < end).find(|seq| !pubrecs.contains(seq));
         let Some(seq) = oldest else { return false };
         let may_be_in_flight = self
             .meta
@@ -547,7 +547,7 @@ impl Queue {
         for &seq in seqs {
             if self.forget(seq, &mut delta) {
                 self.acked += 1;
-                self.meta.received.remove(&seq);
+                self.meta.pubrecs.remove(&seq);
             } else {
                 self.trimmed.remove(&seq);
             }
@@ -572,7 +572,7 @@ impl Queue {
         let mut delta = CounterDelta::default();
         for &seq in seqs {
             delta.damaged += u64::from(self.forget(seq, &mut delta));
-            self.meta.received.remove(&seq);
+            self.meta.pubrecs.remove(&seq);
         }
         self.prune_metadata(&mut delta);
         delta
@@ -597,8 +597,8 @@ impl Queue {
         while self.meta.id_ranges.front().is_some_and(|range| range_end(range) <= floor) {
             self.meta.id_ranges.pop_front();
         }
-        if self.meta.received.first().is_some_and(|seq| *seq < floor) {
-            self.meta.received = self.meta.received.split_off(&floor);
+        if self.meta.pubrecs.first().is_some_and(|seq| *seq < floor) {
+            self.meta.pubrecs = self.meta.pubrecs.split_off(&floor);
         }
     }
 
@@ -606,9 +606,9 @@ impl Queue {
     pub(super) fn mark_received(&mut self, seqs: &[u64]) {
         // A sequence number from `next_seq` on belongs to an entry that was lost in a crash. The
         // log replay adds it again with the same number.
-        let QueueMeta { next_seq, unacked, received, .. } = &mut self.meta;
+        let QueueMeta { next_seq, unacked, pubrecs, .. } = &mut self.meta;
         let exists = |seq: &u64| *seq >= *next_seq || unacked.contains(*seq);
-        received.extend(seqs.iter().copied().filter(exists));
+        pubrecs.extend(seqs.iter().copied().filter(exists));
     }
 
     /// Records reserved packet IDs. Recording the same range again has no effect.
@@ -714,7 +714,7 @@ impl Queue {
                 subscription_ids: entry.subscription_ids.clone(),
                 expires_at_ms: entry.expires_at_ms,
                 group: entry.group,
-                received: self.meta.received.contains(&seq),
+                has_pubrec: self.meta.pubrecs.contains(&seq),
             });
         }
         page
@@ -745,7 +745,7 @@ impl Queue {
             seen += 1;
             // QOS-8: a QoS 2 exchange that has started continues, even if the message expires.
             let has_begun = entry.qos == QoS::ExactlyOnce && entry.seq < sent_below;
-            if has_begun || self.meta.received.contains(&entry.seq) {
+            if has_begun || self.meta.pubrecs.contains(&entry.seq) {
                 continue;
             }
             match entry.at_ms {

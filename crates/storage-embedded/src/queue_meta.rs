@@ -37,7 +37,7 @@ pub(super) struct QueueMeta {
     pub(super) unacked: Ranges,
     /// QoS 2 entries whose PUBREC is stored. After a crash, an entry that is listed here can be
     /// missing until the log replay adds it again.
-    pub(super) received: BTreeSet<u64>,
+    pub(super) pubrecs: BTreeSet<u64>,
     /// The size of the messages, per range of sequence numbers. Empty for DEVICE queues.
     pub(super) extents: SizeExtents,
 }

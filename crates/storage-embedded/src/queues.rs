@@ -428,7 +428,7 @@ impl Queues {
         let shard = self.shard(key);
         let meta = &shard.queues.get(key).filter(|queue| queue.meta.number == queue_number)?.meta;
         let unacked = seqs.iter().filter(|seq| meta.unacked.contains(**seq));
-        Some(unacked.map(|seq| (*seq, meta.received.contains(seq))).collect())
+        Some(unacked.map(|seq| (*seq, meta.pubrecs.contains(seq))).collect())
     }
 
     /// Acknowledges entries. Returns whether the next checkpoint must start early

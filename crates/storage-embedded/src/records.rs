@@ -107,8 +107,8 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
         out.put_u64_le(start);
         out.put_u64_le(end);
     }
-    out.put_u32_le(meta.received.len() as u32);
-    meta.received.iter().for_each(|seq| out.put_u64_le(*seq));
+    out.put_u32_le(meta.pubrecs.len() as u32);
+    meta.pubrecs.iter().for_each(|seq| out.put_u64_le(*seq));
     // `supported_from`: see `read_queue`.
     out.put_u64_le(0);
     match has_short_list(chunks) {
@@ -165,7 +165,7 @@ pub(super) fn read_queue(
     }
     meta.unacked = unacked;
     for _ in 0..reader.u32()? {
-        meta.received.insert(reader.u64()?);
+        meta.pubrecs.insert(reader.u64()?);
     }
     // Entries below this sequence number are in a format that was never released.
     let supported_from = reader.u64()?;

@@ -176,7 +176,7 @@ impl Checkpointer {
     /// Reports segments that were found damaged at startup, if queues need them.
     pub(super) fn report_damaged_segments(&self) {
         let needed = self.wal.damage().iter().filter(|part| self.may_point_into(&part.offsets));
-        needed.for_each(|part| self.damage.report(&part.what));
+        needed.for_each(|part| self.damage.report(&part.problem));
     }
 
     fn may_point_into(&self, range: &Range<u64>) -> bool {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Durability, Kind, Position, Row, StorageError, Table,
+    AppendCallback, AppendOutcome, Durability, MessageKind, Position, Row, StorageError, Table,
     TableObserver, TableStore, retained_message,
 };
 use sluice_storage_io::{Database, Space, WriteBatch};
@@ -67,7 +67,7 @@ fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> u64 {
 /// single node, no other retained message can be late.
 fn is_retained_will(row: &Row) -> bool {
     let is_will = |value: &Bytes| {
-        retained_message(value).is_ok_and(|message| message.view().kind == Kind::Will)
+        retained_message(value).is_ok_and(|message| message.view().kind == MessageKind::Will)
     };
     row.table == Table::Retained && row.value.as_ref().is_some_and(is_will)
 }

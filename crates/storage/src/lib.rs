@@ -27,7 +27,7 @@ pub use field_reader::{FieldReader, put_varint};
 pub use peers::Peers;
 pub use pending_append::{PendingAppend, WarnOnFailure, pending_append};
 pub use queue_key::{INTEGRATION_PREFIX, QueueKey, is_integration};
-pub use record::{Batch, BatchBuilder, Kind, MessageRef, MessageView, Publisher};
+pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
 pub use replay_start::ReplayStart;
 pub use retained::{
     retained_message, retained_row, retained_row_with_publisher, retained_rows_for_put,

@@ -61,7 +61,7 @@ impl Publisher {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum MessageKind {
     Publish,
     /// A Will. The dispatcher ignores a second Will with the same client and epoch.
     Will,
@@ -94,7 +94,7 @@ pub struct Batch {
 /// A message that borrows from its batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageView<'a> {
-    pub kind: Kind,
+    pub kind: MessageKind,
     pub qos: QoS,
     pub retain: bool,
     /// The publisher's packet ID. Set for its QoS 1 and 2 messages, and for PUBRELs.
@@ -170,7 +170,7 @@ impl Batch {
 
     /// Like `view(index).kind`, without the cost of validating the topic.
     #[inline]
-    pub fn kind(&self, index: usize) -> Kind {
+    pub fn kind(&self, index: usize) -> MessageKind {
         self.entries[index].kind()
     }
 
@@ -250,13 +250,13 @@ impl fmt::Debug for Batch {
 }
 
 impl BatchEntry {
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> MessageKind {
         if self.flags & RELEASE != 0 {
-            Kind::Release
+            MessageKind::Release
         } else if self.flags & WILL != 0 {
-            Kind::Will
+            MessageKind::Will
         } else {
-            Kind::Publish
+            MessageKind::Publish
         }
     }
 }
@@ -356,9 +356,9 @@ impl BatchBuilder {
         let mut flags = message.qos.bits();
         flags |= if message.retain { RETAIN } else { 0 };
         flags |= match message.kind {
-            Kind::Publish => 0,
-            Kind::Will => WILL,
-            Kind::Release => RELEASE,
+            MessageKind::Publish => 0,
+            MessageKind::Will => WILL,
+            MessageKind::Release => RELEASE,
         };
         flags |= if message.expiry_s.is_some() { EXPIRES } else { 0 };
         let packet_id = message.packet_id.map_or(0, PacketId::get);
@@ -391,7 +391,7 @@ impl BatchBuilder {
     /// Adds a PUBREL for `packet_id`.
     pub fn push_release(&mut self, packet_id: PacketId) {
         self.push(&MessageView {
-            kind: Kind::Release,
+            kind: MessageKind::Release,
             qos: QoS::ExactlyOnce,
             retain: false,
             packet_id: Some(packet_id),
@@ -460,7 +460,7 @@ mod tests {
         let publisher = Arc::new(Publisher { client_id, incarnation: 7, epoch: 9 });
         let mut builder = BatchBuilder::new(publisher, 1_000);
         builder.push(&MessageView {
-            kind: Kind::Publish,
+            kind: MessageKind::Publish,
             qos: QoS::ExactlyOnce,
             retain: true,
             packet_id: PacketId::new(5),
@@ -481,7 +481,7 @@ mod tests {
         assert_eq!(parsed.received_at_ms(), 1_000);
         assert!(parsed.views().eq(batch.views()));
         assert_eq!(parsed.expires_at_ms(0), Some(11_000));
-        assert_eq!(parsed.view(1).kind, Kind::Release);
+        assert_eq!(parsed.view(1).kind, MessageKind::Release);
         let message = MessageRef::new(Arc::new(parsed), 0);
         assert_eq!(message.detached().view(), message.view());
     }

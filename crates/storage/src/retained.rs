@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::record::{Batch, Kind, MessageRef};
+use super::record::{Batch, MessageKind, MessageRef};
 use super::traits::{Row, StorageError, Table};
 
 const VERSION: u8 = 1;
@@ -54,7 +54,7 @@ pub fn stored_value(row: &Row) -> Option<&Bytes> {
 /// message.
 pub fn retained_rows_for_put(message: &MessageRef) -> Vec<Row> {
     let row = retained_row(message);
-    if row.value.is_none() && message.view().kind == Kind::Will {
+    if row.value.is_none() && message.view().kind == MessageKind::Will {
         return vec![retained_row_with_publisher(message), row];
     }
     vec![row]

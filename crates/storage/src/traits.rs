@@ -526,7 +526,7 @@ pub struct QueuedMessage {
     pub expires_at_ms: Option<u64>,
     pub group: Option<u64>,
     /// The client has sent PUBREC. The server must send PUBREL, and not PUBLISH.
-    pub received: bool,
+    pub has_pubrec: bool,
 }
 
 /// The result of [`DurableQueues::read`].
@@ -578,7 +578,7 @@ pub struct IntegrationProgress {
 ///   future of `append` resolves. It becomes durable no later than the consumer commit that covers
 ///   it. If a crash removes the end of a queue, it also removes the commits that cover the lost
 ///   entries, so the replay adds the entries again. The replay must route them in the same way.
-///   Then each entry gets the same sequence number, packet ID and `received` flag as before.
+///   Then each entry gets the same sequence number, packet ID and `has_pubrec` flag as before.
 /// * When a queue exceeds its limit, the oldest entries are removed and counted as
 ///   `Queue limit exceeded` (DEV-5). Entries that the connection has reported as sent are kept, and
 ///   do not count towards a limit on the number of messages. Entries whose PUBREC has arrived are

@@ -110,7 +110,7 @@ impl RestoredQueues {
             if let Some(packet_id) = packet_id
                 && queue.in_flight.len() as u64 == queue.length
             {
-                queue.in_flight.push(ImportedInFlight { packet_id, received: queued.received });
+                queue.in_flight.push(ImportedInFlight { packet_id, has_pubrec: queued.has_pubrec });
             }
             queue.length += 1;
             // Queues detect duplicates by the `SourceId`, which is normally a message's place in

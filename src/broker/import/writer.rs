@@ -15,7 +15,7 @@ use sluice_routing::{SubscriptionRow, decode_dispatcher_state, dispatcher_state_
 use sluice_server::session::OfflineSession;
 use sluice_storage::{
     AddressedCopy, AppendOutcome, Appended, Batch, BatchBuilder, Committed, CopyOrigin, Durability,
-    DurableQueues, Kind, LogBatch, LogConsumer, LogItem, MessageRef, MessageView, NodeId,
+    DurableQueues, LogBatch, LogConsumer, LogItem, MessageKind, MessageRef, MessageView, NodeId,
     PacketIdRange, PendingAppend, Position, Publisher, QueueAppend, QueueEntry, QueueKey, Row,
     SourceId, StorageError, Stores, Table, pending_append, retained_message, retained_row,
 };
@@ -378,11 +378,11 @@ pub(super) fn restore_packet_ids(
         first_seq += u64::from(count);
     }
     // For these QoS 2 messages, the client has already sent PUBREC.
-    let received = (1..).zip(in_flight).filter(|(_, message)| message.received);
-    let received: Vec<u64> = received.map(|(seq, _)| seq).collect();
-    if !received.is_empty() {
+    let pubrecs = (1..).zip(in_flight).filter(|(_, message)| message.has_pubrec);
+    let pubrecs: Vec<u64> = pubrecs.map(|(seq, _)| seq).collect();
+    if !pubrecs.is_empty() {
         let (callback, append) = pending_append();
-        queues.mark_received(key, incarnation, &received, callback, 0);
+        queues.mark_received(key, incarnation, &pubrecs, callback, 0);
         pending.appends.push(append);
     }
 }
@@ -412,7 +412,7 @@ fn sessionless_publisher(client_id: &ClientId) -> Arc<Publisher> {
 fn view(message: &ImportedMessage, packet_id: Option<PacketId>, now_ms: u64) -> MessageView<'_> {
     let remaining_s = |at_s: u64| at_s.saturating_sub(now_ms / 1000).max(1) as u32;
     MessageView {
-        kind: Kind::Publish,
+        kind: MessageKind::Publish,
         qos: message.qos,
         retain: message.retain,
         packet_id,

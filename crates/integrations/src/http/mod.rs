@@ -11,7 +11,7 @@ use sluice_outbound::{HttpClient, HttpClientConfig, HttpResponse, RequestError, 
 use crate::batch::{Failure, PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
 use crate::credentials::{self, Credentials, is_secret};
-use crate::expression::View;
+use crate::expression::ExpressionContext;
 use crate::format::Format;
 use crate::template::{Escape, Template};
 use crate::{
@@ -88,7 +88,7 @@ impl HttpTarget {
                 ("JSON_LINES", RequestFormat::JsonLines),
             ],
         );
-        let path = settings.checked(URL, parse_path(&path));
+        let path = settings.value_or_report(URL, parse_path(&path));
         let headers = read_headers(settings);
         let body = read_body(settings);
         let credentials = Credentials::read_for_http(settings);
@@ -110,7 +110,7 @@ impl HttpTarget {
             ..HttpClientConfig::default()
         };
         let target = Self {
-            client: credentials::checked(settings, URL, HttpClient::new(&config))?,
+            client: credentials::value_or_report(settings, URL, HttpClient::new(&config))?,
             method,
             server: server.to_owned(),
             path,
@@ -154,17 +154,17 @@ impl HttpTarget {
         }
     }
 
-    fn prepare(&self, view: &View<'_>) -> Result<Option<Bytes>, String> {
-        if !self.format.includes(view)? {
+    fn prepare(&self, context: &ExpressionContext<'_>) -> Result<Option<Bytes>, String> {
+        if !self.format.includes(context)? {
             return Ok(None);
         }
         if let Some(body) = &self.body {
-            return Ok(Some(body.fill(view, self.body_escape())?.into()));
+            return Ok(Some(body.fill(context, self.body_escape())?.into()));
         }
         match self.request_format {
-            RequestFormat::Single => self.format.body(view).map(Some),
+            RequestFormat::Single => self.format.body(context).map(Some),
             RequestFormat::JsonArray | RequestFormat::JsonLines => {
-                Ok(Some(self.format.json(view)?.into()))
+                Ok(Some(self.format.json(context)?.into()))
             }
         }
     }
@@ -180,18 +180,18 @@ impl HttpTarget {
 
     /// Returns the request for one or several messages.
     fn request(&self, items: &[PreparedMessage<'_, Bytes>]) -> Result<PreparedRequest, String> {
-        let view = View::new(items[0].message);
+        let context = ExpressionContext::new(items[0].message);
         let mut headers = HeaderMap::new();
-        headers.insert(CONTENT_TYPE, self.content_type(view.message));
+        headers.insert(CONTENT_TYPE, self.content_type(context.message));
         for (name, value) in &self.headers {
-            let value = value.fill(&view, Escape::No)?;
+            let value = value.fill(&context, Escape::No)?;
             let value = HeaderValue::try_from(value).map_err(|_| {
                 format!("the value of the header {name} contains invalid characters")
             })?;
             headers.insert(name, value);
         }
         headers.extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
-        let path = self.path.fill(&view, Escape::Url)?;
+        let path = self.path.fill(&context, Escape::Url)?;
         Ok(PreparedRequest { path, headers, body: self.body_of(items) })
     }
 
@@ -290,7 +290,7 @@ impl HttpTarget {
 
     fn preview_request(&self, message: &Message) -> Result<Value, String> {
         let messages = std::slice::from_ref(message);
-        let batch = TargetBatch::new(messages, 1, |view| self.prepare(view));
+        let batch = TargetBatch::new(messages, 1, |context| self.prepare(context));
         let Ok(Some(items)) = batch.next_part(&|| false) else {
             return match batch.into_outcomes().pop() {
                 Some(Outcome::Rejected(reason)) => Err(reason),
@@ -339,7 +339,7 @@ fn read_headers(settings: &mut ConfigReader<'_>) -> Vec<(HeaderName, Template)> 
 
 fn read_body(settings: &mut ConfigReader<'_>) -> Option<Template> {
     let template = settings.text(BODY).map(Template::parse).transpose();
-    settings.checked(BODY, template)
+    settings.value_or_report(BODY, template)
 }
 
 /// Parses a `Retry-After` header, which contains a number of seconds or a date.
@@ -362,7 +362,8 @@ impl Target for HttpTarget {
                 RequestFormat::Single => 1,
                 RequestFormat::JsonArray | RequestFormat::JsonLines => messages.len().max(1),
             };
-            let mut batch = TargetBatch::new(messages, max_part_len, |view| self.prepare(view));
+            let mut batch =
+                TargetBatch::new(messages, max_part_len, |context| self.prepare(context));
             while let Some(items) = batch.next_part(is_stopped)? {
                 let result = self.send(items).await;
                 batch.report(result)?;

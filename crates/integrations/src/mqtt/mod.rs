@@ -24,7 +24,7 @@ use self::session::{BridgeError, BridgeSession, Publication};
 use crate::batch::TargetBatch;
 use crate::config_reader::ConfigReader;
 use crate::credentials::{self, Credentials};
-use crate::expression::View;
+use crate::expression::ExpressionContext;
 use crate::format::Format;
 use crate::template::{Escape, Template};
 use crate::{
@@ -69,7 +69,7 @@ impl MqttTarget {
         restrictions: &TargetRestrictions,
     ) -> Option<Self> {
         let topic = settings.text(TOPIC).map(Template::parse).transpose();
-        let topic = settings.checked(TOPIC, topic);
+        let topic = settings.value_or_report(TOPIC, topic);
         let use_message_topic =
             settings.flag("clientConfiguration.useMsgTopicName", topic.is_none());
         if !use_message_topic && topic.is_none() {
@@ -101,12 +101,12 @@ impl MqttTarget {
     }
 
     /// Returns `None` if the message is skipped, and an error if it is rejected.
-    fn prepare(&self, view: &View<'_>) -> Result<Option<Publication>, String> {
-        let message = view.message;
+    fn prepare(&self, context: &ExpressionContext<'_>) -> Result<Option<Publication>, String> {
+        let message = context.message;
         let mut properties = message.user_properties.iter();
         let has_looped_back =
             properties.any(|(name, value)| name == ORIGIN && *value == self.broker.origin_id);
-        if has_looped_back || !self.format.includes(view)? {
+        if has_looped_back || !self.format.includes(context)? {
             return Ok(None);
         }
         let now_ms = clock::expiry_ms();
@@ -114,7 +114,7 @@ impl MqttTarget {
             return Ok(None);
         }
         let topic = match &self.topic {
-            Some(template) => template.fill(view, Escape::No)?,
+            Some(template) => template.fill(context, Escape::No)?,
             None => message.topic.clone(),
         };
         check_topic_name(&topic).map_err(|error| format!("the topic {topic:?} {error}"))?;
@@ -127,7 +127,7 @@ impl MqttTarget {
                 .expires_at_ms
                 .map(|at_ms| (at_ms - now_ms).div_ceil(1000).min(u32::MAX.into()) as u32),
             properties: self.properties(message)?,
-            payload: self.format.body(view)?,
+            payload: self.format.body(context)?,
         }))
     }
 
@@ -294,7 +294,8 @@ impl RemoteBroker {
         let timeout_s = settings.number("clientConfiguration.connectTimeoutSec", 10, 1..=600);
         // Accepted for TBMQ compatibility, but ignored: Sluice uses its own retry delays.
         settings.value("clientConfiguration.reconnectPeriodSec");
-        let tls = has_tls.then(|| credentials::checked(settings, HOST, credentials.tls.load()));
+        let tls =
+            has_tls.then(|| credentials::value_or_report(settings, HOST, credentials.tls.load()));
         let only_public_addresses = restrictions.only_public_addresses;
         let connect = Connect {
             version,
@@ -335,7 +336,7 @@ impl Target for MqttTarget {
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
         Box::pin(async move {
             let mut batch =
-                TargetBatch::new(messages, messages.len().max(1), |view| self.prepare(view));
+                TargetBatch::new(messages, messages.len().max(1), |context| self.prepare(context));
             while let Some(items) = batch.next_part(is_stopped)? {
                 let publications: Vec<_> = items.iter().map(|item| &item.content).collect();
                 let (outcomes, error) = self.send(&publications, is_stopped).await;
@@ -388,7 +389,7 @@ impl Target for MqttTarget {
     }
 
     fn preview(&self, message: &Message) -> Value {
-        match self.prepare(&View::new(message)) {
+        match self.prepare(&ExpressionContext::new(message)) {
             Ok(Some(publication)) => json!({
                 "topic": publication.topic,
                 "qos": publication.qos.bits(),

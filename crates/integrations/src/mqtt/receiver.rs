@@ -22,9 +22,9 @@ use tokio::sync::Mutex;
 use super::RemoteBroker;
 use super::session::{BridgeError, BridgeSession, MAX_PACKET_BYTES, is_error};
 use crate::config_reader::ConfigReader;
-use crate::expression::View;
+use crate::expression::ExpressionContext;
 use crate::template::{Escape, Template};
-use crate::{Inbox, Message, ReceivedMessage, Storing};
+use crate::{Inbox, Message, ReceivedMessage, StoreFuture};
 
 pub(super) const FILTERS: &str = "clientConfiguration.receiveTopicFilters";
 const TOPIC: &str = "clientConfiguration.receiveTopicName";
@@ -58,7 +58,7 @@ pub(super) struct Receiver {
 /// The remaining work for a received packet: wait until its message is stored, and then send the
 /// acknowledgement.
 struct PendingAck {
-    storing: Option<Storing>,
+    storing: Option<StoreFuture>,
     ack: Option<(AckKind, PacketId)>,
 }
 
@@ -67,7 +67,7 @@ impl Receiver {
     /// configured to receive messages.
     pub(super) fn read(settings: &mut ConfigReader<'_>) -> Option<Self> {
         let topic = settings.text(TOPIC).map(Template::parse).transpose();
-        let topic = settings.checked(TOPIC, topic);
+        let topic = settings.value_or_report(TOPIC, topic);
         let filters = settings.value(FILTERS)?;
         let filter = |value: &Value| {
             let filter = value.as_str().and_then(|text| TopicFilter::new(text).ok());
@@ -77,7 +77,7 @@ impl Receiver {
             Some(filters) => filters.iter().map(filter).collect::<Result<Vec<_>, _>>(),
             None => Err("expected a list of topic filters".into()),
         };
-        let filters = settings.checked(FILTERS, filters);
+        let filters = settings.value_or_report(FILTERS, filters);
         let unreleased = Mutex::default();
         (!filters.is_empty()).then_some(Self { filters, topic, unreleased })
     }
@@ -192,7 +192,7 @@ impl Receiver {
             Packet::Publish(publish) => {
                 let is_duplicate = publish.qos == QoS::ExactlyOnce
                     && publish.packet_id.is_some_and(|id| !unreleased.insert(id));
-                let message = if is_duplicate { None } else { self.message(publish, broker) };
+                let message = if is_duplicate { None } else { self.convert(publish, broker) };
                 let kind = match publish.qos {
                     QoS::ExactlyOnce => AckKind::Pubrec,
                     QoS::AtMostOnce | QoS::AtLeastOnce => AckKind::Puback,
@@ -228,7 +228,7 @@ impl Receiver {
     /// Converts a PUBLISH into a message for the inbox. Returns `None` if the message has already
     /// crossed this bridge, has no valid local topic, or matches only stale subscriptions, which
     /// the other broker has kept from an earlier configuration.
-    fn message(&self, publish: &Publish<'_>, broker: &RemoteBroker) -> Option<ReceivedMessage> {
+    fn convert(&self, publish: &Publish<'_>, broker: &RemoteBroker) -> Option<ReceivedMessage> {
         let client_id = broker.connect.client_id.as_str();
         let origin_marker = ForwardedProperty::User(ORIGIN, &broker.origin_id);
         let markers = [origin_marker, ForwardedProperty::User(ORIGIN, client_id)];
@@ -270,7 +270,7 @@ impl Receiver {
             ..Message::default()
         };
         message.add_properties(&publish.properties);
-        template.fill(&View::new(&message), Escape::No).ok()
+        template.fill(&ExpressionContext::new(&message), Escape::No).ok()
     }
 }
 

@@ -10,7 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use crate::test_process::{Server, free_port, is_installed};
-use crate::{Inbox, Message, Outcome, ReceivedMessage, Storing, Target, TargetRestrictions, open};
+use crate::{
+    Inbox, Message, Outcome, ReceivedMessage, StoreFuture, Target, TargetRestrictions, open,
+};
 
 async fn mosquitto(settings: &str) -> Server {
     mosquitto_on(free_port(), settings).await
@@ -213,7 +215,7 @@ struct TestInbox {
 impl Inbox for TestInbox {
     fn subscribed(&self) {}
 
-    fn publish(&self, message: ReceivedMessage) -> Result<Storing, String> {
+    fn publish(&self, message: ReceivedMessage) -> Result<StoreFuture, String> {
         let is_refused = self.refused_payload.is_some_and(|byte| message.payload == [byte]);
         if is_refused || self.refuses_next.swap(false, Ordering::Relaxed) {
             return Err("the quota is reached".to_owned());

@@ -20,7 +20,7 @@ use tokio_postgres::{Client, Config, NoTls};
 use crate::batch::{Failure, PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
 use crate::credentials::{self, CREDENTIALS, Credentials};
-use crate::expression::View;
+use crate::expression::ExpressionContext;
 use crate::format::Format;
 use crate::{
     BoxFuture, FieldError, IsStopped, Message, Outcome, Target, TargetRestrictions, TemporaryError,
@@ -120,7 +120,8 @@ impl PostgresqlTarget {
                 format!("expected an expression for each column (without *), such as {example}"),
             );
         }
-        let tls = has_tls.then(|| credentials::checked(settings, HOST, credentials.tls.load()));
+        let tls =
+            has_tls.then(|| credentials::value_or_report(settings, HOST, credentials.tls.load()));
         let mut config = Config::new();
         config
             .user(&credentials.username)
@@ -141,8 +142,8 @@ impl PostgresqlTarget {
     }
 
     /// Returns the row as a JSON object, or `None` if the message is skipped.
-    fn prepare(&self, view: &View<'_>) -> Result<Option<Vec<u8>>, String> {
-        if self.format.includes(view)? { self.format.json(view).map(Some) } else { Ok(None) }
+    fn prepare(&self, context: &ExpressionContext<'_>) -> Result<Option<Vec<u8>>, String> {
+        if self.format.includes(context)? { self.format.json(context).map(Some) } else { Ok(None) }
     }
 
     /// `rows` is a JSON array of objects.
@@ -295,7 +296,7 @@ impl Target for PostgresqlTarget {
     ) -> BoxFuture<'a, Result<Vec<Outcome>, TemporaryError>> {
         Box::pin(async move {
             let mut batch =
-                TargetBatch::new(messages, messages.len().max(1), |view| self.prepare(view));
+                TargetBatch::new(messages, messages.len().max(1), |context| self.prepare(context));
             while let Some(items) = batch.next_part(is_stopped)? {
                 let result = self.send(items).await;
                 batch.report(result)?;
@@ -314,7 +315,7 @@ impl Target for PostgresqlTarget {
     }
 
     fn preview(&self, message: &Message) -> Value {
-        match self.prepare(&View::new(message)) {
+        match self.prepare(&ExpressionContext::new(message)) {
             Ok(Some(row)) => json!({
                 "statement": self.statement,
                 "row": serde_json::from_slice::<Value>(&row).unwrap_or_default(),

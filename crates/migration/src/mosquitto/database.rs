@@ -297,7 +297,7 @@ impl MosquittoDatabase {
             subscription_id: subscription_ids.first().copied(),
             in_flight: packet_id
                 .filter(|_| is_sent)
-                .map(|packet_id| ImportedInFlight { packet_id, received: has_pubrec }),
+                .map(|packet_id| ImportedInFlight { packet_id, has_pubrec }),
         });
         Ok(())
     }
@@ -474,7 +474,7 @@ mod tests {
             .queue
             .iter()
             .filter(|queued| queued.message.topic == "t")
-            .map(|queued| queued.in_flight.map(|sent| (sent.packet_id.get(), sent.received)))
+            .map(|queued| queued.in_flight.map(|sent| (sent.packet_id.get(), sent.has_pubrec)))
             .collect();
         assert_eq!(kept, [Some((1, true)), Some((2, false))]);
         assert_eq!(import.retained.len(), 1);

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use sluice_integrations::{Inbox, ReceivedMessage, Storing, Target};
+use sluice_integrations::{Inbox, ReceivedMessage, StoreFuture, Target};
 use sluice_storage::Publisher;
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 
@@ -46,7 +46,7 @@ impl Inbox for SessionInbox {
         self.status.clear_receive_failure();
     }
 
-    fn publish(&self, message: ReceivedMessage) -> Result<Storing, String> {
+    fn publish(&self, message: ReceivedMessage) -> Result<StoreFuture, String> {
         let ReceivedMessage { topic, payload, qos, retain, expiry_s, properties } = message;
         let mut message = ServerMessage { topic, payload, qos, retain, expiry_s, properties };
         let client_id = &self.publisher.client_id;
@@ -67,8 +67,8 @@ impl Inbox for SessionInbox {
                 record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
             }
         }
-        let stored = match appended {
-            Ok(stored) => Some(stored),
+        let storing = match appended {
+            Ok(storing) => Some(storing),
             Err(PublishError::InvalidTopic) => {
                 let reason = DropReason::InvalidBridgeTopic;
                 record_dropped(reason, Direction::Inbound, client_id.as_str(), &message.topic, 1);
@@ -78,10 +78,10 @@ impl Inbox for SessionInbox {
         };
         let sessions = self.sessions.clone();
         Ok(Box::pin(async move {
-            if let Some(stored) = stored {
-                stored.await.map_err(|error| error.to_string())?;
+            if let Some(storing) = storing {
+                storing.await.map_err(|error| error.to_string())?;
             }
-            sessions.routing_caught_up().await;
+            sessions.wait_for_routing().await;
             Ok(())
         }))
     }

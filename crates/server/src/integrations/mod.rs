@@ -123,14 +123,14 @@ enum LagSource {
 }
 
 /// An integration that runs on this node, or is stopping.
-struct Running {
+struct RunningIntegration {
     /// The revision of the settings that it was started with.
     revision: Position,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl Running {
+impl RunningIntegration {
     /// Starts `run` when `previous` has ended. Two workers must never overlap, because the old one
     /// would advance the queue position again after [`Integrations::rewind`] has moved it back.
     /// [`STOP_TIMEOUT`] therefore limits only `run`, not the wait for `previous`.
@@ -157,8 +157,8 @@ impl Running {
         Self { revision, stop, task }
     }
 
-    /// Tells the integration to stop, without waiting. The task of the returned `Running` waits
-    /// until the integration has stopped, and then runs `cleanup` for at most [`STOP_TIMEOUT`].
+    /// Tells the integration to stop, without waiting. The returned value's task waits until the
+    /// integration has stopped, and then runs `cleanup` for at most [`STOP_TIMEOUT`].
     fn begin_stop(self, cleanup: impl Future<Output = ()> + Send + 'static) -> Self {
         self.stop.cancel();
         Self::start(self.revision, self.stop.clone(), Some(self), cleanup)
@@ -243,7 +243,7 @@ impl Integrations {
     /// Starts, restarts and stops integrations, so that `running` matches the stored integrations
     /// that this node owns. A stopping integration stays in `running` until it has ended, so that
     /// its next worker and a shutdown can wait for it.
-    fn start_and_stop(self: &Arc<Self>, running: &mut HashMap<String, Running>) {
+    fn start_and_stop(self: &Arc<Self>, running: &mut HashMap<String, RunningIntegration>) {
         let mut wanted = self.store.all();
         wanted.retain(|stored| self.sessions.runs_integration(&stored.integration.id));
         let is_wanted = |id: &str| wanted.iter().any(|stored| stored.integration.id == id);
@@ -269,7 +269,7 @@ impl Integrations {
             let stop = CancellationToken::new();
             let status = Arc::clone(self.statuses.lock().entry(id.clone()).or_default());
             let run = Arc::clone(self).run_one(stored, status, stop.clone());
-            running.insert(id, Running::start(revision, stop, previous, run));
+            running.insert(id, RunningIntegration::start(revision, stop, previous, run));
         }
     }
 
@@ -492,8 +492,8 @@ impl Integrations {
         self.store.dead_letters(id)
     }
 
-    /// Checks a draft, and creates its target.
-    fn prepare(&self, draft: Draft) -> Result<Prepared, IntegrationError> {
+    /// Also creates the draft's target, without connecting to it.
+    fn validate(&self, draft: Draft) -> Result<ValidatedDraft, IntegrationError> {
         let existing =
             draft.id.as_deref().map(|id| self.store.get(id).ok_or(IntegrationError::NotFound));
         let existing = existing.transpose()?;
@@ -522,10 +522,10 @@ impl Integrations {
                 .map_err(IntegrationError::Invalid)?;
         }
         let settings = IntegrationSettings::read(&draft.r#type, &configuration)
-            .map_err(|found| errors.extend(found))
+            .map_err(|new_errors| errors.extend(new_errors))
             .ok();
         let target = sluice_integrations::open(&draft.r#type, &configuration, &self.restrictions);
-        let target = target.map_err(|found| errors.extend(found)).ok();
+        let target = target.map_err(|new_errors| errors.extend(new_errors)).ok();
         let (Some(settings), Some(target), true) = (settings, target, errors.is_empty()) else {
             return Err(IntegrationError::Invalid(errors));
         };
@@ -542,13 +542,13 @@ impl Integrations {
             rewind_to_ms: previous.and_then(|previous| previous.rewind_to_ms),
         };
         integration.set_enabled(draft.enabled);
-        Ok(Prepared { integration, settings, target, is_new: existing.is_none() })
+        Ok(ValidatedDraft { integration, settings, target, is_new: existing.is_none() })
     }
 
     /// Checks the settings and the connection to the target. Returns what would be sent for an
     /// example message.
     pub async fn check(&self, draft: Draft) -> Result<Value, IntegrationError> {
-        let Prepared { settings, target, .. } = self.prepare(draft)?;
+        let ValidatedDraft { settings, target, .. } = self.validate(draft)?;
         check_target(&*target).await?;
         Ok(target.preview(&example(&settings)))
     }
@@ -593,7 +593,7 @@ impl Integrations {
         test_connection: bool,
     ) -> Result<Integration, IntegrationError> {
         let _guard = self.change_lock.lock().await;
-        let Prepared { integration, settings, target, is_new } = self.prepare(draft)?;
+        let ValidatedDraft { integration, settings, target, is_new } = self.validate(draft)?;
         if test_connection {
             check_target(&*target).await?;
         }
@@ -737,8 +737,8 @@ async fn restart_on_failure<F: Future<Output = Result<(), IntegrationError>>>(
     }
 }
 
-/// A valid draft.
-struct Prepared {
+/// The result of [`Integrations::validate`].
+struct ValidatedDraft {
     integration: Integration,
     settings: IntegrationSettings,
     target: Arc<dyn Target>,
@@ -809,14 +809,21 @@ mod tests {
     async fn a_worker_starts_only_after_all_previous_ones_have_ended() {
         let revision = Position::default();
         let (alive, mut first_worker) = oneshot::channel::<()>();
-        let first = Running::start(revision, CancellationToken::new(), None, async move {
-            std::future::pending::<()>().await;
-            drop(alive);
-        });
-        let second = Running::start(revision, CancellationToken::new(), Some(first), async {});
-        let third = Running::start(revision, CancellationToken::new(), Some(second), async move {
-            assert_eq!(first_worker.try_recv(), Err(TryRecvError::Closed));
-        });
+        let first =
+            RunningIntegration::start(revision, CancellationToken::new(), None, async move {
+                std::future::pending::<()>().await;
+                drop(alive);
+            });
+        let second =
+            RunningIntegration::start(revision, CancellationToken::new(), Some(first), async {});
+        let third = RunningIntegration::start(
+            revision,
+            CancellationToken::new(),
+            Some(second),
+            async move {
+                assert_eq!(first_worker.try_recv(), Err(TryRecvError::Closed));
+            },
+        );
         third.task.await.expect("the first worker must end before the third starts");
     }
 
@@ -847,10 +854,15 @@ mod tests {
         let (integrations, stored) = paused_integration(&node).await;
         let id = &stored.integration.id;
         let (alive, mut old_worker) = oneshot::channel::<()>();
-        let old = Running::start(stored.revision, CancellationToken::new(), None, async move {
-            std::future::pending::<()>().await;
-            drop(alive);
-        });
+        let old = RunningIntegration::start(
+            stored.revision,
+            CancellationToken::new(),
+            None,
+            async move {
+                std::future::pending::<()>().await;
+                drop(alive);
+            },
+        );
         let mut running = HashMap::from([(id.clone(), old)]);
         integrations.store.delete(id).await.expect("it is deleted");
         integrations.start_and_stop(&mut running);

@@ -190,9 +190,9 @@ impl SharedStatus {
         let time_until_loss_ms = if lag_messages == 0 || keeps_up {
             None
         } else if is_sending {
-            self.trend.lock().loss_while_sending(limits)
+            self.trend.lock().time_until_loss_if_sending(limits)
         } else {
-            Some(self.trend.lock().loss_while_stopped(limits, lag_ms))
+            Some(self.trend.lock().time_until_loss_if_stopped(limits, lag_ms))
         };
         Some(StatusView {
             state,

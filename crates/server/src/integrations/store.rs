@@ -114,9 +114,9 @@ impl DeadLetter {
             && ours.view().payload == theirs.view().payload
     }
 
-    /// Returns a copy with a number that replaces no letter for another message. A sequence number
-    /// can recur, because the restore of a cluster numbers the queue from 1 again.
-    fn numbered_among(&self, existing: &[Arc<Self>]) -> Self {
+    /// Returns a copy whose number no other message in `existing` has. Sequence numbers can recur,
+    /// because a restored cluster numbers the queue from 1 again.
+    fn with_unique_number(&self, existing: &[Arc<Self>]) -> Self {
         if let Some(same) = existing.iter().find(|old| old.has_same_message(self)) {
             return Self { number: same.number, ..self.clone() };
         }
@@ -323,7 +323,8 @@ impl Store {
         new: &[DeadLetter],
     ) -> Result<(), StorageError> {
         let existing = self.dead_letters(id);
-        let new: Vec<DeadLetter> = new.iter().map(|new| new.numbered_among(&existing)).collect();
+        let new: Vec<DeadLetter> =
+            new.iter().map(|new| new.with_unique_number(&existing)).collect();
         let mut all: Vec<&DeadLetter> = existing.iter().map(|letter| &**letter).collect();
         all.retain(|letter| new.iter().all(|new| new.number != letter.number));
         all.extend(&new);
@@ -385,7 +386,7 @@ impl TableObserver for IntegrationsObserver {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, QoS};
-    use sluice_storage::{AppendCallback, BatchBuilder, Kind, MessageView, Publisher};
+    use sluice_storage::{AppendCallback, BatchBuilder, MessageKind, MessageView, Publisher};
     use sluice_storage_testing::contract::{batch_of, text};
     use sluice_storage_testing::{Memory, MemoryConfig};
 
@@ -396,7 +397,7 @@ mod tests {
         let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
         let mut batch = BatchBuilder::new(Arc::new(publisher), 1);
         batch.push(&MessageView {
-            kind: Kind::Publish,
+            kind: MessageKind::Publish,
             qos: QoS::AtLeastOnce,
             retain: false,
             packet_id: None,

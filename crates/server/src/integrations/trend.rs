@@ -34,42 +34,42 @@ impl BacklogTrend {
 
     /// The time until loss for an integration that sends nothing. `age_ms` is the current age of
     /// its oldest unsent message.
-    pub(super) fn loss_while_stopped(&self, limits: RetentionLimits, age_ms: u64) -> u64 {
+    pub(super) fn time_until_loss_if_stopped(&self, limits: RetentionLimits, age_ms: u64) -> u64 {
         let until_too_old = max_age_ms(limits).saturating_sub(age_ms);
         self.until_full(limits).map_or(until_too_old, |until_full| until_full.min(until_too_old))
     }
 
     /// The time until loss for an integration that is sending. Returns `None` if its backlog is not
     /// approaching a limit.
-    pub(super) fn loss_while_sending(&self, limits: RetentionLimits) -> Option<u64> {
-        let (first, last) = self.ends()?;
+    pub(super) fn time_until_loss_if_sending(&self, limits: RetentionLimits) -> Option<u64> {
+        let (first, last) = self.first_and_last()?;
         let age_left = max_age_ms(limits).saturating_sub(last.age_ms);
-        let until_too_old = self.time_for(age_left, last.age_ms.saturating_sub(first.age_ms));
-        let until_empty = self.time_for(last.bytes, first.bytes.saturating_sub(last.bytes));
+        let until_too_old = self.time_to_change(age_left, last.age_ms.saturating_sub(first.age_ms));
+        let until_empty = self.time_to_change(last.bytes, first.bytes.saturating_sub(last.bytes));
         // The messages of a burst grow older even while the backlog shrinks.
         let until_too_old = until_too_old.filter(|ms| until_empty.is_none_or(|empty| *ms < empty));
         until_too_old.into_iter().chain(self.until_full(limits)).min()
     }
 
     fn until_full(&self, limits: RetentionLimits) -> Option<u64> {
-        let (first, last) = self.ends()?;
+        let (first, last) = self.first_and_last()?;
         // A backlog that has reached a limit no longer grows, because it loses messages.
         if last.lost > first.lost || last.bytes >= limits.max_bytes {
             return Some(0);
         }
-        self.time_for(limits.max_bytes - last.bytes, last.bytes.saturating_sub(first.bytes))
+        self.time_to_change(limits.max_bytes - last.bytes, last.bytes.saturating_sub(first.bytes))
     }
 
     /// How long a value needs to change by `amount`, if it has changed by `recent_change` between
     /// the first and the last sample.
-    fn time_for(&self, amount: u64, recent_change: u64) -> Option<u64> {
-        let (first, last) = self.ends()?;
+    fn time_to_change(&self, amount: u64, recent_change: u64) -> Option<u64> {
+        let (first, last) = self.first_and_last()?;
         let period_ms = last.at_ms.checked_sub(first.at_ms).filter(|ms| *ms >= MIN_PERIOD_MS)?;
         let ms = (u128::from(amount) * u128::from(period_ms)).checked_div(recent_change.into())?;
         u64::try_from(ms).ok()
     }
 
-    fn ends(&self) -> Option<(&Sample, &Sample)> {
+    fn first_and_last(&self) -> Option<(&Sample, &Sample)> {
         self.0.front().zip(self.0.back())
     }
 }
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_stopped_integration_loses_messages_at_the_earlier_limit() {
-        let loss = |samples| trend(samples).loss_while_stopped(LIMITS, 10_000);
+        let loss = |samples| trend(samples).time_until_loss_if_stopped(LIMITS, 10_000);
         assert_eq!(loss(&[]), 490_000);
         assert_eq!(loss(&[(0, 100, 0), (10, 101, 10)]), 490_000);
         assert_eq!(loss(&[(0, 100, 0), (10, 200, 10)]), 80_000);
@@ -107,12 +107,12 @@ mod tests {
     #[test]
     fn only_recent_growth_counts() {
         let trend = trend(&[(0, 0, 0), (10, 900, 10), (70, 900, 70)]);
-        assert_eq!(trend.loss_while_stopped(LIMITS, 70_000), 430_000);
+        assert_eq!(trend.time_until_loss_if_stopped(LIMITS, 70_000), 430_000);
     }
 
     #[test]
     fn a_slow_integration_loses_messages_at_the_earlier_limit() {
-        let loss = |samples| trend(samples).loss_while_sending(LIMITS);
+        let loss = |samples| trend(samples).time_until_loss_if_sending(LIMITS);
         assert_eq!(loss(&[(0, 100, 5), (10, 200, 10)]), Some(80_000));
         assert_eq!(loss(&[(0, 100, 5), (10, 101, 10)]), Some(980_000));
         // The backlog shrinks, but too slowly.
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn an_integration_that_catches_up_loses_nothing() {
-        let loss = |samples| trend(samples).loss_while_sending(LIMITS);
+        let loss = |samples| trend(samples).time_until_loss_if_sending(LIMITS);
         assert_eq!(loss(&[(0, 200, 20), (10, 100, 10)]), None);
         assert_eq!(loss(&[(0, 200, 10), (10, 100, 20)]), None);
         assert_eq!(loss(&[(0, 100, 10), (10, 100, 10)]), None);
@@ -131,7 +131,7 @@ mod tests {
     fn no_time_is_left_while_messages_are_being_lost() {
         let mut trend = trend(&[(0, 990, 10)]);
         trend.add(Sample { at_ms: 5000, bytes: 985, age_ms: 10_000, lost: 3 });
-        assert_eq!(trend.loss_while_sending(LIMITS), Some(0));
-        assert_eq!(trend.loss_while_stopped(LIMITS, 10_000), 0);
+        assert_eq!(trend.time_until_loss_if_sending(LIMITS), Some(0));
+        assert_eq!(trend.time_until_loss_if_stopped(LIMITS, 10_000), 0);
     }
 }

@@ -222,8 +222,8 @@ impl Worker {
             }
             self.start_requests();
             tokio::select! {
-                Some(sent) = self.requests.join_next() => {
-                    self.finish_request(sent)?;
+                Some(joined) = self.requests.join_next() => {
+                    self.finish_request(joined)?;
                     // Start the next request first, so that the target is busy during the read.
                     self.start_requests();
                     next_read = next_read.min(Instant::now() + POLL_MIN);
@@ -235,8 +235,8 @@ impl Worker {
                 () = stop.cancelled() => {}
             }
         }
-        while let Some(sent) = self.requests.join_next().await {
-            self.finish_request(sent)?;
+        while let Some(joined) = self.requests.join_next().await {
+            self.finish_request(joined)?;
         }
         Ok(())
     }
@@ -333,10 +333,10 @@ impl Worker {
 
     fn finish_request(
         &mut self,
-        sent: Result<(usize, SendResult), JoinError>,
+        joined: Result<(usize, SendResult), JoinError>,
     ) -> Result<(), StorageError> {
         let (index, SendResult { completed, unsent, error }) =
-            sent.map_err(|error| match error.try_into_panic() {
+            joined.map_err(|error| match error.try_into_panic() {
                 // `restart_on_failure` reports the panic, and delays the restart.
                 Ok(payload) => std::panic::resume_unwind(payload),
                 Err(error) => {
@@ -378,15 +378,15 @@ impl IntegrationSender {
         if self.record_outcomes(&stored, &outcomes).await.is_none() {
             outcomes.clear();
         }
-        let mut sent = SendResult { error, ..SendResult::default() };
+        let mut result = SendResult { error, ..SendResult::default() };
         for (index, ((seq, stored), message)) in stored.into_iter().zip(messages).enumerate() {
             if outcomes.get(index).is_some_and(Option::is_some) {
-                sent.completed.push(seq);
+                result.completed.push(seq);
             } else {
-                sent.unsent.push(WaitingMessage { seq, stored, message });
+                result.unsent.push(WaitingMessage { seq, stored, message });
             }
         }
-        sent
+        result
     }
 
     /// Stores rejected messages as dead letters, and counts the outcomes. Returns `None` if the

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, QoS, TopicFilter, check_topic_name, is_reserved};
 use sluice_routing::{LiveSubscription, RetainedTable};
-use sluice_storage::{AppendCallback, AppendOutcome, BatchBuilder, Kind, MessageView, Publisher};
+use sluice_storage::{
+    AppendCallback, AppendOutcome, BatchBuilder, MessageKind, MessageView, Publisher,
+};
 use sluice_telemetry::{DropReason, clock};
 
 use super::overview::SubscriptionView;
@@ -108,7 +110,7 @@ impl Sessions {
         let client_id = publisher.client_id.clone();
         let mut batch = BatchBuilder::new(publisher, clock::wall_ms());
         batch.push(&MessageView {
-            kind: Kind::Publish,
+            kind: MessageKind::Publish,
             qos: *qos,
             retain: *retain,
             packet_id: None,

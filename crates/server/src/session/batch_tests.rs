@@ -7,8 +7,9 @@ use parking_lot::Mutex;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    AddressedCopy, AppendCallback, AppendOutcome, Batch, BatchBuilder, Committed, Durability, Kind,
-    LogConsumer, MessageRef, MessageView, Position, PublishLog, Publisher, QueueKey, retained_row,
+    AddressedCopy, AppendCallback, AppendOutcome, Batch, BatchBuilder, Committed, Durability,
+    LogConsumer, MessageKind, MessageRef, MessageView, Position, PublishLog, Publisher, QueueKey,
+    retained_row,
 };
 use sluice_storage_testing::{Memory, MemoryConfig};
 use sluice_telemetry::clock;
@@ -208,7 +209,7 @@ fn load_retained(node: &Node, messages: &[(&str, usize)]) {
     for &(topic, bytes) in messages {
         let mut batch = BatchBuilder::new(Arc::clone(&publisher), now_ms);
         batch.push(&MessageView {
-            kind: Kind::Publish,
+            kind: MessageKind::Publish,
             qos: QoS::AtLeastOnce,
             retain: true,
             packet_id: None,

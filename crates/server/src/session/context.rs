@@ -331,7 +331,7 @@ impl Context {
     }
 
     /// Waits until routing has caught up with the log. Cancel safe: yes.
-    pub(super) async fn dispatch_caught_up(&self) {
+    pub(super) async fn wait_for_routing(&self) {
         loop {
             let notified = self.caught_up.notified();
             tokio::pin!(notified);

@@ -54,8 +54,8 @@ impl Sessions {
 
     /// Waits while the dispatcher lags behind the log. This is the same backpressure that pauses
     /// publishers. Cancel safe: yes.
-    pub(crate) async fn routing_caught_up(&self) {
-        self.context.dispatch_caught_up().await;
+    pub(crate) async fn wait_for_routing(&self) {
+        self.context.wait_for_routing().await;
     }
 
     /// Whether this node runs the integration. In a cluster, exactly one node does.

@@ -9,8 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use sluice_mqtt::{ClientId, ProtocolVersion, QoS};
 use sluice_routing::{RetainedTable, decode_row, encode_row};
 use sluice_storage::{
-    Batch, BatchBuilder, Kind, MessageView, Position, Publisher, ResolvedRow, Row, StorageError,
-    Table,
+    Batch, BatchBuilder, MessageKind, MessageView, Position, Publisher, ResolvedRow, Row,
+    StorageError, Table,
 };
 use sluice_telemetry::{self, Direction, DropReason, clock};
 
@@ -452,7 +452,7 @@ impl WillRow {
     pub(super) fn batch(&self, publisher: Arc<Publisher>) -> Arc<Batch> {
         let mut builder = BatchBuilder::new(publisher, clock::wall_ms());
         builder.push(&MessageView {
-            kind: Kind::Will,
+            kind: MessageKind::Will,
             qos: QoS::from_bits(self.qos).unwrap_or(QoS::AtMostOnce),
             retain: self.retain,
             packet_id: None,

@@ -532,7 +532,7 @@ impl SessionTask {
                 biased;
                 end = self.conn.ended() => return Err(end),
                 () = window.progress(), if read_ahead_is_full => {}
-                () = self.context.dispatch_caught_up(), if dispatch_lags => {}
+                () = self.context.wait_for_routing(), if dispatch_lags => {}
                 () = self.conn.outbox.drained_to(self.outbox_limit()), if outbox_is_full => {}
                 () = tokio::time::sleep(append_timeout), if read_ahead_is_full => {
                     // IN-7: it is unknown whether the pending messages will be stored.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use sluice_mqtt::{ClientId, QoS, matches};
 use sluice_routing::Dispatcher;
-use sluice_storage::{Batch, BatchBuilder, Kind, MessageRef, MessageView, Publisher};
+use sluice_storage::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
 use sluice_telemetry::clock;
 
 use crate::history::ClientEvent;
@@ -92,7 +92,7 @@ impl SystemTopics {
         let mut batch = BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms());
         for (topic, payload) in messages {
             batch.push(&MessageView {
-                kind: Kind::Publish,
+                kind: MessageKind::Publish,
                 qos: QoS::AtMostOnce,
                 retain,
                 packet_id: None,

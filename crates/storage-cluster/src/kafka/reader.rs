@@ -14,8 +14,8 @@ use rdkafka::message::{BorrowedMessage, Message};
 use rdkafka::topic_partition_list::Offset;
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AppendOutcome, Batch, ClusterChange, Kind, LogItem, Peers, Position, ReturnedMessages, Row,
-    StorageError, Table,
+    AppendOutcome, Batch, ClusterChange, LogItem, MessageKind, Peers, Position, ReturnedMessages,
+    Row, StorageError, Table,
 };
 
 use super::consumer_queue::{ConsumerQueue, NewBatch};
@@ -278,7 +278,7 @@ impl LogReader {
 
 /// Whether the batch contains only Wills.
 pub(super) fn is_will(batch: &Batch) -> bool {
-    batch.views().all(|view| view.kind == Kind::Will)
+    batch.views().all(|view| view.kind == MessageKind::Will)
 }
 
 /// The Kafka offset of the record at a position. Positions start at 1, and Kafka offsets at 0.

@@ -11,8 +11,8 @@ use rdkafka::topic_partition_list::Offset;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AppendOutcome, BatchBuilder, Durability, Kind, LogConsumer, LogItem, MessageRef, MessageView,
-    PublishLog, Row, Table,
+    AppendOutcome, BatchBuilder, Durability, LogConsumer, LogItem, MessageKind, MessageRef,
+    MessageView, PublishLog, Row, Table,
 };
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, text};
 
@@ -262,7 +262,8 @@ async fn a_starting_node_ignores_the_retained_will_of_a_dead_node() {
         let header = RecordHeader { kind: RecordKind::PublishesWithRetained, writer: 7, number: 0 };
         (header, encode_publishes_with_retained(&[0], &batch.finish()))
     };
-    let fixture = Fixture::with_log(vec![record(Kind::Publish), record(Kind::Will)]).await;
+    let fixture =
+        Fixture::with_log(vec![record(MessageKind::Publish), record(MessageKind::Will)]).await;
     // After its next commit, the node would copy these rows to the topic of retained messages.
     let rows = fixture.kafka.log.tables.unwritten.lock().after_commit.clone();
     let positions: Vec<u64> = rows.iter().map(|(position, _)| *position).collect();
@@ -293,12 +294,12 @@ async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
     let mut records = vec![
         membership(1, ALIVE, MembershipRecord::Joined { node: "a".into(), commit: 1 }),
         membership(2, FAILED, MembershipRecord::Joined { node: "b".into(), commit: 1 }),
-        retained(Kind::Will, FAILED),
+        retained(MessageKind::Will, FAILED),
         membership(4, ALIVE, MembershipRecord::Failed { node: "b".into(), run: FAILED }),
-        retained(Kind::Will, FAILED),
+        retained(MessageKind::Will, FAILED),
         (header(RecordKind::Rows, FAILED), encode_rows(&[row])),
-        retained(Kind::Publish, FAILED),
-        retained(Kind::Will, ALIVE),
+        retained(MessageKind::Publish, FAILED),
+        retained(MessageKind::Will, ALIVE),
     ];
     let commit = Commit { position: 9, tables_written_below: 1, members, state: Vec::new() };
     records.push((header(RecordKind::State, ALIVE), encode_state(&commit)));

@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    BatchBuilder, FieldReader, Kind, MessageRef, MessageView, Publisher, QueueEntry, QueuedMessage,
-    StorageError, put_varint,
+    BatchBuilder, FieldReader, MessageKind, MessageRef, MessageView, Publisher, QueueEntry,
+    QueuedMessage, StorageError, put_varint,
 };
 
 // The bits of `flags`, which describe the delivery to the subscriber.
@@ -59,7 +59,7 @@ pub(super) fn encode(entry: &QueueEntry, expires_at_ms: u64) -> Vec<u8> {
     put_bytes(&mut out, publisher);
     let mut message_flags = view.qos.bits();
     message_flags |= if view.retain { MESSAGE_RETAIN } else { 0 };
-    message_flags |= if view.kind == Kind::Will { MESSAGE_WILL } else { 0 };
+    message_flags |= if view.kind == MessageKind::Will { MESSAGE_WILL } else { 0 };
     message_flags |= if view.expiry_s.is_some() { MESSAGE_EXPIRES } else { 0 };
     out.push(message_flags);
     if let Some(expiry_s) = view.expiry_s {
@@ -103,7 +103,11 @@ impl EntryDecoder {
         let topic = read_text(&mut input)?;
         let properties = read_bytes(&mut input)?;
         let view = MessageView {
-            kind: if message_flags & MESSAGE_WILL != 0 { Kind::Will } else { Kind::Publish },
+            kind: if message_flags & MESSAGE_WILL != 0 {
+                MessageKind::Will
+            } else {
+                MessageKind::Publish
+            },
             qos: QoS::from_bits(message_flags & QOS_MASK).ok_or_else(|| invalid_qos(&input))?,
             retain: message_flags & MESSAGE_RETAIN != 0,
             packet_id: None,
@@ -122,7 +126,7 @@ impl EntryDecoder {
             subscription_ids,
             expires_at_ms: Some(expires_at_ms),
             group,
-            received: flags & PUBREC_RECEIVED != 0,
+            has_pubrec: flags & PUBREC_RECEIVED != 0,
         })
     }
 

@@ -299,7 +299,7 @@ async fn a_replayed_pubrec_does_not_affect_a_later_queue() {
     let engine = engine.crash();
     let page = engine.stores.queues.read(&engine.queue, 1, 0, 99, 9999).await.expect("reads");
     let found: Vec<_> =
-        page.messages.iter().map(|entry| (text(&entry.message), entry.received)).collect();
+        page.messages.iter().map(|entry| (text(&entry.message), entry.has_pubrec)).collect();
     assert_eq!(found, [("new".to_owned(), false)]);
 }
 

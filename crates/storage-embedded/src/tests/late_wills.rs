@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    AppendOutcome, BatchBuilder, Durability, Kind, MessageRef, MessageView, Position, Publisher,
-    Row, Table, TableObserver, pending_append, retained_message, retained_rows_for_put,
+    AppendOutcome, BatchBuilder, Durability, MessageKind, MessageRef, MessageView, Position,
+    Publisher, Row, Table, TableObserver, pending_append, retained_message, retained_rows_for_put,
 };
 
 use super::harness::{Harness, settings};
@@ -29,7 +29,7 @@ impl TableObserver for NothingIsLate {
     fn apply(&self, _: Position, _: &Row) {}
 }
 
-fn message(kind: Kind, epoch: u64, payload: &[u8]) -> MessageRef {
+fn message(kind: MessageKind, epoch: u64, payload: &[u8]) -> MessageRef {
     let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch };
     let mut builder = BatchBuilder::new(Arc::new(publisher), 0);
     builder.push(&MessageView {
@@ -57,8 +57,8 @@ async fn retain(engine: &Harness, message: MessageRef) {
 async fn retained_after_will(observer: Arc<dyn TableObserver>, payload: &[u8]) -> Vec<Vec<u8>> {
     let mut engine = Harness::new(settings());
     engine.stores.tables.observe(Table::Retained, observer);
-    retain(&engine, message(Kind::Publish, 2, b"online")).await;
-    retain(&engine, message(Kind::Will, 1, payload)).await;
+    retain(&engine, message(MessageKind::Publish, 2, b"online")).await;
+    retain(&engine, message(MessageKind::Will, 1, payload)).await;
     engine.open_queue().await;
     engine.publish(&["later"]).await;
     engine.route().await;
@@ -76,9 +76,9 @@ async fn retained_after_will_during_checkpoint(
     let mut engine = Harness::new(settings());
     engine.stores.tables.observe(Table::Retained, observer);
     engine.open_queue().await;
-    retain(&engine, message(Kind::Publish, 2, b"online")).await;
+    retain(&engine, message(MessageKind::Publish, 2, b"online")).await;
     let before_will = engine.embedded.checkpointer.applied.load(Ordering::Acquire);
-    retain(&engine, message(Kind::Will, 1, payload)).await;
+    retain(&engine, message(MessageKind::Will, 1, payload)).await;
     engine.publish(&["later"]).await;
     engine.route().await;
     // A test cannot pause the checkpoint between its two reads, so give it the earlier value.

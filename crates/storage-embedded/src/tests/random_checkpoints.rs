@@ -189,7 +189,7 @@ enum Presence {
 struct ModelEntry {
     payload: u64,
     presence: Presence,
-    received: bool,
+    has_pubrec: bool,
 }
 
 #[derive(Debug)]
@@ -239,7 +239,7 @@ impl ModelQueue {
             let was_removed = matches!(entry.presence, Presence::RemovedAfter(_));
             assert!(!was_removed, "{key}: the removed entry {seq} has reappeared");
             assert_eq!(text(&found_entry.message), entry.payload.to_string(), "{key}: {seq}");
-            assert_eq!(found_entry.received, entry.received, "{key}: the PUBREC of {seq}");
+            assert_eq!(found_entry.has_pubrec, entry.has_pubrec, "{key}: the PUBREC of {seq}");
         }
         assert_eq!(found.next().map(|entry| entry.seq), None, "{key}: an unexpected entry");
     }
@@ -327,7 +327,7 @@ impl Scenario {
             }
             let has_expired = !queue.key.is_application() && self.random.below(8) == 0;
             let presence = if has_expired { Presence::Optional } else { Presence::Required };
-            let entry = |payload| ModelEntry { payload, presence, received: false };
+            let entry = |payload| ModelEntry { payload, presence, has_pubrec: false };
             queue.batches.insert(offset, has_expired);
             queue.entries.extend(numbers.clone().map(entry));
         }
@@ -386,7 +386,7 @@ impl Scenario {
         let required = queue.remaining().filter(|(_, entry)| entry.presence == Presence::Required);
         let mut seqs = Vec::new();
         for (seq, entry) in required.take(20) {
-            entry.received = true;
+            entry.has_pubrec = true;
             seqs.push(seq);
         }
         let outcomes = Arc::new(AppendOutcomes::default());

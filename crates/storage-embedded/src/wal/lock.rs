@@ -28,8 +28,8 @@ impl FolderLock {
     /// Locks the folder, and creates it if necessary. Fails if this process or another one has
     /// already locked it.
     pub fn take(folder: &Path) -> Result<FolderLock, StorageError> {
-        let unavailable = |what: &str, error: io::Error| {
-            StorageError::Unavailable(format!("{what} {}: {error}", folder.display()))
+        let unavailable = |failure: &str, error: io::Error| {
+            StorageError::Unavailable(format!("{failure} {}: {error}", folder.display()))
         };
         create(folder, FOLDER_MODE).map_err(|error| unavailable("cannot create folder", error))?;
         let mut options = File::options();

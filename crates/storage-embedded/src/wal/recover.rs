@@ -147,11 +147,11 @@ fn reconstruct_headers(
 ) -> Result<Vec<SegmentDamage>, StorageError> {
     let mut damage = Vec::new();
     // In reverse order, because each header is derived from that of the next segment.
-    for (index, what) in problems.into_iter().enumerate().rev() {
-        let Some(what) = what else { continue };
+    for (index, problem) in problems.into_iter().enumerate().rev() {
+        let Some(problem) = problem else { continue };
         let next = all.get(index + 1).map(|next| next.header);
         let Some(next) = next.filter(|next| next.base <= replay_from) else {
-            return Err(StorageError::Damaged(what));
+            return Err(StorageError::Damaged(problem));
         };
         let base = all[index].header.base;
         let previous = index.checked_sub(1).map_or(0, |before| all[before].header.base);
@@ -159,7 +159,7 @@ fn reconstruct_headers(
         let incarnation = next.incarnation;
         all[index].header =
             SegmentHeader { base, capacity, incarnation, previous, previous_end: 0, synced: 0 };
-        damage.push(SegmentDamage { offsets: base..next.base, what });
+        damage.push(SegmentDamage { offsets: base..next.base, problem });
     }
     Ok(damage)
 }
@@ -202,18 +202,18 @@ fn link_segments(
         let linked = valid.last().map_or(0, |last| last.header.base) == header.previous;
         let needed_from = if header.previous_end == 0 { header.base } else { header.previous_end };
         if !linked {
-            let what = format!(
+            let problem = format!(
                 "{}: segment {} is missing before {}",
                 disk.location(),
                 format::file_name(header.previous),
                 format::file_name(header.base)
             );
             if replay_from < needed_from {
-                return Err(StorageError::Damaged(what));
+                return Err(StorageError::Damaged(problem));
             }
             if let Some(last) = valid.last() {
                 let offsets = last.header.capacity_end()..header.base;
-                damage.push(SegmentDamage { offsets, what });
+                damage.push(SegmentDamage { offsets, problem });
             }
         }
         valid.push(segment);
@@ -243,8 +243,8 @@ fn replay_segments(
         let limit = valid_end(segment, next);
         let stop = segment.walk(limit, &mut |offset, end, kind, metadata, body| {
             if end > limit || (offset < replay_from && replay_from < end) {
-                let what = "a frame crosses the end of a valid range";
-                return Err(segment.damaged(offset, what));
+                let problem = "a frame crosses the end of a valid range";
+                return Err(segment.damaged(offset, problem));
             }
             if offset >= replay_from { replay(offset, kind, metadata, body) } else { Ok(()) }
         })?;
@@ -253,8 +253,8 @@ fn replay_segments(
             StopReason::Limit => {}
             StopReason::Sealed if next.is_some() => {}
             StopReason::Sealed => {
-                let what = "the next segment is missing";
-                return Err(segment.damaged(stop.at, what));
+                let problem = "the next segment is missing";
+                return Err(segment.damaged(stop.at, problem));
             }
             StopReason::Closed | StopReason::Broken => {
                 check_torn_tail(&valid[index..], stop)?;
@@ -322,8 +322,8 @@ fn check_torn_tail(rest: &[SegmentReader], stop: Stop) -> Result<(), StorageErro
         }
     }
     if synced > stop.at {
-        let what = format!("a frame is damaged: the log was durable up to {synced}");
-        return Err(rest[0].damaged(stop.at, &what));
+        let problem = format!("a frame is damaged: the log was durable up to {synced}");
+        return Err(rest[0].damaged(stop.at, &problem));
     }
     Ok(())
 }
@@ -368,6 +368,6 @@ fn remove_unused(
     disk.sync_dir().map_err(|error| unavailable(disk, "cannot sync the folder", &error))
 }
 
-fn unavailable(disk: &dyn Disk, what: &str, error: &io::Error) -> StorageError {
-    StorageError::Unavailable(format!("{what} in {}: {error}", disk.location()))
+fn unavailable(disk: &dyn Disk, failure: &str, error: &io::Error) -> StorageError {
+    StorageError::Unavailable(format!("{failure} in {}: {error}", disk.location()))
 }

@@ -152,23 +152,23 @@ impl SegmentReader {
     }
 
     /// Creates an error that names the file, the log offset, and its byte position in the file.
-    pub(super) fn damaged(&self, offset: u64, what: &str) -> StorageError {
+    pub(super) fn damaged(&self, offset: u64, problem: &str) -> StorageError {
         let byte = offset.saturating_sub(self.header.base).saturating_add(HEADER_BLOCK);
         let file = self.location();
-        StorageError::Damaged(format!("{file} at byte {byte} (offset {offset}): {what}"))
+        StorageError::Damaged(format!("{file} at byte {byte} (offset {offset}): {problem}"))
     }
 
     fn unreadable(&self, error: &io::Error) -> StorageError {
         self.unavailable("cannot read", error)
     }
 
-    fn unavailable(&self, what: &str, error: &io::Error) -> StorageError {
-        let why = if error.kind() == io::ErrorKind::StorageFull {
+    fn unavailable(&self, failure: &str, error: &io::Error) -> StorageError {
+        let cause = if error.kind() == io::ErrorKind::StorageFull {
             format!("the disk is full; enlarge it or free some space, but {DO_NOT_DELETE}")
         } else {
             error.to_string()
         };
-        StorageError::Unavailable(format!("{what} {}: {why}", self.location()))
+        StorageError::Unavailable(format!("{failure} {}: {cause}", self.location()))
     }
 
     /// Calls `visit` for each complete frame that starts below the log offset `limit`. The

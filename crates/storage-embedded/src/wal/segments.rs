@@ -266,15 +266,16 @@ impl Segments {
             FrameRead::UnknownKind(kind) => {
                 Err(self.damaged(base, at, &format!("unknown frame kind {kind}")))
             }
-            FrameRead::Invalid(why) => Err(self.damaged(base, at, why)),
+            FrameRead::Invalid(problem) => Err(self.damaged(base, at, problem)),
         }
     }
 
-    fn damaged(&self, base: u64, offset: u64, what: &str) -> StorageError {
+    fn damaged(&self, base: u64, offset: u64, problem: &str) -> StorageError {
         let location = self.disk.location();
         let name = format::file_name(base);
         let byte = offset - base + HEADER_BLOCK;
-        StorageError::Damaged(format!("{location}/{name} at byte {byte} (offset {offset}): {what}"))
+        let text = format!("{location}/{name} at byte {byte} (offset {offset}): {problem}");
+        StorageError::Damaged(text)
     }
 
     /// Returns the readable offsets and the file of the segment that contains `offset`.
@@ -327,10 +328,10 @@ impl Segments {
         self.failed("cannot read", base, error)
     }
 
-    fn failed(&self, what: &str, base: u64, error: &io::Error) -> StorageError {
+    fn failed(&self, failure: &str, base: u64, error: &io::Error) -> StorageError {
         let location = self.disk.location();
         let name = format::file_name(base);
-        StorageError::Unavailable(format!("{what} {location}/{name}: {error}"))
+        StorageError::Unavailable(format!("{failure} {location}/{name}: {error}"))
     }
 }
 

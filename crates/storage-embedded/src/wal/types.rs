@@ -124,6 +124,6 @@ pub struct SegmentInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentDamage {
     pub offsets: Range<u64>,
-    /// The problem, with the path of the file.
-    pub what: String,
+    /// Includes the path of the file.
+    pub problem: String,
 }

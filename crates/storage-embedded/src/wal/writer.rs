@@ -404,21 +404,21 @@ impl Writer {
 
     /// Stops using the current segment after a failed write or sync. Syncing it again would not
     /// help: after an error, the kernel may drop the data and report success next time.
-    fn abandon_segment(&mut self, what: &str, error: &io::Error) {
+    fn abandon_segment(&mut self, operation: &str, error: &io::Error) {
         self.active.valid_end = Some(match self.config.sync {
             SyncMode::Always => self.synced,
             SyncMode::Never => self.active.at,
         });
-        self.report_failure(&format!("{what} failed"), error);
+        self.report_failure(&format!("{operation} failed"), error);
         // The first attempt with a new segment happens immediately.
         self.retry_at = None;
     }
 
-    fn report_failure(&mut self, what: &str, error: &io::Error) {
+    fn report_failure(&mut self, failure: &str, error: &io::Error) {
         self.retry_at = Some(Instant::now() + self.config.retry_after);
         let full = error.kind() == io::ErrorKind::StorageFull;
-        let why = if full { "the disk is full".to_owned() } else { error.to_string() };
-        let text = format!("write-ahead log in {}: {what}: {why}", self.disk.location());
+        let cause = if full { "the disk is full".to_owned() } else { error.to_string() };
+        let text = format!("write-ahead log in {}: {failure}: {cause}", self.disk.location());
         let mut problem = self.problem.lock();
         if problem.as_ref() != Some(&text) {
             tracing::error!("{text}; rejecting new messages until the log can be written again");

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::cluster::{Members, MembershipRecord};
-use sluice_storage::{Kind, LogItem, Row, Table};
+use sluice_storage::{LogItem, MessageKind, Row, Table};
 use tokio::sync::Notify;
 
 use super::tracer::{self, Tracer};
@@ -49,7 +49,7 @@ impl SharedRecord {
     fn needs_live_node(&self) -> bool {
         match self {
             Self::Messages { item: LogItem::Publishes(batch), .. } => {
-                batch.views().all(|view| view.kind == Kind::Will)
+                batch.views().all(|view| view.kind == MessageKind::Will)
             }
             Self::Messages { item: LogItem::Addressed { .. }, .. } | Self::Rows { .. } => true,
             Self::Membership(_) => false,

@@ -68,9 +68,9 @@ pub async fn application_queues_survive_restarts(factory: &dyn Factory) {
         let state = harness.open(&key, 3).await;
         assert_eq!((state.next_seq, &state.id_ranges[..]), (5, &[id_range(1, 1, 4)][..]), "{key}");
         let page = harness.page(&key, 3, 0, 9).await;
-        let received: Vec<(u64, bool)> =
-            page.messages.iter().map(|message| (message.seq, message.received)).collect();
-        assert_eq!(received, [(seqs[2], true), (seqs[3], false)], "{key}");
+        let has_pubrec: Vec<(u64, bool)> =
+            page.messages.iter().map(|message| (message.seq, message.has_pubrec)).collect();
+        assert_eq!(has_pubrec, [(seqs[2], true), (seqs[3], false)], "{key}");
         harness.publish(&["e"]).await;
         harness.route(&key, 3).await;
         harness.crash().await;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Appended, Batch, BatchBuilder, Committed, Durability, Kind,
-    LogBatch, LogConsumer, LogItem, MessageRef, MessageView, PacketIdRange, Page, Position,
+    AppendCallback, AppendOutcome, Appended, Batch, BatchBuilder, Committed, Durability, LogBatch,
+    LogConsumer, LogItem, MessageKind, MessageRef, MessageView, PacketIdRange, Page, Position,
     Publisher, QueueAppend, QueueEntry, QueueKey, Row, SourceId, Stores, Table, TableObserver,
 };
 use tokio::sync::Notify;
@@ -107,7 +107,7 @@ pub fn batch_of(publisher: &str, texts: &[&str], expiry_s: Option<u32>) -> Arc<B
     let mut builder = BatchBuilder::new(publisher, RECEIVED_AT_MS);
     for text in texts {
         builder.push(&MessageView {
-            kind: Kind::Publish,
+            kind: MessageKind::Publish,
             qos: QoS::AtLeastOnce,
             retain: false,
             packet_id: PacketId::new(1),

@@ -61,7 +61,7 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
         page.messages.iter().map(|queued| (queued.seq, text(&queued.message))).collect();
     assert_eq!(found, [(1, "a".into()), (2, "b".into()), (3, "c".into())]);
     let (stored, original) = (&page.messages[2], &entries[0]);
-    assert_eq!((stored.delivery, stored.received), (original.delivery, false));
+    assert_eq!((stored.delivery, stored.has_pubrec), (original.delivery, false));
     assert_eq!(stored.subscription_ids, original.subscription_ids);
     assert_eq!(harness.queue(&group, 1).await, [(1, "c".to_owned())]);
     let depths = [&queue, &group, &client("nobody")].map(|key| harness.stores.queues.depth(key));
@@ -138,7 +138,7 @@ pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory
     assert_eq!((state.next_seq, state.id_ranges.len()), (3, 0));
     let page = harness.page(&queue, 1, 0, 9).await;
     assert_eq!(
-        page.messages.iter().map(|queued| queued.received).collect::<Vec<_>>(),
+        page.messages.iter().map(|queued| queued.has_pubrec).collect::<Vec<_>>(),
         [false, false]
     );
 }
@@ -280,15 +280,15 @@ pub async fn messages_marked_as_sent_are_never_dropped(factory: &dyn Factory) {
     assert!(harness.open(&queue, 1).await.sent_below >= 6, "4 and 5 may have been sent");
 }
 
-/// MQTT-4.3.3-6: after a PUBREC, the message is marked as `received` until it is acknowledged.
+/// MQTT-4.3.3-6: after a PUBREC, `has_pubrec` is set until the message is acknowledged.
 pub async fn a_pubrec_marks_its_message_as_received(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     let queue = client("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     harness.mark_received(&queue, 1, &[2, 99]).await;
     let page = harness.page(&queue, 1, 0, 9).await;
-    let received: Vec<bool> = page.messages.iter().map(|queued| queued.received).collect();
-    assert_eq!(received, [false, true, false]);
+    let has_pubrec: Vec<bool> = page.messages.iter().map(|queued| queued.has_pubrec).collect();
+    assert_eq!(has_pubrec, [false, true, false]);
     harness.stores.queues.ack(&queue, 1, &[2], 3);
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 3]);
 }

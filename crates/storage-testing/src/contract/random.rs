@@ -35,7 +35,7 @@ struct Model {
     /// Messages that were acknowledged since the last crash. They must not be in the queue.
     acked_since_crash: BTreeSet<u64>,
     /// Messages whose PUBREC has arrived.
-    received: BTreeSet<u64>,
+    pubrecs: BTreeSet<u64>,
     id_ranges: Vec<PacketIdRange>,
     published: u64,
 }
@@ -53,15 +53,15 @@ impl Model {
     /// Compares the messages that were read from the queue with the model.
     fn check(&mut self, found: &[(u64, String, bool)], context: &str) {
         let mut queued = BTreeSet::new();
-        for (seq, text, received) in found {
+        for (seq, text, has_pubrec) in found {
             assert!(queued.insert(*seq), "{context}: {seq} was read twice");
             assert_eq!(self.texts.get(seq), Some(text), "{context}: sequence {seq}");
             assert!(
                 !self.acked_since_crash.contains(seq),
                 "{context}: {seq} reappeared without a crash"
             );
-            if self.received.contains(seq) {
-                assert!(received, "{context}: the PUBREC of {seq} is lost");
+            if self.pubrecs.contains(seq) {
+                assert!(has_pubrec, "{context}: the PUBREC of {seq} is lost");
             }
             // If a crash has restored the message, it must be acknowledged again.
             self.acked.remove(seq);
@@ -80,7 +80,9 @@ async fn read_all(harness: &Harness, queue: &QueueKey) -> Vec<(u64, String, bool
         let Some(last) = page.messages.last() else { return messages };
         after = last.seq;
         messages.extend(
-            page.messages.iter().map(|queued| (queued.seq, text(&queued.message), queued.received)),
+            page.messages
+                .iter()
+                .map(|queued| (queued.seq, text(&queued.message), queued.has_pubrec)),
         );
     }
 }
@@ -115,7 +117,7 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
             let queued = read_all(harness, queue).await;
             let seqs: Vec<u64> = queued.iter().take(2).map(|(seq, ..)| *seq).collect();
             harness.mark_received(queue, 1, &seqs).await;
-            model.received.extend(&seqs);
+            model.pubrecs.extend(&seqs);
         }
         // Reserve packet IDs.
         8 => {

@@ -87,7 +87,7 @@ pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
         let found: Vec<(u64, String, bool)> = page
             .messages
             .iter()
-            .map(|entry| (entry.seq, text(&entry.message), entry.received))
+            .map(|entry| (entry.seq, text(&entry.message), entry.has_pubrec))
             .collect();
         let expected =
             [(1, "a".to_owned(), false), (2, "b".to_owned(), true), (3, "c".to_owned(), false)];

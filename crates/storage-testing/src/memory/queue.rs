@@ -20,7 +20,7 @@ pub(crate) struct MemoryQueue {
     /// The reserved packet IDs, by the first sequence number of each range.
     id_ranges: BTreeMap<u64, PacketIdRange>,
     /// The QoS 2 entries for which the client has sent PUBREC.
-    received: BTreeSet<u64>,
+    pubrecs: BTreeSet<u64>,
     /// Entries that the queue limit removed while they may have been in flight. They do not count
     /// as dropped yet, because the client may still acknowledge them.
     trimmed: BTreeSet<u64>,
@@ -50,7 +50,7 @@ impl MemoryQueue {
             entries: BTreeMap::new(),
             last_sources: BTreeMap::new(),
             id_ranges: BTreeMap::new(),
-            received: BTreeSet::new(),
+            pubrecs: BTreeSet::new(),
             trimmed: BTreeSet::new(),
             sent_below: 0,
             sent_below_exact: false,
@@ -114,7 +114,7 @@ impl MemoryQueue {
     fn trim(&mut self) -> bool {
         // Entries that were sent stay, because their exchange continues on the next connection.
         let mut unsent = self.entries.range(self.sent_below..).map(|(seq, _)| *seq);
-        let Some(seq) = unsent.find(|seq| !self.received.contains(seq)) else { return false };
+        let Some(seq) = unsent.find(|seq| !self.pubrecs.contains(seq)) else { return false };
         self.entries.remove(&seq);
         if self.id_ranges.values().any(|range| (range.first_seq..end_seq(range)).contains(&seq)) {
             self.trimmed.insert(seq);
@@ -139,7 +139,7 @@ impl MemoryQueue {
         let lowest = self.lowest_unacked();
         self.id_ranges.retain(|_, range| end_seq(range) > lowest);
         let (entries, next) = (&self.entries, self.next_seq);
-        self.received.retain(|seq| *seq >= next || entries.contains_key(seq));
+        self.pubrecs.retain(|seq| *seq >= next || entries.contains_key(seq));
     }
 
     pub(crate) fn mark_sent(&mut self, sent_below: u64) {
@@ -157,7 +157,7 @@ impl MemoryQueue {
         let (entries, next) = (&self.entries, self.next_seq);
         // After a crash, a PUBREC can be recovered before the replay restores its entry.
         let unacked = seqs.iter().copied().filter(|seq| *seq >= next || entries.contains_key(seq));
-        self.received.extend(unacked);
+        self.pubrecs.extend(unacked);
     }
 
     /// Reserves a range of packet IDs, replacing all ranges whose sequence numbers overlap with it.
@@ -214,7 +214,7 @@ impl MemoryQueue {
                 subscription_ids: entry.subscription_ids.clone(),
                 expires_at_ms: entry.expires_at_ms,
                 group: entry.group,
-                received: self.received.contains(seq),
+                has_pubrec: self.pubrecs.contains(seq),
             });
         }
         Page { messages, next_seq: self.next_seq }

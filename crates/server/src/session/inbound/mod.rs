@@ -17,8 +17,8 @@ use sluice_limits::quota::Charge;
 use sluice_mqtt::codec::{AckKind, DecodeError, Publish};
 use sluice_mqtt::{PacketId, QoS, ReasonCode, check_topic_name, is_reserved};
 use sluice_storage::{
-    AppendCallback, Batch, BatchBuilder, Durability, Kind, MessageRef, MessageView, Publisher, Row,
-    retained_row,
+    AppendCallback, Batch, BatchBuilder, Durability, MessageKind, MessageRef, MessageView,
+    Publisher, Row, retained_row,
 };
 use sluice_telemetry::{Direction, DropReason, clock, metrics};
 
@@ -432,7 +432,7 @@ impl Inbound {
             current.retained.push(batch.len());
         }
         batch.push(&MessageView {
-            kind: Kind::Publish,
+            kind: MessageKind::Publish,
             qos: publish.qos,
             retain: publish.retain,
             packet_id: publish.packet_id,

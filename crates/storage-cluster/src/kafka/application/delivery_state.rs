@@ -47,7 +47,7 @@ pub(super) struct DeliveryState {
     /// a record that this node has not read.
     acked: SeqSet,
     /// Unacknowledged sequence numbers whose PUBREC has arrived.
-    received: BTreeSet<u64>,
+    pubrecs: BTreeSet<u64>,
     /// The packet IDs that are reserved for messages from `acked_below` on.
     id_ranges: VecDeque<PacketIdRange>,
     /// The send position: the connection has sent the messages below this sequence number. For an
@@ -74,7 +74,7 @@ struct StoredState {
     last_source: Option<SourceId>,
     /// Ranges: first sequence number, and one past the last.
     acked: Vec<(u64, u64)>,
-    received: Vec<u64>,
+    pubrecs: Vec<u64>,
     /// The `first_seq`, `first_id` and `count` of each [`PacketIdRange`].
     id_ranges: Vec<(u64, u16, u16)>,
     sent_below: u64,
@@ -132,7 +132,7 @@ impl DeliveryState {
         }
         let is_in_window = self.window.binary_search_by_key(&seq, |record| record.seq).is_ok();
         let must_deliver = is_in_window && !self.acked.contains(seq);
-        let has_pubrec = self.received.contains(&seq);
+        let has_pubrec = self.pubrecs.contains(&seq);
         self.advance();
         // Waiting until the window has doubled keeps the average cost per record low.
         if self.window.len() >= MIN_RECORDS_TO_COMPACT.max(2 * self.min_window_len) {
@@ -202,7 +202,7 @@ impl DeliveryState {
         for record in self.window.range(first..).take_while(|record| record.seq < seqs.end) {
             removed += u64::from(!self.acked.contains(record.seq));
             self.acked.insert(record.seq);
-            self.received.remove(&record.seq);
+            self.pubrecs.remove(&record.seq);
         }
         self.advance();
         removed
@@ -239,7 +239,7 @@ impl DeliveryState {
     pub(super) fn remove_entries(&mut self, seqs: &[u64]) {
         for seq in seqs {
             self.acked.insert(*seq);
-            self.received.remove(seq);
+            self.pubrecs.remove(seq);
         }
         self.advance();
     }
@@ -248,7 +248,7 @@ impl DeliveryState {
     pub(super) fn mark_received(&mut self, seqs: &[u64]) {
         for seq in seqs {
             if !self.is_acked(*seq) {
-                self.received.insert(*seq);
+                self.pubrecs.insert(*seq);
             }
         }
     }
@@ -283,7 +283,7 @@ impl DeliveryState {
         self.compacted.remove_below(acked_below);
         self.min_window_len = self.min_window_len.min(self.window.len());
         while self.id_ranges.pop_front_if(|range| end_of(range) <= acked_below).is_some() {}
-        self.received = self.received.split_off(&acked_below);
+        self.pubrecs = self.pubrecs.split_off(&acked_below);
     }
 
     pub(super) fn queue_state(&self, incarnation: u64, end: u64) -> QueueState {
@@ -305,7 +305,7 @@ impl DeliveryState {
             acked_below: self.acked_below,
             last_source: self.last_source,
             acked: self.acked.to_ranges(),
-            received: self.received.iter().copied().collect(),
+            pubrecs: self.pubrecs.iter().copied().collect(),
             id_ranges: self.id_ranges.iter().map(range_fields).collect(),
             sent_below: self.sent_below,
             is_send_position_final: self.is_send_position_final,
@@ -334,7 +334,7 @@ impl DeliveryState {
             compacted: SeqSet::default(),
             min_window_len: 0,
             acked: SeqSet::from_ranges(stored.acked),
-            received: stored.received.into_iter().collect(),
+            pubrecs: stored.pubrecs.into_iter().collect(),
             id_ranges: stored
                 .id_ranges
                 .into_iter()
@@ -519,7 +519,7 @@ mod tests {
         // `mark_received` can be called after the acknowledgement.
         state.mark_received(&[2]);
         let mut loaded = DeliveryState::decode(&state.encode()).expect("decodes");
-        assert_eq!(loaded.received, BTreeSet::from([1]));
+        assert_eq!(loaded.pubrecs, BTreeSet::from([1]));
         assert_eq!(loaded.register_record(1, source(1)), Some(true));
     }
 

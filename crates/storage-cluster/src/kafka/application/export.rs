@@ -54,7 +54,7 @@ impl ApplicationExport {
                     for (source, mut message) in record.read_from(numbering, &mut next) {
                         let seq = message.seq;
                         let Some(has_pubrec) = state.register_record(seq, source) else { continue };
-                        message.received = has_pubrec;
+                        message.has_pubrec = has_pubrec;
                         visit(queue, &message, queue_state.sent_id(seq))?;
                         // Acknowledging keeps this private copy of the state small. The copy is
                         // never stored.

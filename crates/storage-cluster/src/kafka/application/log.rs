@@ -295,7 +295,7 @@ impl ApplicationLog {
             let mut state = self.state.lock();
             for (source, mut message) in record.read_from(self.numbering, &mut read_ahead.next) {
                 if let Some(has_pubrec) = state.register_record(message.seq, source) {
-                    message.received = has_pubrec;
+                    message.has_pubrec = has_pubrec;
                     bytes += size(&message);
                     read_ahead.messages.push_back(message);
                 }

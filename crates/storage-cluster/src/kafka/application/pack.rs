@@ -151,7 +151,7 @@ impl Record {
                     subscription_ids: Arc::clone(&subscription_ids),
                     expires_at_ms: run.expires_at_ms,
                     group: run.group,
-                    received: false,
+                    has_pubrec: false,
                 };
                 messages.push((source, message));
             }

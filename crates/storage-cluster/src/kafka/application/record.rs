@@ -71,7 +71,7 @@ pub(super) fn decode(seq: u64, payload: &[u8]) -> Result<(SourceId, QueuedMessag
         subscription_ids: Arc::from(stored.subscription_ids),
         expires_at_ms: stored.expires_at_ms,
         group,
-        received: false,
+        has_pubrec: false,
     };
     Ok((stored.source, message))
 }
