@@ -129,9 +129,10 @@ struct StatusBody {
     error: Option<String>,
     /// When the request will be retried, in milliseconds since 1970-01-01 UTC.
     next_attempt: Option<u64>,
-    /// Messages that the target has accepted since the node started.
+    /// Messages that the target has accepted since this node began to run the integration.
     sent: u64,
-    /// Messages that were not sent because the integration's settings exclude them.
+    /// Messages that were not sent because the integration's settings exclude them. An MQTT bridge
+    /// also skips messages that have expired or would loop.
     skipped: u64,
     /// Messages that the target has rejected.
     rejected: u64,
@@ -148,7 +149,7 @@ struct StatusBody {
     /// At 100, the oldest are dropped.
     limit_used_percent: u64,
     /// The estimated time until these limits drop waiting messages, in milliseconds. It is 0 if
-    /// they are already doing so, and null if no loss is expected.
+    /// messages are already being dropped, and null if no loss is expected.
     time_until_loss_ms: Option<u64>,
 }
 

@@ -185,7 +185,8 @@ fn create(client: &mut Client, args: CreateIntegrationArgs, output: &Output) -> 
     save(client, &body, &args.save, "created", output)
 }
 
-/// The broker returns secrets as `null`, and keeps those that it receives as `null` or not at all.
+/// Secrets stay unchanged: the broker returns them as `null`, and keeps a secret that is `null` or
+/// missing in the request.
 fn edit(client: &mut Client, args: EditIntegrationArgs, output: &Output) -> Result<()> {
     let mut integration = find(client, &args.name)?;
     if let Some(name) = args.rename {

@@ -178,8 +178,8 @@ fn redact_url(url: &str) -> String {
     format!("{scheme}://{host}/{}", if path == "/" { "" } else { "…" })
 }
 
-/// Copies secrets that are `null` or missing in `configuration` from `previous`, unless the whole
-/// object that contained them is missing. Fails if such a secret would go to a new destination:
+/// Fills in each secret that is `null` or missing in `configuration` with its value in `previous`,
+/// unless its whole parent object is missing. Fails if such a secret would go to a new destination:
 /// otherwise, an administrator could read it by sending it to their own server.
 pub fn keep_secrets(configuration: &mut Value, previous: &Value) -> Result<(), Vec<FieldError>> {
     // `hide_secrets` hides the token URL, because the name of its property contains "token". So the

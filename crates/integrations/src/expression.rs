@@ -68,8 +68,8 @@ pub(crate) const VARIABLES: [&str; 13] = [
     "correlationData",
 ];
 
-/// A message as expressions see it. The payload is parsed on first use, and all expressions share
-/// the result.
+/// Provides the variables of one message. The payload is parsed on first use, and all expressions
+/// share the result.
 pub(crate) struct ExpressionContext<'a> {
     pub(crate) message: &'a Message,
     payload: OnceCell<Value>,

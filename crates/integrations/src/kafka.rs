@@ -541,7 +541,7 @@ fn configure_producer(settings: &mut ConfigReader<'_>, config: &mut ClientConfig
     }
     config
         .set("client.id", client_id)
-        // How long records without a key go to one partition. The default is twice `linger.ms`.
+        // How long keyless records stick to one partition. The default is twice `linger.ms`.
         .set("sticky.partitioning.linger.ms", (2 * linger_ms).to_string())
         .set("compression.type", compression)
         .set("acks", acks);

@@ -122,7 +122,7 @@ pub trait Inbox: Send + Sync {
     fn publish(&self, message: ReceivedMessage) -> Result<StoreFuture, String>;
 }
 
-/// Resolves when a received message is stored, or fails with the reason why storing it has failed.
+/// Resolves when a received message is stored. The error says why it could not be stored.
 pub type StoreFuture = BoxFuture<'static, Result<(), String>>;
 
 /// Restrictions from the broker's configuration. They apply to all integrations, no matter who

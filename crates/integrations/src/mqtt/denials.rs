@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-/// The maximum number of denied topics that are remembered, enough for the largest batch. When a
-/// further topic is denied, [`Denials::topics`] is cleared.
+/// The maximum number of denied topics that are remembered, enough for the largest batch. If one
+/// more topic is denied, [`Denials::topics`] is cleared.
 const MAX_TOPICS: usize = 10_000;
 
 #[derive(Debug, Default)]

@@ -107,10 +107,9 @@ impl Receiver {
         }
         session.write(&[subscribe_packet(&self.filters, RetainHandling::SendIfNew)]).await?;
         loop {
-            // Move the IDs out of `self` until the messages from this read are stored, so that
-            // cancelling this future forgets the IDs. That can cause duplicates. But if the ID of
-            // an unstored message survived, the message would be ignored as a duplicate when it is
-            // sent again, and would be lost.
+            // Move the IDs out of `self` until the messages from this read are stored. Cancelling
+            // this future then forgets the IDs, which can cause duplicates. Keeping them could lose
+            // a message: if it was not stored, its repeat would be ignored as a duplicate.
             let mut unreleased = std::mem::take(&mut *saved_ids);
             let mut pending = Vec::new();
             let mut result = loop {

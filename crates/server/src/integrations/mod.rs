@@ -113,10 +113,10 @@ struct OpenTarget {
     target: Weak<dyn Target>,
 }
 
-/// Where the status gets the *lag* from: the age of the oldest unsent message.
+/// The source of the *lag*, which is the age of the oldest unsent message.
 #[derive(Clone, Copy)]
 enum LagSource {
-    /// The worker reports it.
+    /// The worker reports the lag.
     Worker,
     /// No worker is running, so the message must be read from the queue.
     Queue,

@@ -12,10 +12,10 @@ use super::settings::IntegrationSettings;
 use super::trend::{BacklogTrend, Sample};
 use crate::session::IntegrationQueue;
 
-/// A running integration keeps up with its publishers as long as its messages wait for less than
-/// this time after their batch is due, and it uses less than this share of its retention limits.
-/// Such a short backlog grows and shrinks all the time, so its trend means nothing.
+/// A running integration *keeps up* if its lag is below `batch.maxWaitMs` plus this time, and it is
+/// below [`NORMAL_LIMIT_PERCENT`]. Such a short backlog fluctuates, so its trend is meaningless.
 const NORMAL_LAG_MS: u64 = 5000;
+/// An integration that keeps up uses less than this share of its retention limits.
 const NORMAL_LIMIT_PERCENT: u64 = 50;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,7 +124,8 @@ impl SharedStatus {
         *self.progress.lock() = progress;
     }
 
-    /// Records the sequence numbers from the integration's position to the end of its queue.
+    /// Updates the number of unsent messages. `seqs` runs from the integration's position to the
+    /// end of its queue.
     pub(super) fn set_unsent(
         &self,
         queues: &dyn DurableQueues,

@@ -28,9 +28,9 @@ const MAX_DEAD_LETTER_BYTES: usize = 16 << 20;
 /// The reason for a rejection is cut off at this length, because it can quote the payload. In a
 /// cluster, the reason and the message must fit into one Kafka record.
 const MAX_REASON_CHARS: usize = 1000;
-/// Added to the number of a dead letter if another message already has that number. Its first 90
-/// multiples are exact numbers in JavaScript. A queue in a cluster can reach this value, after
-/// which resent dead letters get different message IDs (docs/decisions/032).
+/// Added to the number of a dead letter if another message already has that number. JavaScript can
+/// represent up to 90 times this value exactly. In a cluster, sequence numbers can reach this
+/// value. Resent dead letters then get different message IDs (docs/decisions/032).
 const REUSED_NUMBER_STEP: u64 = 100_000_000_000_000;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,8 +9,8 @@
 //! advances only past *completed* messages: those that were delivered, skipped, or stored as dead
 //! letters.
 //!
-//! Here, a *batch* is the messages of one request. A *publisher's batch* is the unit in which a
-//! message was written to the log. It stays in memory as long as any of its messages is referenced.
+//! Here, a *batch* holds the messages of one request. A *publisher's batch* holds messages that
+//! were written to the log together. It stays in memory as long as any of them is referenced.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ pub(super) struct Worker {
     pending: PendingMessages,
     /// The requests in progress. Each returns the index of its send queue, and its result.
     requests: JoinSet<(usize, SendResult)>,
-    /// The next message cannot be read. The worker fails once the earlier ones are completed.
+    /// Set if the next message is damaged. The worker fails once the earlier ones are completed.
     damage: Option<StorageError>,
 }
 
