@@ -167,8 +167,8 @@ fn show(integration: &Value, output: &Output) -> Result<()> {
 
 /// Prints one line for each value that is not empty.
 fn show_facts(facts: &[(&str, String)], output: &Output) -> Result<()> {
-    let mut known = facts.iter().filter(|(_, value)| !value.is_empty());
-    known.try_for_each(|(title, value)| output.line(&format!("{title:20}{value}")))
+    let mut non_empty = facts.iter().filter(|(_, value)| !value.is_empty());
+    non_empty.try_for_each(|(title, value)| output.line(&format!("{title:20}{value}")))
 }
 
 fn show_json(value: &Value, output: &Output) -> Result<()> {
@@ -185,7 +185,8 @@ fn create(client: &mut Client, args: CreateIntegrationArgs, output: &Output) -> 
     save(client, &body, &args.save, "created", output)
 }
 
-/// The broker returns secrets as `null`, and keeps those that it receives as `null` or not at all.
+/// Secrets stay unchanged: the broker returns them as `null`, and keeps a secret that is `null` or
+/// missing in the request.
 fn edit(client: &mut Client, args: EditIntegrationArgs, output: &Output) -> Result<()> {
     let mut integration = find(client, &args.name)?;
     if let Some(name) = args.rename {
@@ -224,14 +225,14 @@ fn save(
     client: &mut Client,
     integration: &Value,
     args: &SaveIntegrationArgs,
-    done: &str,
+    confirmation: &str,
     output: &Output,
 ) -> Result<()> {
     if args.dry_run {
         return check(client, integration, output);
     }
     let saved = client.post(&format!("/api/integration?check={}", !args.no_check), integration)?;
-    output.value(&saved, |output| output.line(done))
+    output.value(&saved, |output| output.line(confirmation))
 }
 
 fn check(client: &mut Client, integration: &Value, output: &Output) -> Result<()> {
@@ -289,7 +290,8 @@ fn dead_letters(client: &mut Client, args: &DeadLettersArgs, output: &Output) ->
 
 fn find_dead_letter(client: &mut Client, path: &str, number: u64) -> Result<Value> {
     let page = client.get(path, &[("pageSize", FULL_PAGE_SIZE)])?;
-    let found = page["data"].as_array().into_iter().flatten().find(|one| one["number"] == number);
+    let found =
+        page["data"].as_array().into_iter().flatten().find(|letter| letter["number"] == number);
     found.cloned().ok_or_else(|| CtlError::NotFound(format!("dead letter {number} not found")))
 }
 

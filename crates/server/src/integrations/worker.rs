@@ -9,8 +9,8 @@
 //! advances only past *completed* messages: those that were delivered, skipped, or stored as dead
 //! letters.
 //!
-//! Here, a *batch* is the messages of one request. A *publisher's batch* is the unit in which a
-//! message was written to the log. It stays in memory as long as any of its messages is referenced.
+//! Here, a *batch* holds the messages of one request. A *publisher's batch* holds messages that
+//! were written to the log together. It stays in memory as long as any of them is referenced.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ pub(super) struct Worker {
     pending: PendingMessages,
     /// The requests in progress. Each returns the index of its send queue, and its result.
     requests: JoinSet<(usize, SendResult)>,
-    /// The next message cannot be read. The worker fails once the earlier ones are completed.
+    /// Set if the next message is damaged. The worker fails once the earlier ones are completed.
     damage: Option<StorageError>,
 }
 
@@ -222,8 +222,8 @@ impl Worker {
             }
             self.start_requests();
             tokio::select! {
-                Some(sent) = self.requests.join_next() => {
-                    self.finish_request(sent)?;
+                Some(joined) = self.requests.join_next() => {
+                    self.finish_request(joined)?;
                     // Start the next request first, so that the target is busy during the read.
                     self.start_requests();
                     next_read = next_read.min(Instant::now() + POLL_MIN);
@@ -235,8 +235,8 @@ impl Worker {
                 () = stop.cancelled() => {}
             }
         }
-        while let Some(sent) = self.requests.join_next().await {
-            self.finish_request(sent)?;
+        while let Some(joined) = self.requests.join_next().await {
+            self.finish_request(joined)?;
         }
         Ok(())
     }
@@ -333,10 +333,10 @@ impl Worker {
 
     fn finish_request(
         &mut self,
-        sent: Result<(usize, SendResult), JoinError>,
+        joined: Result<(usize, SendResult), JoinError>,
     ) -> Result<(), StorageError> {
         let (index, SendResult { completed, unsent, error }) =
-            sent.map_err(|error| match error.try_into_panic() {
+            joined.map_err(|error| match error.try_into_panic() {
                 // `restart_on_failure` reports the panic, and delays the restart.
                 Ok(payload) => std::panic::resume_unwind(payload),
                 Err(error) => {
@@ -378,15 +378,15 @@ impl IntegrationSender {
         if self.record_outcomes(&stored, &outcomes).await.is_none() {
             outcomes.clear();
         }
-        let mut sent = SendResult { error, ..SendResult::default() };
+        let mut result = SendResult { error, ..SendResult::default() };
         for (index, ((seq, stored), message)) in stored.into_iter().zip(messages).enumerate() {
             if outcomes.get(index).is_some_and(Option::is_some) {
-                sent.completed.push(seq);
+                result.completed.push(seq);
             } else {
-                sent.unsent.push(WaitingMessage { seq, stored, message });
+                result.unsent.push(WaitingMessage { seq, stored, message });
             }
         }
-        sent
+        result
     }
 
     /// Stores rejected messages as dead letters, and counts the outcomes. Returns `None` if the
