@@ -221,7 +221,10 @@ fn destination(configuration: &Value) -> Vec<Value> {
     // These librdkafka properties override the settings above.
     let properties = ["bootstrap.servers", "metadata.broker.list", "security.protocol"];
     let properties = properties.map(|name| &client["otherProperties"][name]);
-    settings.into_iter().chain(properties).cloned().chain([server.into()]).collect()
+    // A shared proxy chooses the server by this header.
+    let headers = client["headers"].as_object().into_iter().flatten();
+    let host = headers.filter(|(name, _)| name.eq_ignore_ascii_case("host")).map(|(_, host)| host);
+    settings.into_iter().chain(properties).chain(host).cloned().chain([server.into()]).collect()
 }
 
 /// Returns the value of `result`, or records its error for the field that caused it.
@@ -334,6 +337,7 @@ mod tests {
             ("restEndpointUrl", json!("https://a:1/")),
             ("host", json!("b")),
             ("port", json!(1)),
+            ("headers", json!({ "Host": "b" })),
             ("bootstrapServers", json!("b")),
             ("otherProperties", json!({ "metadata.broker.list": "b" })),
             ("otherProperties", json!({ "sasl.oauthbearer.token.endpoint.url": "b" })),
