@@ -401,7 +401,8 @@ fn integrations_are_managed_on_the_command_line() {
         true => (400, "no such product".to_owned()),
         false => (200, String::new()),
     });
-    let count = |text| service.requests().iter().filter(|one| one.body.contains(text)).count();
+    let count =
+        |text| service.requests().iter().filter(|request| request.body.contains(text)).count();
     let broker = operator::start().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
@@ -429,7 +430,7 @@ fn integrations_are_managed_on_the_command_line() {
     broker.eventually("the invalid message is a dead letter", |_| {
         run(&["dead-letters", "shop"]).contains("no such product")
     });
-    run(&["dead-letters", "shop", "--send"]);
+    ctl.fails(&["integrations", "dead-letters", "shop", "--send"], 1, "0 sent, 1 rejected again");
     assert_eq!(count("invalid"), 2);
     run(&["dead-letters", "shop", "--delete"]);
     assert_eq!(show()["deadLetters"], 0);
@@ -460,7 +461,7 @@ fn a_single_dead_letter_can_be_shown_resent_and_deleted() {
     let list = ["integrations", "dead-letters", "shop"];
     let numbers = || -> Vec<String> {
         let page = ctl.json(&list);
-        page["data"].as_array().unwrap().iter().map(|one| one["number"].to_string()).collect()
+        page["data"].as_array().unwrap().iter().map(|letter| letter["number"].to_string()).collect()
     };
     broker.eventually("all messages are rejected", |_| numbers().len() == 3);
     let [apple, pear, plum] = <[String; 3]>::try_from(numbers()).unwrap();
@@ -492,13 +493,14 @@ fn editing_an_integration_keeps_its_other_settings() {
     let url = format!("http://127.0.0.1:{}/", service.port());
     let client = json!({
         "credentials": { "type": "bearer", "token": "secret" },
-        "headers": { "X-Api-Key": "key", "X-Site": "north" },
+        "headers": { "X-Api-Key": "key", "X-Old-Key": "old", "X-Site": "north" },
     });
     write(json!({ "condition": "false", "clientConfiguration": client }));
     run(&["create", "shop", "--topic", "a", "--target-url", &url, "--file", file]);
     run(&["pause", "shop"]);
+    ctl.fails(&["integrations", "restart", "shop"], 1, "shop is paused");
 
-    let client = json!({ "headers": { "X-Site": "south" } });
+    let client = json!({ "headers": { "X-Site": "south", "X-Old-Key": null } });
     write(json!({ "condition": null, "clientConfiguration": client }));
     assert!(run(&["edit", "shop", "--file", file, "--dry-run"]).contains("south"));
     assert!(run(&["show", "shop"]).contains("north"));
@@ -513,13 +515,28 @@ fn editing_an_integration_keeps_its_other_settings() {
     assert_eq!(request.line, "POST /new HTTP/1.1");
     let headers = ["authorization", "x-api-key", "x-site"].map(|name| request.header(name));
     assert_eq!(headers, [Some("Bearer secret"), Some("key"), Some("south")]);
+    assert_eq!(request.header("x-old-key").unwrap_or_default(), "");
 
     let edit = ["integrations", "edit", "store"];
     ctl.fails(&[&edit[..], &["--target-url", &ctl.url]].concat(), 1, "enter this secret again");
     let port = broker.address().port();
     write(json!({ "clientConfiguration": { "host": "127.0.0.1", "port": port, "clientId": "c" } }));
-    let bridge = ctl.json(&[&edit[..], &["--type", "MQTT", "--file", file]].concat());
+    let bridge = ctl.json(&[&edit[..], &["--type", "mqtt", "--file", file]].concat());
     assert_eq!(bridge["configuration"]["topicFilters"], json!(["b"]));
+}
+
+#[test]
+fn a_target_cannot_send_control_characters_to_the_terminal() {
+    let service = HttpService::start(|request| match request.body.is_empty() {
+        true => (200, String::new()),
+        false => (503, "busy\x1b[2J".to_owned()),
+    });
+    let broker = operator::start().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let url = format!("http://127.0.0.1:{}/", service.port());
+    ctl.run(&["integrations", "create", "shop", "--topic", "#", "--target-url", &url]);
+    ctl.fails(&["integrations", "test", "shop", "--send"], 1, r"busy\u{1b}[2J");
 }
 
 /// INT-8: an integration obeys `Retry-After`, and `restart` ends the wait.

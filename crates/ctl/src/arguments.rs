@@ -417,7 +417,7 @@ pub(crate) struct EditIntegrationArgs {
     #[arg(long)]
     pub(crate) r#type: Option<String>,
     /// JSON file with the settings to change in the `configuration` object. Nested objects are
-    /// merged, and `null` removes a setting. To remove a password, set it to "".
+    /// merged, and `null` removes a setting.
     #[arg(long)]
     pub(crate) file: Option<PathBuf>,
     #[command(flatten)]

@@ -37,7 +37,7 @@ pub(crate) fn integrations(
         IntegrationsCommand::Edit(args) => edit(client, args, output),
         IntegrationsCommand::Test { name, send: false } => {
             let integration = find(client, &name)?;
-            check(client, &integration, output)
+            show_example(&client.post("/api/integration/check", &integration)?, output)
         }
         IntegrationsCommand::Test { name, send: true } => {
             show_example(&post_action(client, &name, "/test", &json!({}))?, output)
@@ -51,7 +51,11 @@ pub(crate) fn integrations(
             output.done("resumed")
         }
         IntegrationsCommand::Restart { name } => {
-            post_action(client, &name, "", &json!({}))?;
+            let integration = find(client, &name)?;
+            if integration["enabled"] == false {
+                return Err(CtlError::Other(format!("{name} is paused: use `resume` instead")));
+            }
+            client.post(&path_of(&integration), &json!({}))?;
             output.done("restarted")
         }
         IntegrationsCommand::Rewind { name, since_ms } => {
@@ -181,7 +185,8 @@ fn create(client: &mut Client, args: CreateIntegrationArgs, output: &Output) -> 
         None => json!({ "clientConfiguration": {} }),
     };
     apply_options(&mut configuration, &args.topics, args.target_url.as_deref())?;
-    let body = json!({ "name": args.name, "type": args.r#type, "configuration": configuration });
+    let kind = args.r#type.to_uppercase();
+    let body = json!({ "name": args.name, "type": kind, "configuration": configuration });
     save(client, &body, &args.save, "created", output)
 }
 
@@ -192,7 +197,8 @@ fn edit(client: &mut Client, args: EditIntegrationArgs, output: &Output) -> Resu
     if let Some(name) = args.rename {
         integration["name"] = json!(name);
     }
-    if let Some(kind) = args.r#type.filter(|kind| integration["type"] != *kind) {
+    let kind = args.r#type.map(|kind| kind.to_uppercase());
+    if let Some(kind) = kind.filter(|kind| integration["type"] != *kind) {
         integration["type"] = json!(kind);
         integration["configuration"]["clientConfiguration"] = json!({});
     }
@@ -204,7 +210,8 @@ fn edit(client: &mut Client, args: EditIntegrationArgs, output: &Output) -> Resu
     save(client, &integration, &args.save, "saved", output)
 }
 
-/// Applies a JSON Merge Patch (RFC 7396).
+/// Applies a JSON Merge Patch (RFC 7396). A secret, which the broker shows as `null`, is removed by
+/// setting it to an empty string.
 fn merge(target: &mut Value, patch: Value) {
     let Value::Object(changes) = patch else {
         *target = patch;
@@ -212,10 +219,10 @@ fn merge(target: &mut Value, patch: Value) {
     };
     let mut object = target.as_object_mut().map(std::mem::take).unwrap_or_default();
     for (name, change) in changes {
-        if change.is_null() {
-            object.remove(&name);
-        } else {
+        if !change.is_null() {
             merge(object.entry(name).or_insert(Value::Null), change);
+        } else if object.remove(&name) == Some(Value::Null) {
+            object.insert(name, json!(""));
         }
     }
     *target = Value::Object(object);
@@ -229,14 +236,14 @@ fn save(
     output: &Output,
 ) -> Result<()> {
     if args.dry_run {
-        return check(client, integration, output);
+        let response = client.post("/api/integration/check", integration)?;
+        return output.value(&response, |output| {
+            show_json(&response["example"], output)?;
+            output.line("the connection test passed; nothing was saved")
+        });
     }
     let saved = client.post(&format!("/api/integration?check={}", !args.no_check), integration)?;
     output.value(&saved, |output| output.line(confirmation))
-}
-
-fn check(client: &mut Client, integration: &Value, output: &Output) -> Result<()> {
-    show_example(&client.post("/api/integration/check", integration)?, output)
 }
 
 fn show_example(response: &Value, output: &Output) -> Result<()> {
@@ -268,15 +275,19 @@ fn read_json(file: &Path) -> Result<Value> {
 }
 
 fn dead_letters(client: &mut Client, args: &DeadLettersArgs, output: &Output) -> Result<()> {
-    let path = format!("{}/dead-letters", path_of(&find(client, &args.name)?));
+    let integration = find(client, &args.name)?;
+    let path = format!("{}/dead-letters", path_of(&integration));
     let letter = args.number.map(|number| find_dead_letter(client, &path, number)).transpose()?;
     let query = args.number.map(|number| format!("?number={number}")).unwrap_or_default();
     if args.send {
         let sent = client.post(&format!("{path}/send{query}"), &json!({}))?;
-        if letter.is_some() && sent["count"] == 0 {
-            return Err(CtlError::Other("the message was rejected again".to_owned()));
+        let count = sent["count"].as_u64().unwrap_or(0);
+        let selected = letter.map_or(integration["deadLetters"].as_u64().unwrap_or(0), |_| 1);
+        if count < selected {
+            let rejected = selected - count;
+            return Err(CtlError::Other(format!("{count} sent, {rejected} rejected again")));
         }
-        return output.value(&sent, |output| output.line(&format!("{} sent", sent["count"])));
+        return output.value(&sent, |output| output.line(&format!("{count} sent")));
     }
     if args.delete {
         client.delete(&format!("{path}{query}"), &[])?;

@@ -26,7 +26,7 @@ pub use client::CtlError;
 
 use client::Client;
 use context::Contexts;
-use output::Output;
+use output::{Output, printable};
 use password::read_password;
 
 /// Runs one command. Exit codes: 0 for success, 1 for an error, 3 if something does not exist, 4 if
@@ -36,8 +36,10 @@ pub fn run(args: CtlArgs) -> ExitCode {
     let output = Output::new(args.json);
     let result = execute(args, &output);
     let Err(error) = result else { return ExitCode::SUCCESS };
+    // An error can quote the response of an integration's target.
+    let lines: Vec<_> = error.to_string().lines().map(printable).collect();
     // Ignore a write error: the exit code still reports the failure.
-    let _written = writeln!(std::io::stderr(), "sluice ctl: {error}");
+    let _written = writeln!(std::io::stderr(), "sluice ctl: {}", lines.join("\n"));
     ExitCode::from(error.exit_code())
 }
 

@@ -128,7 +128,7 @@ pub(crate) fn text(value: &Value) -> String {
 }
 
 /// Escapes control characters, so that client IDs and topics cannot manipulate the terminal.
-fn printable(text: &str) -> String {
+pub(crate) fn printable(text: &str) -> String {
     let escape = |char: char| match char.is_control() {
         true => char.escape_default().to_string(),
         false => char.to_string(),
