@@ -3,14 +3,14 @@
 
 use std::cell::RefCell;
 use std::io;
+use std::marker::PhantomData;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
+use sluice_limits::SOCKETS_PER_SYSTEM_CALL;
+
 use super::Outbox;
 use super::write_state::WriteState;
-
-/// How many outboxes are written together. They are all locked meanwhile.
-const OUTBOXES_PER_WRITE: usize = 32;
 
 thread_local! {
     /// The outboxes in this thread's batch, or `None` if it has no batch.
@@ -19,38 +19,43 @@ thread_local! {
 
 /// While this exists, [`Outbox::send_acks`] only buffers the acknowledgements of the current thread.
 /// Dropping it writes them with one system call per connection.
-pub struct AckBatch(());
+pub struct AckBatch {
+    not_send: PhantomData<*const ()>,
+}
 
 impl AckBatch {
     pub fn begin() -> Self {
-        BATCH.set(Some(Vec::with_capacity(OUTBOXES_PER_WRITE)));
-        Self(())
+        debug_assert!(BATCH.with_borrow(Option::is_none), "batches cannot be nested");
+        BATCH.set(Some(Vec::with_capacity(SOCKETS_PER_SYSTEM_CALL)));
+        Self { not_send: PhantomData }
     }
 
-    /// Writes the acknowledgements with `send_all`, which must not block. It returns the number of
+    /// Writes the acknowledgements with `send_each`, which must not block. It returns the number of
     /// bytes that each socket has accepted. The outboxes write the rest in the usual way.
     pub fn write(
         self,
-        mut send_all: impl FnMut(&[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>>,
+        mut send_each: impl FnMut(&[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>>,
     ) {
-        for outboxes in BATCH.take().unwrap_or_default().chunks(OUTBOXES_PER_WRITE) {
+        for outboxes in BATCH.take().unwrap_or_default().chunks(SOCKETS_PER_SYSTEM_CALL) {
             let mut locked = Vec::with_capacity(outboxes.len());
-            let mut others = Vec::new();
+            let mut excluded = Vec::new();
             // Waiting for a lock while holding others could deadlock. An outbox can also be in the
             // batch twice.
             for outbox in outboxes {
-                match outbox.state.try_lock().filter(|state| state.next_write().is_some()) {
+                match outbox.state.try_lock().filter(|state| state.batchable_output().is_some()) {
                     Some(state) => locked.push((outbox, state)),
-                    None => others.push(outbox),
+                    None => excluded.push(outbox),
                 }
             }
-            let writes: Vec<_> = locked.iter().flat_map(|(_, state)| state.next_write()).collect();
-            let results = send_all(&writes);
+            let writes: Vec<_> =
+                locked.iter().flat_map(|(_, state)| state.batchable_output()).collect();
+            let results = send_each(&writes);
+            debug_assert_eq!(results.len(), writes.len());
             for ((outbox, mut state), written) in locked.into_iter().zip(results) {
-                let has_space = written.is_ok_and(|bytes| state.advance_output(bytes));
-                outbox.finish_write(state, has_space);
+                let should_wake = written.is_ok_and(|bytes| state.advance_output(bytes));
+                outbox.finish_write(state, should_wake);
             }
-            others.into_iter().for_each(flush);
+            excluded.into_iter().for_each(flush);
         }
     }
 
@@ -74,7 +79,7 @@ fn flush(outbox: &Arc<Outbox>) {
 
 impl WriteState {
     /// The socket and all unsent bytes, if a single `send` may write them now.
-    fn next_write(&self) -> Option<(BorrowedFd<'_>, &[u8])> {
+    fn batchable_output(&self) -> Option<(BorrowedFd<'_>, &[u8])> {
         let (socket, out) = self.direct_output()?;
         Some((socket.fd()?, out.only_slice()?))
     }

@@ -86,7 +86,7 @@ impl WriteState {
         self.bytes_released(released.memory) || self.watermark.buffered() == 0
     }
 
-    /// Gives up the output buffer if it has been written in full.
+    /// Recycles the output buffer if it has been written in full.
     pub(super) fn recycle_output(&mut self) {
         if let Some(out) = self.out.take_if(|out| out.is_empty()) {
             out.observe(&metrics::DELIVERY);

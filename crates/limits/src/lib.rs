@@ -109,6 +109,8 @@ pub const BATCH_BYTES: usize = 256 * KB;
 pub const BATCH_MESSAGES: usize = 1024;
 /// Bytes in one read from a socket.
 pub const READ_CHUNK_BYTES: usize = 64 * KB;
+/// How many sockets the log thread reads or writes with one system call (docs/decisions/033).
+pub const SOCKETS_PER_SYSTEM_CALL: usize = 32;
 /// Size of a CONNECT, and of an AUTH before CONNACK: small, because the client is not authenticated
 /// yet. Larger ones are refused with 0x95 (v3: the connection is closed).
 pub const CONNECT_BYTES: u32 = 128 * KB as u32;

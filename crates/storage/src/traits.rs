@@ -283,9 +283,9 @@ pub trait AppendSource: Send + Sync {
     /// other threads.
     fn poll(self: Arc<Self>) -> bool;
 
-    /// Calls `write`, which writes appends and completes them. The source may hold back its
-    /// replies to these appends until `write` returns, to send them together.
-    fn batch_replies(&self, write: &mut dyn FnMut());
+    /// Must call `store`, which stores a group of appends and invokes their callbacks. The source
+    /// may hold back its acknowledgements until `store` returns, to send them together.
+    fn batch_acks(&self, store: &mut dyn FnMut());
 
     /// From now on, the source must append messages without being polled.
     fn polling_stopped(&self);

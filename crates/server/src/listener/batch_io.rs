@@ -1,17 +1,15 @@
 //! Reads from or writes to many sockets with one system call, using io_uring (docs/decisions/033).
 //! Without io_uring, each socket needs its own system call.
 //!
-//! All sockets must be non-blocking. No operation waits, so the kernel uses a buffer only during
-//! the call that it was passed to.
+//! An operation that fails in io_uring is repeated with its own system call, because the error may
+//! come from io_uring and not from the socket. All sockets must be non-blocking.
 
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use io_uring::{EnterFlags, IoUring, opcode, squeue, types};
+use sluice_limits::SOCKETS_PER_SYSTEM_CALL;
 use socket2::SockRef;
-
-/// The maximum number of operations in one system call. Any further ones are done separately.
-pub(super) const BATCH_SOCKETS: usize = 32;
 
 pub(super) struct BatchIo {
     ring: Option<IoUring>,
@@ -21,13 +19,13 @@ impl BatchIo {
     pub(super) fn new(use_io_uring: bool) -> Self {
         // `setup_submit_all` keeps one failed operation from cancelling the others. It needs Linux
         // 5.18.
-        let setup = || IoUring::builder().setup_submit_all().build(BATCH_SOCKETS as u32);
+        let setup = || IoUring::builder().setup_submit_all().build(SOCKETS_PER_SYSTEM_CALL as u32);
         let report = |error: &io::Error| tracing::debug!(%error, "io_uring is not available");
         Self { ring: use_io_uring.then(setup).and_then(|ring| ring.inspect_err(report).ok()) }
     }
 
     /// Reads once from each socket. Returns the results in the same order.
-    pub(super) fn recv_all(
+    pub(super) fn recv_each(
         &mut self,
         reads: &mut [(BorrowedFd<'_>, &mut [u8])],
     ) -> Vec<io::Result<usize>> {
@@ -42,16 +40,16 @@ impl BatchIo {
         });
         // SAFETY: `reads` borrows the sockets and buffers until this function returns.
         #[expect(unsafe_code, reason = "io_uring takes pointers")]
-        let mut results = unsafe { self.run(operations) };
-        let rest = &mut reads[results.len()..];
-        results.extend(
-            rest.iter_mut().map(|(socket, buffer)| (&*SockRef::from(&*socket)).read(buffer)),
-        );
-        results
+        let mut transferred = unsafe { self.run(operations) }.into_iter();
+        let finish = |(socket, buffer): &mut (BorrowedFd<'_>, &mut [u8])| match transferred.next() {
+            Some(Some(bytes)) => Ok(bytes),
+            Some(None) | None => (&*SockRef::from(&*socket)).read(buffer),
+        };
+        reads.iter_mut().map(finish).collect()
     }
 
     /// Writes once to each socket. Returns the results in the same order.
-    pub(super) fn send_all(
+    pub(super) fn send_each(
         &mut self,
         writes: &[(BorrowedFd<'_>, &[u8])],
     ) -> Vec<io::Result<usize>> {
@@ -63,15 +61,16 @@ impl BatchIo {
         });
         // SAFETY: `writes` borrows the sockets and buffers until this function returns.
         #[expect(unsafe_code, reason = "io_uring takes pointers")]
-        let mut results = unsafe { self.run(operations) };
-        let rest = writes[results.len()..].iter();
-        results.extend(
-            rest.map(|(socket, bytes)| SockRef::from(socket).send_with_flags(bytes, flags)),
-        );
-        results
+        let mut transferred = unsafe { self.run(operations) }.into_iter();
+        let finish = |(socket, unsent): &(BorrowedFd<'_>, &[u8])| match transferred.next() {
+            Some(Some(bytes)) => Ok(bytes),
+            Some(None) | None => SockRef::from(socket).send_with_flags(unsent, flags),
+        };
+        writes.iter().map(finish).collect()
     }
 
-    /// Runs as many of the first operations as possible, and returns their results in order.
+    /// Runs as many of the first operations as possible. Returns the number of bytes that each has
+    /// transferred, or `None` if it has failed.
     ///
     /// # Safety
     ///
@@ -80,7 +79,7 @@ impl BatchIo {
     unsafe fn run(
         &mut self,
         operations: impl Iterator<Item = squeue::Entry>,
-    ) -> Vec<io::Result<usize>> {
+    ) -> Vec<Option<usize>> {
         let Some(ring) = &mut self.ring else { return Vec::new() };
         let mut submissions = ring.submission();
         for (index, operation) in operations.enumerate() {
@@ -103,11 +102,9 @@ impl BatchIo {
             // SAFETY: this submits nothing, and passes no argument.
             drop(unsafe { ring.submitter().enter::<()>(0, submitted as u32, wait, None) });
         }
-        let mut results: Vec<_> = (0..submitted).map(|_| Ok(0)).collect();
+        let mut results = vec![None; submitted];
         for completion in ring.completion() {
-            let result = completion.result();
-            results[completion.user_data() as usize] =
-                usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result));
+            results[completion.user_data() as usize] = usize::try_from(completion.result()).ok();
         }
         if submitted < queued {
             let error = error.map(tracing::field::display);
@@ -133,7 +130,7 @@ mod tests {
             broker.set_nonblocking(true).unwrap();
             (broker, client)
         };
-        (0..BATCH_SOCKETS + 8).map(connect).collect()
+        (0..SOCKETS_PER_SYSTEM_CALL + 8).map(connect).collect()
     }
 
     fn kinds(results: Vec<io::Result<usize>>) -> Vec<Result<usize, io::ErrorKind>> {
@@ -151,7 +148,7 @@ mod tests {
             let mut buffers = vec![[0; 64]; connections.len()];
             let sockets = connections.iter().map(|(broker, _)| broker.as_fd());
             let mut reads: Vec<_> = sockets.zip(buffers.iter_mut().map(|b| &mut b[..])).collect();
-            let results = kinds(BatchIo::new(use_io_uring).recv_all(&mut reads));
+            let results = kinds(BatchIo::new(use_io_uring).recv_each(&mut reads));
 
             assert_eq!(results[..2], [Ok(0), Err(io::ErrorKind::WouldBlock)]);
             for index in 2..connections.len() {
@@ -171,7 +168,7 @@ mod tests {
             payloads[2] = vec![0; 64 << 20];
             let sockets = connections.iter().map(|(broker, _)| broker.as_fd());
             let writes: Vec<_> = sockets.zip(payloads.iter().map(Vec::as_slice)).collect();
-            let results = kinds(BatchIo::new(use_io_uring).send_all(&writes));
+            let results = kinds(BatchIo::new(use_io_uring).send_each(&writes));
 
             let errors = [Err(io::ErrorKind::WouldBlock), Err(io::ErrorKind::BrokenPipe)];
             assert_eq!(results[..2], errors);

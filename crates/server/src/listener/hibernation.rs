@@ -20,6 +20,7 @@ use mio::unix::SourceFd;
 use mio::{Events, Token};
 use parking_lot::Mutex;
 use sluice_delivery::AckBatch;
+use sluice_limits::SOCKETS_PER_SYSTEM_CALL;
 use sluice_storage::AppendSource;
 use sluice_telemetry::{metrics, task};
 use tokio::io::Interest;
@@ -28,7 +29,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::batch_io::{BATCH_SOCKETS, BatchIo};
+use super::batch_io::BatchIo;
 use super::limits::{AddressPermit, ConnectionPermit};
 use super::tcp_socket::TcpHalf;
 use crate::session::AcceptedClient;
@@ -165,6 +166,7 @@ impl Hibernation {
         let connection = self.take(event.token().0 as RawFd)?;
         // A single read would return the data but not the EOF, and no further event follows.
         if event.is_read_closed() || event.is_error() || !connection.client.allows_polled_read() {
+            connection.client.prevent_polling();
             self.end_hibernation(connection);
             return None;
         }
@@ -174,7 +176,7 @@ impl Hibernation {
     /// Reads once from each connection, and handles the packets on this thread, as far as possible.
     /// After `deadline`, session tasks handle them.
     #[expect(clippy::vec_box, reason = "connections move between lists together with their boxes")]
-    fn serve_without_tasks(
+    fn read_and_serve(
         self: &Arc<Self>,
         connections: Vec<Box<TcpConnection>>,
         buffers: &mut [u8],
@@ -182,7 +184,7 @@ impl Hibernation {
     ) {
         let sockets = connections.iter().map(|connection| connection.client.read.as_fd());
         let mut reads: Vec<_> = sockets.zip(buffers.chunks_mut(POLLED_READ_BYTES)).collect();
-        let results = self.batch_io.lock().recv_all(&mut reads);
+        let results = self.batch_io.lock().recv_each(&mut reads);
         metrics::POLLED_READS.add(results.len() as u64);
         let results = results.into_iter().zip(buffers.chunks(POLLED_READ_BYTES));
         for (mut connection, (result, buffer)) in connections.into_iter().zip(results) {
@@ -288,22 +290,22 @@ impl AppendSource for Hibernation {
         }
         let deadline = poller.polled_at + POLL_BUDGET;
         let Poller { events, read_buffers, .. } = &mut *poller;
-        read_buffers.resize(BATCH_SOCKETS * POLLED_READ_BYTES, 0);
+        read_buffers.resize(SOCKETS_PER_SYSTEM_CALL * POLLED_READ_BYTES, 0);
         let mut events = events.iter().peekable();
         while events.peek().is_some() && Instant::now() <= deadline {
-            let mut connections = Vec::with_capacity(BATCH_SOCKETS);
-            let batch = events.by_ref().take(BATCH_SOCKETS);
+            let mut connections = Vec::with_capacity(SOCKETS_PER_SYSTEM_CALL);
+            let batch = events.by_ref().take(SOCKETS_PER_SYSTEM_CALL);
             connections.extend(batch.filter_map(|event| self.take_for_polling(event)));
-            self.serve_without_tasks(connections, read_buffers, deadline);
+            self.read_and_serve(connections, read_buffers, deadline);
         }
         events.for_each(|event| self.resume(event.token().0 as RawFd));
         Instant::now() <= deadline
     }
 
-    fn batch_replies(&self, write: &mut dyn FnMut()) {
+    fn batch_acks(&self, store: &mut dyn FnMut()) {
         let acks = AckBatch::begin();
-        write();
-        acks.write(|writes| self.batch_io.lock().send_all(writes));
+        store();
+        acks.write(|writes| self.batch_io.lock().send_each(writes));
     }
 
     fn polling_stopped(&self) {

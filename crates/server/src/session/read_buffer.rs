@@ -88,7 +88,7 @@ impl ReadBuffer {
         }
     }
 
-    /// Adds at most [`READ_CHUNK_BYTES`] to a buffer that has nothing unread.
+    /// Nothing may be unread, and `received` must not exceed [`READ_CHUNK_BYTES`].
     pub(super) fn append(&mut self, received: &[u8]) {
         self.reserve_for_packet(0);
         self.bytes[self.end..][..received.len()].copy_from_slice(received);

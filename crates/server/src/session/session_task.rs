@@ -86,11 +86,7 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
         let conn = &self.session.conn;
         // A subscriber with little credit would receive fewer messages per second if its
         // acknowledgements had to wait for polls.
-        let is_allowed = !conn.is_ended() && !conn.outbox.is_low_on_credit();
-        if !is_allowed {
-            self.prevent_polling();
-        }
-        is_allowed
+        !conn.is_ended() && !conn.outbox.is_low_on_credit()
     }
 
     /// Takes the result of a read from the socket of this hibernating connection.

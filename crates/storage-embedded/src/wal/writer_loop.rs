@@ -159,10 +159,10 @@ impl WriterLoop {
         let started = Instant::now();
         let needs_sync =
             self.group.iter().any(|submission| submission.durability == Durability::Durable);
-        let mut write = || self.writer.write_group(&mut self.group, &mut *self.applier);
+        let mut store = || self.writer.write_group(&mut self.group, &mut *self.applier);
         match self.group_commit.is_polling().then(|| self.queue.source()).flatten() {
-            Some(source) => source.batch_replies(&mut write),
-            None => write(),
+            Some(source) => source.batch_acks(&mut store),
+            None => store(),
         }
         self.group.shrink_to(KEPT_CAPACITY);
         if self.group_commit.is_polling() {
