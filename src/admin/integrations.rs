@@ -194,7 +194,7 @@ struct IntegrationIdParams {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct RewindBody {
     /// In milliseconds since 1970-01-01 UTC. All messages that were received since then are sent
-    /// again, if they are still stored.
+    /// again, if they are still stored. A time more than a minute in the future is refused.
     since: u64,
 }
 
@@ -463,7 +463,8 @@ async fn resume(
 /// Resends all messages that were received since a point in time.
 #[utoipa::path(post, path = "/api/integration/{id}/rewind", tag = "integrations",
     params(("id" = String, Path)),
-    request_body = RewindBody, responses((status = 200), (status = 404, body = ErrorBody)))]
+    request_body = RewindBody,
+    responses((status = 200), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody)))]
 async fn rewind(
     State(api): State<Arc<Api>>,
     by: Administrator,

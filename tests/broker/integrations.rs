@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -78,6 +78,10 @@ fn create(operator: &Operator, integration: &Value) -> String {
 
 fn status(operator: &Operator, path: &str, field: &str) -> Value {
     operator.get(path).ok()["status"][field].clone()
+}
+
+fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }
 
 /// INT-1: every message arrives even though the service fails every third request and is down for
@@ -233,13 +237,51 @@ fn a_rewind_skips_no_waiting_messages() {
     let path = create(&operator, &draft);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     publisher.publish("t", "waiting", 1);
-    operator.post(&format!("{path}/rewind"), &json!({ "since": 4_102_444_800_000_u64 })).ok();
+    // The caller's clock may be up to a minute ahead.
+    operator.post(&format!("{path}/rewind"), &json!({ "since": now_ms() + 30_000 })).ok();
     operator.post(&format!("{path}/resume"), &json!({})).ok();
     publisher.publish("t", "new", 1);
     broker.eventually("the new message has arrived", |_| {
         received.payloads().last().is_some_and(|last| last == "new")
     });
     assert_eq!(received.payloads(), ["waiting", "new"]);
+}
+
+/// INT-2
+#[test]
+fn a_rewind_to_the_future_is_refused() {
+    let service = accepting(&Received::default());
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let path = create(&operator, &integration(&service, "#"));
+    let response =
+        operator.post(&format!("{path}/rewind"), &json!({ "since": now_ms() + 600_000 }));
+    assert_eq!(response.body["message"], "since: cannot rewind to a time in the future");
+    response.refused(400);
+}
+
+/// INT-3
+#[test]
+fn a_dead_letter_that_is_rejected_again_shows_the_new_reason() {
+    let reason = Arc::new(Mutex::new("no such product"));
+    let service = HttpService::start({
+        let reason = Arc::clone(&reason);
+        move |request| {
+            let status = if request.body.contains("invalid") { 400 } else { 200 };
+            (status, reason.lock().to_string())
+        }
+    });
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let path = create(&operator, &integration(&service, "#"));
+    Client::connect(&broker, &Connect::v5("publisher")).publish("t", "invalid", 1);
+    broker.eventually("the message is rejected", |_| operator.get(&path).ok()["deadLetters"] == 1);
+    *reason.lock() = "out of stock";
+    let letters = format!("{path}/dead-letters");
+    assert_eq!(operator.post(&format!("{letters}/send"), &json!({})).ok()["count"], 0);
+    let list = operator.get(&letters).ok();
+    assert_eq!(list["totalElements"], 1);
+    assert!(list["data"][0]["reason"].as_str().unwrap().contains("out of stock"), "{list}");
 }
 
 /// INT-3: messages that the service rejects do not block the others. They are kept as *dead
@@ -601,6 +643,22 @@ fn a_wrong_password_and_an_invalid_template_are_reported_when_saving() {
 }
 
 #[test]
+fn unknown_batch_and_retention_settings_are_reported_when_saving() {
+    let service = accepting(&Received::default());
+    let broker = operator::start().start();
+    let mut draft = integration(&service, "#");
+    draft["configuration"]["batch"] = json!({ "maxbytes": 1000, "maxMessages": 1 });
+    draft["configuration"]["retention"] = json!({ "maxAge": 1000 });
+    let response = Operator::login(&broker).post("/api/integration?check=false", &draft);
+    assert_eq!(
+        response.body["message"],
+        "batch.maxbytes: unknown setting, expected one of: maxMessages, maxBytes, maxWaitMs; \
+         retention.maxAge: unknown setting, expected one of: maxBytes, maxAgeMs"
+    );
+    response.refused(400);
+}
+
+#[test]
 fn an_operator_can_forbid_requests_to_internal_addresses() {
     let service = accepting(&Received::default());
     let broker = operator::start().env("INTEGRATIONS_ALLOW_LOCAL_NETWORK_HOSTS", false).start();
@@ -809,6 +867,35 @@ fn the_status_says_when_the_age_limit_will_be_reached() {
             status["state"] == state && status["timeUntilLossMs"] == MAX_AGE_MS - lag_ms
         });
     }
+}
+
+/// INT-4: a restart keeps the growth rate of the backlog. New topic filters reset it.
+#[test]
+fn the_time_until_loss_survives_a_restart_of_the_integration() {
+    const DAY_MS: u64 = 86_400_000;
+    let service = HttpService::start(|_| (503, String::new()));
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "#");
+    draft["configuration"]["retention"] = json!({ "maxBytes": 100 << 20 });
+    draft["id"] = operator.post("/api/integration?check=false", &draft).ok()["id"].clone();
+    let path = format!("/api/integration/{}", draft["id"].as_str().expect("an id"));
+    let expects_loss =
+        || status(&operator, &path, "timeUntilLossMs").as_u64().is_some_and(|ms| ms < DAY_MS);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    broker.eventually("a loss is expected within a day", |_| {
+        publisher.publish("t", "x".repeat(10_000), 1);
+        expects_loss()
+    });
+    // A pause restarts the integration, and the new state shows when that has happened.
+    operator.post(&format!("{path}/pause"), &json!({})).ok();
+    broker.eventually("the state is PAUSED", |_| status(&operator, &path, "state") == "PAUSED");
+    assert!(expects_loss());
+
+    draft["enabled"] = json!(false);
+    draft["configuration"]["topicFilters"] = json!(["other"]);
+    operator.post("/api/integration?check=false", &draft).ok();
+    broker.eventually("only the age limit is ahead", |_| !expects_loss());
 }
 
 /// INT-4: a target that works, but too slowly, lets the backlog grow towards the size limit. The

@@ -15,7 +15,7 @@ mod store;
 mod trend;
 mod worker;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -57,6 +57,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// default timeouts of the targets, so that the administrator sees the target's own error, which
 /// names the field and the reason.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+/// How far in the future the time of a rewind may be, because the caller's clock may be ahead.
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 const MAX_NAME_CHARS: usize = 255;
 /// Limited because each integration has its own metrics and reads its own queue.
 const MAX_INTEGRATIONS: usize = 100;
@@ -280,8 +282,6 @@ impl Integrations {
         status: Arc<SharedStatus>,
         stop: CancellationToken,
     ) {
-        // After a pause, a rewind or a change, the earlier growth of the backlog is misleading.
-        status.reset_trend();
         let attempt = || self.try_run(&stored, &status, &stop);
         restart_on_failure(&stored.integration.name, &status, &stop, attempt).await;
     }
@@ -306,7 +306,10 @@ impl Integrations {
             }
             self.sessions.set_integration_filters(id, &settings.filters, None).await?;
         }
+        status.set_filters(&settings.filters);
         if let Some(since_ms) = integration.rewind_to_ms {
+            // The trend would mistake the rewound messages for rapid growth.
+            status.reset_trend();
             return self.rewind_queue(stored, &queue, since_ms).await;
         }
         // Apply the limits first, so that they are enforced even if the target cannot be opened.
@@ -430,7 +433,7 @@ impl Integrations {
             let oldest = queues.read(key, incarnation, last_sent, 1, 1).await?.messages.pop();
             status.set_oldest(oldest.map(|oldest| oldest.message.batch().received_at_ms()));
         }
-        status.sample_backlog();
+        status.sample_backlog(settings);
         Ok(progress)
     }
 
@@ -524,6 +527,7 @@ impl Integrations {
         let settings = IntegrationSettings::read(&draft.r#type, &configuration)
             .map_err(|new_errors| errors.extend(new_errors))
             .ok();
+        errors.extend(IntegrationSettings::unknown_keys(&configuration));
         let target = sluice_integrations::open(&draft.r#type, &configuration, &self.restrictions);
         let target = target.map_err(|new_errors| errors.extend(new_errors)).ok();
         let (Some(settings), Some(target), true) = (settings, target, errors.is_empty()) else {
@@ -592,11 +596,14 @@ impl Integrations {
         draft: Draft,
         test_connection: bool,
     ) -> Result<Integration, IntegrationError> {
-        let _guard = self.change_lock.lock().await;
-        let ValidatedDraft { integration, settings, target, is_new } = self.validate(draft)?;
+        // The test can take long, so it must not hold the lock that all integrations share.
         if test_connection {
+            let target = self.validate(draft.clone())?.target;
             check_target(&*target).await?;
         }
+        let _guard = self.change_lock.lock().await;
+        // Validate under the lock, because the integrations may have changed during the test.
+        let ValidatedDraft { integration, settings, is_new, .. } = self.validate(draft)?;
         if is_new {
             self.sessions.open_integration(&integration.id).await?;
         }
@@ -636,6 +643,9 @@ impl Integrations {
     /// Resends the messages that the broker has received since `since_ms`, if they are still
     /// stored.
     pub async fn rewind(&self, id: &str, since_ms: u64) -> Result<Integration, IntegrationError> {
+        if since_ms > clock::wall_ms() + MAX_CLOCK_SKEW_MS {
+            return Err(invalid("since", "cannot rewind to a time in the future"));
+        }
         self.change(id, |integration| {
             // An earlier request may still be pending, and may go back further.
             let pending_ms = integration.rewind_to_ms.unwrap_or(since_ms);
@@ -654,7 +664,8 @@ impl Integrations {
     }
 
     /// Resends the dead letters with these numbers, or all of them if `numbers` is `None`.
-    /// Deletes those that are delivered or skipped, and returns their count.
+    /// Deletes those that are delivered or skipped, and returns their count. Stores the new reason
+    /// for those that are rejected again.
     pub async fn send_dead_letters(
         &self,
         id: &str,
@@ -681,6 +692,22 @@ impl Integrations {
         let done: Vec<u64> = done.map(|(letter, _)| letter.number).collect();
         if !done.is_empty() {
             self.store.delete_dead_letters(id, &done).await?;
+        }
+        let mut rejected = Vec::new();
+        // Do not bring back a letter that was deleted during the request.
+        let remaining: HashSet<u64> =
+            self.store.dead_letters(id).iter().map(|letter| letter.number).collect();
+        for (letter, outcome) in letters.iter().zip(outcomes) {
+            if let Some(Outcome::Rejected(reason)) = outcome
+                && reason != letter.reason
+                && remaining.contains(&letter.number)
+            {
+                // Keep `failed_ms`, because it determines the order in which letters are resent.
+                rejected.push(DeadLetter { reason, ..DeadLetter::clone(letter) });
+            }
+        }
+        if !rejected.is_empty() {
+            self.store.add_dead_letters(id, &rejected).await?;
         }
         match error {
             Some(error) => Err(invalid("clientConfiguration", error)),
@@ -827,20 +854,24 @@ mod tests {
         third.task.await.expect("the first worker must end before the third starts");
     }
 
+    fn paused_draft(name: &str, url: &str) -> Draft {
+        let target = json!({ "restEndpointUrl": url });
+        Draft {
+            id: None,
+            name: name.into(),
+            r#type: "HTTP".into(),
+            enabled: false,
+            configuration: json!({ "topicFilters": ["t"], "clientConfiguration": target }),
+            additional_info: Value::Null,
+        }
+    }
+
     /// Saves a paused integration, and returns it.
     async fn paused_integration(node: &Node) -> (Arc<Integrations>, Arc<StoredIntegration>) {
         let tables = node.memory.stores().tables;
         let integrations = Integrations::load(node.sessions.clone(), Default::default(), tables);
         let integrations = integrations.expect("the table is empty");
-        let target = json!({ "restEndpointUrl": "http://127.0.0.1:1/" });
-        let draft = Draft {
-            id: None,
-            name: "warehouse".into(),
-            r#type: "HTTP".into(),
-            enabled: false,
-            configuration: json!({ "topicFilters": ["t"], "clientConfiguration": target }),
-            additional_info: Value::Null,
-        };
+        let draft = paused_draft("warehouse", "http://127.0.0.1:1/");
         let id = integrations.save(draft, false).await.expect("it is stored").id;
         let stored = integrations.store.get(&id).expect("it exists");
         (integrations, stored)
@@ -913,5 +944,18 @@ mod tests {
         let settings = IntegrationSettings::read("HTTP", &json!({ "topicFilters": ["t"] }));
         let state = status.view(&settings.expect("valid settings")).expect("it has a state").state;
         assert!(matches!(state, IntegrationState::Failed { .. }), "{state:?}");
+    }
+
+    #[tokio::test]
+    async fn a_connection_test_does_not_block_other_changes() {
+        let node = Node::new(1 << 20);
+        let (integrations, _) = paused_integration(&node).await;
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let url = format!("http://{}/", silent.local_addr().expect("it is bound"));
+        let mut save = std::pin::pin!(integrations.save(paused_draft("slow", &url), true));
+        tokio::select! {
+            saved = &mut save => panic!("the connection test has ended early: {saved:?}"),
+            _ = silent.accept() => assert!(integrations.change_lock.try_lock().is_ok()),
+        }
     }
 }

@@ -11,6 +11,12 @@ use sluice_storage::RetentionLimits;
 /// The maximum number of topic filters.
 const MAX_FILTERS: usize = 100;
 
+/// The optional groups of settings, and the names of their settings.
+const SECTIONS: [(&str, &[&str]); 2] = [
+    ("batch", &["maxMessages", "maxBytes", "maxWaitMs"]),
+    ("retention", &["maxBytes", "maxAgeMs"]),
+];
+
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const PIB: u64 = 1 << 50;
@@ -44,8 +50,9 @@ impl IntegrationSettings {
         // it needs larger batches for the same throughput.
         let batch_messages = if kind == "KAFKA" { 2000 } else { 500 };
         let mut reader = SettingsReader { configuration, errors: Vec::new() };
-        reader.check_section("batch");
-        reader.check_section("retention");
+        for (section, _) in SECTIONS {
+            reader.check_section(section);
+        }
         let settings = Self {
             filters: reader.filters(),
             batch_messages: reader.number("batch.maxMessages", batch_messages, 1..=10_000) as usize,
@@ -62,6 +69,20 @@ impl IntegrationSettings {
             },
         };
         if reader.errors.is_empty() { Ok(settings) } else { Err(reader.errors) }
+    }
+
+    /// Returns an error for each unknown key in `batch` and `retention`. [`Self::read`] ignores
+    /// such keys, so that an integration that was stored with one keeps running.
+    pub(super) fn unknown_keys(configuration: &Value) -> Vec<FieldError> {
+        let mut errors = Vec::new();
+        for (section, known) in SECTIONS {
+            let Some(values) = configuration[section].as_object() else { continue };
+            for name in values.keys().filter(|name| !known.contains(&name.as_str())) {
+                let reason = format!("unknown setting, expected one of: {}", known.join(", "));
+                errors.push(FieldError { field: format!("{section}.{name}"), reason });
+            }
+        }
+        errors
     }
 }
 
@@ -217,5 +238,12 @@ mod tests {
         ];
         assert_eq!(fields, expected);
         assert!(errors[3].reason.contains("from 1 to 10000"), "{errors:?}");
+    }
+
+    #[test]
+    fn stored_settings_with_an_unknown_key_can_be_read() {
+        let configuration = json!({ "topicFilters": ["a"], "retention": { "maxAge": 1000 } });
+        assert_eq!(IntegrationSettings::unknown_keys(&configuration).len(), 1);
+        assert!(IntegrationSettings::read("HTTP", &configuration).is_ok());
     }
 }

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use sluice_storage::{DurableQueues, IntegrationProgress};
+use sluice_mqtt::TopicFilter;
+use sluice_storage::{DurableQueues, IntegrationProgress, RetentionLimits};
 use sluice_telemetry::clock;
 
 use super::settings::IntegrationSettings;
@@ -66,6 +67,8 @@ pub(super) struct SharedStatus {
     /// The state of the queue when its retention limits were last applied.
     progress: Mutex<IntegrationProgress>,
     trend: Mutex<BacklogTrend>,
+    /// The topic filters that were in effect when the samples in `trend` were taken.
+    trend_filters: Mutex<Vec<TopicFilter>>,
 }
 
 /// A snapshot of the status.
@@ -132,25 +135,39 @@ impl SharedStatus {
         queue: &IntegrationQueue,
         seqs: Range<u64>,
     ) {
-        // A worker that cannot send stops reading, so it may not know the end of the queue.
-        let end = seqs.end.max(self.progress.lock().next_seq);
-        let count = queues.count_from(&queue.key, queue.incarnation, seqs.start);
-        let count = count.unwrap_or(end.saturating_sub(seqs.start));
+        // A worker that cannot send stops reading. It may therefore know neither the end of the
+        // queue, nor that the retention limits have moved the position.
+        let progress = *self.progress.lock();
+        let start = seqs.start.max(progress.position);
+        let end = seqs.end.max(progress.next_seq);
+        let count = queues.count_from(&queue.key, queue.incarnation, start);
+        let count = count.unwrap_or(end.saturating_sub(start));
         self.lag_messages.store(count, Ordering::Relaxed);
     }
 
     /// Adds the current backlog to the trend.
-    pub(super) fn sample_backlog(&self) {
+    pub(super) fn sample_backlog(&self, settings: &IntegrationSettings) {
         let IntegrationProgress { unsent_bytes: bytes, lost, .. } = *self.progress.lock();
         let (messages, age_ms) = self.lag();
         // A cluster knows the size of a backlog only after it has read one of its messages.
         if bytes > 0 || messages == 0 {
-            self.trend.lock().add(Sample { at_ms: clock::steady_ms(), bytes, age_ms, lost });
+            let is_sending = *self.state.lock() == Some(IntegrationState::Running);
+            let keeps_up = messages == 0 || (is_sending && is_normal(settings, bytes, age_ms));
+            let sample = Sample { at_ms: clock::steady_ms(), bytes, age_ms, lost, keeps_up };
+            self.trend.lock().add(sample);
         }
     }
 
     pub(super) fn reset_trend(&self) {
         *self.trend.lock() = BacklogTrend::default();
+    }
+
+    /// Resets the trend if the filters have changed, because the backlog then grows at a new rate.
+    pub(super) fn set_filters(&self, filters: &[TopicFilter]) {
+        let previous = std::mem::replace(&mut *self.trend_filters.lock(), filters.to_vec());
+        if previous != filters {
+            self.reset_trend();
+        }
     }
 
     /// The number of unsent messages, and the age of the oldest in milliseconds.
@@ -182,12 +199,9 @@ impl SharedStatus {
         let limits = settings.retention;
         let limit_used_percent = match lag_messages {
             0 => 0,
-            _ => percent(progress.unsent_bytes, limits.max_bytes)
-                .max(percent(lag_ms, limits.max_age.as_millis() as u64)),
+            _ => percent_of_limits(limits, progress.unsent_bytes, lag_ms),
         };
-        let keeps_up = is_sending
-            && lag_ms < settings.batch_wait.as_millis() as u64 + NORMAL_LAG_MS
-            && limit_used_percent < NORMAL_LIMIT_PERCENT;
+        let keeps_up = is_sending && is_normal(settings, progress.unsent_bytes, lag_ms);
         let time_until_loss_ms = if lag_messages == 0 || keeps_up {
             None
         } else if is_sending {
@@ -209,6 +223,16 @@ impl SharedStatus {
             time_until_loss_ms,
         })
     }
+}
+
+/// Whether a running integration with a backlog of this size and age keeps up.
+fn is_normal(settings: &IntegrationSettings, bytes: u64, age_ms: u64) -> bool {
+    age_ms < settings.batch_wait.as_millis() as u64 + NORMAL_LAG_MS
+        && percent_of_limits(settings.retention, bytes, age_ms) < NORMAL_LIMIT_PERCENT
+}
+
+fn percent_of_limits(limits: RetentionLimits, bytes: u64, age_ms: u64) -> u64 {
+    percent(bytes, limits.max_bytes).max(percent(age_ms, limits.max_age.as_millis() as u64))
 }
 
 fn percent(part: u64, whole: u64) -> u64 {

@@ -482,7 +482,9 @@ mod tests {
     use serde_json::json;
     use sluice_integrations::{TargetRestrictions, open};
     use sluice_mqtt::{ClientId, Delivery, QoS};
-    use sluice_storage::{Batch, Position, QueueAppend, QueueEntry, QueueKey, SourceId};
+    use sluice_storage::{
+        Batch, IntegrationProgress, Position, QueueAppend, QueueEntry, QueueKey, SourceId,
+    };
     use sluice_storage_testing::contract::batch_of;
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
     use sluice_telemetry::task;
@@ -600,5 +602,21 @@ mod tests {
         storage.set_faults(Faults::default());
         assert_eq!(send().await.expect("no panic"), [1]);
         assert_eq!(sender.store.dead_letter_count("id"), 1);
+    }
+
+    #[tokio::test]
+    async fn the_lag_excludes_messages_that_the_retention_limits_have_dropped() {
+        let storage = Memory::new(MemoryConfig::default());
+        let batch = batch_of("publisher", &["x"; 10], None);
+        let worker = worker_after_read(&storage, &batch, 10).await;
+        let status = &worker.sender.status;
+        status.set_state(IntegrationState::Running);
+        status.set_progress(IntegrationProgress {
+            position: 7,
+            next_seq: 11,
+            ..Default::default()
+        });
+        worker.report_position();
+        assert_eq!(status.view(&worker.settings).expect("it has a state").lag_messages, 4);
     }
 }
