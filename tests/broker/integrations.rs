@@ -37,7 +37,7 @@ impl Received {
     }
 
     fn ids(&self) -> Vec<String> {
-        self.0.lock().iter().map(|one| one["id"].as_str().unwrap().to_owned()).collect()
+        self.0.lock().iter().map(|message| message["id"].as_str().unwrap().to_owned()).collect()
     }
 }
 
