@@ -210,8 +210,8 @@ fn edit(client: &mut Client, args: EditIntegrationArgs, output: &Output) -> Resu
     save(client, &integration, &args.save, "saved", output)
 }
 
-/// Applies a JSON Merge Patch (RFC 7396). A secret, which the broker shows as `null`, is removed by
-/// setting it to an empty string.
+/// Applies a JSON Merge Patch (RFC 7396). If the patch removes a secret, which the broker shows as
+/// `null`, this sets it to an empty string, because the broker keeps a missing secret.
 fn merge(target: &mut Value, patch: Value) {
     let Value::Object(changes) = patch else {
         *target = patch;

@@ -17,8 +17,9 @@ thread_local! {
     static BATCH: RefCell<Option<Vec<Arc<Outbox>>>> = const { RefCell::new(None) };
 }
 
-/// While this exists, [`Outbox::send_acks`] only buffers the acknowledgements of the current thread.
-/// Dropping it writes them with one system call per connection.
+/// While this exists, [`Outbox::send_acks`] on this thread buffers acknowledgements without writing
+/// them. [`Self::write`] writes them together. If the batch is dropped instead, each connection
+/// needs its own system call.
 pub struct AckBatch {
     not_send: PhantomData<*const ()>,
 }
@@ -30,8 +31,8 @@ impl AckBatch {
         Self { not_send: PhantomData }
     }
 
-    /// Writes the acknowledgements with `send_each`, which must not block. It returns the number of
-    /// bytes that each socket has accepted. The outboxes write the rest in the usual way.
+    /// Writes the acknowledgements with `send_each`, which must not block and must return the
+    /// number of bytes that each socket has accepted. The outboxes write the rest in the usual way.
     pub fn write(
         self,
         mut send_each: impl FnMut(&[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>>,

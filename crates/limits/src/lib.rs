@@ -283,7 +283,7 @@ pub const BLOCKED_CLIENTS: usize = 1_000_000;
 /// this, the oldest entry is removed.
 pub const UNAUTHORIZED_CLIENTS: usize = 10_000;
 /// How long a refused client stays in the list, as in TBMQ.
-pub const UNAUTHORIZED_MS: u64 = 3 * 24 * 3600 * 1000;
+pub const UNAUTHORIZED_RETENTION_MS: u64 = 3 * 24 * 3600 * 1000;
 
 // === administration ===
 

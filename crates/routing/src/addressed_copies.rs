@@ -415,8 +415,8 @@ impl Dispatcher {
         // incarnation.
         let opened = self.queues.open_with_epoch(queue, incarnation, incarnation).await;
         if !backlogs.exists(filter, incarnation) {
-            // The removal may have overtaken the request, which can take effect even if it fails.
-            // Storage ignores this call if the queue has another incarnation.
+            // The backlog was removed meanwhile, and even a failed open may have recreated its
+            // queue. Storage ignores this call if the queue has another incarnation.
             self.queues.remove(queue, incarnation);
             return Ok(());
         }

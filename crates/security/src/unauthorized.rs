@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_limits::{UNAUTHORIZED_CLIENTS, UNAUTHORIZED_MS};
+use sluice_limits::{UNAUTHORIZED_CLIENTS, UNAUTHORIZED_RETENTION_MS};
 use sluice_telemetry::metrics;
 
 use super::identity::ConnectAttempt;
@@ -85,7 +85,7 @@ impl UnauthorizedClients {
         let mut inner = self.inner.lock();
         while let Some((_, client_id)) = inner.order.first_key_value() {
             let at_ms = inner.by_client.get(client_id).map_or(0, |(_, client)| client.at_ms);
-            if at_ms.saturating_add(UNAUTHORIZED_MS) > now_ms {
+            if at_ms.saturating_add(UNAUTHORIZED_RETENTION_MS) > now_ms {
                 break;
             }
             inner.remove_oldest();
@@ -143,7 +143,7 @@ mod tests {
         record(&"ü".repeat(1000), 1);
         assert!(list.all().iter().all(|client| client.client_id.len() <= MAX_TEXT_BYTES));
         assert!(list.remove("9") && !list.remove("9"));
-        list.purge(UNAUTHORIZED_MS + UNAUTHORIZED_CLIENTS as u64 * 2);
+        list.purge(UNAUTHORIZED_RETENTION_MS + UNAUTHORIZED_CLIENTS as u64 * 2);
         assert!(list.all().is_empty());
     }
 }

@@ -4,9 +4,9 @@
 //! regular client. The only MQTT credential that the attackers know is `guest`, which may use only
 //! `guest/#`.
 //!
-//! `SLUICE_ATTACK_SECONDS=3600 tests/run broker attack::` runs for an hour, with pauses in between,
-//! and prints the latency of the regular client with and without attacks, and the memory of the
-//! broker. `SLUICE_ATTACK_PAUSE_MS` is the delay between two attacks of the same kind.
+//! `SLUICE_ATTACK_SECONDS=3600 tests/run broker attack::` alternates attacks and quiet periods for
+//! an hour. It prints the regular client's latency in both, and the broker's memory use.
+//! `SLUICE_ATTACK_PAUSE_MS` is the delay between two attacks of the same kind.
 
 mod forged;
 mod vectors;

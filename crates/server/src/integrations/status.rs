@@ -13,8 +13,9 @@ use super::settings::IntegrationSettings;
 use super::trend::{BacklogTrend, Sample};
 use crate::session::IntegrationQueue;
 
-/// A running integration *keeps up* if its lag is below `batch.maxWaitMs` plus this time, and it is
-/// below [`NORMAL_LIMIT_PERCENT`]. Such a short backlog fluctuates, so its trend is meaningless.
+/// A running integration *keeps up* if its lag is below `batch.maxWaitMs` plus this time, and its
+/// backlog is below [`NORMAL_LIMIT_PERCENT`] of the retention limits. Such a short backlog
+/// fluctuates, so its trend is meaningless.
 const NORMAL_LAG_MS: u64 = 5000;
 /// An integration that keeps up uses less than this share of its retention limits.
 const NORMAL_LIMIT_PERCENT: u64 = 50;
@@ -135,8 +136,8 @@ impl SharedStatus {
         queue: &IntegrationQueue,
         seqs: Range<u64>,
     ) {
-        // A worker that cannot send stops reading. It may therefore know neither the end of the
-        // queue, nor that the retention limits have moved the position.
+        // A worker that cannot send stops reading. So `seqs` may omit new messages, and include old
+        // ones that the retention limits have dropped.
         let progress = *self.progress.lock();
         let start = seqs.start.max(progress.position);
         let end = seqs.end.max(progress.next_seq);
@@ -152,7 +153,8 @@ impl SharedStatus {
         // A cluster knows the size of a backlog only after it has read one of its messages.
         if bytes > 0 || messages == 0 {
             let is_sending = *self.state.lock() == Some(IntegrationState::Running);
-            let keeps_up = messages == 0 || (is_sending && is_normal(settings, bytes, age_ms));
+            let keeps_up =
+                messages == 0 || (is_sending && is_backlog_normal(settings, bytes, age_ms));
             let sample = Sample { at_ms: clock::steady_ms(), bytes, age_ms, lost, keeps_up };
             self.trend.lock().add(sample);
         }
@@ -201,7 +203,7 @@ impl SharedStatus {
             0 => 0,
             _ => percent_of_limits(limits, progress.unsent_bytes, lag_ms),
         };
-        let keeps_up = is_sending && is_normal(settings, progress.unsent_bytes, lag_ms);
+        let keeps_up = is_sending && is_backlog_normal(settings, progress.unsent_bytes, lag_ms);
         let time_until_loss_ms = if lag_messages == 0 || keeps_up {
             None
         } else if is_sending {
@@ -226,7 +228,7 @@ impl SharedStatus {
 }
 
 /// Whether a running integration with a backlog of this size and age keeps up.
-fn is_normal(settings: &IntegrationSettings, bytes: u64, age_ms: u64) -> bool {
+fn is_backlog_normal(settings: &IntegrationSettings, bytes: u64, age_ms: u64) -> bool {
     age_ms < settings.batch_wait.as_millis() as u64 + NORMAL_LAG_MS
         && percent_of_limits(settings.retention, bytes, age_ms) < NORMAL_LIMIT_PERCENT
 }

@@ -8,8 +8,9 @@ use sluice_storage::RetentionLimits;
 
 /// Growth rates are averages over at most this period.
 const WINDOW_MS: u64 = 60_000;
-/// The period that shows what is happening now. It is slightly shorter than the regular interval
-/// between two samples. A restart adds samples in between.
+/// A sample is *recent* if it was taken less than this long before the last one. This is slightly
+/// less than the sampling interval, so the extra sample after a restart does not count as a full
+/// interval.
 const RECENT_MS: u64 = 4000;
 /// Samples that are closer together than this yield no meaningful rate.
 const MIN_PERIOD_MS: u64 = 1000;
@@ -87,8 +88,8 @@ impl BacklogTrend {
         self.time_to_change(first, limits.max_bytes - last.bytes, growth)
     }
 
-    /// How long a value needs to change by `amount`, if it has changed by `change` between `first`
-    /// and the last sample.
+    /// The time until a value has changed by another `amount`, given that it changed by `change`
+    /// between `first` and the last sample.
     fn time_to_change(&self, first: &Sample, amount: u64, change: u64) -> Option<u64> {
         let last = self.samples.back()?;
         let period_ms = last.at_ms.checked_sub(first.at_ms).filter(|ms| *ms >= MIN_PERIOD_MS)?;

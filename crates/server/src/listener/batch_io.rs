@@ -69,8 +69,8 @@ impl BatchIo {
         writes.iter().map(finish).collect()
     }
 
-    /// Runs as many of the first operations as possible. Returns the number of bytes that each has
-    /// transferred, or `None` if it has failed.
+    /// Runs the operations that fit into the ring, and skips the rest. For each that ran, returns
+    /// the number of bytes transferred, or `None` if it failed.
     ///
     /// # Safety
     ///

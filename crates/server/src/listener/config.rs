@@ -32,9 +32,9 @@ pub struct ListenerConfig {
     /// an IP address, which use the UNIX socket, are exempt.
     pub connection_rate: ConnectionRateConfig,
     /// Maximum number of connections that have not sent a complete CONNECT, across all listeners.
-    /// At the limit, a new connection evicts the oldest such connection. The new connection waits
-    /// while the limit is reached and all of them are younger than `HANDSHAKE_GRACE_MS`. The limit
-    /// is capped at half of `max_connections`.
+    /// At the limit, a new connection evicts the oldest such connection. If none is older than
+    /// `HANDSHAKE_GRACE_MS`, the new connection waits. The limit is capped at half of
+    /// `max_connections`.
     pub max_handshakes: usize,
     /// Maximum time from accept to a complete CONNECT (KAL-4).
     pub connect_timeout: Duration,

@@ -1,8 +1,8 @@
 //! Lets idle TCP connections *hibernate*: wait without a session task (docs/decisions/029).
 //!
-//! One task watches the sockets of all hibernating connections. A connection gets a new session
-//! task when its client sends something, or when another task closes the connection or takes over
-//! its session. Writing to the client does not need the session task.
+//! One *hibernation task* watches the sockets of all hibernating connections. A connection gets a
+//! new session task when its client sends something, or when another task closes the connection or
+//! takes over its session. Writing to the client does not need the session task.
 //!
 //! While messages arrive steadily, the log thread *polls* these sockets instead, just before each
 //! sync, and handles most packets itself. Active connections then hibernate too
@@ -38,10 +38,11 @@ use crate::session::AcceptedClient;
 const EVENTS_PER_POLL: usize = 256;
 /// How long the log thread serves connections in one poll. The remaining ones get session tasks.
 const POLL_BUDGET: Duration = Duration::from_micros(500);
-/// The log thread reads at most this much from a socket. A client that sends more gets a task.
+/// The log thread reads at most this much from a socket. If a read fills the buffer, the connection
+/// gets a session task.
 const POLLED_READ_BYTES: usize = 4096;
-/// If the log does not poll for this long, its disk has stalled, and the task watches the sockets
-/// again. This is longer than the longest `storage.embedded.group-commit-ms`.
+/// If the log does not poll for this long, its disk has stalled, and the hibernation task watches
+/// the sockets again. This is longer than the longest `storage.embedded.group-commit-ms`.
 const STALL_TIMEOUT: Duration = Duration::from_millis(25);
 
 /// A plain TCP connection after its CONNACK.
@@ -58,7 +59,7 @@ pub(super) struct Hibernation {
     /// The sockets of `connections`. The token of a socket is its file descriptor.
     sockets: mio::Registry,
     /// Locked until the events are handled. The log thread takes a connection out of `connections`
-    /// to serve it, so an event that the task fetched meanwhile would be lost.
+    /// to serve it, so an event that the hibernation task fetched meanwhile would be lost.
     poller: Mutex<Poller>,
     log_is_polling: AtomicBool,
     /// Used only by the log thread.
@@ -79,7 +80,8 @@ struct Poller {
 }
 
 impl Poller {
-    /// Fetches up to [`EVENTS_PER_POLL`] events without waiting. Returns whether these were all.
+    /// Fetches up to [`EVENTS_PER_POLL`] events without waiting. Returns `false` if more may
+    /// remain.
     fn fetch_events(&mut self) -> bool {
         self.polled_at = Instant::now();
         // This fails only if a signal interrupts it.
@@ -285,7 +287,7 @@ impl AppendSource for Hibernation {
             self.polling_changed.notify_one();
         }
         if !poller.fetch_events() {
-            // Let the task fetch the rest of the burst.
+            // Let the hibernation task fetch the rest of the burst.
             self.polling_stopped();
         }
         let deadline = poller.polled_at + POLL_BUDGET;
