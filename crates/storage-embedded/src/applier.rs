@@ -32,7 +32,7 @@ pub(super) struct FrameApplier {
 pub(super) fn log_item(
     kind: FrameKind,
     metadata: &Bytes,
-    body: Bytes,
+    body: &Bytes,
     decoded: Option<&Decoded>,
 ) -> Result<LogItem, StorageError> {
     match decoded {
@@ -41,10 +41,10 @@ pub(super) fn log_item(
         Some(Decoded::Rows(_)) | None => {}
     }
     if kind == FrameKind::Publishes {
-        return Ok(LogItem::Publishes(Arc::new(Batch::parse(body)?)));
+        return Ok(LogItem::Publishes(Arc::new(Batch::parse(body.clone())?)));
     }
     let (to, incarnation, copies) = read_addressed_frame(metadata)?;
-    let batch = Arc::new(Batch::parse(body)?);
+    let batch = Arc::new(Batch::parse(body.clone())?);
     if copies.len() != batch.len() {
         return Err(StorageError::Damaged(
             "addressed frame: the number of messages is wrong".into(),
@@ -64,8 +64,8 @@ impl FrameApplier {
     fn try_apply(&mut self, offset: u64, frame: &Frame) -> Result<(), StorageError> {
         match frame.kind {
             FrameKind::Publishes | FrameKind::Addressed => {
-                let body = frame.body.clone();
-                let item = log_item(frame.kind, &frame.metadata, body, frame.decoded.as_ref())?;
+                let item =
+                    log_item(frame.kind, &frame.metadata, &frame.body, frame.decoded.as_ref())?;
                 self.push_item(offset, BufferedItem::Log(item));
             }
             FrameKind::Rows => {

@@ -91,7 +91,7 @@ impl ReadBack {
     ) -> Result<bool, StorageError> {
         match kind {
             FrameKind::Publishes | FrameKind::Addressed => {
-                let item = log_item(kind, metadata, body, None)?;
+                let item = log_item(kind, metadata, &body, None)?;
                 self.messages += item.batch().len();
                 self.bytes += item_bytes(&BufferedItem::Log(item.clone()));
                 self.items.push((Position { partition: 0, offset }, item));

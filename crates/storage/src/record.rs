@@ -301,7 +301,8 @@ impl MessageRef {
     pub fn detached(&self) -> Self {
         let view = self.view();
         let publisher = Arc::clone(&self.batch.publisher);
-        let mut builder = BatchBuilder::new(publisher, self.batch.received_at_ms);
+        let mut builder =
+            BatchBuilder::with_capacity(publisher, self.batch.received_at_ms, view.bytes());
         builder.push(&view);
         Self { batch: builder.finish(), index: 0 }
     }
@@ -325,8 +326,19 @@ pub struct BatchBuilder {
 
 impl BatchBuilder {
     pub fn new(publisher: Arc<Publisher>, received_at_ms: u64) -> Self {
+        Self::with_capacity(publisher, received_at_ms, 0)
+    }
+
+    /// Like [`Self::new`], but reserves space for one message whose topic, properties and payload
+    /// total `message_bytes`.
+    pub fn with_capacity(
+        publisher: Arc<Publisher>,
+        received_at_ms: u64,
+        message_bytes: usize,
+    ) -> Self {
         let id = publisher.client_id.as_str().as_bytes();
-        let mut body = Vec::with_capacity(HEADER_BYTES + id.len());
+        let mut body =
+            Vec::with_capacity(HEADER_BYTES + id.len() + MESSAGE_HEADER_BYTES + message_bytes);
         body.extend_from_slice(&[BATCH_VERSION, 0]);
         body.extend_from_slice(&(id.len() as u16).to_le_bytes());
         body.extend_from_slice(&publisher.incarnation.to_le_bytes());

@@ -65,7 +65,7 @@ impl CompletionRunner {
     /// [parallel calls](AppendCallback::may_run_in_parallel) runs after all earlier appends have
     /// completed, and before all later ones.
     pub(super) fn run(&self, completions: impl Iterator<Item = Completion>) {
-        let mut parallel = Vec::new();
+        let mut parallel = Vec::with_capacity(completions.size_hint().1.unwrap_or(0));
         for completion in completions {
             if completion.callback.may_run_in_parallel() {
                 parallel.push(completion);

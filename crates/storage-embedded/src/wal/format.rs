@@ -189,9 +189,12 @@ impl FrameHeader {
 }
 
 fn frame_header_crc(bytes: &[u8], offset: u64, incarnation: u64) -> u32 {
-    let crc = crc32c::crc32c(&bytes[4..FRAME_HEADER]);
-    let crc = crc32c::crc32c_append(crc, &offset.to_le_bytes());
-    crc32c::crc32c_append(crc, &incarnation.to_le_bytes())
+    // For so few bytes, copying them is cheaper than a call of `crc32c` for each part.
+    let mut input = [0; FRAME_HEADER + 16];
+    input[..FRAME_HEADER].copy_from_slice(&bytes[..FRAME_HEADER]);
+    input[FRAME_HEADER..][..8].copy_from_slice(&offset.to_le_bytes());
+    input[FRAME_HEADER + 8..].copy_from_slice(&incarnation.to_le_bytes());
+    crc32c::crc32c(&input[4..])
 }
 
 pub(super) fn data_crc(metadata: &[u8], body: &[u8]) -> u32 {

@@ -16,6 +16,7 @@ use sluice_mqtt::codec::AckKind;
 use sluice_routing::RetainedTable;
 use sluice_storage::{AppendCallback, AppendOutcome, MessageRef, MessageView};
 use sluice_telemetry::{Direction, DropReason, fail_point, metrics};
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -23,10 +24,12 @@ use crate::session::budget::Budget;
 use crate::session::conn::{Conn, EndReason};
 use crate::session::context::Context;
 
-/// The capacity of a `VecDeque` after its first allocation. If the list of pending appends has not
-/// grown beyond this, the publisher is probably idle most of the time, so the list is freed
-/// whenever it is empty.
-const SMALLEST_CAPACITY: usize = 4;
+/// If the list of pending appends has not grown beyond this, the publisher is probably idle most of
+/// the time, so the list is freed whenever it is empty.
+const SMALL_CAPACITY: usize = 4;
+
+/// The acknowledgements for one socket read. Most reads contain only one message.
+pub(super) type Acks = SmallVec<[OutgoingAck; 4]>;
 
 /// The appends of one connection that have not been acknowledged yet. When their messages reach
 /// `listener.read_ahead` or `listener.read_ahead_bytes`, reading from the socket is paused (IN-4).
@@ -91,7 +94,7 @@ pub(super) struct PendingTotals {
 /// The messages from one socket read, and the acknowledgements to send when they are stored.
 #[derive(Debug, Default)]
 pub(super) struct Append {
-    pub(super) acks: Vec<OutgoingAck>,
+    pub(super) acks: Acks,
     /// `acks` contains a PUBREC for a repeated message whose first copy may be in the log.
     pub(super) has_repeats: bool,
     /// Number of PUBLISH and PUBREL records in the batch. They count towards `listener.read_ahead`.
@@ -136,6 +139,10 @@ impl AckWindow {
         inner.bytes += append.bytes;
         let is_complete = append.pending_outcomes == 0;
         let since = Instant::now();
+        if inner.pending.capacity() == 0 {
+            // `push_back` would allocate space for four appends, but most publishers need only one.
+            inner.pending.reserve_exact(1);
+        }
         inner.pending.push_back(UnackedAppend {
             append,
             append_id,
@@ -179,7 +186,7 @@ impl AckWindow {
     /// Sends the acknowledgements of all completed appends at the front, in order and under one
     /// lock of the outbox.
     fn send_completed(&self, inner: &mut Inner) {
-        let mut ready: Vec<OutgoingAck> = Vec::new();
+        let mut ready = Acks::new();
         while inner.pending.front().is_some_and(|pending| pending.append.pending_outcomes == 0) {
             let Some(UnackedAppend { append, failed, .. }) = inner.pending.pop_front() else {
                 break;
@@ -205,7 +212,7 @@ impl AckWindow {
                 }
             }
         }
-        if inner.pending.is_empty() && inner.pending.capacity() <= SMALLEST_CAPACITY {
+        if inner.pending.is_empty() && inner.pending.capacity() <= SMALL_CAPACITY {
             inner.pending = VecDeque::new();
         }
         if !ready.is_empty() && !self.conn.is_ended() {

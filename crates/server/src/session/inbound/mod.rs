@@ -25,7 +25,7 @@ use sluice_telemetry::{Direction, DropReason, clock, metrics};
 use super::conn::{Conn, EndReason};
 use super::context::Context;
 use super::inbound_state::ExchangeState;
-use ack_window::{AckWindow, Append, PendingTotals, release_retained};
+use ack_window::{AckWindow, Acks, Append, PendingTotals, release_retained};
 use ownership_check::OwnershipCheck;
 
 pub use publish_limiter::{LimitDecision, PublishLimiter};
@@ -108,7 +108,7 @@ enum DuplicateAction {
 #[derive(Debug, Default)]
 struct CurrentRead {
     batch: Option<BatchBuilder>,
-    acks: Vec<OutgoingAck>,
+    acks: Acks,
     /// `acks` contains a PUBREC for a repeated message whose first copy may be in the log.
     has_repeats: bool,
     /// The batch contains a QoS 1 or 2 message or a PUBREL, so it has to be synced.
@@ -416,7 +416,8 @@ impl Inbound {
         let repeated = exchange.is_some();
         let current = self.current.get_or_insert_default();
         let batch = current.batch.get_or_insert_with(|| {
-            BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms())
+            let bytes = topic.len() + publish.properties.len() + publish.payload.len();
+            BatchBuilder::with_capacity(Arc::clone(&self.publisher), clock::wall_ms(), bytes)
         });
         // An exchange that is in doubt may have ended for the client. A retransmission must have
         // DUP (MQTT-3.3.1-1), so a message without it is new.
