@@ -185,7 +185,7 @@ async fn measure(server: &Server, clients: usize, batch: u32, rounds: u64) {
         }
     }
     let messages = (clients as u64 * u64::from(batch) * rounds) as f64;
-    for (name, sums) in ["append", "page", "ack"].into_iter().zip(sums.chunks(3)) {
+    for (name, sums) in ["append", "read", "ack"].into_iter().zip(sums.chunks(3)) {
         let [wall, own, redis] = [sums[0], sums[1], sums[2]].map(|sum| sum * 1e6 / messages);
         println!(
             "{clients:>7} {batch:>6} {name:>7} {wall:>9.2} {own:>9.2} {redis:>9.2} {:>9.2}",

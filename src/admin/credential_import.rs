@@ -25,7 +25,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
 #[serde(rename_all = "camelCase")]
 struct ImportBody {
     /// CSV with up to 1000 credentials, one per line. Fields can be quoted. Blank lines and spaces
-    /// around fields without quotation marks are ignored.
+    /// around fields are ignored, but spaces inside quotation marks are kept.
     file: String,
     mapping: Mapping,
     /// The line number that error messages use for the first line of `file`. Set it if `file` is

@@ -91,7 +91,7 @@ fn changed_rules_apply_to_stored_messages() {
     assert_eq!(writer.retain("a/kept", "first"), 0);
     let mut reader = Client::connect(&broker, &as_u(Level::V5, "reader").persistent());
     reader.subscribe("a/#", 1);
-    reader.take();
+    reader.recv_and_ack();
     reader.disconnect();
     let mut publisher = Client::connect(&broker, &all("publisher"));
     publisher.publish("a/queued", "m", 1);
@@ -105,7 +105,7 @@ fn changed_rules_apply_to_stored_messages() {
     for round in 0..2 {
         let mut other = Client::connect(&broker, &all("other"));
         other.subscribe("a/kept", 1);
-        assert_eq!(other.take().payload(), "first", "round {round}");
+        assert_eq!(other.recv_and_ack().payload(), "first", "round {round}");
         other.disconnect();
         broker.kill_and_restart();
     }
@@ -113,7 +113,7 @@ fn changed_rules_apply_to_stored_messages() {
     assert!(reader.session_present);
     let mut publisher = Client::connect(&broker, &all("publisher"));
     publisher.publish("a/other/1", "m", 1);
-    assert_eq!(reader.take().topic(), "a/other/1", "a/queued is not allowed any more");
+    assert_eq!(reader.recv_and_ack().topic(), "a/other/1", "a/queued is not allowed any more");
     reader.expect_silence(QUIET);
 }
 
@@ -180,7 +180,7 @@ fn denied_publishes_are_rejected_and_not_stored() {
         v3_client.send(&wire::publish(Level::V311, qos << 1, "denied", 1, &[], "m"));
         v3_client.expect_disconnect(&[]);
     }
-    assert_eq!(subscriber.take().topic(), "ok");
+    assert_eq!(subscriber.recv_and_ack().topic(), "ok");
     subscriber.expect_silence(QUIET);
     broker.await_dropped("Not authorized", 6);
 }
@@ -199,7 +199,7 @@ fn an_empty_list_denies_everything() {
         operator.change_credential(&id, "u", &json!({ "userName": "u" }));
         assert_eq!(client.subscribe("t", 1), 1);
         assert_eq!(client.publish("t", "m", 1), 0);
-        client.take();
+        client.recv_and_ack();
         let invalid = [
             json!({ "pubAuthRulePatterns": ["("] }),
             json!({ "pubAuthRulePatterns": ["a)|(b"] }),
@@ -239,7 +239,7 @@ fn changed_rules_apply_to_connected_clients() {
     client.expect_silence(QUIET);
     operator.change_credential(&id, "u", &json!({ "userName": "u", "authRules": allow(&["+/t"]) }));
     publisher.publish("a/t", "allowed", 1);
-    assert_eq!(client.take().payload(), "allowed");
+    assert_eq!(client.recv_and_ack().payload(), "allowed");
 }
 
 /// The broker checks the rules for a Will at CONNECT, and again when it publishes the Will.
@@ -257,7 +257,7 @@ fn rules_apply_to_wills() {
     broker.eventually("the topic is logged", |broker| broker.log().contains("topic=\"denied\""));
     let client = Client::connect(&broker, &with_will("ok/1"));
     client.reset();
-    assert_eq!(subscriber.take().topic(), "ok/1");
+    assert_eq!(subscriber.recv_and_ack().topic(), "ok/1");
     let mut client = Client::connect(&broker, &with_will("ok/2"));
     client.ping();
     operator.change_credential(
@@ -279,7 +279,7 @@ fn deleting_a_credential_cancels_wills_but_a_new_password_does_not() {
     let with_will = |topic: &str| as_u(Level::V5, topic).will(Will::new(topic, "gone").qos(1));
     let _first = Client::connect(&broker, &with_will("changed"));
     operator.change_credential(&id, "u", &json!({ "userName": "u", "password": "new" }));
-    assert_eq!(subscriber.take().topic(), "changed");
+    assert_eq!(subscriber.recv_and_ack().topic(), "changed");
     let _second = Client::connect(&broker, &with_will("deleted").password("new"));
     operator.delete(&format!("/api/mqtt/client/credentials/{id}")).ok();
     broker.await_metric("lastWillClients", 0.0);

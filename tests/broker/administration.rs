@@ -285,7 +285,7 @@ fn retained_messages_can_be_listed_and_deleted() {
     operator.delete("/api/retained-msg?topicName=a/1").ok();
     operator.delete("/api/retained-msg?topicName=a/1").refused(404);
     client.subscribe("#", 1);
-    let mut left = vec![client.take().topic(), client.take().topic()];
+    let mut left = vec![client.recv_and_ack().topic(), client.recv_and_ack().topic()];
     left.sort();
     assert_eq!(left, ["a/2", "b"]);
     broker.kill_and_restart();

@@ -63,7 +63,7 @@ fn publish_numbers(publisher: &mut Client, topic: &str, numbers: std::ops::Range
 #[track_caller]
 fn take_numbers(client: &mut Client, numbers: std::ops::Range<usize>) {
     for number in numbers {
-        assert_eq!(client.take().payload(), number.to_string());
+        assert_eq!(client.recv_and_ack().payload(), number.to_string());
     }
 }
 
@@ -79,7 +79,7 @@ fn wait_until_routed(broker: &Broker, publisher: &mut Client) {
     let mut subscriber = Client::connect(broker, &Connect::v5("marker").user("dev"));
     subscriber.subscribe("marker", 1);
     publisher.publish("marker", "last", 1);
-    assert_eq!(subscriber.take().payload(), "last");
+    assert_eq!(subscriber.recv_and_ack().payload(), "last");
     subscriber.disconnect();
 }
 
@@ -179,7 +179,7 @@ fn only_unacknowledged_messages_are_sent_again() {
     }
     let mut rest: Vec<Publish> = Vec::new();
     while rest.last().is_none_or(|last| last.payload() != "99") {
-        rest.push(client.take());
+        rest.push(client.recv_and_ack());
     }
     let numbers: Vec<usize> =
         rest.iter().map(|publish| publish.payload().parse().unwrap()).collect();
@@ -233,11 +233,11 @@ fn a_client_that_does_not_read_delays_no_others() {
     let payload = |number: usize| format!("{number} {}", "x".repeat(30_000));
     for number in 0..300 {
         publisher.publish("t", payload(number), 1);
-        assert_eq!(other.take().payload(), payload(number));
+        assert_eq!(other.recv_and_ack().payload(), payload(number));
     }
     assert!(lag(&operator, "a") >= 290, "{}", lag(&operator, "a"));
     for number in 0..300 {
-        assert_eq!(slow.take().payload(), payload(number));
+        assert_eq!(slow.recv_and_ack().payload(), payload(number));
     }
     slow.ping();
     assert_eq!(lag(&operator, "a"), 0);
@@ -270,7 +270,7 @@ fn retention_drops_and_counts_the_oldest_messages() {
     });
     let mut client = Client::connect(&broker, &app("a"));
     for number in 200 - queued..200 {
-        assert_eq!(client.take().payload(), payload(number));
+        assert_eq!(client.recv_and_ack().payload(), payload(number));
     }
     client.expect_silence(QUIET);
 }

@@ -631,7 +631,7 @@ fn scram_authenticates_both_sides_and_can_be_repeated() {
     client.send(&auth(0x19, METHOD, &format!("n,,{FIRST}")));
     let server_first = challenge(&mut client);
     assert_eq!(client.publish("ok/t", "m", 1), 0);
-    assert_eq!(client.take().topic(), "ok/t");
+    assert_eq!(client.recv_and_ack().topic(), "ok/t");
     let (last, expected) = scram_final(FIRST, &server_first, "pencil");
     client.send(&auth(0x18, METHOD, &last));
     match client.recv() {

@@ -35,7 +35,7 @@ fn slow_subscriber(broker: &Broker, connect: &Connect, qos: u8) -> Client {
 /// reading them from the queue, until the connection is unwritable.
 fn take_first(client: &mut Client, publisher: &mut Client) {
     publish_large(publisher, 0..1, 1);
-    assert_eq!(number(&client.take().payload()), 0);
+    assert_eq!(number(&client.recv_and_ack().payload()), 0);
     client.ping();
 }
 
@@ -229,7 +229,7 @@ fn messages_for_unwritable_connections_are_dropped_and_counted() {
     broker.await_metric("nonWritableClients", 0.0);
     for sent in 0..MESSAGES {
         publish_large(&mut publisher, sent..sent + 1, 2);
-        assert_eq!(number(&fast.take().payload()), sent);
+        assert_eq!(number(&fast.recv_and_ack().payload()), sent);
     }
     broker.await_metric("nonWritableClients", 3.0);
     let dropped = broker.dropped("Channel not writable");
@@ -296,7 +296,7 @@ fn slow_persistent_subscribers_receive_everything() {
     publish_large(&mut publisher, 1..MESSAGES / 2, 1);
     broker.await_metric("nonWritableClients", 1.0);
     for expected in 1..100 {
-        assert_eq!(number(&client.take().payload()), expected);
+        assert_eq!(number(&client.recv_and_ack().payload()), expected);
     }
     assert_eq!(broker.dropped("Channel not writable"), 0);
     broker.kill_and_restart();
@@ -305,7 +305,7 @@ fn slow_persistent_subscribers_receive_everything() {
     publish_large(&mut publisher, MESSAGES / 2..MESSAGES, 1);
     let mut next = None;
     while next != Some(MESSAGES) {
-        let received = client.take();
+        let received = client.recv_and_ack();
         let number = number(&received.payload());
         // The crash may lose the last acknowledgements. Then messages are sent again with DUP.
         assert!(number <= 100 || next == Some(number), "{number}, not {next:?}");
@@ -331,7 +331,7 @@ fn the_last_ack_resumes_delivery_after_congestion() {
     assert!((5..80).contains(&first.len()), "{}", first.len());
     broker.await_metric("nonWritableClients", 0.0);
     publisher.publish("qos-0", "m", 0);
-    assert_eq!(client.take().payload(), "m");
+    assert_eq!(client.recv_and_ack().payload(), "m");
     let (last, others) = first.split_last().unwrap();
     others.iter().for_each(|(_, id)| client.send(&wire::ack(4, *id)));
     client.ping();
@@ -339,7 +339,7 @@ fn the_last_ack_resumes_delivery_after_congestion() {
     let start = Instant::now();
     client.send(&wire::ack(4, last.1));
     for expected in 1 + first.len()..100 {
-        assert_eq!(number(&client.take().payload()), expected);
+        assert_eq!(number(&client.recv_and_ack().payload()), expected);
     }
     assert!(
         start.elapsed() < Duration::from_secs(10),
@@ -369,7 +369,7 @@ fn a_full_queue_drops_its_oldest_messages() {
     assert_eq!(client.acknowledged(AckKind::Pubrel, first[1].id), 0);
     client.send(&wire::ack(7, first[1].id));
     for expected in 10..20 {
-        assert_eq!(client.take().payload(), expected.to_string());
+        assert_eq!(client.recv_and_ack().payload(), expected.to_string());
     }
     client.expect_silence(QUIET);
     broker.await_dropped("Queue limit exceeded", 8);
@@ -433,11 +433,11 @@ fn single_messages_and_bursts_are_delivered() {
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     for qos in 0..3 {
         publisher.publish("t", format!("single {qos}"), qos);
-        assert_eq!(subscriber.take().payload(), format!("single {qos}"));
+        assert_eq!(subscriber.recv_and_ack().payload(), format!("single {qos}"));
     }
     let packet = |number| wire::publish(Level::V5, 0, "t", 0, &[], format!("{number:<60}"));
     publisher.send(&(0..BURST).flat_map(packet).collect::<Vec<u8>>());
     for number in 0..BURST {
-        assert_eq!(subscriber.take().payload().trim_end(), number.to_string());
+        assert_eq!(subscriber.recv_and_ack().payload().trim_end(), number.to_string());
     }
 }

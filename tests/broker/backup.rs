@@ -85,7 +85,7 @@ fn take_all(broker: &Broker, number: usize) -> usize {
     let mut client = Client::connect(broker, &session(number));
     assert!(client.session_present, "session {number} is missing");
     for expected in 0.. {
-        let payload = client.take().payload();
+        let payload = client.recv_and_ack().payload();
         if payload == "end" {
             return expected;
         }
@@ -162,7 +162,7 @@ fn a_backup_under_load_contains_all_queued_messages() {
         assert!(expected.contains(&received), "session {number}: {received} of {expected:?}");
     }
     publisher.subscribe("retained", 1);
-    assert_eq!(publisher.take().payload(), "kept");
+    assert_eq!(publisher.recv_and_ack().payload(), "kept");
     Client::connect(&restored, &Connect::v5("c").user("pump").password("p")).disconnect();
     let operator = Operator::login(&restored);
     restored.eventually("the history is restored", |_| {

@@ -52,15 +52,15 @@ fn mosquitto_bridges_connect_with_default_settings() {
         let Some(mosquitto) = start_bridge(&broker, settings) else {
             return crate::third_party_clients::skipped("mosquitto");
         };
-        let state = remote.take();
+        let state = remote.recv_and_ack();
         let topic = "$SYS/broker/connection/site.sluice/state";
         assert_eq!((state.topic(), state.payload()), (topic.into(), "1".into()), "{settings}");
 
         let mut local = mosquitto.connect(&Connect::v311("local"));
         local.subscribe("in/#", 1);
-        assert_eq!(local.take().payload(), "open", "{settings}");
+        assert_eq!(local.recv_and_ack().payload(), "open", "{settings}");
         local.publish("out/pump", "on", 1);
-        let received = remote.take();
+        let received = remote.recv_and_ack();
         assert_eq!(
             (received.topic(), received.payload()),
             ("out/pump".into(), "on".into()),
@@ -68,7 +68,7 @@ fn mosquitto_bridges_connect_with_default_settings() {
         );
 
         drop(mosquitto);
-        assert_eq!(remote.take().payload(), "0", "the bridge's Will; {settings}");
+        assert_eq!(remote.recv_and_ack().payload(), "0", "the bridge's Will; {settings}");
     }
 }
 
@@ -112,19 +112,19 @@ fn an_integration_sends_and_receives_without_loops() {
     // The integration may not have subscribed yet. A retained message reaches it either way.
     remote.retain("ready", "1");
     assert_eq!(
-        (remote.take().topic(), local.take().topic()),
+        (remote.recv_and_ack().topic(), local.recv_and_ack().topic()),
         ("ready".into(), "remote/ready".into())
     );
 
     let properties = [prop::user("unit", "C"), prop::text(3, "text/plain")].concat();
     for qos in 0..3 {
         local.publish_with("out", format!("from Sluice {qos}"), qos << 1, &properties);
-        let (sent, received) = (local.take(), remote.take());
+        let (sent, received) = (local.recv_and_ack(), remote.recv_and_ack());
         assert_eq!((received.payload(), received.qos), (sent.payload(), qos));
         assert_eq!(received.properties.user()[0], ("unit".into(), "C".into()));
         assert_eq!(received.properties.bytes(3), Some(&b"text/plain"[..]));
         remote.publish_with("in", format!("from Mosquitto {qos}"), qos << 1, &properties);
-        let (sent, received) = (remote.take(), local.take());
+        let (sent, received) = (remote.recv_and_ack(), local.recv_and_ack());
         assert_eq!(
             (received.topic(), received.payload(), received.qos),
             ("remote/in".into(), sent.payload(), qos)
@@ -138,7 +138,7 @@ fn an_integration_sends_and_receives_without_loops() {
     broker.start_again();
     let mut local = Client::connect(&broker, &Connect::v5("local").persistent());
     // The last messages may arrive again.
-    while local.take().payload() != "while Sluice was down" {}
+    while local.recv_and_ack().payload() != "while Sluice was down" {}
 }
 
 /// INT-6: a crash can leave an unfinished QoS 2 exchange in the integration's session on the other
@@ -160,7 +160,7 @@ fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
     let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
     Operator::login(&broker).post("/api/integration", &integration).ok();
     Client::connect(&broker, &Connect::v5("local")).publish("new", "new", 2);
-    assert_eq!(remote.take().payload(), "new");
+    assert_eq!(remote.recv_and_ack().payload(), "new");
 }
 
 /// While clients move from one broker to another, a Mosquitto with a bridge to each can forward all
@@ -186,7 +186,7 @@ fn mosquitto_connects_two_brokers() {
     };
     clients[0].subscribe("from/new", 1);
     clients[1].subscribe("from/old", 1);
-    clients.iter_mut().for_each(|client| assert_eq!(client.take().payload(), "1"));
+    clients.iter_mut().for_each(|client| assert_eq!(client.recv_and_ack().payload(), "1"));
     for client in &mut clients {
         client.subscribe("both", 1);
     }
@@ -196,7 +196,7 @@ fn mosquitto_connects_two_brokers() {
         }
         for client in &mut clients {
             // A retained message can arrive again when the bridges start.
-            let received = std::iter::repeat_with(|| client.take());
+            let received = std::iter::repeat_with(|| client.recv_and_ack());
             let messages = received.filter(|message| message.topic() == "both").take(10);
             let payloads: Vec<String> = messages.map(|message| message.payload()).collect();
             let expected: Vec<String> = (0..10).map(|number| format!("{from} {number}")).collect();
@@ -281,11 +281,11 @@ fn the_limit_for_retained_messages_does_not_block_a_bridge() {
     let configuration = json!({ "topicFilters": [], "clientConfiguration": client });
     let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
     Operator::login(&broker).post("/api/integration", &integration).ok();
-    assert_eq!(local.take().topic(), "first");
+    assert_eq!(local.recv_and_ack().topic(), "first");
     remote.retain("second", "2");
     remote.publish("third", "3", 1);
-    assert_eq!(local.take().topic(), "second");
-    assert_eq!(local.take().topic(), "third");
+    assert_eq!(local.recv_and_ack().topic(), "second");
+    assert_eq!(local.recv_and_ack().topic(), "third");
     broker.await_dropped("Quota exceeded", 1);
 }
 
@@ -346,6 +346,6 @@ fn a_message_that_costs_more_than_the_quota_does_not_block_a_bridge() {
     Operator::login(&broker).post("/api/integration", &integration).ok();
     broker.await_dropped("Rate limits", 1);
     remote.publish("cheap", "2", 1);
-    assert_eq!(local.take().topic(), "cheap");
+    assert_eq!(local.recv_and_ack().topic(), "cheap");
     assert_eq!(broker.dropped("Rate limits"), 1);
 }

@@ -120,7 +120,7 @@ fn a_renewed_certificate_keeps_its_session() {
     assert_eq!(tls.connack(Some(&other), &Connect::v5("c")), Some(0x87), "with Clean Start");
     let mut renewed = tls.connect(&tls.authority.device("owner", 9), &connect);
     assert!(renewed.session_present);
-    assert_eq!(renewed.take().payload(), "queued");
+    assert_eq!(renewed.recv_and_ack().payload(), "queued");
 }
 
 /// Only certificates in the verified chain from the client's certificate to the root are matched

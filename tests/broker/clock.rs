@@ -32,10 +32,10 @@ fn a_clock_that_is_set_forward_ends_no_session() {
     // Timers that follow the wall clock would expire now.
     std::thread::sleep(Duration::from_millis(1500));
     slow.send(&wire::ack(4, first.id));
-    assert_eq!(slow.take().payload(), "m");
+    assert_eq!(slow.recv_and_ack().payload(), "m");
     let mut client = Client::connect(&broker, &offline[0]);
     assert!(client.session_present);
-    assert_eq!(client.take().payload(), "m");
+    assert_eq!(client.recv_and_ack().payload(), "m");
 
     // Three days are about 259 000 seconds.
     broker.eventually("the change is noticed", |broker| broker.log().contains("forward_s=259"));

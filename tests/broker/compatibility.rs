@@ -28,10 +28,10 @@ fn overlapping_filters_deliver_one_copy() {
                 hub = Client::connect(&broker, &connect);
                 assert!(hub.session_present);
             }
-            let mut received = hub.take();
+            let mut received = hub.recv_and_ack();
             // After a crash, messages that were acknowledged shortly before may be sent again.
             while received.dup && round == "after a crash" && received.payload() != round {
-                received = hub.take();
+                received = hub.recv_and_ack();
             }
             assert_eq!((received.payload().as_str(), received.qos), (round, 1));
             hub.ping();
@@ -69,7 +69,7 @@ fn sparkplug_birth_and_death_messages_alternate() {
         Client::connect(&broker, &Connect::v311(name)).disconnect();
         for sequence in 0..40 {
             for kind in ["NBIRTH", "NDEATH"] {
-                let received = host.take();
+                let received = host.recv_and_ack();
                 let expected = (format!("spBv1.0/g/{kind}/edge"), sequence.to_string());
                 assert_eq!((received.topic(), received.payload()), expected, "level {level}");
             }
@@ -121,7 +121,7 @@ fn retained_availability_matches_the_connected_devices() {
     for _ in 0..100 {
         let mut hub = Client::connect(&broker, &Connect::v311("hub"));
         hub.subscribe("tele/+/LWT", 0);
-        let states: Vec<_> = (0..DEVICES).map(|_| hub.take()).collect();
+        let states: Vec<_> = (0..DEVICES).map(|_| hub.recv_and_ack()).collect();
         wrong = (0..DEVICES)
             .filter(|number| {
                 let expected = if devices[*number].is_some() { "Online" } else { "Offline" };
@@ -154,7 +154,7 @@ fn clients_written_for_aws_iot_get_standard_behaviour() {
     assert_eq!((first.qos, first.dup), (2, false));
     device.reset();
     let mut device = Client::connect(&broker, &connect);
-    let resent = device.take();
+    let resent = device.recv_and_ack();
     assert_eq!((resent.id, resent.dup), (first.id, true), "the same packet ID, and DUP");
     device.ping();
     device.expect_silence(Duration::from_millis(50));

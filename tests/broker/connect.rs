@@ -126,7 +126,10 @@ fn client_ids_may_differ_after_23_bytes() {
         second.subscribe("to/two", 1);
         first.publish("to/two", "2", 1);
         second.publish("to/one", "1", 1);
-        assert_eq!((first.take().payload(), second.take().payload()), ("1".into(), "2".into()));
+        assert_eq!(
+            (first.recv_and_ack().payload(), second.recv_and_ack().payload()),
+            ("1".into(), "2".into())
+        );
         first.ping();
         second.ping();
     }
@@ -224,7 +227,7 @@ fn a_second_connect_is_a_protocol_error() {
             let mut client = Client::connect(&broker, &Connect::new(level, "first").will(will));
             client.send(&Connect::new(level, second).persistent().bytes());
             client.expect_disconnect(&[0x82]);
-            assert_eq!(subscriber.take().payload(), "gone");
+            assert_eq!(subscriber.recv_and_ack().payload(), "gone");
         }
         let client = Client::connect(&broker, &Connect::new(level, "second").resume());
         assert!(!client.session_present, "{level:?}: the second CONNECT created a session");
@@ -285,7 +288,7 @@ fn repeated_user_properties_keep_their_order() {
     client.publish_with("t", "m", 2, &properties);
     let expected: Vec<(String, String)> =
         pairs.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
-    assert_eq!(client.take().properties.user(), expected);
+    assert_eq!(client.recv_and_ack().properties.user(), expected);
 }
 
 /// CON-11, MQTT-3.2.2-12, -13: Sluice always supports retained messages, QoS 2, wildcards and
@@ -301,7 +304,7 @@ fn connack_announces_no_feature_as_unsupported() {
     assert_eq!(client.connack.number(0x24), None, "Maximum QoS is absent when it is 2");
     client.subscribe("t", 2);
     assert!(client.retain("t", "r") < 0x80);
-    assert_eq!(client.take().payload(), "r");
+    assert_eq!(client.recv_and_ack().payload(), "r");
 }
 
 /// CON-12, MQTT-3.1.3-12: user names and passwords may be empty. A password may be binary, but a

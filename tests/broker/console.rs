@@ -33,7 +33,7 @@ fn an_administrator_can_use_the_console() {
     Operator::login(&broker).credential("from TBMQ", &with_patterns);
     console.run(&broker, "tasks", CLIENT);
     client.expect_disconnect(&[0x98]);
-    assert_eq!(machine.take().payload(), "<b>stop</b>");
+    assert_eq!(machine.recv_and_ack().payload(), "<b>stop</b>");
     let operator = Operator::login(&broker);
     operator.get("/api/retained-msg?topicName=plant/17/state").refused(404);
     Client::connect(&broker, &Connect::v5("p").user("pump").password("s3cret")).disconnect();

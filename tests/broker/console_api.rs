@@ -117,7 +117,7 @@ fn the_overview_and_the_time_series_show_the_load() {
     let mut client = Client::connect(&broker, &Connect::v5("client"));
     client.subscribe("t", 1);
     client.retain("t", "m");
-    client.take();
+    client.recv_and_ack();
     let is_measured = |series: &Value, name: &str| {
         let values = series["series"][name].as_array().unwrap();
         assert!(values.len() <= 500, "{name}");
@@ -130,7 +130,7 @@ fn the_overview_and_the_time_series_show_the_load() {
     let mut overview = Value::Null;
     broker.eventually("the load is measured", |_| {
         client.publish("t", "m", 1);
-        client.take();
+        client.recv_and_ack();
         overview = operator.get("/api/overview").ok();
         let series = operator.get("/api/timeseries?period=60").ok();
         ["connections", "messagesIn", "messagesOut", "storageLatencyMs"]
@@ -182,7 +182,7 @@ fn messages_can_be_published_through_the_rest_api() {
     );
     let mut client = Client::connect(&broker, &Connect::v5("client"));
     client.subscribe("plant/#", 2);
-    let retained = client.take();
+    let retained = client.recv_and_ack();
     assert_eq!((retained.payload().as_str(), retained.retain, retained.qos), ("on", true, 1));
     let properties = json!({
         "contentType": "application/json", "responseTopic": "answers", "correlationData": "AAE=",
@@ -192,7 +192,7 @@ fn messages_can_be_published_through_the_rest_api() {
     let message = json!({ "topic": "plant/2", "payload": { "rpm": 900 }, "encoding": "JSON", "qos": 2,
         "properties": properties });
     assert_eq!(publish(message).ok()["reasonCode"], 0);
-    let message = client.take();
+    let message = client.recv_and_ack();
     assert_eq!((message.payload().as_str(), message.qos), (r#"{"rpm":900}"#, 2));
     let sent = &message.properties;
     let texts = [0x03, 0x08, 0x09].map(|id| sent.bytes(id).unwrap_or_default());
@@ -201,7 +201,7 @@ fn messages_can_be_published_through_the_rest_api() {
     assert!(sent.number(0x02).is_some_and(|seconds| (1..=60).contains(&seconds)), "{message:?}");
     assert_eq!(sent.user(), [("a", "1"), ("a", "2")].map(|(a, b)| (a.to_owned(), b.to_owned())));
     publish(json!({ "topic": "plant/3", "payload": "AP8=", "encoding": "BASE64", "qos": 0 })).ok();
-    assert_eq!(client.take().payload, [0, 0xFF]);
+    assert_eq!(client.recv_and_ack().payload, [0, 0xFF]);
     for invalid in [
         json!({ "payload": "no topic" }),
         json!({ "topic": "a/#" }),

@@ -109,7 +109,7 @@ fn ctl_shows_and_controls_a_broker() {
     assert!(ctl.run(&["topics", "shared"]).contains("workers  jobs/#  1"));
     let published = ctl.run_with(&["publish", "plant/17/command"], "stop\n");
     assert!(text(&published).contains("published"), "{}", text(&published));
-    assert_eq!(client.take().payload(), "stop\n");
+    assert_eq!(client.recv_and_ack().payload(), "stop\n");
     assert_eq!(ctl.json(&["publish", "nobody/listens", "m"])["reasonCode"], 16);
 
     assert_eq!(ctl.run(&["clients", "disconnect", "sensor-17"]), "disconnected\n");

@@ -36,7 +36,7 @@ fn a_second_process_cannot_use_the_data_folder() {
     let mut client = Client::connect(&broker, &Connect::v5("x"));
     client.subscribe("t", 1);
     client.publish("t", "m", 1);
-    assert_eq!(client.take().payload(), "m");
+    assert_eq!(client.recv_and_ack().payload(), "m");
 }
 
 /// If the broker cannot create or write the folder, the error names it.
@@ -143,7 +143,7 @@ fn damage_in_the_middle_of_the_log_aborts_startup() {
     let mut client = Client::connect(&broker, &Connect::v5("x").persistent());
     assert!(client.session_present);
     for number in 0..100 {
-        assert!(client.take().payload().starts_with(&format!("{number} ")));
+        assert!(client.recv_and_ack().payload().starts_with(&format!("{number} ")));
     }
 }
 
@@ -217,7 +217,7 @@ fn damage_in_an_old_segment_loses_only_unreadable_messages() {
             let mut client = Client::connect(&broker, &connect);
             let mut received = Vec::new();
             while received.last().is_none_or(|last| last != next) {
-                received.push(client.take().payload());
+                received.push(client.recv_and_ack().payload());
             }
             client.disconnect();
             if next == "first new message" {

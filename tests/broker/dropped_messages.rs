@@ -24,6 +24,7 @@ fn row(client: &str, topic: &str, count: u64) -> (String, String, u64) {
 /// Publishes messages that the broker drops for different reasons.
 fn publish_undeliverable(broker: &Broker) {
     let mut publisher = Client::connect(broker, &Connect::v5("publisher"));
+    // Property 0x27 is Maximum Packet Size.
     let small = Connect::v5("small").with(prop::u32(0x27, 100));
     let mut small = Client::connect(broker, &small);
     let mut queue = Client::connect(broker, &Connect::v311("queue").persistent());

@@ -168,7 +168,7 @@ fn the_wrong_type_of_acknowledgement_closes_the_connection() {
             client.send(&wire::ack(kind, publish.id));
             client.expect_disconnect(&[0x82]);
             let mut client = Client::connect(&broker, &connect.resume());
-            let resent = client.take();
+            let resent = client.recv_and_ack();
             assert_eq!(
                 (resent.id, resent.dup),
                 (publish.id, true),
@@ -243,7 +243,7 @@ fn packet_ids_wrap_around_and_skip_unacknowledged_ones() {
         scope.spawn(|| {
             let ids: BTreeSet<u16> = (0..COUNT)
                 .map(|number| {
-                    let received = non_persistent.take();
+                    let received = non_persistent.recv_and_ack();
                     assert_eq!(received.payload(), number.to_string());
                     received.id
                 })
@@ -264,7 +264,7 @@ fn packet_ids_wrap_around_and_skip_unacknowledged_ones() {
             }
             let received = loop {
                 // Messages that were in flight before the reconnect may be sent again.
-                let received = client.take();
+                let received = client.recv_and_ack();
                 if !received.dup || received.payload() == number.to_string() {
                     break received;
                 }
@@ -331,7 +331,7 @@ fn dup_is_set_only_on_resends() {
     publisher.publish_with("t", "0", 8 | 2, &[]);
     publisher.publish_with("t", "1", 8 | 4, &[]);
     for _ in 0..2 {
-        assert!(!at_qos_0.take().dup);
+        assert!(!at_qos_0.recv_and_ack().dup);
         assert!(!client.expect_publish().dup);
     }
     client.reset();
@@ -359,7 +359,7 @@ fn control_packets_and_qos_0_are_sent_without_credit() {
             client.ping();
             assert_eq!(client.subscribe("qos-0", 0), 0);
             publisher.publish("qos-0", "m", 0);
-            assert_eq!(client.take().payload(), "m");
+            assert_eq!(client.recv_and_ack().payload(), "m");
             client.send(&wire::ack(5, received.id));
             assert_eq!(client.acknowledged(AckKind::Pubrel, received.id), 0);
             client.expect_silence(Duration::from_millis(50));
@@ -419,7 +419,7 @@ fn an_extra_puback_after_a_resend_is_ignored() {
     client.send(&[wire::ack(4, unacknowledged.id), wire::ack(4, unacknowledged.id)].concat());
     publish_numbers(&mut publisher, 1..300, 1);
     for number in 1..300 {
-        assert_eq!(client.take().payload(), number.to_string());
+        assert_eq!(client.recv_and_ack().payload(), number.to_string());
     }
     client.expect_silence(QUIET);
 }
@@ -434,7 +434,7 @@ fn v3_clients_have_a_configured_receive_maximum() {
         let received = receive_exactly(&mut client, 3);
         assert_eq!(payloads(&received), ["0", "1", "2"]);
         client.send(&wire::ack(4, received[0].id));
-        assert_eq!(client.take().payload(), "3");
+        assert_eq!(client.recv_and_ack().payload(), "3");
     }
 }
 
@@ -488,7 +488,7 @@ fn messages_that_wait_too_long_for_credit_are_dropped() {
     received.iter().for_each(|publish| client.send(&wire::ack(4, publish.id)));
     broker.eventually("five messages are dropped", |broker| broker.dropped(WINDOW_EXCEEDED) == 5);
     publish_numbers(&mut publisher, 7..8, 1);
-    assert_eq!(client.take().payload(), "7");
+    assert_eq!(client.recv_and_ack().payload(), "7");
 }
 
 /// RM-2, MQTT-4.5.0-1: a client without a persistent session receives every message, even if it
@@ -511,7 +511,7 @@ fn slow_clients_without_a_queue_receive_everything() {
     publish_fast_padded(&broker, MESSAGES, 5000);
     for client in &mut clients {
         for number in 0..MESSAGES {
-            assert_eq!(client.take().payload().trim_end(), number.to_string());
+            assert_eq!(client.recv_and_ack().payload().trim_end(), number.to_string());
         }
         client.expect_silence(QUIET);
     }
@@ -550,7 +550,7 @@ fn the_size_of_messages_waiting_for_credit_is_limited() {
             assert!((30..45).contains(&waiting), "{waiting} messages wait with {name}");
             received += waiting + 1;
             for number in 0..=waiting {
-                assert_eq!(client.take().payload().trim_end(), number.to_string());
+                assert_eq!(client.recv_and_ack().payload().trim_end(), number.to_string());
             }
             client.expect_silence(QUIET);
             client.disconnect();

@@ -45,7 +45,7 @@ fn flow_control_works_with_the_smallest_and_largest_settings() {
             publisher.publish("t", &payload, number % 3);
             for client in &mut clients {
                 assert_eq!(
-                    client.take().payload(),
+                    client.recv_and_ack().payload(),
                     payload,
                     "message {number}, largest values: {use_largest}"
                 );

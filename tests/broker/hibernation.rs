@@ -25,12 +25,12 @@ fn connections_work_after_a_long_silence() {
     std::thread::sleep(SILENCE);
 
     publisher.publish("t", "after the silence", 2);
-    assert_eq!(subscriber.take().payload(), "after the silence");
+    assert_eq!(subscriber.recv_and_ack().payload(), "after the silence");
     halfway.send(&packet[5..]);
     halfway.acknowledged(AckKind::Puback, 7);
-    assert_eq!(subscriber.take().payload(), "in two parts");
+    assert_eq!(subscriber.recv_and_ack().payload(), "in two parts");
     lost.reset();
-    assert_eq!(subscriber.take().payload(), "lost");
+    assert_eq!(subscriber.recv_and_ack().payload(), "lost");
     let mut successor = Client::connect(&broker, &Connect::v5("replaced"));
     replaced.expect_disconnect(&[0x8E]);
     broker.stop();

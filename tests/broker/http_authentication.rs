@@ -195,7 +195,7 @@ fn a_slow_service_does_not_delay_other_clients() {
     broker.eventually("two requests are sent", |_| parallel.load(Ordering::SeqCst) == 2);
     for _ in 0..20 {
         regular.publish("t", "m", 1);
-        regular.take();
+        regular.recv_and_ack();
     }
     let mut second = Client::connect(&broker, &Connect::v5("second").user("local"));
     second.ping();

@@ -777,25 +777,25 @@ fn bridges_to_their_own_broker_do_not_loop() {
         })
     });
     for _ in 0..5 {
-        assert_eq!(client.take().topic(), "sent");
+        assert_eq!(client.recv_and_ack().topic(), "sent");
     }
 
     // The next bridge subscribes some time after it is created. Use a retained message, which
     // reaches the bridge however late it subscribes.
     client.retain("received", "1");
-    assert_eq!(client.take().topic(), "received");
+    assert_eq!(client.recv_and_ack().topic(), "received");
     let receiver = bridge("receiver", json!([]), json!(["received", "end"]));
     // This integration has no topic filters for sending, so it cannot send a test message.
     let example = operator.post(&format!("{receiver}/test"), &json!({}));
     assert!(example.text.contains("topicFilters: "), "{}", example.text);
     example.refused(400);
-    assert_eq!(client.take().topic(), "received");
+    assert_eq!(client.recv_and_ack().topic(), "received");
     client.publish("end", "1", 1);
     for _ in 0..2 {
-        assert_eq!(client.take().topic(), "end");
+        assert_eq!(client.recv_and_ack().topic(), "end");
     }
     client.publish("no copies follow", "1", 1);
-    assert_eq!(client.take().topic(), "no copies follow");
+    assert_eq!(client.recv_and_ack().topic(), "no copies follow");
 }
 
 /// INT-1: a backlog that is too long to stay in memory survives a crash, and arrives in order.

@@ -29,7 +29,7 @@ fn a_silent_client_is_disconnected_after_one_and_a_half_keep_alives() {
         // The broker received the last packet slightly before the client received its response.
         assert!(silent > Duration::from_millis(1450), "closed after {silent:?}");
         assert!(silent < 10 * SECOND, "closed after {silent:?}");
-        assert_eq!(subscriber.take().payload(), "silent");
+        assert_eq!(subscriber.recv_and_ack().payload(), "silent");
     }
 }
 
@@ -112,7 +112,7 @@ fn keep_alive_0_disables_the_timeout() {
     sleep(5 * SECOND);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     publisher.publish("t", "m", 1);
-    clients.iter_mut().for_each(|client| assert_eq!(client.take().payload(), "m"));
+    clients.iter_mut().for_each(|client| assert_eq!(client.recv_and_ack().payload(), "m"));
 }
 
 /// KAL-3, MQTT-3.2.2-21: if an MQTT 5 client requests a longer keep alive, or none, the maximum
@@ -226,5 +226,5 @@ fn all_clients_can_reconnect_after_a_mass_disconnect() {
     let p99 = times[CLIENTS * 99 / 100];
     assert!(p99 < 5 * SECOND, "p99 is {p99:?}");
     publisher.publish("to/7", "m", 1);
-    assert_eq!(reconnected[7].0.take().payload(), "m");
+    assert_eq!(reconnected[7].0.recv_and_ack().payload(), "m");
 }

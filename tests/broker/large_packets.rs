@@ -80,5 +80,5 @@ fn a_large_message_for_many_clients_is_in_memory_once() {
     broker.await_metric("flowControl_inflightCount", CLIENTS as f64);
     let growth = broker.rss_kib().saturating_sub(before) as usize / 1024;
     assert!(growth < 100, "memory grew by {growth} MiB for {CLIENTS} subscribers");
-    assert!(clients[0].take().payload == payload, "the message differs");
+    assert!(clients[0].recv_and_ack().payload == payload, "the message differs");
 }

@@ -102,7 +102,7 @@ fn all_listeners_share_the_same_sessions() {
     let large = "m".repeat(60_000);
     for from in 0..clients.len() {
         clients[from].publish("t", &large, 1);
-        clients.iter_mut().for_each(|client| assert_eq!(client.take().payload(), large));
+        clients.iter_mut().for_each(|client| assert_eq!(client.recv_and_ack().payload(), large));
     }
     for client in clients {
         client.disconnect();
@@ -333,7 +333,7 @@ fn invalid_input_does_not_affect_other_clients() {
         for number in 0..100 {
             let text = format!("{number}");
             regular.publish("t", &text, 1);
-            assert_eq!(regular.take().payload(), text);
+            assert_eq!(regular.recv_and_ack().payload(), text);
         }
     });
     listeners.broker.eventually("files are closed", |broker| broker.open_files() <= files);

@@ -69,7 +69,7 @@ fn server_packets_from_a_client_are_a_protocol_error() {
             let mut client = Client::connect(&broker, &Connect::new(level, "c").will(will));
             client.send_hex(bytes);
             client.expect_disconnect(&MALFORMED);
-            assert_eq!(watcher.take().payload(), format!("{level:?} {index}"));
+            assert_eq!(watcher.recv_and_ack().payload(), format!("{level:?} {index}"));
         }
     }
 }
@@ -96,7 +96,7 @@ fn crafted_input_does_not_inflate_memory() {
         held.extend([long_names, unfinished]);
     }
     healthy.publish("healthy", "alive", 1);
-    assert_eq!(healthy.take().payload(), "alive");
+    assert_eq!(healthy.recv_and_ack().payload(), "alive");
     let growth = broker.rss_kib().saturating_sub(before);
     assert!(growth < 96 * 1024, "200 clients used {growth} KiB");
     drop(held);
@@ -111,7 +111,7 @@ fn crafted_input_does_not_inflate_memory() {
     let growth = broker.rss_kib().saturating_sub(before);
     assert!(growth < 128 * 1024, "memory grew by {growth} KiB");
     healthy.publish("healthy", "still", 1);
-    assert_eq!(healthy.take().payload(), "still");
+    assert_eq!(healthy.recv_and_ack().payload(), "still");
 }
 
 /// PAR-5, section 3.14.2.1: CONNACK announces the maximum packet size. A larger packet ends the
@@ -126,7 +126,7 @@ fn a_packet_over_the_announced_limit_is_refused() {
     let packet = wire::publish(Level::V5, 2, "t", 1, &[], &fitting);
     assert_eq!(packet.len(), limit, "the largest packet that is allowed");
     client.send(&packet);
-    assert_eq!(client.take().payload.len(), fitting.len());
+    assert_eq!(client.recv_and_ack().payload.len(), fitting.len());
     let oversized = wire::publish(Level::V5, 2, "t", 2, &[], vec![b'm'; limit]);
     client.try_send(&oversized[..100]);
     client.expect_disconnect(&[0x95]);
@@ -146,7 +146,7 @@ fn bad_publish_flags_end_the_connection() {
         }
     }
     catch_all.publish("good", "good", 1);
-    assert_eq!(catch_all.take().payload(), "good");
+    assert_eq!(catch_all.recv_and_ack().payload(), "good");
 }
 
 /// PAR-9, section 4.7.2: a PUBLISH to a topic that begins with `$` is refused or treated like any
@@ -168,7 +168,7 @@ fn publishing_to_reserved_topics_does_no_harm() {
         }
     }
     catch_all.publish("plain", "plain", 1);
-    assert_eq!(catch_all.take().payload(), "plain");
+    assert_eq!(catch_all.recv_and_ack().payload(), "plain");
 }
 
 /// After a PUBLISH and a PINGREQ, the broker must send a valid response or close the connection.
@@ -218,7 +218,7 @@ fn packets_may_arrive_byte_by_byte() {
             client.send(&[byte]);
         }
         client.wait_for(|packet| matches!(packet, Packet::Suback { .. }));
-        assert_eq!(client.take().payload(), "payload");
+        assert_eq!(client.recv_and_ack().payload(), "payload");
         client.wait_for(|packet| *packet == Packet::Pingresp);
     }
 }
@@ -245,7 +245,7 @@ fn removing_many_filters_does_not_delay_other_clients() {
         let filter_slices: Vec<&[u8]> = chunk.iter().map(Vec::as_slice).collect();
         assert!(greedy.unsubscribe(&filter_slices).iter().all(|code| *code == 0));
         healthy.publish("healthy", "alive", 1);
-        assert_eq!(healthy.take().payload(), "alive");
+        assert_eq!(healthy.recv_and_ack().payload(), "alive");
     }
     let removed = broker.cpu_ticks() - start - added;
     assert!(

@@ -90,7 +90,7 @@ fn queues_of_offline_clients_are_limited() {
     let bound = if crate::services().is_empty() { 48 } else { 160 };
     assert!(growth < bound * MIB, "{growth} KiB");
     let mut client = Client::connect(&broker, &Connect::v5("away7").persistent().resume());
-    (0..50).for_each(|_| drop(client.take()));
+    (0..50).for_each(|_| drop(client.recv_and_ack()));
     client.expect_silence(Duration::from_millis(100));
 }
 

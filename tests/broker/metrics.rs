@@ -17,7 +17,7 @@ fn flow_control_gauges_follow_the_connection() {
     }
     broker.await_metric("flowControl_inflightCount", 2.0);
     broker.await_metric("flowControl_delayedQueueSize", 3.0);
-    slow.take();
+    slow.recv_and_ack();
     broker.await_metric("flowControl_delayedQueueSize", 2.0);
     slow.reset();
     broker.await_metric("flowControl_inflightCount", 0.0);
@@ -38,14 +38,14 @@ fn every_metric_on_the_path_of_a_message_changes() {
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     for qos in 0..=2 {
         publisher.publish("t", "payload", qos);
-        live.take();
+        live.recv_and_ack();
     }
     publisher.retain("kept", "value");
     live.subscribe("kept", 0);
-    live.take();
+    live.recv_and_ack();
     let mut resumed = Client::connect(&broker, &Connect::v5("offline").persistent().resume());
-    resumed.take();
-    resumed.take();
+    resumed.recv_and_ack();
+    resumed.recv_and_ack();
     let page = broker.scrape();
     let value_of = |series: &str| {
         let line = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
@@ -82,7 +82,7 @@ fn a_qos2_message_is_counted_once() {
     // When the second message arrives, the dispatcher has read the PUBREL of the first.
     for qos in [2, 1] {
         publisher.publish("t", "payload", qos);
-        subscriber.take();
+        subscriber.recv_and_ack();
     }
     for series in [
         "incomingPublishMsg_published_total{statsName=\"totalMsgs\"}",
@@ -111,7 +111,7 @@ fn totals_are_logged_periodically() {
     let mut client = Client::connect(&broker, &Connect::v5("client"));
     client.subscribe("t", 1);
     client.publish("t", "m", 1);
-    client.take();
+    client.recv_and_ack();
     let deadline = Instant::now() + Duration::from_secs(10);
     let has_totals = |log: &str| log.contains("published=1") && log.contains("delivered=1");
     while !has_totals(&broker.log()) {

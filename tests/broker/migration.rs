@@ -118,7 +118,7 @@ fn everything_is_imported_from_mosquitto() {
     client.subscribe("plant/#", 2);
     let mut publisher = mosquitto.connect(&pump(Connect::v5("publisher").persistent()));
     publisher.publish("plant/a", "acknowledged", 2);
-    client.take();
+    client.recv_and_ack();
     publisher.publish("plant/a", "received", 2);
     let received = client.expect_publish().id;
     client.send(&wire::ack(5, received));
@@ -182,21 +182,21 @@ fn everything_is_imported_from_mosquitto() {
         other => panic!("expected PUBREL, but got {other:?}"),
     }
     client.send(&wire::ack(7, received));
-    let resent = client.take();
+    let resent = client.recv_and_ack();
     assert_eq!((resent.payload(), resent.id, resent.dup), ("sent".into(), sent, true));
     let expected: Vec<String> = (0..40)
         .map(|number| number.to_string())
         .chain(["with properties", "retained", "once"].map(str::to_owned))
         .collect();
     for payload in &expected {
-        let message = client.take();
+        let message = client.recv_and_ack();
         assert_eq!((message.payload(), message.dup), (payload.clone(), false));
     }
 
     let mut client = Client::connect(&broker, &v5_connect);
     assert!(client.session_present);
     for payload in &expected {
-        let message = client.take();
+        let message = client.recv_and_ack();
         assert_eq!(message.payload(), *payload);
         assert_eq!(message.properties.subscription_ids(), [7], "{payload}");
         let has_properties = payload == "with properties";
@@ -234,8 +234,8 @@ fn check_access(broker: &Broker) {
     assert_eq!(pump_client.subscribe("#", 1), 1);
     assert!(office_client.publish("own/office/o/x", "not for pump", 1) < 0x80);
     assert!(pump_client.publish("plant/x", "for pump", 1) < 0x80);
-    assert_eq!(pump_client.take().payload(), "retained");
-    assert_eq!(pump_client.take().payload(), "for pump");
+    assert_eq!(pump_client.recv_and_ack().payload(), "retained");
+    assert_eq!(pump_client.recv_and_ack().payload(), "for pump");
 }
 
 /// Operators have to learn about invalid users before they stop Mosquitto. Sluice must still be
@@ -292,7 +292,7 @@ fn the_session_of_a_connected_client_is_imported() {
     let mut client = Client::connect(&broker, &connect);
     assert!(client.session_present);
     for number in 0..30 {
-        assert_eq!(client.take().payload(), number.to_string());
+        assert_eq!(client.recv_and_ack().payload(), number.to_string());
     }
 }
 
@@ -341,7 +341,7 @@ fn the_broker_does_not_start_until_an_interrupted_import_is_repeated() {
     let output = import(&broker, &mosquitto, &[]);
     assert!(output.status.success(), "{}", text(&output));
     broker.start_again();
-    assert!(Client::connect(&broker, &connect).take().payload() == payload);
+    assert!(Client::connect(&broker, &connect).recv_and_ack().payload() == payload);
 }
 
 /// Checks that the folder and everything in it belongs to `nobody`.

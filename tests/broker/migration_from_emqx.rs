@@ -222,7 +222,7 @@ fn check_clients(broker: &Broker) {
     assert_eq!(pump.publish("public/x", "", 1), 0x87);
     assert_eq!(pump.subscribe("#", 1), 0x87);
     assert_eq!(pump.subscribe("public/#", 1), 1);
-    let message = pump.take();
+    let message = pump.recv_and_ack();
     assert_eq!((message.payload().as_str(), message.retain), ("kept", true));
     assert_eq!(message.properties.user().len(), 1);
     let mut root = Client::connect(broker, &Connect::v5("r").user("root").password("s3cret"));

@@ -166,7 +166,7 @@ fn everything_is_imported_from_the_tbmq_rest_api() {
     let mut pump = Client::connect(&broker, &Connect::v5("p").user("pump").password("s3cret"));
     assert_eq!(pump.publish("other", "", 1), 0x87);
     assert_eq!(pump.subscribe("plant/r", 1), 1);
-    let message = pump.take();
+    let message = pump.recv_and_ack();
     assert_eq!((message.payload().as_str(), message.properties.user().len()), ("kept", 1));
     Client::connect(&broker, &Connect::v5("open")).disconnect();
 }

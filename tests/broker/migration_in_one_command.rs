@@ -162,16 +162,16 @@ fn clients_continue_on_the_same_ports_after_one_command() {
     let [screen, laptop, valve, mut new] = sessions(&mosquitto).map(|(client, _)| client);
     for mut client in [screen, laptop, valve] {
         assert!(client.session_present);
-        assert_eq!(client.take().payload(), "queued");
+        assert_eq!(client.recv_and_ack().payload(), "queued");
     }
     assert!(new.session_present);
     new.send(&wire::publish(Level::V5, 0, "own/new/n/a", 0, &[], "subscribed"));
-    assert_eq!(new.take().payload(), "subscribed");
+    assert_eq!(new.recv_and_ack().payload(), "subscribed");
 
     let mut publisher = mosquitto.connect(&pump(Connect::v5("publisher")));
     assert_eq!(publisher.publish("valves/a", "", 1), 0x87);
     publisher.subscribe("plant/state", 1);
-    assert!(publisher.take().retain);
+    assert!(publisher.recv_and_ack().retain);
     tls.check_rules();
 }
 

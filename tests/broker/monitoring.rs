@@ -39,7 +39,7 @@ fn traffic_creates_no_new_metric_series() {
         let mut client = Client::connect(&broker, &Connect::v311(id));
         client.subscribe(format!("$share/g\"{number}/t{number}/#"), 1);
         client.publish(format!("t{number}/\"\n"), "m", 1);
-        client.take();
+        client.recv_and_ack();
         client.disconnect();
     }
     let after = series(&broker);
@@ -61,7 +61,7 @@ fn a_paused_broker_continues() {
     subscriber.expect_silence(Duration::from_millis(200));
     broker.resume();
     for id in 1..=20 {
-        assert_eq!(subscriber.take().payload(), id.to_string());
+        assert_eq!(subscriber.recv_and_ack().payload(), id.to_string());
     }
     publisher.ping();
 }
@@ -80,10 +80,13 @@ fn a_clean_restart_keeps_stored_data() {
     broker.restart();
     let mut client = Client::connect(&broker, &persistent);
     assert!(client.session_present);
-    assert_eq!([client.take().payload(), client.take().payload()], ["kept", "queued"]);
+    assert_eq!(
+        [client.recv_and_ack().payload(), client.recv_and_ack().payload()],
+        ["kept", "queued"]
+    );
     let mut late = Client::connect(&broker, &Connect::v5("late"));
     late.subscribe("t/#", 1);
-    let received = late.take();
+    let received = late.recv_and_ack();
     assert_eq!((received.payload().as_str(), received.retain), ("kept", true));
 }
 
@@ -96,5 +99,5 @@ fn a_delayed_will_is_published_when_the_session_ends() {
     watcher.subscribe("will", 1);
     let connect = Connect::v5("gone").will(Will::new("will", "at once").qos(1).delay(60));
     Client::connect(&broker, &connect).reset();
-    assert_eq!(watcher.take().payload(), "at once");
+    assert_eq!(watcher.recv_and_ack().payload(), "at once");
 }

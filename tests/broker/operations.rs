@@ -39,7 +39,7 @@ fn idle_connections_leave_file_descriptors_for_the_broker() {
     let payload = "x".repeat(60_000);
     for _ in 0..100 {
         assert_eq!(publisher.publish("t", &payload, 1), 0);
-        assert_eq!(subscriber.take().payload().len(), payload.len());
+        assert_eq!(subscriber.recv_and_ack().payload().len(), payload.len());
     }
     assert_eq!(broker.get("/actuator/health").0, 200);
     drop(idle);

@@ -55,7 +55,9 @@ fn live_messages_follow_the_backlog() {
             });
             while !order.is_complete(TOPICS, PER_TOPIC) {
                 for _ in 0..random.below(60) {
-                    let Some(publish) = sub.take_within(Duration::from_millis(50)) else { break };
+                    let Some(publish) = sub.recv_and_ack_within(Duration::from_millis(50)) else {
+                        break;
+                    };
                     order.check(&publish);
                 }
                 sub.reset();
@@ -94,7 +96,7 @@ fn many_publishers_on_one_topic_keep_their_order() {
         }
         let mut next = [0; PUBLISHERS];
         for _ in 0..PUBLISHERS * PER_PUBLISHER {
-            let payload = sub.take().payload();
+            let payload = sub.recv_and_ack().payload();
             let (number, index) = payload.split_once(' ').unwrap();
             let number: usize = number.parse().unwrap();
             assert_eq!(index.parse(), Ok(next[number]), "publisher {number}");
@@ -144,7 +146,7 @@ fn a_subscription_is_active_when_suback_arrives() {
         let topic = format!("g/{round}/x");
         sub.subscribe(format!("g/{round}/#"), (round % 3) as u8);
         publisher.publish(&topic, round.to_string(), (round % 2) as u8);
-        let received = sub.take();
+        let received = sub.recv_and_ack();
         assert_eq!((received.topic(), received.payload()), (topic, round.to_string()));
     }
     for round in 0..100_u16 {
@@ -152,7 +154,7 @@ fn a_subscription_is_active_when_suback_arrives() {
         let subscribe = wire::subscribe(Level::V5, 1000 + round, &[], &[(topic.as_bytes(), 1)]);
         let publish = wire::publish(Level::V5, 2, &topic, 2000 + round, &[], "own");
         sub.send(&wire::concat(&[&subscribe, &publish]));
-        assert_eq!(sub.take().topic(), topic, "SUBSCRIBE and PUBLISH in one write");
+        assert_eq!(sub.recv_and_ack().topic(), topic, "SUBSCRIBE and PUBLISH in one write");
     }
 }
 
@@ -186,7 +188,7 @@ fn acknowledgements_and_deliveries_are_in_packet_order() {
         }
     }
     for id in 1..=MESSAGES {
-        assert_eq!(sub.take().payload(), id.to_string());
+        assert_eq!(sub.recv_and_ack().payload(), id.to_string());
     }
 }
 
@@ -209,7 +211,7 @@ fn a_large_fan_out_keeps_the_order() {
     }
     for mut client in subscribers {
         for number in 0..MESSAGES {
-            assert_eq!(client.take().payload(), number.to_string());
+            assert_eq!(client.recv_and_ack().payload(), number.to_string());
         }
         client.ping();
     }
@@ -235,7 +237,7 @@ fn a_large_fan_out_reaches_the_queues_of_offline_clients() {
     for session in &sessions {
         let mut client = Client::connect(&broker, session);
         for number in 0..MESSAGES {
-            assert_eq!(client.take().payload(), number.to_string());
+            assert_eq!(client.recv_and_ack().payload(), number.to_string());
         }
         client.ping();
     }

@@ -145,13 +145,13 @@ fn large_messages_are_accepted_by_default() {
     live.subscribe("devices", 1);
     let mut publisher = Client::connect(&broker, &Connect::v311("publisher"));
     publisher.retain("devices", &payload);
-    assert!(live.take().payload() == payload, "the live copy differs");
+    assert!(live.recv_and_ack().payload() == payload, "the live copy differs");
     broker.kill_and_restart();
     let mut client = Client::connect(&broker, &offline);
-    assert!(client.take().payload() == payload, "the queued copy differs");
+    assert!(client.recv_and_ack().payload() == payload, "the queued copy differs");
     let mut late = Client::connect(&broker, &Connect::v311("late"));
     late.subscribe("devices", 0);
-    assert!(late.take().payload() == payload, "the retained copy differs");
+    assert!(late.recv_and_ack().payload() == payload, "the retained copy differs");
 }
 
 /// PRP-4, section 3.2.2.3.6: CONNACK announces the maximum packet size. A packet above it is
@@ -208,7 +208,7 @@ fn inbound_topic_aliases_are_resolved() {
         ("", 1, "u"),
     ] {
         assert_eq!(client.publish_with(topic, "m", 3, &alias(number)), 0);
-        assert_eq!(watcher.take().topic(), expected);
+        assert_eq!(watcher.recv_and_ack().topic(), expected);
     }
     let mut late = Client::connect(&broker, &Connect::v5("late"));
     late.subscribe("#", 1);
@@ -251,7 +251,7 @@ fn outbound_topic_aliases_respect_the_clients_maximum() {
                 publisher.publish(topic, topic, 1);
             }
             for topic in &topics {
-                let received = client.take();
+                let received = client.recv_and_ack();
                 assert_eq!(&received.payload(), topic);
                 let alias = received.properties.number(0x23);
                 assert!(
@@ -279,7 +279,7 @@ fn outbound_topic_aliases_respect_the_clients_maximum() {
         // A new connection knows none of the old aliases, so a queued message has its topic.
         publisher.publish(&topics[0], "queued", 1);
         let mut client = Client::connect(&broker, &connect);
-        let received = client.take();
+        let received = client.recv_and_ack();
         assert_eq!((received.topic(), received.payload().as_str()), (topics[0].clone(), "queued"));
         client.disconnect();
     }
@@ -295,7 +295,7 @@ fn expired_messages_are_counted() {
     client.subscribe("t", 2);
     let mut publisher = publisher(&broker);
     publisher.publish_with("t", "live", 2, &prop::u32(2, 30));
-    assert!([29, 30].contains(&client.take().properties.number(2).unwrap()));
+    assert!([29, 30].contains(&client.recv_and_ack().properties.number(2).unwrap()));
     client.ping();
     client.reset();
     let start = Instant::now();
@@ -313,13 +313,13 @@ fn expired_messages_are_counted() {
     std::thread::sleep(Duration::from_millis(1300));
     let mut client = Client::connect(&broker, &session);
     for number in [1, 3, 5, 7, 9] {
-        let received = client.take();
+        let received = client.recv_and_ack();
         assert_eq!(received.payload(), number.to_string());
         let expected = 30 - start.elapsed().as_secs() as u32;
         let left = received.properties.number(2).expect("an expiry");
         assert!(left.abs_diff(expected) <= 1 && left < 30, "{left} s left, not {expected}");
     }
-    let received = client.take();
+    let received = client.recv_and_ack();
     assert_eq!(
         (received.payload().as_str(), received.properties.number(2)),
         ("without expiry", None)
@@ -343,12 +343,12 @@ fn queued_messages_expire_after_the_configured_time() {
     publisher.publish_with("t", "by the publisher", 2, &prop::u32(2, 60));
     std::thread::sleep(Duration::from_millis(1200));
     let mut client = Client::connect(&broker, &session);
-    assert_eq!(client.take().payload(), "by the publisher");
+    assert_eq!(client.recv_and_ack().payload(), "by the publisher");
     client.expect_silence(QUIET);
     broker.await_dropped("Message expired", 1);
 }
 
-/// Every property that PUBLISH can have, with repeated User Properties.
+/// Every PUBLISH property that the broker forwards unchanged, with repeated User Properties.
 fn all_properties() -> (Vec<u8>, Vec<(String, String)>) {
     let mut properties = wire::concat(&[
         &prop::byte(0x01, 1),
@@ -373,7 +373,7 @@ fn properties_arrive_unaltered_on_every_path() {
     let mut broker = Broker::start();
     let (properties, pairs) = all_properties();
     let check = |client: &mut Client| {
-        let received = client.take();
+        let received = client.recv_and_ack();
         assert_eq!(received.payload(), "m");
         assert_eq!(received.properties.number(0x01), Some(1));
         assert_eq!(received.properties.bytes(0x08), Some(b"answer/here".as_slice()));
@@ -397,7 +397,7 @@ fn properties_arrive_unaltered_on_every_path() {
     assert_eq!(publisher.publish_with("t", "m", 3, &properties), 0);
     check(&mut live);
     check(&mut member);
-    assert_eq!(v3_client.take().payload(), "m");
+    assert_eq!(v3_client.recv_and_ack().payload(), "m");
     check(&mut Client::connect(&broker, &Connect::v5("queued").persistent()));
     check(&mut connect(&broker, "late"));
     let will = Will::new("t", "m").qos(1).with(properties.clone());

@@ -29,7 +29,8 @@ fn subscriber(broker: &Broker, level: Level) -> Client {
 /// Expects exactly these payloads.
 #[track_caller]
 fn assert_receives(subscriber: &mut Client, expected: &[&str]) {
-    let received: Vec<String> = expected.iter().map(|_| subscriber.take().payload()).collect();
+    let received: Vec<String> =
+        expected.iter().map(|_| subscriber.recv_and_ack().payload()).collect();
     assert_eq!(received, expected);
     subscriber.ping();
     subscriber.expect_silence(Duration::from_millis(50));
@@ -87,7 +88,7 @@ fn a_dup_of_an_unknown_id_is_a_new_message() {
         publisher.send(&wire::publish(level, DUP | 2, "t", 10, &[], "one"));
         publisher.acknowledged(AckKind::Puback, 10);
         for expected in ["two", "one"] {
-            let received = sub.take();
+            let received = sub.recv_and_ack();
             assert_eq!((received.payload().as_str(), received.dup), (expected, false));
         }
         sub.ping();
@@ -164,10 +165,11 @@ fn completed_deliveries_stay_completed_after_a_kill() {
         publisher.acknowledged_all(kind, 1..=MESSAGES as u16);
 
         let mut sub = Client::connect(&broker, &connect);
-        let mut done: Vec<String> = (0..RECEIVED - WINDOW).map(|_| sub.take().payload()).collect();
+        let mut done: Vec<String> =
+            (0..RECEIVED - WINDOW).map(|_| sub.recv_and_ack().payload()).collect();
         sub.ping();
         await_stored_acknowledgements(&broker);
-        done.extend((0..WINDOW).map(|_| sub.take().payload()));
+        done.extend((0..WINDOW).map(|_| sub.recv_and_ack().payload()));
         sub.ping();
         broker.kill_and_restart();
         let mut sub = Client::connect(&broker, &connect);
@@ -223,7 +225,7 @@ fn expiry_does_not_end_a_started_exchange() {
     let mut sub = Client::connect(&broker, &connect);
     assert_eq!(sub.acknowledged(AckKind::Pubrel, started.id), 0, "PUBREL is repeated");
     sub.send(&wire::ack(7, started.id));
-    let resent = sub.take();
+    let resent = sub.recv_and_ack();
     assert_eq!(
         (resent.id, resent.dup),
         (waiting.id, true),
@@ -253,7 +255,7 @@ fn every_message_is_delivered_or_counted_as_dropped() {
     let mut probe = Client::connect(&broker, &Connect::v311("probe"));
     probe.subscribe("probe", 1);
     probe.publish("probe", "", 1);
-    probe.take();
+    probe.recv_and_ack();
     let mut sub = Client::connect(&broker, &connect);
     let received = sub.drain_at_least(LIMIT, Duration::from_millis(300));
     let expected: Vec<String> =
@@ -281,7 +283,7 @@ fn acknowledgements_carry_success_codes_only() {
     let mut sub = subscriber(&broker, Level::V5);
     for qos in [1, 2] {
         assert!([0, 0x10].contains(&publisher.publish("t", "x", qos)), "QoS {qos}");
-        assert_eq!(sub.take().qos, qos);
+        assert_eq!(sub.recv_and_ack().qos, qos);
     }
 }
 

@@ -48,8 +48,8 @@ fn delivered(broker: &Broker) -> usize {
     broker.metric("deliveredMsgs_total").unwrap_or(0.0) as usize
 }
 
-fn take(client: &mut Client, copies: usize) -> Vec<Publish> {
-    (0..copies).map(|_| client.take()).collect()
+fn recv_and_ack_copies(client: &mut Client, copies: usize) -> Vec<Publish> {
+    (0..copies).map(|_| client.recv_and_ack()).collect()
 }
 
 /// QUO-1, QUO-2, QUO-3, QUO-5: a message costs one token, plus one for each persistent subscriber
@@ -75,11 +75,17 @@ fn a_publish_is_charged_for_its_whole_fan_out() {
     assert_eq!(codes, [0, 0, 0, 0, 0, 0x97, 0x97, 0x97], "each message costs four tokens");
     let payload = |publish: &Publish| String::from_utf8(publish.payload.clone()).unwrap();
     let expected = ["0", "1", "2", "3", "4"];
-    assert_eq!(take(&mut online, 5).iter().map(payload).collect::<Vec<_>>(), expected);
+    assert_eq!(
+        recv_and_ack_copies(&mut online, 5).iter().map(payload).collect::<Vec<_>>(),
+        expected
+    );
     broker.eventually("messages are delivered", |broker| delivered(broker) == 10);
     assert_eq!(members.iter_mut().map(sent_so_far).sum::<usize>(), 5);
     let mut reconnected = Client::connect(&broker, &offline.resume());
-    assert_eq!(take(&mut reconnected, 5).iter().map(payload).collect::<Vec<_>>(), expected);
+    assert_eq!(
+        recv_and_ack_copies(&mut reconnected, 5).iter().map(payload).collect::<Vec<_>>(),
+        expected
+    );
     broker.await_dropped("Rate limits", 3);
     let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
     v3_client.send(&wire::publish(Level::V311, 0, "t/x", 0, &[], "m"));
@@ -117,10 +123,10 @@ fn retained_messages_stop_at_the_quota() {
     (0..4).for_each(|n| assert_eq!(publisher.retain(format!("t/{n}"), "v") & 0x80, 0));
     let mut first = Client::connect(&broker, &Connect::v5("first"));
     assert_eq!(first.subscribe("t/#", 0), 0);
-    take(&mut first, 4);
+    recv_and_ack_copies(&mut first, 4);
     let mut second = Client::connect(&broker, &Connect::v5("second").persistent());
     assert_eq!(second.subscribe("t/#", 1), 1);
-    take(&mut second, 2);
+    recv_and_ack_copies(&mut second, 2);
     let mut third = Client::connect(&broker, &Connect::v311("third"));
     assert_eq!(third.subscribe("t/#", 0), 0);
     assert!(third.drain(QUIET).is_empty());
@@ -235,19 +241,19 @@ fn copies_into_persistent_queues_are_rate_limited() {
     plain.subscribe("later", 1);
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     publish(&mut publisher, "t/x", 3);
-    take(&mut plain, 3);
+    recv_and_ack_copies(&mut plain, 3);
     broker.eventually("dropped messages are counted", |broker| broker.dropped("Rate limits") == 4);
     assert_eq!(broker.metric("rateLimited_total"), Some(4.0));
     // The broker counts refused copies first, and records them in the publish log afterwards. Once
     // a later message has been routed, that record is stored.
     publish(&mut publisher, "later", 1);
-    take(&mut plain, 1);
+    recv_and_ack_copies(&mut plain, 1);
     broker.kill_and_restart();
     // Because of that record, the replay after the restart does not queue the refused copies.
     publish(&mut Client::connect(&broker, &Connect::v5("p")), "end", 1);
     let got_second_message = connects.into_iter().filter(|connect| {
         let mut client = Client::connect(&broker, &connect.clone().resume());
-        assert_eq!(client.take().payload, b"0");
+        assert_eq!(client.recv_and_ack().payload, b"0");
         let extra = client.drain(Duration::from_secs(1));
         assert!(
             extra.len() <= 1 && extra.iter().all(|publish| publish.payload == b"1"),

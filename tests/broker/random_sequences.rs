@@ -123,7 +123,7 @@ impl RandomTest {
             let mut received = 0;
             for peer in &mut self.peers {
                 let wait = Duration::from_millis(2);
-                while let Some(publish) = peer.client.take_within(wait) {
+                while let Some(publish) = peer.client.recv_and_ack_within(wait) {
                     peer.received.push(publish.payload());
                     received += 1;
                 }

@@ -44,7 +44,7 @@ fn take_until_end(broker: &Broker, subscriber: &mut Client) -> Vec<Publish> {
     publisher.publish("t/end", "", 1);
     let mut received = Vec::new();
     loop {
-        let publish = subscriber.take();
+        let publish = subscriber.recv_and_ack();
         if publish.topic() == "t/end" {
             return received;
         }
@@ -92,7 +92,7 @@ fn v3_clients_over_the_limit_are_disconnected() {
             let acks = |packet: &Packet| matches!(packet, Packet::Ack { .. });
             assert!(closed.packets.iter().all(acks), "{level:?} QoS {qos}: {closed:?}");
             for n in 1..=10 {
-                assert_eq!(subscriber.take().payload, n.to_string().as_bytes());
+                assert_eq!(subscriber.recv_and_ack().payload, n.to_string().as_bytes());
             }
             broker.await_dropped("Rate limits", 1);
         }

@@ -67,7 +67,7 @@ fn a_will_over_the_retained_limit_is_sent_but_not_retained() {
     publisher.subscribe("w", 1);
     let will = Will::new("w", "gone").qos(1).retain();
     Client::connect(&broker, &Connect::v5("client").will(will)).reset();
-    assert_eq!(publisher.take().payload(), "gone");
+    assert_eq!(publisher.recv_and_ack().payload(), "gone");
     broker.eventually("the Will is counted", |broker| broker.dropped("Quota exceeded") == 1);
     assert_eq!(broker.metric("retainedMessages"), Some(1.0));
 }
@@ -104,7 +104,7 @@ fn the_number_of_subscriptions_per_client_is_limited() {
     assert_eq!(["a", "b", "c"].map(|filter| v3_client.subscribe(filter, 1)), [1, 1, 0x80]);
     let mut publisher = publisher(&broker);
     publisher.publish("d", "m", 1);
-    assert_eq!(client.take().topic(), "d");
+    assert_eq!(client.recv_and_ack().topic(), "d");
 }
 
 /// Thousands of different filters with `+` can match the same topic. Without a limit, matching them
@@ -269,7 +269,7 @@ fn expired_messages_do_not_displace_live_ones_in_a_queue() {
     }
     let mut offline = Client::connect(&broker, &connect);
     for number in (0..40).chain(100..130) {
-        assert_eq!(offline.take().payload(), number.to_string());
+        assert_eq!(offline.recv_and_ack().payload(), number.to_string());
     }
     offline.ping();
     offline.expect_silence(Duration::from_millis(50));

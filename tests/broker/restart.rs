@@ -44,25 +44,25 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
     for connect in &connects {
         let mut client = Client::connect(&broker, connect);
         assert!(client.session_present);
-        assert_eq!(client.take().payload(), "retained");
+        assert_eq!(client.recv_and_ack().payload(), "retained");
         for number in 0..50 {
-            assert_eq!(client.take().payload(), number.to_string());
+            assert_eq!(client.recv_and_ack().payload(), number.to_string());
         }
-        assert_eq!(client.take().payload(), "qos 2");
-        assert_eq!(client.take().payload(), "once");
+        assert_eq!(client.recv_and_ack().payload(), "qos 2");
+        assert_eq!(client.recv_and_ack().payload(), "once");
         client.ping();
         client.expect_silence(SECOND / 4);
         client.unsubscribe(&[b"b/#"]);
         client.subscribe("own", 1);
         publisher.publish("removed", "not subscribed", 1);
         publisher.publish("own", "live", 1);
-        assert_eq!(client.take().payload(), "live");
+        assert_eq!(client.recv_and_ack().payload(), "live");
         client.unsubscribe(&[b"own"]);
         client.disconnect();
     }
     let mut late = Client::connect(&broker, &Connect::v5("late"));
     late.subscribe("b/r", 1);
-    assert_eq!(late.take().payload(), "retained");
+    assert_eq!(late.recv_and_ack().payload(), "retained");
 }
 
 /// INV-2: a node whose dispatcher has panicked must not keep acknowledging messages that it cannot
@@ -93,7 +93,7 @@ fn a_panic_of_the_dispatcher_stops_the_node() {
     std::fs::remove_file(&trigger).unwrap();
     broker.start_again();
     let mut client = Client::connect(&broker, &connect);
-    assert_eq!(client.take().payload(), "acknowledged");
+    assert_eq!(client.recv_and_ack().payload(), "acknowledged");
 }
 
 /// INV-2: repeated crashes while a client publishes lose no acknowledged message.
@@ -123,7 +123,7 @@ fn kills_while_publishing_lose_nothing() {
     let mut client = Client::connect(&broker, &connect);
     assert!(client.session_present);
     let mut received: Vec<String> = Vec::new();
-    while let Some(publish) = client.take_within(SECOND) {
+    while let Some(publish) = client.recv_and_ack_within(SECOND) {
         received.push(publish.payload());
     }
     received.retain(|payload| !payload.contains("open"));
@@ -145,7 +145,7 @@ fn subscriber_acknowledgements_are_stored_promptly() {
         let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
         for number in 0..MESSAGES {
             publisher.publish("t", number.to_string(), 1);
-            client.take();
+            client.recv_and_ack();
         }
         client.ping();
         sleep(pause);
@@ -182,7 +182,7 @@ fn repeated_kills_do_not_fill_the_queue_of_a_client_that_acknowledges() {
         publisher.send(&(next..).zip(&ids).flat_map(packet).collect::<Vec<u8>>());
         publisher.acknowledged_all(AckKind::Puback, ids);
         while next < round * PER_ROUND {
-            let number: usize = client.take().payload().parse().unwrap();
+            let number: usize = client.recv_and_ack().payload().parse().unwrap();
             assert!(number <= next, "got {number} instead of {next}");
             next += usize::from(number == next);
         }
@@ -206,7 +206,7 @@ fn messages_delivered_before_a_kill_are_not_counted_as_dropped() {
         client.subscribe("t", 1);
         for number in 0..10 {
             publisher.publish("t", number.to_string(), number % 2);
-            assert_eq!(client.take().payload(), number.to_string());
+            assert_eq!(client.recv_and_ack().payload(), number.to_string());
         }
         client.ping();
         client.disconnect();
@@ -317,7 +317,7 @@ fn wills_are_published_and_sessions_expire_after_a_kill() {
     let restarted = Instant::now();
     let mut watcher = Client::connect(&broker, &Connect::v5("watcher").persistent());
     let _reconnected = Client::connect(&broker, &connect("back", 0));
-    let mut topics = [watcher.take().topic(), watcher.take().topic()];
+    let mut topics = [watcher.recv_and_ack().topic(), watcher.recv_and_ack().topic()];
     topics.sort_unstable();
     assert_eq!(topics, ["w/lost", "w/plain"]);
     let waited = restarted.elapsed();
@@ -365,6 +365,6 @@ fn a_clean_stop_under_load_loses_nothing() {
     let mut client = Client::connect(&broker, &kept);
     assert!(client.session_present);
     for number in 0..acked {
-        assert_eq!(client.take().payload(), number.to_string());
+        assert_eq!(client.recv_and_ack().payload(), number.to_string());
     }
 }

@@ -50,12 +50,12 @@ fn live_messages_keep_retain_only_with_retain_as_published() {
     let mut publisher = publisher(&broker);
     publisher.retain("t", "live");
     for (client, (_, _, retain)) in clients.iter_mut().zip(&connects) {
-        assert_eq!(client.take().retain, *retain);
+        assert_eq!(client.recv_and_ack().retain, *retain);
     }
     clients.into_iter().for_each(Client::disconnect);
     publisher.retain("t", "queued");
     for (connect, _, retain) in &connects {
-        let received = Client::connect(&broker, connect).take();
+        let received = Client::connect(&broker, connect).recv_and_ack();
         assert_eq!((received.payload().as_str(), received.retain), ("queued", *retain));
     }
 }
@@ -70,7 +70,7 @@ fn retained_messages_are_sent_with_the_retain_flag() {
     live.subscribe("t", 2);
     let mut publisher = publisher(&broker);
     assert_eq!(publisher.publish_with("t", "r", 2 << 1 | 1, &[]), 0);
-    let received = live.take();
+    let received = live.recv_and_ack();
     assert_eq!((received.payload().as_str(), received.retain, received.qos), ("r", false, 2));
     for level in Level::ALL {
         for qos in 0..3 {
@@ -80,7 +80,7 @@ fn retained_messages_are_sent_with_the_retain_flag() {
                 }
                 let mut late = Client::connect(&broker, &Connect::new(level, "late"));
                 late.subscribe("t", options);
-                let received = late.take();
+                let received = late.recv_and_ack();
                 assert_eq!(
                     (received.payload().as_str(), received.retain, received.qos),
                     ("r", true, qos)
@@ -102,9 +102,9 @@ fn an_empty_payload_clears_the_retained_message() {
     });
     let mut live = client(&broker, "live");
     live.subscribe("t", 1);
-    assert_eq!(live.take().payload(), "a");
+    assert_eq!(live.recv_and_ack().payload(), "a");
     publisher.retain("t", "");
-    let received = live.take();
+    let received = live.recv_and_ack();
     assert_eq!((received.payload().as_str(), received.retain), ("", false));
     live.expect_silence(QUIET);
     assert!(retained_topics(&broker, "late", "t").is_empty());
@@ -129,7 +129,7 @@ fn retain_handling_is_honoured() {
         // The retained message of `end` is a marker: it is always sent, and arrives after any
         // retained message of `t`.
         client.subscribe("end", 1);
-        std::iter::from_fn(|| Some(client.take().topic()))
+        std::iter::from_fn(|| Some(client.recv_and_ack().topic()))
             .take_while(|topic| topic != "end")
             .count()
     };
@@ -161,7 +161,10 @@ fn each_pipelined_subscribe_receives_the_retained_message() {
         for _ in 0..20 {
             client.wait_for(|packet| matches!(packet, Packet::Suback { .. }));
         }
-        assert_eq!((0..20).map(|_| client.take()).filter(|publish| publish.retain).count(), 20);
+        assert_eq!(
+            (0..20).map(|_| client.recv_and_ack()).filter(|publish| publish.retain).count(),
+            20
+        );
     }
 }
 
@@ -174,7 +177,7 @@ fn a_second_subscribe_sends_the_retained_message_again() {
     publisher.retain("t", "r");
     let mut client = Client::connect(&broker, &Connect::v311("s"));
     client.subscribe("t", 1);
-    assert!(client.take().retain);
+    assert!(client.recv_and_ack().retain);
     let (mut live, mut kept) = (Vec::new(), 0);
     for number in 0..200 {
         publisher.publish("t", number.to_string(), 1);
@@ -184,7 +187,7 @@ fn a_second_subscribe_sends_the_retained_message_again() {
     }
     client.wait_for(|packet| matches!(packet, Packet::Suback { .. }));
     while live.len() < 200 || kept == 0 {
-        let received = client.take();
+        let received = client.recv_and_ack();
         if received.retain {
             kept += 1;
         } else {
@@ -223,7 +226,7 @@ fn a_retained_message_expires() {
     std::thread::sleep(Duration::from_millis(1100));
     let mut early = client(&broker, "early");
     early.subscribe("t", 1);
-    let left = early.take().properties.number(2).expect("an expiry");
+    let left = early.recv_and_ack().properties.number(2).expect("an expiry");
     let expected = 3 - start.elapsed().as_secs() as u32;
     assert!((1..=2).contains(&left) && left.abs_diff(expected) <= 1, "{left} s left");
     broker
@@ -266,7 +269,7 @@ fn message_expiry_survives_a_restart() {
     let mut late = client(&broker, "late");
     late.subscribe("r/#", 1);
     for mut client in [late, Client::connect(&broker, &session)] {
-        let received = client.take();
+        let received = client.recv_and_ack();
         assert!(received.topic().ends_with("/long"), "{}", received.topic());
         let left = received.properties.number(2).expect("an expiry");
         assert!((40..=58).contains(&left), "{left} s left");
@@ -301,7 +304,8 @@ fn a_wildcard_returns_every_retained_message() {
         let mut client = Client::open_with_small_buffer(&broker, Level::V5).handshake(&connect);
         client.subscribe("many/#", qos);
         std::thread::sleep(QUIET);
-        let received: BTreeSet<String> = (0..TOPICS).map(|_| client.take().topic()).collect();
+        let received: BTreeSet<String> =
+            (0..TOPICS).map(|_| client.recv_and_ack().topic()).collect();
         assert_eq!(received.len(), TOPICS);
         client.expect_silence(QUIET);
     }
@@ -321,7 +325,7 @@ fn an_old_retained_message_reaches_a_persistent_session() {
     std::thread::sleep(Duration::from_millis(2200));
     let mut client = Client::connect(&broker, &Connect::v5("s").persistent());
     client.subscribe("t", 1);
-    assert_eq!(client.take().payload(), "old");
+    assert_eq!(client.recv_and_ack().payload(), "old");
 }
 
 /// RET-11, DEV-5: retained messages evict neither each other nor live messages from a session's
@@ -346,7 +350,7 @@ fn retained_messages_do_not_displace_queued_ones() {
         client.wait_for(|packet| matches!(packet, Packet::Suback { .. }));
     }
     std::thread::sleep(QUIET);
-    let received: Vec<_> = (0..LIVE + 20 * 50).map(|_| client.take()).collect();
+    let received: Vec<_> = (0..LIVE + 20 * 50).map(|_| client.recv_and_ack()).collect();
     let (retained, live): (Vec<_>, Vec<_>) = received.iter().partition(|publish| publish.retain);
     assert!(live.iter().map(|publish| publish.payload().parse::<usize>().unwrap()).eq(0..LIVE));
     let topics: BTreeSet<String> = retained.iter().map(|publish| publish.topic()).collect();
@@ -446,11 +450,11 @@ fn an_earlier_replay_does_not_hide_a_retained_message() {
     let unacknowledged = client.expect_publish();
     client.subscribe("t", 0);
     publisher.retain("t", "new");
-    assert!(!client.take().retain);
+    assert!(!client.recv_and_ack().retain);
     client.subscribe("t", 0);
     client.send(&wire::ack(4, unacknowledged.id));
-    assert_eq!(client.take().topic(), "a/2");
-    let resent = client.take();
+    assert_eq!(client.recv_and_ack().topic(), "a/2");
+    let resent = client.recv_and_ack();
     assert!(resent.retain && resent.topic() == "t");
 }
 
@@ -570,7 +574,7 @@ fn topics_until_end(client: &mut Client, end_markers: usize) -> Vec<String> {
             .extend(client.drain(Duration::from_millis(20)).iter().map(|publish| publish.topic()));
     }
     while seen < end_markers {
-        match client.take().topic() {
+        match client.recv_and_ack().topic() {
             topic if topic == END => seen += 1,
             topic => drop(received.insert(topic)),
         }
@@ -665,7 +669,7 @@ fn retained_messages_survive_a_kill() {
     late.subscribe("k/#", 2);
     let mut seen = BTreeSet::new();
     for _ in 0..TOPICS {
-        let received = late.take();
+        let received = late.recv_and_ack();
         let number: u16 = received.topic()[2..].parse().unwrap();
         assert_eq!((received.qos, received.retain), ((1 + number % 2) as u8, true));
         assert_eq!(received.properties.user(), [("n".to_owned(), number.to_string())]);

@@ -17,7 +17,7 @@ fn every_server_packet_is_well_formed() {
         assert_eq!(client.subscribe_with(&[(b"t/#", 2), (b"u", 0)], &[]), [2, 0]);
         for qos in 0..3 {
             assert!(client.publish("t/a", [qos], qos) < 0x80);
-            let received = client.take();
+            let received = client.recv_and_ack();
             assert_eq!(
                 (received.qos, received.dup, received.retain, received.topic()),
                 (qos, false, false, "t/a".into())

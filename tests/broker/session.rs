@@ -56,7 +56,7 @@ fn an_expired_session_is_removed() {
     }
     let mut not_expired = Client::connect(&broker, &connect("not expired", 0));
     assert!(not_expired.session_present);
-    assert_eq!(not_expired.take().payload(), "queued");
+    assert_eq!(not_expired.recv_and_ack().payload(), "queued");
 }
 
 /// SES-2, section 3.14.2.2.2: the expiry interval in DISCONNECT replaces the one in CONNECT. With
@@ -96,7 +96,7 @@ fn disconnect_cannot_set_an_expiry_if_connect_had_none() {
         assert_eq!(client.session_present, resumes);
         client.send(&disconnect_with_expiry(10));
         client.expect_disconnect(&[0x82]);
-        assert_eq!(watcher.take().payload(), "error");
+        assert_eq!(watcher.recv_and_ack().payload(), "error");
         let mut client = Client::connect(&broker, &connect);
         assert!(!client.session_present);
         client.send(&disconnect_with_expiry(0));
@@ -157,13 +157,13 @@ fn a_resumed_session_receives_missed_messages() {
             let mut client = Client::connect(&broker, &resumed);
             // MQTT 3.1 has no Session Present.
             assert_eq!(client.session_present, connect.level != Level::V31);
-            let received = client.take();
+            let received = client.recv_and_ack();
             assert_eq!(
                 (received.payload(), received.qos, received.dup),
                 ("missed".into(), qos, false)
             );
             publisher.publish("t", "live", qos);
-            assert_eq!(client.take().payload(), "live");
+            assert_eq!(client.recv_and_ack().payload(), "live");
             client.disconnect();
             let clean = Connect::new(connect.level, connect.id());
             Client::connect(&broker, &clean).disconnect();
@@ -229,7 +229,7 @@ fn a_clean_start_deletes_the_previous_session() {
         }
     };
     let expect = |client: &mut Client, range: std::ops::Range<usize>| {
-        range.for_each(|number| assert_eq!(client.take().payload(), number.to_string()));
+        range.for_each(|number| assert_eq!(client.recv_and_ack().payload(), number.to_string()));
     };
     for level in [Level::V311, Level::V5] {
         let kept = Connect::new(level, "x").persistent();
@@ -325,7 +325,7 @@ fn resuming_sends_no_retained_message() {
         let connect = Connect::new(level, format!("{level:?}")).persistent();
         let mut client = Client::connect(&broker, &connect);
         client.subscribe("t", 1);
-        assert_eq!(client.take().payload(), "r");
+        assert_eq!(client.recv_and_ack().payload(), "r");
         client.ping();
         client.reset();
         broker.await_metric("connectedSessions", 1.0);
@@ -333,7 +333,7 @@ fn resuming_sends_no_retained_message() {
         client.ping();
         client.expect_silence(SECOND);
         client.subscribe("t", 1);
-        let received = client.take();
+        let received = client.recv_and_ack();
         assert_eq!((received.payload(), received.retain), ("r".into(), true));
         client.disconnect();
     }
@@ -372,10 +372,10 @@ fn a_session_continues_across_protocol_versions() {
         publisher.publish("t", format!("two {number}"), 2);
         let mut client = Client::connect(&broker, connect);
         assert!(client.session_present, "step {number}");
-        assert_eq!(client.take().payload(), format!("one {number}"));
-        assert_eq!(client.take().payload(), format!("two {number}"));
+        assert_eq!(client.recv_and_ack().payload(), format!("one {number}"));
+        assert_eq!(client.recv_and_ack().payload(), format!("two {number}"));
         publisher.publish("t", "live", 2);
-        assert_eq!(client.take().payload(), "live");
+        assert_eq!(client.recv_and_ack().payload(), "live");
         client.ping();
         client.disconnect();
     }

@@ -46,14 +46,14 @@ fn another_user_cannot_take_over_a_session() {
         client.subscribe("t", 1);
         other_users.iter().for_each(|connect| refused(&broker, connect));
         client.publish("t", "live", 1);
-        assert_eq!(client.take().payload(), "live");
+        assert_eq!(client.recv_and_ack().payload(), "live");
         client.ping();
         client.disconnect();
         let mut publisher = Client::connect(&broker, &Connect::v5("p").user("other").password("p"));
         publisher.publish("t", "queued", 1);
         other_users.iter().for_each(|connect| refused(&broker, connect));
         let mut client = Client::connect(&broker, &owner);
-        assert_eq!(client.take().payload(), "queued");
+        assert_eq!(client.recv_and_ack().payload(), "queued");
         client.ping();
         client.disconnect();
     }

@@ -95,7 +95,7 @@ impl Received {
         let mut deadline = Instant::now() + TIMEOUT;
         while count(self) < total {
             for (index, member) in members.iter_mut().enumerate() {
-                while let Some(publish) = member.take_within(POLL) {
+                while let Some(publish) = member.recv_and_ack_within(POLL) {
                     self.record(index, &publish);
                     deadline = Instant::now() + TIMEOUT;
                 }
@@ -162,7 +162,7 @@ fn the_first_members_receive_the_group_backlog() {
             publish(publisher, topic, 1, from..from + 50);
         }
         for (index, member) in members.iter_mut().enumerate() {
-            while let Some(publish) = member.take_within(POLL) {
+            while let Some(publish) = member.recv_and_ack_within(POLL) {
                 received.record(index, &publish);
             }
         }
@@ -194,11 +194,11 @@ fn qos_0_members_get_no_duplicates_and_resumed_members_get_messages() {
     let mut first = members.remove(0);
     // The member changes to QoS 0. It still acknowledges the messages that were sent at QoS 1.
     assert_eq!(first.subscribe("$share/g/t", 0), 0);
-    while let Some(publish) = first.take_within(QUIET) {
+    while let Some(publish) = first.recv_and_ack_within(QUIET) {
         received.record(0, &publish);
     }
     publish(&mut publisher, "t", 1, 100..110);
-    while let Some(publish) = first.take_within(QUIET) {
+    while let Some(publish) = first.recv_and_ack_within(QUIET) {
         received.record(0, &publish);
     }
     first.ping();
@@ -210,7 +210,7 @@ fn qos_0_members_get_no_duplicates_and_resumed_members_get_messages() {
     let deadline = Instant::now() + TIMEOUT;
     while !(110..120).all(|number| received.counts.contains_key(&("t".to_owned(), number))) {
         assert!(Instant::now() < deadline, "a resumed member receives nothing");
-        while let Some(publish) = members[0].take_within(POLL) {
+        while let Some(publish) = members[0].recv_and_ack_within(POLL) {
             received.record(1, &publish);
         }
     }
@@ -239,7 +239,7 @@ fn the_group_backlog_is_dropped_with_the_last_member() {
     member.subscribe("$share/g/t", 1);
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     publish(&mut publisher, "t", 1, 30..31);
-    assert_eq!(member.take().payload(), "30");
+    assert_eq!(member.recv_and_ack().payload(), "30");
     member.expect_silence(QUIET);
 }
 
@@ -294,7 +294,7 @@ fn unsent_messages_of_a_disconnected_member_go_to_the_others() {
     received.assert_no_duplicates();
     received.assert_order();
     let mut reconnected = Client::connect(&broker, &slow);
-    let resent: Vec<Publish> = (0..5).map(|_| reconnected.take()).collect();
+    let resent: Vec<Publish> = (0..5).map(|_| reconnected.recv_and_ack()).collect();
     let payloads =
         |publishes: &[Publish]| publishes.iter().map(Publish::payload).collect::<Vec<_>>();
     assert_eq!(payloads(&sent), payloads(&resent));
@@ -375,7 +375,7 @@ fn a_started_qos_2_exchange_stays_with_its_member() {
     let mut a = Client::connect(&broker, &member("a"));
     a.acknowledged(AckKind::Pubrel, first.id);
     a.send(&wire::ack(7, first.id));
-    let resent = a.take();
+    let resent = a.recv_and_ack();
     assert!(resent.dup && resent.id == second.id && resent.payload() == "1");
     b.expect_silence(QUIET);
 }
@@ -400,7 +400,7 @@ fn an_unsubscribed_member_returns_its_messages_on_disconnect() {
     received.collect(&mut members, 20);
     received.assert_no_duplicates();
     let mut a = Client::connect(&broker, &member("a"));
-    assert_eq!(a.take().topic(), "plain");
+    assert_eq!(a.recv_and_ack().topic(), "plain");
     a.expect_silence(QUIET);
 }
 

@@ -125,7 +125,7 @@ fn unacknowledged_messages_of_a_non_persistent_member_go_to_the_others() {
         slow.subscribe("$share/g/t", 1);
         let mut publisher = Client::connect(&broker, &Connect::v5("p"));
         publish(&mut publisher, "t", 1, 0..50);
-        let taken: Vec<String> = (0..5).map(|_| slow.take().payload()).collect();
+        let taken: Vec<String> = (0..5).map(|_| slow.recv_and_ack().payload()).collect();
         assert_eq!(taken, ["0", "1", "2", "3", "4"]);
         slow.ping();
         let mut others = members(&broker, 0..3, "$share/g/t");

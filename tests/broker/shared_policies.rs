@@ -48,7 +48,7 @@ fn receive_all(members: &mut [Client], total: usize) -> Vec<Vec<(String, String)
     let deadline = Instant::now() + TIMEOUT;
     while received.iter().map(Vec::len).sum::<usize>() < total {
         for (member, received) in members.iter_mut().zip(&mut received) {
-            while let Some(publish) = member.take_within(POLL) {
+            while let Some(publish) = member.recv_and_ack_within(POLL) {
                 received.push((publish.topic(), publish.payload()));
             }
         }
@@ -171,7 +171,7 @@ fn shared_subscriptions_can_be_disabled() {
     let requested: [(&[u8], u8); 2] = [(b"$share/g/t", 1), (b"t", 1)];
     assert_eq!(v3_client.subscribe_with(&requested, &[]), [0x80, 1]);
     Client::connect(&broker, &Connect::v5("p")).publish("t", "m", 1);
-    assert_eq!(v3_client.take().payload(), "m");
+    assert_eq!(v3_client.recv_and_ack().payload(), "m");
     let other = Broker::start();
     let client = Client::connect(&other, &Connect::v5("c"));
     assert_eq!(client.connack.number(0x2A), None, "enabled by default");
@@ -254,7 +254,7 @@ fn the_least_loaded_member_gets_the_next_message() {
             continue;
         }
         // `idle` never acknowledges its message, so `busy` always has fewer in flight.
-        assert_eq!(busy.take().payload(), number.to_string());
+        assert_eq!(busy.recv_and_ack().payload(), number.to_string());
         busy.ping();
     }
 }
@@ -331,8 +331,9 @@ fn a_stalled_application_member_stays_in_its_group_or_leaves() {
             publisher.publish("t", number.to_string(), 1);
         }
         let fast_count = if leaves_group { 20 } else { 10 };
-        (0..fast_count).for_each(|_| assert_eq!(fast.take().topic(), "t"));
-        let rest: Vec<String> = (fast_count..BACKLOG + 20).map(|_| slow.take().topic()).collect();
+        (0..fast_count).for_each(|_| assert_eq!(fast.recv_and_ack().topic(), "t"));
+        let rest: Vec<String> =
+            (fast_count..BACKLOG + 20).map(|_| slow.recv_and_ack().topic()).collect();
         let own_count = rest.iter().filter(|topic| *topic == "own").count();
         assert_eq!(
             (own_count, rest.len()),
@@ -344,7 +345,10 @@ fn a_stalled_application_member_stays_in_its_group_or_leaves() {
             // The member reads again, and is back in the group.
             broker.await_metric("nonWritableClients", 0.0);
             (0..2).for_each(|_| _ = publisher.publish("t", "back", 1));
-            assert_eq!([slow.take().payload(), fast.take().payload()], ["back", "back"]);
+            assert_eq!(
+                [slow.recv_and_ack().payload(), fast.recv_and_ack().payload()],
+                ["back", "back"]
+            );
         }
     }
 }
@@ -362,7 +366,7 @@ fn entities_do_not_affect_plain_subscriptions() {
     }
     dev(&broker, "publisher").publish("t", "m", 1);
     for client in &mut clients {
-        assert_eq!(client.take().payload(), "m");
+        assert_eq!(client.recv_and_ack().payload(), "m");
     }
 }
 
@@ -388,7 +392,7 @@ fn the_backlog_of_an_application_group_is_limited_only_by_retention() {
     let mut publisher = dev(&broker, "publisher");
     (BACKLOG..BACKLOG + 20).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
     let received: Vec<usize> =
-        (0..BACKLOG + 20).map(|_| first.take().payload().parse().unwrap()).collect();
+        (0..BACKLOG + 20).map(|_| first.recv_and_ack().payload().parse().unwrap()).collect();
     assert_eq!(received, (0..BACKLOG + 20).collect::<Vec<_>>());
     let mut members = [first, app(&broker, "b")];
     (0..20).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));

@@ -108,7 +108,7 @@ fn a_stalled_member_misses_only_its_own_messages() {
     };
     for _ in 0..MESSAGES / 2 {
         publish(2);
-        fast.take();
+        fast.recv_and_ack();
     }
     fast.expect_silence(QUIET);
     let dropped = broker.dropped("Channel not writable");
@@ -294,7 +294,7 @@ fn random_shared_subscriptions_match_the_model() {
         let deadline = Instant::now() + TIMEOUT;
         while received < plain + groups && Instant::now() < deadline {
             for client in &mut clients {
-                while let Some(publish) = client.take_within(Duration::from_millis(2)) {
+                while let Some(publish) = client.recv_and_ack_within(Duration::from_millis(2)) {
                     assert_eq!(publish.payload(), round.to_string());
                     received += 1;
                 }
@@ -316,7 +316,7 @@ fn shared_messages_carry_the_subscription_identifier() {
     client.subscribe_with(&[(b"t", 1)], &prop::subscription_id(8));
     let check = |client: &mut Client| {
         let mut ids: Vec<Vec<u32>> =
-            (0..2).map(|_| client.take().properties.subscription_ids()).collect();
+            (0..2).map(|_| client.recv_and_ack().properties.subscription_ids()).collect();
         ids.sort();
         assert_eq!(ids, [[7], [8]]);
     };

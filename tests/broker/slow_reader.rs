@@ -27,12 +27,12 @@ fn a_subscriber_that_stops_reading_affects_no_other() {
         }
         // The fast subscriber must not fall behind.
         while received + 16 < number {
-            assert_eq!(fast.take().payload().trim(), received.to_string());
+            assert_eq!(fast.recv_and_ack().payload().trim(), received.to_string());
             received += 1;
         }
     }
     while received < MESSAGES {
-        assert_eq!(fast.take().payload().trim(), received.to_string());
+        assert_eq!(fast.recv_and_ack().payload().trim(), received.to_string());
         received += 1;
     }
     let growth = broker.rss_kib().saturating_sub(before);

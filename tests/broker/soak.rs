@@ -111,7 +111,7 @@ impl Round<'_> {
                 std::thread::sleep(Duration::from_millis(20));
                 continue;
             }
-            if let Some(publish) = client.take_within(Duration::from_millis(20)) {
+            if let Some(publish) = client.recv_and_ack_within(Duration::from_millis(20)) {
                 seen.check_order(id, &publish);
                 received += 1;
             }
@@ -152,7 +152,9 @@ impl Round<'_> {
             let before = seen.count();
             let count = random.below(150);
             for _ in 0..count {
-                let Some(publish) = client.take_within(Duration::from_millis(20)) else { break };
+                let Some(publish) = client.recv_and_ack_within(Duration::from_millis(20)) else {
+                    break;
+                };
                 seen.check_complete(id, &publish);
                 if id == "slow" && !self.is_all_routed() {
                     std::thread::sleep(Duration::from_millis(random.below(10) as u64));
@@ -193,7 +195,7 @@ impl Round<'_> {
                 Client::open_with_small_buffer(self.broker, Level::V5).handshake(&connect);
             client.subscribe("s/#", random.below(2) as u8);
             for _ in 0..random.below(30) {
-                client.take_within(Duration::from_millis(10));
+                client.recv_and_ack_within(Duration::from_millis(10));
             }
             client.reset();
         }

@@ -59,12 +59,12 @@ fn the_first_publish_after_a_restart_reaches_everyone() {
     }
     for number in 0..SESSIONS {
         let mut sub = Client::connect(&broker, &connect(number));
-        assert_eq!(sub.take().payload(), "to all");
-        assert_eq!(sub.take().topic(), format!("f/{number}/{}", number % FILTERS));
+        assert_eq!(sub.recv_and_ack().payload(), "to all");
+        assert_eq!(sub.recv_and_ack().topic(), format!("f/{number}/{}", number % FILTERS));
     }
 }
 
-/// Every property that PUBLISH can have.
+/// Every PUBLISH property that the broker forwards to subscribers.
 fn all_properties(number: usize) -> Vec<u8> {
     wire::concat(&[
         &prop::byte(0x01, 1),
@@ -105,9 +105,9 @@ fn queued_messages_keep_every_field_after_a_kill() {
     broker.kill_and_restart();
     let mut sub = Client::connect(&broker, &connect);
     let waited = Instant::now();
-    let mut received: Vec<Publish> = vec![sub.take()];
+    let mut received: Vec<Publish> = vec![sub.recv_and_ack()];
     assert!(waited.elapsed() < Duration::from_secs(5), "the first message was delayed");
-    received.extend((1..MESSAGES).map(|_| sub.take()));
+    received.extend((1..MESSAGES).map(|_| sub.recv_and_ack()));
     // Messages of the shared subscription and those of plain ones are each in order.
     for first in [1, 2] {
         let expected: Vec<String> = (first..=MESSAGES).step_by(2).map(topic).collect();

@@ -106,7 +106,7 @@ fn fill(broker: &Broker) {
     // Once this message arrives, all earlier ones have been routed.
     publisher.subscribe("marker", 1);
     publisher.publish("marker", "last", 1);
-    assert_eq!(publisher.take().payload(), "last");
+    assert_eq!(publisher.recv_and_ack().payload(), "last");
 }
 
 /// The device sends PUBREC for its first message, and no PUBCOMP.
@@ -137,7 +137,7 @@ fn check(broker: &Broker) {
         let mut client = Client::connect(broker, &connect);
         assert!(client.session_present);
         for number in first..MESSAGES {
-            let message = client.take();
+            let message = client.recv_and_ack();
             assert_eq!(
                 (message.topic(), message.payload()),
                 ("plant/rpm".into(), number.to_string())
@@ -145,14 +145,14 @@ fn check(broker: &Broker) {
             assert_eq!(message.properties.subscription_ids(), [7]);
             assert_eq!(message.properties.user(), [("a".to_owned(), "b".to_owned())]);
         }
-        assert_eq!(client.take().payload(), "3");
-        assert_eq!(client.take().payload(), "end");
+        assert_eq!(client.recv_and_ack().payload(), "3");
+        assert_eq!(client.recv_and_ack().payload(), "end");
     }
     let mut client = Client::connect(broker, &v3_client());
     assert!(client.session_present);
     let mut received: Vec<(String, String)> = Vec::new();
     while received.len() < 2 * MESSAGES + 2 {
-        let message = client.take();
+        let message = client.recv_and_ack();
         received.push((message.topic(), message.payload()));
     }
     for (topic, last) in [("plant/rpm", MESSAGES), ("shared", MESSAGES - 1)] {
@@ -162,7 +162,7 @@ fn check(broker: &Broker) {
         assert_eq!(payloads[..=last], expected, "{topic}");
     }
     client.subscribe("retained", 1);
-    assert_eq!(client.take().payload(), "kept");
+    assert_eq!(client.recv_and_ack().payload(), "kept");
 }
 
 fn write(name: &str, start: Start, end: fn(&mut Broker)) {

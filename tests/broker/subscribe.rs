@@ -19,7 +19,7 @@ fn a_second_subscribe_replaces_the_first() {
         assert_eq!(client.subscribe("t", 2), 2);
         assert_eq!(client.subscribe("t", 0), 0);
         client.publish("t", "once", 2);
-        let received = client.take();
+        let received = client.recv_and_ack();
         assert_eq!((received.payload().as_str(), received.qos), ("once", 0));
         client.ping();
         client.expect_silence(QUIET);
@@ -43,7 +43,7 @@ fn changing_the_qos_loses_no_message() {
     });
     let mut numbers = Vec::new();
     while numbers.len() < MESSAGES {
-        numbers.push(subscriber.take().payload().parse::<usize>().unwrap());
+        numbers.push(subscriber.recv_and_ack().payload().parse::<usize>().unwrap());
         if numbers.len().is_multiple_of(20) {
             let options = (numbers.len() / 20 % 2) as u8;
             subscriber.subscribe("t", options);
@@ -67,23 +67,23 @@ fn a_second_subscribe_replaces_the_identifier() {
         let properties = id.map_or(Vec::new(), prop::subscription_id);
         client.subscribe_with(&[(b"t", 1)], &properties);
         publisher.publish("t", "before", 1);
-        assert_eq!(client.take().properties.subscription_ids(), expected);
+        assert_eq!(client.recv_and_ack().properties.subscription_ids(), expected);
     }
     client.disconnect();
     publisher.publish("t", "queued", 1);
     broker.kill_and_restart();
     let mut client = Client::connect(&broker, &persistent);
-    let mut queued = client.take();
+    let mut queued = client.recv_and_ack();
     while queued.payload() == "before" {
         assert!(queued.dup, "a repeated message has DUP");
-        queued = client.take();
+        queued = client.recv_and_ack();
     }
     let ids = queued.properties.subscription_ids();
     assert_eq!((queued.payload().as_str(), ids), ("queued", vec![6]));
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     for (payload, expected) in [("kept", vec![6]), ("removed", vec![])] {
         publisher.publish("t", payload, 1);
-        let received = client.take();
+        let received = client.recv_and_ack();
         assert_eq!(
             (received.payload().as_str(), received.properties.subscription_ids()),
             (payload, expected)
@@ -105,20 +105,20 @@ fn no_local_compares_client_ids() {
     for round in ["first", "resumed"] {
         client.publish("t", "own", 1);
         other.publish("t", round, 1);
-        assert_eq!(client.take().payload(), round);
+        assert_eq!(client.recv_and_ack().payload(), round);
         // The client disconnects before its own message could be delivered.
         client.publish("t", "own, queued", 1);
         client.disconnect();
         other.publish("t", "offline", 1);
         client = Client::connect(&broker, &persistent);
         assert!(client.session_present);
-        assert_eq!(client.take().payload(), "offline");
+        assert_eq!(client.recv_and_ack().payload(), "offline");
     }
     client.ping();
     client.expect_silence(QUIET);
     client.subscribe("t", 1);
     client.publish("t", "own again", 1);
-    assert_eq!(client.take().payload(), "own again");
+    assert_eq!(client.recv_and_ack().payload(), "own again");
 }
 
 /// SUB-6, MQTT-3.8.4-1, -6: each SUBSCRIBE and UNSUBSCRIBE has one response with one code for each
@@ -162,7 +162,10 @@ fn one_bad_filter_does_not_shift_the_codes() {
                     assert_eq!(codes, [1, refused, 2], "{bad:?}");
                     client.publish("ok1", "1", 1);
                     client.publish("ok2", "2", 1);
-                    assert_eq!([client.take().payload(), client.take().payload()], ["1", "2"]);
+                    assert_eq!(
+                        [client.recv_and_ack().payload(), client.recv_and_ack().payload()],
+                        ["1", "2"]
+                    );
                 }
                 Some(Packet::Disconnect { code, .. }) => {
                     assert!([0x81, 0x82, 0x8F].contains(&code), "{code:#x}");
@@ -192,7 +195,8 @@ fn unsubscribe_removes_only_the_exact_filter() {
         [(0, vec!["0"]), (1, vec!["0", "1"]), (2, vec!["0"]), (3, vec!["0", "1"])]
     {
         let client = &mut clients[number];
-        let received: Vec<String> = expected.iter().map(|_| client.take().payload()).collect();
+        let received: Vec<String> =
+            expected.iter().map(|_| client.recv_and_ack().payload()).collect();
         assert_eq!(received, expected, "client {number}");
         client.ping();
         client.expect_silence(Duration::from_millis(20));
@@ -232,7 +236,7 @@ fn random_subscriptions_match_the_model() {
         publisher.publish(topic, format!("{round}"), 1);
         for (number, (client, model)) in clients.iter_mut().enumerate() {
             if model.iter().any(|filter| matches(filter, topic)) {
-                let received = client.take();
+                let received = client.recv_and_ack();
                 assert_eq!(received.payload(), format!("{round}"), "c{number} with {model:?}");
             }
         }
@@ -261,12 +265,12 @@ fn an_unsubscribed_filter_does_not_block_the_queue() {
         assert_eq!(client.unsubscribe(&[b"foo"]), [0x11]);
         publisher.publish("bar", "bar", 1);
         client.send(&wire::ack(4, started.id));
-        let mut last = client.take();
+        let mut last = client.recv_and_ack();
         let mut messages_between = 0;
         while last.payload() != "bar" {
             assert_eq!(last.topic(), "foo");
             messages_between += 1;
-            last = client.take();
+            last = client.recv_and_ack();
         }
         assert!(messages_between <= 5, "{messages_between} messages before bar");
     }

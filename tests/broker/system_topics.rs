@@ -18,7 +18,7 @@ fn start() -> Broker {
 fn state_until(client: &mut Client, last: &str) -> BTreeMap<String, String> {
     let mut state = BTreeMap::new();
     loop {
-        let message = client.take();
+        let message = client.recv_and_ack();
         assert_eq!(message.qos, 0);
         state.insert(message.topic(), message.payload());
         if message.topic().ends_with(last) {
@@ -38,11 +38,11 @@ fn subscribers_receive_the_state_of_the_broker() {
         others.subscribe(filter, 1);
     }
     others.publish("t", "m", 1);
-    assert_eq!(others.take().payload(), "m");
+    assert_eq!(others.recv_and_ack().payload(), "m");
     for level in Level::ALL {
         let mut client = Client::connect(&broker, &Connect::new(level, "client"));
         client.subscribe("$SYS/broker/#", 2);
-        let first = client.take();
+        let first = client.recv_and_ack();
         assert_eq!(first.topic(), "$SYS/broker/version");
         assert_eq!(first.payload(), format!("sluice version {}", env!("CARGO_PKG_VERSION")));
         assert!(first.retain, "the initial state must have RETAIN set");
@@ -52,7 +52,7 @@ fn subscribers_receive_the_state_of_the_broker() {
             state["$SYS/broker/clients/connected"] == "2"
                 && state["$SYS/broker/subscriptions/count"] == "4"
         });
-        assert!(!client.take().retain, "updates must not have RETAIN set");
+        assert!(!client.recv_and_ack().retain, "updates must not have RETAIN set");
         let value = |topic: &str| -> f64 {
             let text = &state[&format!("$SYS/broker/{topic}")];
             text.parse().unwrap_or_else(|_| panic!("{topic} is {text}"))
@@ -105,7 +105,7 @@ fn connect_and_disconnect_events_are_published() {
         let device = Client::connect(&broker, &Connect::new(level, "a/b+#").user("device"));
         let (connected_topic, connected) = loop {
             // The first event may be the subscriber's own.
-            let event = event(&monitor.take());
+            let event = event(&monitor.recv_and_ack());
             if event.1["clientid"] != "monitor" {
                 break event;
             }
@@ -121,7 +121,7 @@ fn connect_and_disconnect_events_are_published() {
         expected["ts"] = time;
         assert_eq!(connected, expected);
         device.disconnect();
-        let (disconnected_topic, disconnected) = event(&monitor.take());
+        let (disconnected_topic, disconnected) = event(&monitor.recv_and_ack());
         assert_eq!(disconnected_topic, format!("{topic}disconnected"));
         assert_eq!(disconnected["reason"], "client sent DISCONNECT");
         assert!(disconnected["disconnected_at"].is_u64());
@@ -145,7 +145,7 @@ fn client_events_need_an_explicit_rule() {
         assert_eq!(client.subscribe("$SYS/brokers/+/clients/#", 1), 0x87, "{user}");
         assert_eq!(client.subscribe("$SYS/#", 1), 1, "{user}");
         Client::connect(&broker, &Connect::v5("secret").user("no-rules")).disconnect();
-        let messages: Vec<Publish> = (0..100).map(|_| client.take()).collect();
+        let messages: Vec<Publish> = (0..100).map(|_| client.recv_and_ack()).collect();
         let is_state = |message: &Publish| message.topic().starts_with("$SYS/broker/");
         assert!(messages.iter().all(is_state), "{user}");
     }

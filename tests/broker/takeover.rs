@@ -59,7 +59,7 @@ fn the_end_of_the_old_connection_does_not_affect_the_new_one() {
         publisher.publish(format!("to/{number}"), "m", 1);
     }
     for (number, client) in new.iter_mut().enumerate() {
-        assert_eq!(client.take().topic(), format!("to/{number}"));
+        assert_eq!(client.recv_and_ack().topic(), format!("to/{number}"));
         client.ping();
     }
     broker.await_metric("allClientSessions", CLIENTS as f64 + 1.0);
@@ -82,7 +82,7 @@ fn a_subscription_right_after_a_takeover_is_kept() {
         }
         assert!(client.subscribe("t", 1) < 0x80);
         publisher.publish("t", round.to_string(), 1);
-        assert_eq!(client.take().payload(), round.to_string());
+        assert_eq!(client.recv_and_ack().payload(), round.to_string());
         before = Some(client);
     }
 }
@@ -112,7 +112,7 @@ fn disconnect_is_processed_before_an_immediate_reconnect() {
             open.extend((round % 2 == 0).then_some(client));
         }
         for round in 0..ROUNDS {
-            assert_eq!(watcher.take().payload(), round.to_string(), "{connect:?}");
+            assert_eq!(watcher.recv_and_ack().payload(), round.to_string(), "{connect:?}");
         }
         watcher.expect_silence(SECOND / 5);
         open.into_iter().for_each(|mut client| _ = client.expect_close());
@@ -149,7 +149,8 @@ fn pipelined_connections_end_with_their_own_disconnect() {
         client
     };
     let clients: Vec<Client> = (0..20).map(connect_and_disconnect).collect();
-    let mut seen: Vec<usize> = (0..20).map(|_| watcher.take().payload().parse().unwrap()).collect();
+    let mut seen: Vec<usize> =
+        (0..20).map(|_| watcher.recv_and_ack().payload().parse().unwrap()).collect();
     seen.sort_unstable();
     assert!(seen.into_iter().eq(0..20));
     watcher.expect_silence(SECOND / 5);
@@ -278,7 +279,7 @@ fn the_last_message_before_a_takeover_is_delivered() {
         publisher.send(&wire::publish(Level::V5, 2, "t", id, &[], &payload));
         let next = Client::connect(&broker, &connect);
         drop(std::mem::replace(&mut client, next));
-        assert_eq!(client.take().payload(), payload);
+        assert_eq!(client.recv_and_ack().payload(), payload);
         assert_eq!(publisher.acknowledged(AckKind::Puback, id), 0);
         // Make sure that the broker has read the PUBACK, or the next round would get this message
         // again.
@@ -299,7 +300,7 @@ fn only_the_newest_connection_receives_messages() {
         publisher.publish("t", number.to_string(), 1);
     }
     for number in 0..100 {
-        assert_eq!(b.take().payload(), number.to_string());
+        assert_eq!(b.recv_and_ack().payload(), number.to_string());
     }
     let closed = a.expect_close();
     assert_eq!(closed.packets.len(), 1, "the replaced client received {closed:?}");
@@ -339,7 +340,7 @@ fn many_clients_with_the_same_id_do_not_affect_others() {
         let deadline = Instant::now() + 3 * SECOND;
         while Instant::now() < deadline {
             healthy.publish("healthy", "alive", 1);
-            assert_eq!(healthy.take().payload(), "alive");
+            assert_eq!(healthy.recv_and_ack().payload(), "alive");
         }
         stop.store(true, Ordering::Relaxed);
     });
@@ -408,7 +409,7 @@ fn two_clients_competing_for_an_id_do_not_affect_others() {
         page.lines().filter(|line| !line.starts_with('#')).count()
     };
     healthy.publish("healthy", "before", 1);
-    healthy.take();
+    healthy.recv_and_ack();
     let before = series(&broker);
     let (stop, takeovers) = (AtomicBool::new(false), AtomicUsize::new(0));
     thread::scope(|scope| {
@@ -431,7 +432,7 @@ fn two_clients_competing_for_an_id_do_not_affect_others() {
         }
         for number in 0..200 {
             healthy.publish("healthy", number.to_string(), 1);
-            assert_eq!(healthy.take().payload(), number.to_string());
+            assert_eq!(healthy.recv_and_ack().payload(), number.to_string());
             thread::sleep(Duration::from_millis(10));
         }
         stop.store(true, Ordering::Relaxed);

@@ -243,7 +243,7 @@ fn the_will_of_a_killed_mosquitto_sub_is_published() {
     for version in VERSIONS {
         let will = ["--will-topic", "will", "--will-payload", version, "--will-qos", "1"];
         drop(mosquitto.subscribe(version, &will));
-        assert_eq!(subscriber.take().payload(), version);
+        assert_eq!(subscriber.recv_and_ack().payload(), version);
     }
 }
 
@@ -357,7 +357,7 @@ fn mosquitto_clients_authenticate_with_certificates() {
     }
     let mut subscriber = Client::connect(&broker, &Connect::v311("subscriber"));
     subscriber.subscribe("t", 1);
-    assert_eq!(subscriber.take().payload(), "mqttv5");
+    assert_eq!(subscriber.recv_and_ack().payload(), "mqttv5");
     for tls in ["tlsv1.2", "tlsv1.3"] {
         for certificate in [None, Some("other"), Some("revoked")] {
             let output = publish("mqttv311", tls, certificate);

@@ -23,7 +23,7 @@ fn assert_matrix(filters: &[&str], topics: &[&str]) {
         let expected: Vec<u32> =
             (1..).zip(filters).filter(|(_, f)| matches(f, topic)).map(|(n, _)| n).collect();
         if !expected.is_empty() {
-            let received = live.take();
+            let received = live.recv_and_ack();
             assert_eq!(
                 (received.topic().as_str(), received.properties.subscription_ids()),
                 (*topic, expected)
@@ -31,7 +31,7 @@ fn assert_matrix(filters: &[&str], topics: &[&str]) {
         }
     }
     publisher.publish("end", "", 1);
-    let end = live.take();
+    let end = live.recv_and_ack();
     let ids = end.properties.subscription_ids();
     assert_eq!(end.topic(), "end", "an unexpected message with identifiers {ids:?}");
 
@@ -40,7 +40,8 @@ fn assert_matrix(filters: &[&str], topics: &[&str]) {
         late.subscribe(filter, 1);
         let mut expected: Vec<&str> =
             topics.iter().copied().filter(|t| matches(filter, t)).collect();
-        let mut received: Vec<String> = expected.iter().map(|_| late.take().topic()).collect();
+        let mut received: Vec<String> =
+            expected.iter().map(|_| late.recv_and_ack().topic()).collect();
         expected.sort_unstable();
         received.sort_unstable();
         assert_eq!(received, expected, "retained messages for {filter}");
@@ -67,9 +68,9 @@ fn leading_wildcards_do_not_match_dollar_topics() {
     // The state topic of a bridge is the only topic with `$` to which a client may publish.
     let state_topic = "$SYS/broker/connection/bridge/state";
     publisher.retain(state_topic, "1");
-    assert_eq!(named.take().topic(), state_topic);
+    assert_eq!(named.recv_and_ack().topic(), state_topic);
     publisher.publish("plain", "plain", 1);
-    assert_eq!(wild.take().topic(), "plain");
+    assert_eq!(wild.recv_and_ack().topic(), "plain");
     let mut late = Client::connect(&broker, &Connect::v311("late"));
     for filter in filters {
         late.subscribe(filter, 1);
@@ -112,14 +113,14 @@ fn wildcards_are_refused_in_topic_names() {
         client.expect_connect_refused(&MALFORMED);
         let mut client = Client::connect(&broker, &Connect::new(level, "c"));
         client.publish("a/*", "star", 1);
-        assert_eq!(catch_all.take().topic(), "a/*");
+        assert_eq!(catch_all.recv_and_ack().topic(), "a/*");
     }
     let mut client = Client::connect(&broker, &Connect::v5("c"));
     let response_topic = prop::text(0x08, "a/+");
     client.send(&wire::publish(Level::V5, 2, "a", 7, &response_topic, "m"));
     client.expect_disconnect(&MALFORMED);
     catch_all.publish("end", "", 1);
-    assert_eq!(catch_all.take().topic(), "end", "an unexpected message was forwarded");
+    assert_eq!(catch_all.recv_and_ack().topic(), "end", "an unexpected message was forwarded");
 }
 
 /// Strings with U+0000 or invalid UTF-8: invalid bytes, a lone continuation byte, an overlong
@@ -194,7 +195,10 @@ fn invalid_strings_in_publish_and_subscribe_end_the_connection() {
     let mut late = Client::connect(&broker, &Connect::v5("late"));
     late.subscribe("#", 1);
     late.publish("end", "", 1);
-    assert_eq!((late.take().topic(), catch_all.take().topic()), ("end".into(), "end".into()));
+    assert_eq!(
+        (late.recv_and_ack().topic(), catch_all.recv_and_ack().topic()),
+        ("end".into(), "end".into())
+    );
 }
 
 /// TOP-7, MQTT-1.5.4-3: a byte order mark is part of the topic.
@@ -209,12 +213,12 @@ fn a_byte_order_mark_is_kept() {
         without_bom.subscribe("t", 1);
         without_bom.publish(marked, "marked", 1);
         with_bom.publish("t", "plain", 1);
-        let received = with_bom.take();
+        let received = with_bom.recv_and_ack();
         assert_eq!(
             (received.topic.as_slice(), received.payload()),
             (marked.as_bytes(), "marked".into())
         );
-        assert_eq!(without_bom.take().payload(), "plain");
+        assert_eq!(without_bom.recv_and_ack().payload(), "plain");
         with_bom.ping();
         without_bom.ping();
     }
@@ -229,11 +233,11 @@ fn topics_have_no_hidden_length_limit() {
         let topic: String = ('a'..='z').cycle().take(length).collect();
         assert_eq!(client.subscribe(&topic, 1), 1, "a filter of {length} bytes");
         assert_eq!(client.retain(&topic, "m"), 0, "a topic of {length} bytes");
-        assert_eq!(client.take().topic(), topic, "a topic of {length} bytes");
+        assert_eq!(client.recv_and_ack().topic(), topic, "a topic of {length} bytes");
         let id = format!("late{length}");
         let mut late = Client::connect(&broker, &Connect::v311(id));
         late.subscribe(&topic, 0);
-        assert_eq!(late.take().topic(), topic, "a retained topic of {length} bytes");
+        assert_eq!(late.recv_and_ack().topic(), topic, "a retained topic of {length} bytes");
     }
 }
 
@@ -251,7 +255,7 @@ fn topics_with_many_levels_use_little_memory() {
         for topic in [slashes, levels] {
             use_topic(&broker, topic.as_bytes());
             publisher.publish("healthy", "healthy", 1);
-            while healthy.take().topic() != "healthy" {}
+            while healthy.recv_and_ack().topic() != "healthy" {}
         }
     }
     let growth = broker.rss_kib().saturating_sub(before);
@@ -295,7 +299,7 @@ fn similar_client_ids_have_separate_sessions() {
     for id in ids {
         let mut client = Client::connect(&broker, &Connect::v311(id).persistent());
         assert!(client.session_present, "{id:?} lost its session");
-        assert_eq!(client.take().payload(), id);
+        assert_eq!(client.recv_and_ack().payload(), id);
         client.ping();
         client.expect_silence(Duration::from_millis(5));
     }
@@ -317,7 +321,7 @@ fn similar_topics_are_kept_apart() {
     for topic in topics {
         let mut client = Client::connect(&broker, &Connect::v311("c"));
         client.subscribe(topic, 1);
-        let received = client.take();
+        let received = client.recv_and_ack();
         assert_eq!((received.topic(), received.payload()), (topic.to_owned(), topic.to_owned()));
         client.ping();
         client.expect_silence(Duration::from_millis(5));

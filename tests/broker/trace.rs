@@ -50,7 +50,7 @@ fn the_trace_log_shows_every_step_of_a_message() {
     subscriber.subscribe("one/message", 1);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     publisher.publish("one/message", "m", 1);
-    let received = subscriber.take();
+    let received = subscriber.recv_and_ack();
     assert_eq!(received.payload(), "m");
     let log = await_step(&broker, 12);
     let log = steps(&log);
@@ -79,7 +79,7 @@ fn the_info_log_shows_no_message_steps() {
     let mut client = Client::connect(&broker, &Connect::v5("client"));
     client.subscribe("t", 1);
     client.publish("t", "m", 1);
-    client.take();
+    client.recv_and_ack();
     client.ping();
     assert_eq!(steps(&broker.log()).len(), 0);
 }

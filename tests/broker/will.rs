@@ -48,8 +48,8 @@ fn a_takeover_publishes_the_will_once_and_first() {
             let mut b = Client::connect(&broker, &Connect::new(new_level, "x"));
             b.publish("w/x", "here", 1);
             a.expect_disconnect(&[0x8E]);
-            assert_eq!(watcher.take().payload(), "gone", "{connect:?}");
-            assert_eq!(watcher.take().payload(), "here", "{connect:?}");
+            assert_eq!(watcher.recv_and_ack().payload(), "gone", "{connect:?}");
+            assert_eq!(watcher.recv_and_ack().payload(), "here", "{connect:?}");
             b.disconnect();
         }
     }
@@ -78,13 +78,13 @@ fn a_takeover_publishes_a_delayed_will_only_if_the_session_ends() {
     let will = Will::new("w/x", "clean").qos(1).delay(LONG);
     let _a = Client::connect(&broker, &Connect::v5("y").expiry(LONG).will(will));
     let _b = Client::connect(&broker, &Connect::v5("y"));
-    assert_eq!(watcher.take().payload(), "clean");
+    assert_eq!(watcher.recv_and_ack().payload(), "clean");
 
     let will = Will::new("w/x", "no expiry").qos(1).delay(LONG);
     let _a = Client::connect(&broker, &Connect::v5("z").will(will));
     let b = Client::connect(&broker, &Connect::v5("z").persistent());
     assert!(!b.session_present);
-    assert_eq!(watcher.take().payload(), "no expiry");
+    assert_eq!(watcher.recv_and_ack().payload(), "no expiry");
 }
 
 /// WIL-2, MQTT-3.1.3-9: a client that reconnects before the Will Delay has passed cancels its
@@ -104,7 +104,7 @@ fn a_client_that_returns_in_time_cancels_its_will() {
     sleep(SECOND / 2);
     let reconnected = Client::connect(&broker, &Connect::v5("back").persistent());
     assert!(reconnected.session_present);
-    assert_eq!(watcher.take().topic(), "w/gone");
+    assert_eq!(watcher.recv_and_ack().topic(), "w/gone");
     assert!(start.elapsed() > Duration::from_millis(1900), "after {:?}", start.elapsed());
     watcher.expect_silence(2 * SECOND);
     assert_eq!(broker.metric("lastWillClients"), Some(0.0));
@@ -121,18 +121,18 @@ fn the_end_of_the_session_publishes_a_delayed_will() {
         Connect::v5("x").expiry(expiry).will(will)
     };
     close_with(Client::connect(&broker, &connect(0)), &disconnect_with(4, &[]));
-    assert_eq!(watcher.take().payload(), "expiry 0");
+    assert_eq!(watcher.recv_and_ack().payload(), "expiry 0");
     Client::connect(&broker, &connect(0)).reset();
-    assert_eq!(watcher.take().payload(), "expiry 0");
+    assert_eq!(watcher.recv_and_ack().payload(), "expiry 0");
     let client = Client::connect(&broker, &connect(2));
     let start = Instant::now();
     client.reset();
-    assert_eq!(watcher.take().payload(), "expiry 2");
+    assert_eq!(watcher.recv_and_ack().payload(), "expiry 2");
     assert!(start.elapsed() > Duration::from_millis(1900), "after {:?}", start.elapsed());
     // A DISCONNECT that shortens the session also shortens the delay.
     let client = Client::connect(&broker, &connect(LONG));
     close_with(client, &disconnect_with(4, &prop::session_expiry(0)));
-    assert_eq!(watcher.take().payload(), format!("expiry {LONG}"));
+    assert_eq!(watcher.recv_and_ack().payload(), format!("expiry {LONG}"));
 }
 
 /// WIL-4, MQTT-3.1.2-4: a clean start during the delay ends the session and publishes the Will. The
@@ -147,7 +147,7 @@ fn a_clean_start_publishes_a_delayed_will_once() {
         broker.await_metric("connectedSessions", 1.0);
         let reconnected = Client::connect(&broker, &Connect::v5(id));
         assert!(!reconnected.session_present);
-        assert_eq!(watcher.take().payload(), id);
+        assert_eq!(watcher.recv_and_ack().payload(), id);
         reconnected.disconnect();
     }
     watcher.expect_silence(3 * SECOND);
@@ -172,10 +172,10 @@ fn only_a_normal_disconnect_removes_the_will() {
             Client::connect(&broker, &connect(Level::V5, &payload)),
             &disconnect_with(code, &[]),
         );
-        assert_eq!(watcher.take().payload(), payload);
+        assert_eq!(watcher.recv_and_ack().payload(), payload);
     }
     close_with(Client::connect(&broker, &connect(Level::V5, "bare 4")), &wire::frame(0xE0, &[4]));
-    assert_eq!(watcher.take().payload(), "bare 4");
+    assert_eq!(watcher.recv_and_ack().payload(), "bare 4");
     watcher.ping();
     watcher.expect_silence(SECOND / 2);
 }
@@ -193,8 +193,8 @@ fn a_will_follows_the_last_message_of_its_client() {
             let last = wire::publish(level, 0, "w/x", 0, &[], "last message");
             client.send(&wire::concat(&[&last, &[0xD0, 0]]));
             client.expect_disconnect(&[0x81, 0x82]);
-            assert_eq!(watcher.take().payload(), "last message");
-            let publish = watcher.take();
+            assert_eq!(watcher.recv_and_ack().payload(), "last message");
+            let publish = watcher.recv_and_ack();
             assert_eq!((publish.payload(), publish.qos), ("will".into(), qos));
         }
     }
@@ -210,7 +210,7 @@ fn a_retained_will_is_kept() {
         let mut late = Client::connect(&broker, &Connect::v5(format!("late{number}")));
         late.subscribe("w/r", 2);
         late.ping();
-        let received = late.take_within(Duration::from_millis(300));
+        let received = late.recv_and_ack_within(Duration::from_millis(300));
         received.map(|publish| (publish.payload(), publish.qos, publish.retain))
     };
     for level in Level::ALL {
@@ -218,18 +218,18 @@ fn a_retained_will_is_kept() {
             let payload = format!("{level:?} {qos}");
             let will = Will::new("w/r", &payload).qos(qos).retain();
             Client::connect(&broker, &Connect::new(level, "x").will(will)).reset();
-            let live = watcher.take();
+            let live = watcher.recv_and_ack();
             assert_eq!((live.payload(), live.retain), (payload.clone(), false));
             assert_eq!(retained(usize::from(qos)), Some((payload, qos, true)));
         }
     }
     let not_retained = Will::new("w/r", "not retained").qos(1);
     Client::connect(&broker, &Connect::v5("x").will(not_retained)).reset();
-    assert_eq!(watcher.take().payload(), "not retained");
+    assert_eq!(watcher.recv_and_ack().payload(), "not retained");
     assert_eq!(retained(7), Some(("V5 2".into(), 2, true)));
     let empty = Will::new("w/r", "").qos(1).retain();
     Client::connect(&broker, &Connect::v5("x").will(empty)).reset();
-    assert_eq!(watcher.take().payload(), "");
+    assert_eq!(watcher.recv_and_ack().payload(), "");
     assert_eq!(retained(8), None);
 }
 
@@ -252,7 +252,7 @@ fn a_will_is_queued_for_an_offline_session() {
         let connect = Connect::v5(format!("offline{granted}")).persistent();
         let mut client = Client::connect(&broker, &connect);
         assert!(client.session_present);
-        let received = client.take();
+        let received = client.recv_and_ack();
         assert_eq!((received.payload(), received.qos), ("gone".into(), granted));
         assert_eq!(received.properties.bytes(0x03), Some(&b"text/plain"[..]));
         assert_eq!(received.properties.user(), [("k".into(), "v".into())]);
@@ -304,12 +304,12 @@ fn the_will_of_a_half_open_connection_is_published_at_the_takeover() {
         let _half_open = Client::connect(&broker, &connect);
         let mut b = Client::connect(&broker, &Connect::new(level, "x"));
         b.retain("w/state", "online");
-        assert_eq!(watcher.take().payload(), "offline");
-        assert_eq!(watcher.take().payload(), "online");
+        assert_eq!(watcher.recv_and_ack().payload(), "offline");
+        assert_eq!(watcher.recv_and_ack().payload(), "online");
         watcher.expect_silence(3 * SECOND);
         let mut late = Client::connect(&broker, &Connect::v5("late"));
         late.subscribe("w/state", 1);
-        assert_eq!(late.take().payload(), "online");
+        assert_eq!(late.recv_and_ack().payload(), "online");
         b.disconnect();
     }
 }
@@ -344,7 +344,7 @@ fn will_delays_end_with_the_session_and_invalid_properties_are_refused() {
     }
     let growth = broker.rss_kib().saturating_sub(before);
     assert!(growth < 8 * 1024, "memory grew by {growth} KiB");
-    assert_eq!(watcher.take().payload(), "ended");
+    assert_eq!(watcher.recv_and_ack().payload(), "ended");
     watcher.expect_silence(5 * SECOND);
     assert!(broker.is_running());
     assert_eq!(broker.metric("lastWillClients"), Some(0.0));
@@ -367,7 +367,7 @@ fn a_clean_stop_publishes_all_wills() {
     connect("disconnected").disconnect();
     broker.restart();
     let mut client = Client::connect(&broker, &Connect::v5("offline").persistent());
-    let mut topics: Vec<String> = (0..20).map(|_| client.take().topic()).collect();
+    let mut topics: Vec<String> = (0..20).map(|_| client.recv_and_ack().topic()).collect();
     topics.sort_unstable();
     topics.dedup();
     assert_eq!(topics.len(), 20, "{topics:?}");

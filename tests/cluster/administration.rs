@@ -334,14 +334,14 @@ fn system_topics_show_the_clients_of_all_nodes() {
         matches!(client.recv(), Packet::Connack { code: 0, .. })
     });
     let _device = Client::connect(&nodes[1], &Connect::v5("device").user("u"));
-    while monitor.take().topic() != "$SYS/brokers/b/clients/device/connected" {}
+    while monitor.recv_and_ack().topic() != "$SYS/brokers/b/clients/device/connected" {}
     monitor.subscribe("$SYS/broker/clients/connected", 1);
-    while monitor.take().payload() != "2" {}
+    while monitor.recv_and_ack().payload() != "2" {}
     Client::connect(&nodes[1], &Connect::v5("offline").user("u").persistent()).disconnect();
     for (name, count) in [("disconnected", "1"), ("total", "3")] {
         let topic = format!("$SYS/broker/clients/{name}");
         monitor.subscribe(&topic, 0);
-        let mut messages = std::iter::repeat_with(|| monitor.take()).take(40);
+        let mut messages = std::iter::repeat_with(|| monitor.recv_and_ack()).take(40);
         assert!(
             messages.any(|publish| publish.topic() == topic && publish.payload() == count),
             "{topic}"
@@ -361,5 +361,5 @@ fn the_console_drains_a_node() {
     console.run(&nodes[0], "cluster", "sensor-17");
     client.expect_disconnect(&[0x9C]);
     Client::connect(&nodes[0], &Connect::v5("publisher")).publish("t", "m", 1);
-    assert_eq!(Client::connect(&nodes[0], &connect).take().payload(), "m");
+    assert_eq!(Client::connect(&nodes[0], &connect).recv_and_ack().payload(), "m");
 }

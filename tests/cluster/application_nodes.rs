@@ -94,7 +94,7 @@ fn an_application_client_continues_on_another_node() {
             }
         }
         for number in next + 10..next + 20 {
-            assert_eq!(new.take().payload(), number.to_string(), "round {round}");
+            assert_eq!(new.recv_and_ack().payload(), number.to_string(), "round {round}");
         }
         new.ping();
         next += 20;
@@ -112,7 +112,7 @@ fn a_backlog_survives_the_node_that_appended_it() {
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("dev"));
     publish(&mut publisher, 0..5, 1);
     for number in 0..5 {
-        assert_eq!(client.take().payload(), number.to_string());
+        assert_eq!(client.recv_and_ack().payload(), number.to_string());
     }
     client.ping();
     client.disconnect();
@@ -123,7 +123,7 @@ fn a_backlog_survives_the_node_that_appended_it() {
     assert!(client.session_present);
     let mut received: Vec<usize> = Vec::new();
     while received.last() != Some(&199) {
-        received.push(client.take().payload().parse().unwrap());
+        received.push(client.recv_and_ack().payload().parse().unwrap());
     }
     // The killed node may not have stored the acknowledgements of the first five messages, so these
     // may be sent again.
@@ -151,7 +151,7 @@ fn a_member_that_moves_with_a_long_queue_receives_the_group_backlog() {
         publisher.publish("shared", "30", 1);
         let mut member = Client::connect(&nodes[to], &app());
         for number in 0..=30 {
-            assert_eq!(member.take().payload(), number.to_string(), "on node {to}");
+            assert_eq!(member.recv_and_ack().payload(), number.to_string(), "on node {to}");
         }
         member.ping();
         member.disconnect();
@@ -198,7 +198,7 @@ fn the_position_of_an_application_client_is_committed_to_kafka() {
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p").user("dev"));
     publish(&mut publisher, 0..30, 1);
     for number in 0..30 {
-        assert_eq!(client.take().payload(), number.to_string());
+        assert_eq!(client.recv_and_ack().payload(), number.to_string());
     }
     client.ping();
     client.disconnect();
@@ -267,7 +267,7 @@ fn topics_of_ended_sessions_are_deleted() {
     let mut offline = Client::connect(&nodes[1], &self::app());
     for client in [&mut offline, &mut online] {
         for number in 0..20 {
-            assert_eq!(client.take().payload(), number.to_string());
+            assert_eq!(client.recv_and_ack().payload(), number.to_string());
         }
     }
 }

@@ -100,12 +100,12 @@ fn the_tables_of_a_cluster_can_be_restored() {
     assert!(Client::connect(&new, &connect.password("p")).session_present);
     let mut client = Client::connect(&new, &pump);
     client.subscribe("retained", 1);
-    assert_eq!(client.take().payload(), "19");
+    assert_eq!(client.recv_and_ack().payload(), "19");
     client.retain("retained", "new");
-    assert_eq!(client.take().payload(), "new");
+    assert_eq!(client.recv_and_ack().payload(), "new");
     let mut other = Client::connect(&new, &Connect::v5("other").user("pump").password("p"));
     other.subscribe("retained", 1);
-    assert_eq!(other.take().payload(), "new");
+    assert_eq!(other.recv_and_ack().payload(), "new");
 }
 
 /// The settings for the nodes and commands of one cluster, which has its own prefix in Kafka and
@@ -186,7 +186,7 @@ fn publish(publisher: &mut Client, topic: &str, numbers: Range<usize>) {
 fn take_numbers(client: &mut Client, first: usize) -> usize {
     let mut next = first;
     loop {
-        let payload = client.take().payload();
+        let payload = client.recv_and_ack().payload();
         if payload == "end" {
             return next;
         }
@@ -203,7 +203,7 @@ fn open_exchanges(node: &Broker, publisher: &mut Client, id: &str) -> [u16; 2] {
     for payload in ["complete", "received", "sent"] {
         publisher.publish(id, payload, 2);
     }
-    client.take();
+    client.recv_and_ack();
     let ids = [client.expect_publish().id, client.expect_publish().id];
     client.send(&wire::ack(5, ids[0]));
     client.acknowledged(AckKind::Pubrel, ids[0]);
@@ -290,7 +290,7 @@ fn a_restored_cluster_delivers_all_queued_messages() {
         }
         sender.publish("live", number.to_string(), 1);
         for client in &mut online {
-            assert_eq!(client.take().payload(), number.to_string());
+            assert_eq!(client.recv_and_ack().payload(), number.to_string());
         }
     }
     let backup = backup.join().unwrap();
@@ -325,7 +325,7 @@ fn a_restored_cluster_delivers_all_queued_messages() {
     for (id, [received, sent]) in exchanges {
         let mut client = session(&nodes[1], id);
         client.acknowledged(AckKind::Pubrel, received);
-        let resent = client.take();
+        let resent = client.recv_and_ack();
         assert_eq!((&*resent.payload(), resent.id, resent.dup), ("sent", sent, true), "{id}");
     }
 }

@@ -35,7 +35,7 @@ fn a_congested_session_recovers_on_another_node() {
     // the outbox. Without reserved IDs, they would wait in the queue while the socket is full, and
     // the outbox might never reach its high-water mark.
     publishers[0].publish("t", "first", 1);
-    assert_eq!(slow.take().payload(), "first");
+    assert_eq!(slow.recv_and_ack().payload(), "first");
     let mut next = 0;
     for round in 0..2 {
         let (old_node, new_node) = (&nodes[round % 2], &nodes[(round + 1) % 2]);
@@ -56,14 +56,14 @@ fn a_congested_session_recovers_on_another_node() {
         old_node.await_metric("nonWritableClients", 0.0);
         // The client reads half of the messages, and is congested again on the new node.
         for _ in 0..MESSAGES / 2 {
-            let payload = slow.take().payload();
+            let payload = slow.recv_and_ack().payload();
             assert_eq!(payload.trim_end(), next.to_string(), "round {round}");
             next += 1;
         }
         slow.ping();
     }
     while next < 2 * MESSAGES {
-        assert_eq!(slow.take().payload().trim_end(), next.to_string());
+        assert_eq!(slow.recv_and_ack().payload().trim_end(), next.to_string());
         next += 1;
     }
     slow.ping();
@@ -88,7 +88,11 @@ fn receive_maximum_is_reset_on_another_node() {
     (0..10).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
     let first = [client.expect_publish(), client.expect_publish()];
     publisher.publish("zero", "z", 0);
-    assert_eq!(client.take().payload(), "z", "QoS 0 does not count towards Receive Maximum");
+    assert_eq!(
+        client.recv_and_ack().payload(),
+        "z",
+        "QoS 0 does not count towards Receive Maximum"
+    );
     let mut client = Client::connect(&nodes[1], &connect(5));
     let resent: Vec<_> = (0..5).map(|_| client.expect_publish()).collect();
     assert_eq!(
@@ -100,7 +104,7 @@ fn receive_maximum_is_reset_on_another_node() {
             && resent[2..].iter().all(|publish| !publish.dup)
     );
     publisher.publish("zero", "z", 0);
-    assert_eq!(client.take().payload(), "z", "Receive Maximum is reached");
+    assert_eq!(client.recv_and_ack().payload(), "z", "Receive Maximum is reached");
     let acks: Vec<u8> =
         resent.iter().flat_map(|publish| crate::support::wire::ack(4, publish.id)).collect();
     client.send(&acks);
@@ -168,7 +172,7 @@ fn a_copy_is_delivered_if_its_session_moves_before_the_rejection_is_stored() {
     let mut publisher = Client::connect(&nodes[1], &Connect::v5("p"));
     publisher.publish("t", "0", 1);
     publisher.publish("end", "the only token is gone", 1);
-    watcher.take();
+    watcher.recv_and_ack();
     // At the fail point, the first node now deletes the file and suspends itself.
     std::fs::write(&trigger, "stop").unwrap();
     publisher.publish("t", "1", 1);
@@ -181,7 +185,7 @@ fn a_copy_is_delivered_if_its_session_moves_before_the_rejection_is_stored() {
     // second arrives, the node has processed it.
     for text in ["stored", "passed"] {
         publisher.publish("end", text, 1);
-        assert_eq!(watcher.take().payload(), text);
+        assert_eq!(watcher.recv_and_ack().payload(), text);
     }
     let dropped = nodes.iter().map(|node| node.dropped("Rate limits")).sum::<usize>();
     assert_eq!(dropped, 0, "the copy was delivered");

@@ -236,6 +236,7 @@ async fn the_final_send_position_of_an_application_log_is_used_only_once() {
     let (callback, mut reserved) = pending_append();
     queues.reserve_ids(&queue, 1, id_range(1, 1, 1024), callback, 0);
     assert!(matches!(reserved.outcome().await, AppendOutcome::Stored(_)));
+    // An empty list means that the connection has ended. It has sent the messages below 4.
     queues.ack(&queue, 1, &[], 4);
 
     assert_eq!(queues.open_with_epoch(&queue, 1, 8).await.unwrap().sent_below, 4);
@@ -316,6 +317,7 @@ async fn a_node_that_does_not_own_an_application_log_commits_no_position() {
     new.open_with_epoch(&queue, 1, 8).await.unwrap();
     assert_eq!(texts(&*new, &queue).await, ["0", "1", "2"]);
     new.ack(&queue, 1, &[1, 2, 3], 4);
+    // An empty list means that the connection has ended.
     new.ack(&queue, 1, &[], 4);
     let is_listed = async || !application_topics(services.kafka(), &prefix).is_empty();
     wait_until("the topic", is_listed).await;

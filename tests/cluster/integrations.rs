@@ -184,7 +184,7 @@ fn a_message_that_is_too_large_for_the_log_does_not_block_a_bridge() {
     Operator::login(&nodes[0]).post("/api/integration", &integration).ok();
     nodes[0].await_dropped("Packet too large", 1);
     remote.publish("small", "1", 1);
-    assert_eq!(local.take().topic(), "small");
+    assert_eq!(local.recv_and_ack().topic(), "small");
 }
 
 /// INT-1: the worker finds the damaged record while it is still collecting a batch.

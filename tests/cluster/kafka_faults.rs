@@ -68,7 +68,7 @@ fn no_message_is_acknowledged_while_kafka_hangs() {
     subscriber.subscribe("t", 1);
     let mut publisher = Client::connect(&broker, &Connect::v5("p"));
     publisher.publish("t", "before", 1);
-    assert_eq!(subscriber.take().payload(), "before");
+    assert_eq!(subscriber.recv_and_ack().payload(), "before");
     let mut waiting = Client::connect(&broker, &Connect::v5("waiting"));
     let mut leaving = Client::connect(&broker, &Connect::v5("leaving"));
     services.control("stop", "kafka1");
@@ -95,7 +95,7 @@ fn no_message_is_acknowledged_while_kafka_hangs() {
     (0..10).for_each(|number| _ = publisher.publish("t", number.to_string(), 1));
     let mut received = Vec::new();
     while received.len() < 10 {
-        let payload = subscriber.take().payload();
+        let payload = subscriber.recv_and_ack().payload();
         if payload != "in doubt" {
             received.push(payload);
         }
@@ -206,7 +206,8 @@ fn a_shutdown_fails_if_the_node_cannot_leave_the_cluster() {
     assert!(error.is_some_and(|line| line.contains("this node has left")), "{error:?}");
 }
 
-/// CLU-7: a node is suspended for so long that the record which declares it failed is deleted.
+/// CLU-7: while a node is suspended, Kafka deletes log records that the node has not read,
+/// including the record that marks the node as failed. The node exits when it resumes.
 #[test]
 fn a_node_exits_if_its_unread_log_records_were_deleted() {
     let Some(services) = services() else { return };
@@ -285,13 +286,13 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
     publisher.send(&packets);
     publisher.acknowledged_all(AckKind::Puback, ids);
     for number in 0..30 {
-        assert_eq!(other.take().payload(), payload(number));
+        assert_eq!(other.recv_and_ack().payload(), payload(number));
     }
     for number in (0..30).filter(|number| number % 10 != 5) {
-        assert_eq!(client.take().payload(), payload(number));
+        assert_eq!(client.recv_and_ack().payload(), payload(number));
     }
     publisher.publish("t", "after", 1);
-    assert_eq!(client.take().payload(), "after");
+    assert_eq!(client.recv_and_ack().payload(), "after");
     client.ping();
     broker.eventually("the dropped messages are counted", |broker| {
         broker.dropped("Delivery failed") == 3
@@ -323,8 +324,8 @@ fn a_deleted_topic_does_not_stall_other_application_clients() {
     other.subscribe("t", 1);
     let mut publisher = Client::connect(&broker, &Connect::v5("p").user("dev"));
     publisher.publish("t", "before", 1);
-    assert_eq!(removed.take().payload(), "before");
-    assert_eq!(other.take().payload(), "before");
+    assert_eq!(removed.recv_and_ack().payload(), "before");
+    assert_eq!(other.recv_and_ack().payload(), "before");
     drop(removed);
 
     let topics = || application_topics(services.kafka(), PREFIX);
@@ -339,7 +340,7 @@ fn a_deleted_topic_does_not_stall_other_application_clients() {
     let started = tokio::time::Instant::now();
     for payload in ["1", "2", "3"] {
         publisher.publish("t", payload, 1);
-        assert_eq!(other.take().payload(), payload);
+        assert_eq!(other.recv_and_ack().payload(), payload);
     }
     assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
 }

@@ -47,7 +47,7 @@ fn clients_with_the_same_id_do_not_affect_other_clients() {
         let deadline = Instant::now() + 3 * SECOND;
         while Instant::now() < deadline {
             remote.publish("healthy", "alive", 1);
-            assert_eq!(healthy.take().payload(), "alive");
+            assert_eq!(healthy.recv_and_ack().payload(), "alive");
         }
         stop.store(true, Ordering::Relaxed);
     });
@@ -59,7 +59,7 @@ fn clients_with_the_same_id_do_not_affect_other_clients() {
         last.subscribe("t", 1);
         first.expect_disconnect(&[0x8E]);
         remote.publish("t", round.to_string(), 1);
-        assert_eq!(last.take().payload(), round.to_string());
+        assert_eq!(last.recv_and_ack().payload(), round.to_string());
         last.ping();
     }
     client(&nodes[0], "y").disconnect();
@@ -112,12 +112,12 @@ fn every_node_resumes_the_same_session() {
     let persistent = Connect::v5("s").persistent();
     let mut on_a = Client::connect(&nodes[0], &persistent);
     on_a.subscribe("kept", 1);
-    assert_eq!(on_a.take().payload(), "value");
+    assert_eq!(on_a.recv_and_ack().payload(), "value");
     on_a.disconnect();
     let mut on_b = Client::connect(&nodes[1], &persistent);
     assert!(on_b.session_present);
     publisher.publish("kept", "next", 1);
-    assert_eq!(on_b.take().payload(), "next", "the earlier value is not sent again");
+    assert_eq!(on_b.recv_and_ack().payload(), "next", "the earlier value is not sent again");
     disconnect_with_expiry(on_b, 1);
     let extended = Connect::v5("extended").expiry(1);
     disconnect_with_expiry(Client::connect(&nodes[1], &extended), 300);
@@ -147,18 +147,18 @@ fn wills_are_published_when_clients_move() {
     let will = |text: &str| Will::new("w", text).qos(2);
     let no_session = Connect::v5("1").will(will("no session").delay(3600));
     Client::connect(&nodes[0], &no_session).reset();
-    assert_eq!(watcher.take().payload(), "no session");
+    assert_eq!(watcher.recv_and_ack().payload(), "no session");
 
     let delayed_will = Connect::v5("2").persistent().will(will("a clean start").delay(3600));
     Client::connect(&nodes[0], &delayed_will).reset();
     nodes[0].await_metric("connectedSessions", 0.0);
     let clean = client(&nodes[1], "2");
     assert!(!clean.session_present);
-    assert_eq!(watcher.take().payload(), "a clean start");
+    assert_eq!(watcher.recv_and_ack().payload(), "a clean start");
 
     let mut requests_will = Client::connect(&nodes[0], &Connect::v5("3").will(will("asked for")));
     requests_will.send(&wire::frame(0xE0, &[4]));
-    assert_eq!(watcher.take().payload(), "asked for");
+    assert_eq!(watcher.recv_and_ack().payload(), "asked for");
 
     let device = Connect::v5("4").will(will("offline").retain());
     let _device = Client::connect(&nodes[0], &device);
@@ -167,13 +167,13 @@ fn wills_are_published_when_clients_move() {
     assert_eq!(payloads(&mut watcher, 2), ["offline", "online"], "the Will is not published later");
     let mut late = client(&nodes[0], "late");
     late.subscribe("w", 1);
-    assert_eq!(late.take().payload(), "online");
+    assert_eq!(late.recv_and_ack().payload(), "online");
     let retained_will = Connect::v5("5").will(Will::new("last", "kept").retain());
     Client::connect(&nodes[1], &retained_will).reset();
     nodes[0].eventually("the Will is retained", |node| {
         let mut later = client(node, "later");
         later.subscribe("last", 1);
-        let kept = later.take_within(SECOND / 2);
+        let kept = later.recv_and_ack_within(SECOND / 2);
         kept.is_some_and(|message| message.retain && message.payload() == "kept")
     });
 
@@ -217,28 +217,28 @@ fn retained_messages_are_the_same_on_every_node() {
     let mut live = client(&nodes[1], "live");
     live.subscribe("t", 1);
     publisher.retain("t", "one");
-    let received = live.take();
+    let received = live.recv_and_ack();
     assert!(!received.retain && received.payload() == "one");
     let mut v311 = Client::connect(&nodes[1], &Connect::v311("v311"));
     for _ in 0..2 {
         v311.subscribe("t", 1);
-        let kept = v311.take();
+        let kept = v311.recv_and_ack();
         assert!(kept.retain && kept.payload() == "one");
     }
     let mut other = client(&nodes[1], "other");
     other.retain("t", "");
-    assert_eq!(live.take().payload(), "");
+    assert_eq!(live.recv_and_ack().payload(), "");
     let mut fresh = client(&nodes[0], "fresh");
     fresh.subscribe("t", 1);
     publisher.publish("t", "only live", 1);
-    assert_eq!(fresh.take().payload(), "only live");
+    assert_eq!(fresh.recv_and_ack().payload(), "only live");
     publisher.publish_with("short", "soon gone", 1 << 1 | 1, &prop::u32(2, 1));
     nodes[1].eventually("the retained message expires on the other node", |node| {
         let mut new = client(node, "new");
         new.subscribe("short", 1);
         new.subscribe("end", 1);
         publisher.publish("end", "", 1);
-        new.take().topic() == "end"
+        new.recv_and_ack().topic() == "end"
     });
 }
 

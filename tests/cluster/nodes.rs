@@ -54,7 +54,7 @@ fn client(broker: &Broker, id: &str) -> Client {
 }
 
 pub(crate) fn payloads(client: &mut Client, count: usize) -> Vec<String> {
-    (0..count).map(|_| client.take().payload()).collect()
+    (0..count).map(|_| client.recv_and_ack().payload()).collect()
 }
 
 fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
@@ -78,14 +78,14 @@ fn messages_reach_subscribers_on_every_node() {
     }
     let mut on_b = client(&nodes[1], "there");
     on_b.subscribe("kept/#", 1);
-    assert_eq!(on_b.take().payload(), "retained on a");
+    assert_eq!(on_b.recv_and_ack().payload(), "retained on a");
     on_b.retain("kept/1", "");
     on_b.disconnect();
     let mut on_a = client(&nodes[0], "here");
     on_a.subscribe("kept/#", 1);
     on_a.subscribe("t/end", 1);
     publisher.publish("t/end", "nothing before", 1);
-    assert_eq!(on_a.take().payload(), "nothing before");
+    assert_eq!(on_a.recv_and_ack().payload(), "nothing before");
 }
 
 /// RET, SUB, OUT-2: clients subscribe on one node while a retained message is replaced on another.
@@ -149,7 +149,7 @@ fn a_session_moves_with_its_client() {
         new.ping();
         old = new;
     }
-    assert_eq!(watcher.take().payload(), "cut");
+    assert_eq!(watcher.recv_and_ack().payload(), "cut");
     old.disconnect();
     (40..60).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
     let mut reconnected = Client::connect(&nodes[1], &mover);
@@ -246,15 +246,15 @@ fn no_message_is_lost_when_a_node_is_killed() {
     online_client.ping();
     nodes[0].kill();
     (50..100).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
-    assert_eq!(watcher.take().payload(), "gone");
+    assert_eq!(watcher.recv_and_ack().payload(), "gone");
     (100..120).for_each(|number| _ = publisher.publish("q", number.to_string(), 1));
     let mut reconnected = Client::connect(&nodes[2], &online);
     assert!(reconnected.session_present);
     // The killed node may not have stored the client's last acknowledgements, so some of the first
     // 50 messages may be sent again.
-    let mut received = vec![reconnected.take()];
+    let mut received = vec![reconnected.recv_and_ack()];
     while received.last().is_some_and(|last| last.payload() != "119") {
-        received.push(reconnected.take());
+        received.push(reconnected.recv_and_ack());
     }
     let acknowledged =
         received.iter().take_while(|publish| publish.payload().parse::<u32>().unwrap() < 50);
@@ -272,7 +272,7 @@ fn no_message_is_lost_when_a_node_is_killed() {
     nodes[0].start_again();
     let mut reconnected = Client::connect(&nodes[0], &offline);
     publisher.publish("q", "after", 1);
-    assert_eq!(reconnected.take().payload(), "after");
+    assert_eq!(reconnected.recv_and_ack().payload(), "after");
 }
 
 /// TKO-6, WIL-11, CLU-7: other nodes take over the sessions of a suspended node. When that node
@@ -289,7 +289,7 @@ fn a_suspended_node_stops_when_it_was_declared_dead() {
     old.subscribe("q", 1);
     old.ping();
     nodes[0].pause();
-    assert_eq!(watcher.take().payload(), "gone", "node b declares node a failed");
+    assert_eq!(watcher.recv_and_ack().payload(), "gone", "node b declares node a failed");
     let mut new = Client::connect(&nodes[1], &connect);
     assert!(new.session_present);
     nodes[0].resume();
@@ -298,7 +298,7 @@ fn a_suspended_node_stops_when_it_was_declared_dead() {
     assert_eq!(status.code(), Some(1), "{}", nodes[0].log());
     let mut publisher = client(&nodes[1], "publisher");
     publisher.publish("q", "to the new one", 1);
-    assert_eq!(new.take().payload(), "to the new one");
+    assert_eq!(new.recv_and_ack().payload(), "to the new one");
     watcher.ping();
     watcher.expect_silence(Duration::from_millis(100));
 }

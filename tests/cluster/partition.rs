@@ -56,7 +56,7 @@ impl Partition {
 /// acknowledgement was lost.
 fn next_new(client: &mut Client) -> String {
     loop {
-        let publish = client.take();
+        let publish = client.recv_and_ack();
         if !publish.dup {
             return publish.payload();
         }
@@ -107,7 +107,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     let mut received = vec![next_new(&mut new)];
     publisher_a.publish("t", "4", 1);
     while received.last().is_some_and(|last| last != "4") {
-        received.push(new.take().payload());
+        received.push(new.recv_and_ack().payload());
     }
     received.dedup();
     assert_eq!(received, ["2", "4"]);
@@ -119,7 +119,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     publisher_a.publish("t", "5", 1);
     let mut received = payloads(&mut reconnected, 1);
     while received.last().is_some_and(|last| last != "5") {
-        received.push(reconnected.take().payload());
+        received.push(reconnected.recv_and_ack().payload());
     }
     assert_eq!([&partition.a, &partition.b].map(|node| node_of(node, "mover")), ["b", "b"]);
 }
@@ -231,6 +231,6 @@ fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     for node in [&partition.a, &partition.b] {
         let mut later = Client::connect(node, &Connect::v5("later"));
         later.subscribe("kept", 1);
-        assert_eq!(later.take().payload(), "new");
+        assert_eq!(later.recv_and_ack().payload(), "new");
     }
 }

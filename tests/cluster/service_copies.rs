@@ -69,5 +69,5 @@ fn file_backups_of_kafka_and_redis_can_be_restored() {
     let expected: Vec<String> = (0..50).chain(100..110).map(|number| number.to_string()).collect();
     assert_eq!(payloads(&mut device, 60), expected);
     device.subscribe("retained", 1);
-    assert_eq!(device.take().payload(), "kept");
+    assert_eq!(device.recv_and_ack().payload(), "kept");
 }

@@ -88,7 +88,7 @@ fn unacknowledged_messages_go_to_members_on_other_nodes() {
             a.acknowledged(AckKind::Pubrel, started.id);
             a.send(&wire::ack(7, started.id));
             for _ in 0..5 {
-                assert!(a.take().dup);
+                assert!(a.recv_and_ack().dup);
             }
             a.expect_silence(QUIET);
         }

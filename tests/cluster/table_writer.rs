@@ -152,8 +152,8 @@ fn a_second_process_with_the_same_node_name_replaces_the_first() {
     assert!(log.contains("another process has joined under this node's name"), "{log}");
     let mut client = Client::connect(&later, &persistent);
     assert!(client.session_present);
-    assert_eq!(client.take().payload(), "kept");
+    assert_eq!(client.recv_and_ack().payload(), "kept");
     let mut publisher = Client::connect(&later, &Connect::v5("p"));
     publisher.publish("t", "new", 1);
-    assert_eq!(client.take().payload(), "new");
+    assert_eq!(client.recv_and_ack().payload(), "new");
 }

@@ -86,9 +86,9 @@ fn messages_are_logged_before_delivery() {
     // The session's table row already contains the Will, so ignore all earlier writes.
     let before = disk.journal().len();
     publisher.publish("t", "at most once", 0);
-    assert_eq!(sub.take().payload(), "at most once");
+    assert_eq!(sub.recv_and_ack().payload(), "at most once");
     publisher.reset();
-    assert_eq!(sub.take().payload(), "the last will");
+    assert_eq!(sub.recv_and_ack().payload(), "the last will");
     let journal = &disk.journal()[before..];
     for text in ["at most once", "the last will"] {
         let text = text.as_bytes();

@@ -93,9 +93,9 @@ fn send_every_kind_of_input(mut broker: Broker) {
 
     let mut halves = connect("halves");
     halves.send(&[&packet(1, "whole")[..], &packet(2, "halves")[..5]].concat());
-    assert_eq!(subscriber.take().payload(), "whole");
+    assert_eq!(subscriber.recv_and_ack().payload(), "whole");
     halves.send(&packet(2, "halves")[5..]);
-    assert_eq!(subscriber.take().payload(), "halves");
+    assert_eq!(subscriber.recv_and_ack().payload(), "halves");
 
     // A polled read takes 4096 bytes, so it ends between two of these packets.
     let payload = "x".repeat(56);
@@ -103,7 +103,7 @@ fn send_every_kind_of_input(mut broker: Broker) {
     let mut burst = connect("burst");
     burst.send(&(1..=100).flat_map(|id| packet(id, &payload)).collect::<Vec<_>>());
     burst.acknowledged_all(AckKind::Puback, 1..=100);
-    (0..100).for_each(|_| assert_eq!(subscriber.take().payload(), payload));
+    (0..100).for_each(|_| assert_eq!(subscriber.recv_and_ack().payload(), payload));
 
     let mut pings = connect("pings");
     pings.send(&wire::PINGREQ.repeat(100));
@@ -111,8 +111,8 @@ fn send_every_kind_of_input(mut broker: Broker) {
 
     // The end of the stream arrives together with data. At QoS 0, no reply provokes a reset.
     connect("closes").send(&wire::publish(Level::V5, 0, "t", 0, &[], "last"));
-    assert_eq!(subscriber.take().payload(), "last");
-    assert_eq!(subscriber.take_within(EVENT_TIMEOUT).expect("the Will").payload(), "will");
+    assert_eq!(subscriber.recv_and_ack().payload(), "last");
+    assert_eq!(subscriber.recv_and_ack_within(EVENT_TIMEOUT).expect("the Will").payload(), "will");
 
     let mut malformed = connect("malformed");
     malformed.send(&[0xC1, 0]);

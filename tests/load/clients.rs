@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
-use crate::connection::{Connection, Failure, PUBACK, PUBLISH, SUBACK, publish};
+use crate::connection::{Connection, Failure, PUBACK, PUBLISH, SUBACK, parse_publish};
 use crate::oracle::Ticks;
 use crate::packets::{Connect, Level, wire as packets};
 use crate::random::Random;
@@ -230,7 +230,7 @@ impl Publisher {
         if first >> 4 != PUBACK {
             return;
         }
-        let id = crate::connection::number(body);
+        let id = crate::connection::read_u16(body);
         let Some(index) = self.in_flight.iter().position(|message| message.0 == id) else { return };
         let Some((_, number)) = self.in_flight.remove(index) else { return };
         // A reason of 0x80 or more: the node rejected the message, and need not deliver it.
@@ -327,7 +327,7 @@ impl Subscriber {
             if first >> 4 != PUBLISH {
                 return;
             }
-            let (id, payload) = publish(first, body);
+            let (id, payload) = parse_publish(first, body);
             let word =
                 |offset: usize| u32::from_be_bytes(payload[offset..offset + 4].try_into().unwrap());
             assert_eq!(word(0) as usize, self.number, "a message from another topic");

@@ -125,16 +125,16 @@ fn packet(bytes: &[u8]) -> Option<(usize, usize)> {
 }
 
 /// Reads a Two Byte Integer, such as a packet ID.
-pub(crate) fn number(bytes: &[u8]) -> u16 {
+pub(crate) fn read_u16(bytes: &[u8]) -> u16 {
     u16::from_be_bytes([bytes[0], bytes[1]])
 }
 
 /// Packet ID and payload of a PUBLISH with at most 127 bytes of properties.
-pub(crate) fn publish(first: u8, body: &[u8]) -> (u16, &[u8]) {
-    let mut offset = 2 + usize::from(number(body));
+pub(crate) fn parse_publish(first: u8, body: &[u8]) -> (u16, &[u8]) {
+    let mut offset = 2 + usize::from(read_u16(body));
     let mut id = 0;
     if first & 0x06 != 0 {
-        id = number(&body[offset..]);
+        id = read_u16(&body[offset..]);
         offset += 2;
     }
     (id, &body[offset + 1 + usize::from(body[offset])..])

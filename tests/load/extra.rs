@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::clients::{Failover, subscribe};
-use crate::connection::{Connection, PUBACK, PUBLISH, publish};
+use crate::connection::{Connection, PUBACK, PUBLISH, parse_publish};
 use crate::oracle::Ticks;
 use crate::packets::{Connect, Level, wire as packets};
 use crate::shared::{NODES, PAIRS, Shared};
@@ -253,7 +253,7 @@ impl WildcardSubscriber {
             acks.clear();
             connection.packets(|first, body| {
                 if first >> 4 == PUBLISH {
-                    let (id, payload) = publish(first, body);
+                    let (id, payload) = parse_publish(first, body);
                     self.record(payload);
                     acks.extend_from_slice(&[PUBACK << 4, 2]);
                     acks.extend_from_slice(&id.to_be_bytes());

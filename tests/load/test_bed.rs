@@ -27,7 +27,7 @@ const STEADY_PERIOD: Duration = Duration::from_secs(3);
 const NORMAL_LATENCY: Ticks = TICKS_PER_SECOND / 10;
 /// Number of subscribers that are offline from half a second before the fault until its end.
 const OFFLINE_SUBSCRIBERS: usize = 5;
-/// The lowest rate of the cases, in messages per second.
+/// The lowest publish rate that `find_rate` returns, in messages per second.
 const MIN_RATE: u32 = 3000;
 /// The rates that `find_rate` tries.
 const RATES: [u32; 7] = [MIN_RATE, 4500, 6000, 8000, 11_000, 15_000, 20_000];
@@ -156,8 +156,8 @@ impl TestBed {
         report.recovery = self.await_recovery(end, limit, &mut report);
         let recovered = self.shared.now();
         report.during = self.latency(fault, recovered);
-        self.add_unaffected_clients(case, (fault, recovered), &mut report);
-        self.add_extra_clients((fault, end), &mut report);
+        self.report_unaffected_clients(case, (fault, recovered), &mut report);
+        self.report_extra_clients((fault, end), &mut report);
         self.pause(STEADY_PERIOD, &mut report);
         report.after = self.latency(recovered, self.shared.now());
         report.disconnected = self.shared.missing_connections();
@@ -273,7 +273,7 @@ impl TestBed {
         self.extra.idle.load(Ordering::Relaxed) == self.idle_clients && lag < TICKS_PER_SECOND
     }
 
-    fn add_extra_clients(&self, (fault, end): (Ticks, Ticks), report: &mut Report) {
+    fn report_extra_clients(&self, (fault, end): (Ticks, Ticks), report: &mut Report) {
         if self.idle_clients > 0 {
             let connected = self.extra.idle.load(Ordering::Relaxed);
             report.remarks.push(format!(
@@ -297,7 +297,12 @@ impl TestBed {
     }
 
     /// Reports the latency of clients on the healthy nodes, which a fault should hardly affect.
-    fn add_unaffected_clients(&self, case: &Case, (from, to): (Ticks, Ticks), report: &mut Report) {
+    fn report_unaffected_clients(
+        &self,
+        case: &Case,
+        (from, to): (Ticks, Ticks),
+        report: &mut Report,
+    ) {
         let fails = |node: usize| {
             let target = Target::Node(node % NODES);
             case.steps.iter().any(|step| matches!(step, Step::Do(_, failed) if *failed == target))
@@ -349,7 +354,8 @@ fn wait_until(timeout: Duration, condition: impl Fn() -> bool) -> bool {
     true
 }
 
-/// Records the lag ten times a second. With `SLUICE_LOAD_TRACE` it prints a line per second.
+/// Records how far the subscribers lag behind the publishers, ten times a second. If
+/// `SLUICE_LOAD_TRACE` is set, also prints the rate and latency once a second.
 async fn sample(health: Arc<HealthWatch>, shared: Arc<Shared>) {
     let trace = std::env::var_os("SLUICE_LOAD_TRACE").is_some_and(|text| !text.is_empty());
     let (mut printed, mut refused) = (shared.now(), 0);

@@ -285,7 +285,7 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
         let member = Subscriber::member(sim, number, persistent, rng.fork());
         task::spawn("member", member.run());
     }
-    task::spawn("collector", Subscriber::collector(sim, rng.fork()).run());
+    task::spawn("will subscriber", Subscriber::for_wills(sim, rng.fork()).run());
     for number in 0..plan.publishers {
         task::spawn("publisher", Publisher::new(sim, number, rng.fork()).run());
     }

@@ -111,7 +111,7 @@ impl Subscriber {
     }
 
     /// A subscriber that receives all Wills.
-    pub(crate) fn collector(sim: &Arc<Simulation>, rng: Rng) -> Self {
+    pub(crate) fn for_wills(sim: &Arc<Simulation>, rng: Rng) -> Self {
         let mut collector = Self::new(sim, "wills".into(), true, rng);
         collector.filters = vec![("w/#", 2)];
         collector.is_unreliable = false;

@@ -35,8 +35,8 @@ enum GroupRecipient {
 pub(super) enum LatePick {
     /// This node has become the group's coordinator, for example because the previous one failed.
     TakenOver,
-    /// The message was held (see `held_messages`). It goes to a member if possible, and otherwise
-    /// to the backlog.
+    /// The message was held in memory so that the group's backlog could become empty (see
+    /// `held_messages`). It goes to a member if possible, and otherwise to the backlog.
     Released,
     /// The message was held, but the dispatcher has abandoned the hold because the log is idle. The
     /// message goes to the backlog.

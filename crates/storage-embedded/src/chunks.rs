@@ -16,9 +16,9 @@ use sluice_storage::{FieldReader, StorageError, put_varint};
 use super::format::{put_difference, read_difference};
 use super::ranges::Ranges;
 
-/// A chunk with this many entries is closed. If the queue has more chunks than this, the number of
-/// chunks is the limit instead, and likewise for [`MIN_CLOSED_ENTRIES`]. Chunks thus grow with the
-/// queue, so that even a very long queue has few of them.
+/// A chunk is closed when it has `max(FULL_ENTRIES, number of chunks in the queue)` entries.
+/// [`MIN_CLOSED_ENTRIES`] is raised in the same way. Chunks thus grow with the queue, so that even
+/// a very long queue has few of them.
 const FULL_ENTRIES: usize = 512;
 /// A checkpoint closes the open chunk if it has this many entries. Otherwise, the next checkpoint
 /// would write all of them again.

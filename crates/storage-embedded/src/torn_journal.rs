@@ -179,7 +179,7 @@ mod tests {
         super::valid_len(File::open(path).expect("opens")).expect("reads")
     }
 
-    /// STO-3: whichever sector is lost, the database opens with exactly the batches before it.
+    /// STO-3: whichever sector is lost, the database opens, and keeps only batches before it.
     #[test]
     fn a_journal_with_a_lost_sector_opens_with_the_batches_before_it() {
         let folder = tempfile::tempdir().expect("a folder");

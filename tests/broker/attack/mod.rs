@@ -100,7 +100,7 @@ impl Target {
             let text = times.len().to_string();
             let sent = Instant::now();
             client.publish(PRIVATE_TOPIC, &text, 1);
-            assert_eq!(client.take().payload(), text, "only this client may publish here");
+            assert_eq!(client.recv_and_ack().payload(), text, "only this client may publish here");
             times.push(sent.elapsed());
             std::thread::sleep(Duration::from_millis(5));
         }

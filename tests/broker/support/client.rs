@@ -318,16 +318,16 @@ impl Client {
 
     /// Receives the next PUBLISH and completes its acknowledgement exchange.
     #[track_caller]
-    pub(crate) fn take(&mut self) -> Publish {
+    pub(crate) fn recv_and_ack(&mut self) -> Publish {
         let publish = self.expect_publish();
         self.acknowledge(&publish);
         publish
     }
 
-    /// Like `take`, but returns `None` after `time`. Also answers any PUBREL that the broker
-    /// repeats because the PUBCOMP was lost with the previous connection.
+    /// Like [`Self::recv_and_ack`], but returns `None` after `time`. Also answers any PUBREL that
+    /// the broker repeats because the PUBCOMP was lost with the previous connection.
     #[track_caller]
-    pub(crate) fn take_within(&mut self, time: Duration) -> Option<Publish> {
+    pub(crate) fn recv_and_ack_within(&mut self, time: Duration) -> Option<Publish> {
         loop {
             match self.recv_within(time)? {
                 Packet::Publish(publish) => {
@@ -343,13 +343,13 @@ impl Client {
     /// Receives and acknowledges messages until none arrives for `quiet`.
     #[track_caller]
     pub(crate) fn drain(&mut self, quiet: Duration) -> Vec<Publish> {
-        std::iter::from_fn(|| self.take_within(quiet)).collect()
+        std::iter::from_fn(|| self.recv_and_ack_within(quiet)).collect()
     }
 
     /// Like [`Self::drain`], but waits up to [`TIMEOUT`] for each of the first `count` messages.
     #[track_caller]
     pub(crate) fn drain_at_least(&mut self, count: usize, quiet: Duration) -> Vec<Publish> {
-        let mut messages: Vec<Publish> = (0..count).map(|_| self.take()).collect();
+        let mut messages: Vec<Publish> = (0..count).map(|_| self.recv_and_ack()).collect();
         messages.extend(self.drain(quiet));
         messages
     }

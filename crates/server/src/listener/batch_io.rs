@@ -96,7 +96,7 @@ impl BatchIo {
         }
         let error = ring.submit().err();
         let submitted = queued - ring.submission().len();
-        // Operations that cannot wait normally complete during `submit`.
+        // Non-blocking operations normally complete during `submit`.
         while ring.completion().len() < submitted {
             let wait = EnterFlags::GETEVENTS.bits();
             // SAFETY: this submits nothing, and passes no argument.

@@ -59,7 +59,8 @@ pub(super) struct Hibernation {
     /// The sockets of `connections`. The token of a socket is its file descriptor.
     sockets: mio::Registry,
     /// Locked until the events are handled. The log thread takes a connection out of `connections`
-    /// to serve it, so an event that the hibernation task fetched meanwhile would be lost.
+    /// to serve it. Without the lock, the hibernation task could meanwhile fetch an event for that
+    /// connection, fail to find the connection, and lose the event.
     poller: Mutex<Poller>,
     log_is_polling: AtomicBool,
     /// Used only by the log thread.

@@ -23,8 +23,8 @@ use super::{groups, lifecycle, ownership};
 const LOCKED_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The work for sessions that were locked. A lock may be held until Redis recovers, and other
-/// sessions must not wait for it. The fields that [`PendingWork`] also has hold each session only
-/// once.
+/// sessions must not wait for it. The first three fields correspond to those of [`PendingWork`],
+/// and each contains a session at most once.
 #[derive(Default)]
 struct Postponed {
     clients: BTreeSet<ClientId>,
@@ -212,7 +212,8 @@ async fn finish_abandoned(
 }
 
 /// Executes a command from another node. If the session is locked, or earlier work for it is
-/// postponed, adds the command to `postponed` instead.
+/// postponed, the command runs later: in a task that waits for the lock if the connection is still
+/// open, and otherwise with the other postponed work.
 async fn execute_command(
     context: &Arc<Context>,
     client_id: &ClientId,
@@ -228,9 +229,9 @@ async fn execute_command(
     if context.registry.connection(epoch).is_none() {
         return add_command(&mut postponed.commands, client_id.clone(), (epoch, command));
     }
-    // A client that pipelines SUBSCRIBEs would hold the lock at every retry, so queue for it.
-    // Ending the connection without the lock would let the client resume its session before the
-    // removal.
+    // A client that pipelines SUBSCRIBEs would hold the lock at every retry, so spawn a task that
+    // waits for the lock. Ending the connection without the lock would let the client resume its
+    // session before the removal.
     postponed.command_tasks.retain(|_, handle| !handle.is_finished());
     let key = (epoch, command == SessionCommand::Remove);
     postponed.command_tasks.entry(key).or_insert_with(|| {

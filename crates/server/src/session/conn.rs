@@ -117,7 +117,8 @@ pub(super) struct Conn {
     /// the client events under `$SYS`.
     pub(super) grant: Option<Arc<Grant>>,
     /// The user name in CONNECT, unless `grant` has the same one. An anonymous client has no grant,
-    /// and SCRAM has its own user name. Only blocks apply to this name.
+    /// and SCRAM has its own user name. This name is used only to check whether the client is
+    /// blocked.
     pub(super) unverified_username: Option<Box<str>>,
     /// The authentication method in CONNECT.
     pub(super) method: Option<Box<str>>,
@@ -134,7 +135,7 @@ pub(super) struct Conn {
     read_paused: AtomicBool,
     /// The client has recently published or acknowledged a message, or has sent PINGREQs at short
     /// intervals. An active connection *hibernates* (waits for its socket without a session task)
-    /// only while the log polls the sockets.
+    /// only while the log thread polls the sockets for new packets (docs/decisions/031).
     is_active: AtomicBool,
     /// Set by [`Self::prevent_polling`].
     is_polling_prevented: AtomicBool,
@@ -344,7 +345,8 @@ impl Conn {
         self.is_active.store(true, Ordering::Relaxed);
     }
 
-    /// Keeps an active connection from being polled, until the next keep-alive check.
+    /// Makes an active connection keep its session task until the next keep-alive check, so that
+    /// the log thread does not poll its socket.
     pub(super) fn prevent_polling(&self) {
         self.is_polling_prevented.store(true, Ordering::Relaxed);
     }

@@ -88,7 +88,8 @@ impl ReadBuffer {
         }
     }
 
-    /// Nothing may be unread, and `received` must not exceed [`READ_CHUNK_BYTES`].
+    /// Adds bytes that the caller has read from the socket. The buffer must contain no undecoded
+    /// bytes, and `received` must not exceed [`READ_CHUNK_BYTES`].
     pub(super) fn append(&mut self, received: &[u8]) {
         self.reserve_for_packet(0);
         self.bytes[self.end..][..received.len()].copy_from_slice(received);

@@ -1,6 +1,6 @@
 //! The session task reads and handles the packets of one connection; the outbox does the writing.
-//! A plain TCP connection *hibernates* while its client is idle or the log polls its socket: its
-//! task ends, and the listener starts a new one when it is needed.
+//! A plain TCP connection *hibernates* while its client is idle or the log thread polls its socket:
+//! its task ends, and the listener starts a new one when it is needed.
 //!
 //! ```text
 //! handshake ──CONNACK──▶ connected ──DISCONNECT, or another reason──▶ ended

@@ -419,7 +419,7 @@ async fn invalid_data_without_a_gap_does_not_stop_the_node() {
     fixture.stop().await;
 }
 
-/// INV-2: librdkafka also skips a batch in an unknown format, but reports another error.
+/// INV-2: librdkafka also skips a batch in an unknown format, but reports a different error.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_in_an_unknown_format_stops_the_node_and_fails_a_scan() {
     let fixture = Fixture::with_two_records().await;

@@ -364,6 +364,7 @@ mod tests {
 
     #[test]
     fn a_request_of_many_records_waits_for_kafka_without_a_busy_loop() {
+        // `assert_no_busy_loop` needs a broker ID that no other test uses.
         const LEADER: i32 = 7;
         let mock = MockCluster::new(LEADER).expect("creates a mock cluster");
         mock.create_topic("log", 1, 1).expect("creates a topic");

@@ -140,7 +140,7 @@ impl Harness {
     pub(super) fn stored_entries(&self) -> Vec<u64> {
         let mut seqs = Vec::new();
         let mut visit = |key: &[u8], record: &[u8]| match entry_seq(key)? {
-            // This record is a list of chunks.
+            // Entries are stored in records called chunks. Record 0 only lists a queue's chunks.
             0 => Ok(true),
             first => visit_chunk(first, record, &mut |seq, _| {
                 seqs.push(seq);

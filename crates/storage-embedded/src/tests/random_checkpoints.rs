@@ -34,7 +34,7 @@ const QUEUE_LIMIT: u64 = 3000;
 
 /// A paused checkpoint. It continues when this value is dropped.
 struct Pause {
-    /// The next batch changes queue records.
+    /// Whether the checkpoint is about to write queue records to the database.
     changes_queues: bool,
     _resume: SyncSender<()>,
 }
@@ -471,7 +471,7 @@ impl Scenario {
     }
 }
 
-/// STO-3, DEV-8: the database is consistent after each batch of a checkpoint. After a crash, the
+/// STO-3, DEV-8: the database is consistent after each write of a checkpoint. After a crash, the
 /// engine starts, and each queue has its messages with their sequence numbers and PUBRECs.
 #[tokio::test]
 async fn long_queues_survive_changes_and_crashes_during_checkpoints() {

@@ -242,15 +242,15 @@ async fn the_verified_chain_contains_no_revoked_certificate() {
         Issuer::signed_by(params, KeyPair::from_pem(&key).unwrap(), &authority.authority).unwrap()
     });
     let key = KeyPair::generate().unwrap();
-    let self_signed = CertificateParams::default().signed_by(&key, &valid).unwrap();
-    let cert = [self_signed.pem(), revoked.pem(), valid.pem()].concat();
+    let leaf = CertificateParams::default().signed_by(&key, &valid).unwrap();
+    let cert = [leaf.pem(), revoked.pem(), valid.pem()].concat();
     let device = SignedCertificate { cert, key, serial: 9.into() };
     // Revoke serial number 7. A revocation list contains only serial numbers, so any certificate
     // with this number will do.
     let config = authority.verifying_config(ClientAuth::Required, &[&authority.sign("any", 7)]);
     let client = authority.client(Some(&device));
     let peer = handshake(load(&config).unwrap(), &client, "localhost").await.0.unwrap();
-    assert!(peer.chain == [self_signed.der().to_vec(), valid.der().to_vec()]);
+    assert!(peer.chain == [leaf.der().to_vec(), valid.der().to_vec()]);
 }
 
 /// Clients can resume a session with a ticket in both TLS versions, but not after a reload, which

@@ -114,6 +114,7 @@ impl Fixture {
 
 #[tokio::test]
 async fn an_append_of_several_kafka_batches_keeps_its_order_and_needs_no_busy_loop() {
+    // `assert_no_busy_loop` needs a broker ID that no other test uses.
     const LEADER: i32 = 8;
     let fixture = Fixture::with_brokers(LEADER, |settings| {
         settings.config.producer.push(("batch.size".into(), "100000".into()));
@@ -124,11 +125,12 @@ async fn an_append_of_several_kafka_batches_keeps_its_order_and_needs_no_busy_lo
     fixture.mock.broker_round_trip_time(LEADER, ROUND_TRIP).expect("slows the broker down");
     let appended = fixture.append(150, 1000).await.expect("appends");
     assert_no_busy_loop(LEADER);
+    // An application log reports even new messages as skipped; see `all_skipped`.
     assert_eq!(appended, [Appended::Added { first_seq: 152, skipped: 150 }]);
 
     fixture.mock.broker_round_trip_time(LEADER, Duration::ZERO).expect("speeds the broker up");
     fixture.open_stream();
-    // The reader would skip a message that is out of order as a duplicate.
+    // The reader would treat an out-of-order message as a duplicate, and skip it.
     assert_eq!(fixture.read_all().await, Vec::from_iter(1..=151));
     fixture.log.set_stream(None);
 }
@@ -285,7 +287,7 @@ async fn a_batch_with_a_wrong_checksum_is_not_skipped() {
     .await;
 }
 
-/// INV-2: librdkafka skips such a batch too, but reports another error.
+/// INV-2: librdkafka also skips a batch in an unknown format, but reports a different error.
 #[tokio::test]
 async fn a_batch_in_an_unknown_format_is_not_skipped() {
     assert_reading_stops_at(async |fixture| {
