@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sluice_security::Role;
 use sluice_server::integrations::{
-    DeadLetter, Draft, Integration, IntegrationError, IntegrationState, Integrations, StatusView,
-    hide_private_settings,
+    DeadLetter, Draft, Example, Integration, IntegrationError, IntegrationState, Integrations,
+    StatusView, hide_private_settings,
 };
 use sluice_storage::StorageError;
 use utoipa::{IntoParams, ToSchema};
@@ -91,6 +91,15 @@ impl Default for SaveOptions {
     fn default() -> Self {
         Self { check: true }
     }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ExampleParams {
+    /// The topic of the example message. Default: a topic that matches the first topic filter.
+    topic: Option<String>,
+    /// The payload of the example message. Default: `{"temperature":21.5}`.
+    payload: Option<String>,
 }
 
 /// An integration in a response. Passwords and keys are `null`. For the role `VIEWER`, the body
@@ -360,17 +369,18 @@ async fn topic_filters(
 
 /// Connects to the target, and returns what would be sent for an example message. The message is
 /// not sent, and the integration is not saved.
-#[utoipa::path(post, path = "/api/integration/check", tag = "integrations",
+#[utoipa::path(post, path = "/api/integration/check", tag = "integrations", params(ExampleParams),
     request_body = IntegrationBody,
     responses((status = 200, body = Value), (status = 400, body = ErrorBody)))]
 async fn check(
     State(api): State<Arc<Api>>,
     by: Administrator,
+    QueryParams(ExampleParams { topic, payload }): QueryParams<ExampleParams>,
     JsonBody(body): JsonBody<IntegrationBody>,
 ) -> Result<Json<Value>, ApiError> {
     // Even a check that fails may have sent credentials to the target.
     by.log_change("integration checked", &body.name);
-    let preview = api.integrations.check(body.into()).await?;
+    let preview = api.integrations.check(body.into(), Example { topic, payload }).await?;
     Ok(Json(json!({ "example": preview })))
 }
 
@@ -417,18 +427,19 @@ async fn delete(
 
 /// Sends one example message to the target, and returns what was sent.
 #[utoipa::path(post, path = "/api/integration/{id}/test", tag = "integrations",
-    params(("id" = String, Path)),
+    params(("id" = String, Path), ExampleParams),
     responses((status = 200, body = Value), (status = 400, body = ErrorBody),
         (status = 404, body = ErrorBody)))]
 async fn send_example(
     State(api): State<Arc<Api>>,
     by: Administrator,
     Path(id): Path<String>,
+    QueryParams(ExampleParams { topic, payload }): QueryParams<ExampleParams>,
 ) -> Result<Json<Value>, ApiError> {
     let integration = api.integrations.get(&id).ok_or(IntegrationError::NotFound)?;
     // Even an attempt that fails or is cancelled may have reached the target.
     by.log_change("integration tested", &integration.name);
-    let sent = api.integrations.send_example(&id).await?;
+    let sent = api.integrations.send_example(&id, Example { topic, payload }).await?;
     Ok(Json(json!({ "example": sent })))
 }
 

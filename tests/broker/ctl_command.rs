@@ -412,6 +412,8 @@ fn integrations_are_managed_on_the_command_line() {
     run(&["create", "shop", "--topic", "#", "--target-url", &url]);
     assert!(run(&["test", "shop", "--send"]).contains("0-0-0"));
     assert_eq!(count("\"0-0-0\""), 1);
+    let preview = run(&["test", "shop", "--topic", "shelf/7", "--payload", "salt & pepper"]);
+    assert!(preview.contains("shelf/7") && preview.contains("salt & pepper"), "{preview}");
 
     run(&["pause", "shop"]);
     broker.eventually("the integration is paused", |_| show()["status"]["state"] == "PAUSED");

@@ -1009,3 +1009,138 @@ fn metrics_show_the_results_and_the_lag() {
             && metric("integrationLagMsgs", "") == Some(0.0)
     });
 }
+
+/// Saves a draft without the connection test, and returns the reason why it was refused.
+fn refusal(operator: &Operator, draft: &Value) -> String {
+    let response = operator.post("/api/integration?check=false", draft);
+    let message = response.body["message"].as_str().unwrap_or_default().to_owned();
+    response.refused(400);
+    message
+}
+
+fn receiving_bridge(port: u16, filters: &[&str]) -> Value {
+    let client = json!({
+        "host": "127.0.0.1", "port": port, "clientId": "bridge", "receiveTopicFilters": filters,
+    });
+    let configuration = json!({ "topicFilters": [], "clientConfiguration": client });
+    json!({ "name": "cloud", "type": "MQTT", "configuration": configuration })
+}
+
+#[test]
+fn bridge_settings_that_cannot_work_are_reported_when_saving() {
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    for (name, value, field) in [
+        ("topicName", json!("cloud/#"), "topicName"),
+        ("receiveTopicName", json!("cloud/+/${topic}"), "receiveTopicName"),
+        ("receiveTopicName", json!("$SYS/${topic}"), "receiveTopicName"),
+        ("receiveTopicName", json!("${clientId}"), "receiveTopicName"),
+        ("receiveTopicName", json!("${'x' + id}"), "receiveTopicName"),
+        ("credentials", json!({ "username": "u", "password": "p" }), "credentials.type"),
+        ("credentials", json!({ "caCert": "unused without TLS" }), "ssl"),
+    ] {
+        let mut draft = receiving_bridge(1, &["#"]);
+        draft["configuration"]["clientConfiguration"][name] = value;
+        let message = refusal(&operator, &draft);
+        assert!(message.starts_with(&format!("clientConfiguration.{field}: ")), "{message}");
+    }
+}
+
+/// Two bridges with one client ID would share a session, and discard each other's messages.
+#[test]
+fn two_integrations_cannot_have_the_same_client_id_or_folder() {
+    let files = TempDir::new().unwrap();
+    let broker = operator::start().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
+    let operator = Operator::login(&broker);
+    for (mut draft, field) in
+        [(receiving_bridge(1, &["#"]), "clientId"), (file_integration(), "folder")]
+    {
+        draft["enabled"] = json!(false);
+        let save = |draft: &Value| operator.post("/api/integration?check=false", draft).ok();
+        let first = save(&draft);
+        // An integration does not conflict with itself.
+        save(&first);
+        draft["name"] = json!(format!("same {field}"));
+        let message = refusal(&operator, &draft);
+        assert!(message.starts_with(&format!("clientConfiguration.{field}: ")), "{message}");
+        assert!(message.contains(first["name"].as_str().unwrap()), "{message}");
+        draft["configuration"]["clientConfiguration"][field] = json!("other");
+        save(&draft);
+    }
+}
+
+/// The other broker would otherwise keep the old subscriptions in the bridge's persistent session.
+#[test]
+fn a_bridge_unsubscribes_from_filters_that_were_removed() {
+    let remote = operator::start().start();
+    let remote_operator = Operator::login(&remote);
+    let expect_subscriptions = |expected: &[&str]| {
+        remote.eventually("the bridge has the expected subscriptions", |_| {
+            let list = remote_operator.get("/api/subscription?clientId=bridge-receiver").text;
+            let mut filters = ["in/#", "in/a", "in/b"].into_iter();
+            filters.all(|filter| list.contains(filter) == expected.contains(&filter))
+        });
+    };
+    let mut broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let port = remote.address().port();
+    let path = create(&operator, &receiving_bridge(port, &["in/#", "in/a"]));
+    expect_subscriptions(&["in/#", "in/a"]);
+    for filters in [&["in/b"][..], &["in/a", "in/b"]] {
+        let mut draft = receiving_bridge(port, filters);
+        draft["id"] = operator.get(&path).ok()["id"].clone();
+        draft["enabled"] = json!(false);
+        create(&operator, &draft);
+    }
+    broker.kill_and_restart();
+    Operator::login(&broker).post(&format!("{path}/resume"), &json!({})).ok();
+    expect_subscriptions(&["in/a", "in/b"]);
+}
+
+#[test]
+fn a_url_that_has_moved_is_reported_when_saving() {
+    let service = HttpService::start(|_| (301, String::new()));
+    let broker = operator::start().start();
+    let response = Operator::login(&broker).post("/api/integration", &integration(&service, "#"));
+    assert!(response.text.contains("restEndpointUrl: "), "{}", response.text);
+    response.refused(400);
+}
+
+#[test]
+fn the_example_message_can_be_chosen() {
+    let received = Received::default();
+    let service = accepting(&received);
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "plant/#");
+    draft["configuration"]["condition"] = json!("levels[1] == 'oven' && payload == 'hot'");
+    let check = |query: &str| operator.post(&format!("/api/integration/check{query}"), &draft);
+    assert_eq!(check("").ok()["example"]["skipped"], true);
+    let query = "?topic=plant/oven&payload=hot";
+    assert!(check(query).ok()["example"].to_string().contains("plant/oven"));
+    check("?topic=office/oven").refused(400);
+    check("?topic=plant/%23").refused(400);
+    let path = create(&operator, &draft);
+    operator.post(&format!("{path}/test{query}"), &json!({})).ok();
+    assert_eq!(received.payloads(), ["hot"]);
+}
+
+#[test]
+fn dead_letters_are_resent_in_batches_of_the_configured_size() {
+    let service = HttpService::start(|request| {
+        (if request.line.starts_with("POST /events") { 400 } else { 200 }, String::new())
+    });
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "#");
+    draft["configuration"]["batch"] = json!({ "maxMessages": 2 });
+    let path = create(&operator, &draft);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    for _ in 0..5 {
+        publisher.publish("t", "1", 1);
+    }
+    broker.eventually("all are rejected", |_| operator.get(&path).ok()["deadLetters"] == 5);
+    operator.post(&format!("{path}/dead-letters/send"), &json!({})).ok();
+    let sizes = service.requests().into_iter().map(|request| request.body.lines().count());
+    assert_eq!(sizes.max(), Some(2));
+}

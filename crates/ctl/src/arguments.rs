@@ -360,6 +360,12 @@ pub(crate) enum IntegrationsCommand {
         /// Also send the example message.
         #[arg(long)]
         send: bool,
+        /// The topic of the example message [default: a topic that matches the first filter]
+        #[arg(long)]
+        topic: Option<String>,
+        /// The payload of the example message [default: {"temperature":21.5}]
+        #[arg(long, allow_negative_numbers = true)]
+        payload: Option<String>,
     },
     /// Stop sending. Messages are queued until the integration is resumed.
     Pause { name: String },

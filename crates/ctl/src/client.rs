@@ -250,7 +250,7 @@ fn read_json(mut response: Response<Body>) -> Result<Value, CtlError> {
     })
 }
 
-fn with_query(path: &str, query: &[(&str, &str)]) -> String {
+pub(crate) fn with_query(path: &str, query: &[(&str, &str)]) -> String {
     let mut url = path.to_owned();
     for (index, (name, value)) in query.iter().enumerate() {
         url.push(if index == 0 { '?' } else { '&' });

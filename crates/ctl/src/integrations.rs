@@ -12,7 +12,7 @@ use super::arguments::{
     CreateIntegrationArgs, DeadLettersArgs, EditIntegrationArgs, IntegrationsCommand, LimitArgs,
     SaveIntegrationArgs,
 };
-use super::client::{Client, CtlError, escape};
+use super::client::{Client, CtlError, escape, with_query};
 use super::commands::field;
 use super::output::{Output, TableColumn, text};
 
@@ -35,12 +35,17 @@ pub(crate) fn integrations(
         }
         IntegrationsCommand::Create(args) => create(client, args, output),
         IntegrationsCommand::Edit(args) => edit(client, args, output),
-        IntegrationsCommand::Test { name, send: false } => {
-            let integration = find(client, &name)?;
-            show_example(&client.post("/api/integration/check", &integration)?, output)
-        }
-        IntegrationsCommand::Test { name, send: true } => {
-            show_example(&post_action(client, &name, "/test", &json!({}))?, output)
+        IntegrationsCommand::Test { name, send, topic, payload } => {
+            let topic = topic.as_deref().map(|topic| ("topic", topic));
+            let payload = payload.as_deref().map(|payload| ("payload", payload));
+            let query: Vec<_> = topic.into_iter().chain(payload).collect();
+            let response = if send {
+                post_action(client, &name, &with_query("/test", &query), &json!({}))?
+            } else {
+                let integration = find(client, &name)?;
+                client.post(&with_query("/api/integration/check", &query), &integration)?
+            };
+            show_example(&response, output)
         }
         IntegrationsCommand::Pause { name } => {
             post_action(client, &name, "/pause", &json!({}))?;
@@ -247,6 +252,9 @@ fn save(
 }
 
 fn show_example(response: &Value, output: &Output) -> Result<()> {
+    if let Some(reason) = response["example"]["rejected"].as_str() {
+        return Err(CtlError::Other(format!("the example message would be rejected: {reason}")));
+    }
     output.value(response, |output| show_json(&response["example"], output))
 }
 

@@ -11,8 +11,10 @@ use crate::FieldError;
 use crate::config_reader::ConfigReader;
 
 pub(crate) const CREDENTIALS: &str = "clientConfiguration.credentials";
+pub(crate) const SSL: &str = "clientConfiguration.ssl";
 pub(crate) const CA: &str = "clientConfiguration.credentials.caCert";
 const CERTIFICATE: &str = "clientConfiguration.credentials.cert";
+const KIND: &str = "clientConfiguration.credentials.type";
 const TOKEN: &str = "clientConfiguration.credentials.token";
 
 /// JSON pointer to the URL to which librdkafka sends its OAuth client secret.
@@ -52,11 +54,16 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    /// Reads the credentials of a target that cannot send a bearer token.
+    /// Reads the credentials of a target that cannot send a bearer token, and that enables TLS with
+    /// the setting [`SSL`].
     pub(crate) fn read(settings: &mut ConfigReader<'_>) -> Self {
         let kinds: Vec<_> =
             KINDS.into_iter().filter(|(_, kind)| *kind != CredentialsKind::Bearer).collect();
-        Self::read_one_of(settings, &kinds)
+        let credentials = Self::read_one_of(settings, &kinds);
+        if credentials.has_certificates() && !settings.flag(SSL, false) {
+            settings.error(SSL, "must be true, because the credentials contain certificates");
+        }
+        credentials
     }
 
     pub(crate) fn read_for_http(settings: &mut ConfigReader<'_>) -> Self {
@@ -64,7 +71,7 @@ impl Credentials {
     }
 
     fn read_one_of(settings: &mut ConfigReader<'_>, kinds: &[(&str, CredentialsKind)]) -> Self {
-        let kind = settings.choice("clientConfiguration.credentials.type", kinds);
+        let kind = settings.choice(KIND, kinds);
         let mut text = |key| settings.text(key).unwrap_or_default().to_owned();
         let credentials = Self {
             kind,
@@ -73,6 +80,10 @@ impl Credentials {
             token: text(TOKEN),
             tls: OutboundTlsConfig::default(),
         };
+        let has_login = !credentials.username.is_empty() || !credentials.token.is_empty();
+        if has_login && settings.value(KIND).is_none() {
+            settings.error(KIND, "required: use basic for a user name, or bearer for a token");
+        }
         if kind == CredentialsKind::Basic && credentials.username.is_empty() {
             settings.error("clientConfiguration.credentials.username", "required");
         }
@@ -80,6 +91,10 @@ impl Credentials {
             settings.error(TOKEN, "required");
         }
         Self { tls: tls(settings, kind), ..credentials }
+    }
+
+    pub(crate) fn has_certificates(&self) -> bool {
+        self.tls.ca.is_some() || self.tls.client_certificate.is_some()
     }
 
     /// Whether these credentials are a user name and a password.

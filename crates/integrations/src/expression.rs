@@ -174,6 +174,13 @@ impl Expression {
         Ok(Expression::Program { program, variables })
     }
 
+    pub(crate) fn uses_variable(&self, name: &str) -> bool {
+        match self {
+            Expression::Path { variable, .. } => variable == name,
+            Expression::Program { variables, .. } => variables.contains(&name),
+        }
+    }
+
     /// Evaluates the expression. Returns `null` if it refers to a missing field.
     pub(crate) fn value(&self, context: &ExpressionContext<'_>) -> Result<Value, String> {
         match self.evaluate(context) {

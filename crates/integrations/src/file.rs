@@ -23,7 +23,7 @@ use crate::{
     time,
 };
 
-const FOLDER: &str = "clientConfiguration.folder";
+pub(crate) const FOLDER: &str = "clientConfiguration.folder";
 const MAX_TOTAL_SIZE: &str = "clientConfiguration.maxTotalSizeMb";
 const MIB: u64 = 1024 * 1024;
 const PART_EXTENSION: &str = "part";

@@ -560,7 +560,7 @@ fn needs_openssl(config: &ClientConfig) -> bool {
 
 fn configure_security(settings: &mut ConfigReader<'_>, config: &mut ClientConfig) {
     let credentials = Credentials::read(settings);
-    let has_ssl = settings.flag("clientConfiguration.ssl", false);
+    let has_ssl = settings.flag(crate::credentials::SSL, false);
     let mechanism = settings.choice(
         "clientConfiguration.saslMechanism",
         &["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"].map(|name| (name, name)),

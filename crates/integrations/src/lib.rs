@@ -38,6 +38,7 @@ use mqtt::MqttTarget;
 
 pub use credentials::{hide_private_settings, hide_secrets, keep_secrets};
 pub use message::{Message, MessageId, ReceivedMessage};
+pub use mqtt::receive_filters;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -103,7 +104,14 @@ pub trait Target: Send + Sync {
 
     /// Returns a future that stores received messages in the inbox until the connection fails, and
     /// then resolves to the error. Returns `None` if Sluice only sends to this target.
-    fn receive<'a>(&'a self, _inbox: &'a dyn Inbox) -> Option<BoxFuture<'a, String>> {
+    ///
+    /// The future also unsubscribes from `removed_filters`, which were [`receive_filters`] in
+    /// earlier settings of this integration.
+    fn receive<'a>(
+        &'a self,
+        _inbox: &'a dyn Inbox,
+        _removed_filters: &'a [String],
+    ) -> Option<BoxFuture<'a, String>> {
         None
     }
 
@@ -165,6 +173,26 @@ pub fn open(
     settings.finish()?;
     // A target that cannot be opened reports an error to `settings`, so `target` is `Some` here.
     target.ok_or_else(Vec::new)
+}
+
+/// Something that only one integration can use: a folder, or a client ID on another broker.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ExclusiveResource {
+    /// The setting that names the resource.
+    pub field: &'static str,
+    name: String,
+}
+
+impl ExclusiveResource {
+    /// The resource that a target with these settings needs, if any.
+    pub fn of(kind: &str, configuration: &Value) -> Option<Self> {
+        let mut settings = ConfigReader::new(configuration, &[]);
+        match kind {
+            "FILE" => Some(Self { field: file::FOLDER, name: settings.text(file::FOLDER)?.into() }),
+            "MQTT" => mqtt::remote_session(&mut settings),
+            _ => None,
+        }
+    }
 }
 
 /// The types of targets that this build supports.

@@ -41,6 +41,13 @@ impl Template {
         self.0.iter().any(|part| matches!(part, TemplatePart::Expression(_)))
     }
 
+    pub(crate) fn uses_variable(&self, name: &str) -> bool {
+        self.0.iter().any(|part| match part {
+            TemplatePart::Text(_) => false,
+            TemplatePart::Expression(expression) => expression.uses_variable(name),
+        })
+    }
+
     /// The text before the first expression.
     pub(crate) fn prefix(&self) -> &str {
         match self.0.first() {

@@ -92,6 +92,9 @@ impl HttpTarget {
         let headers = read_headers(settings);
         let body = read_body(settings);
         let credentials = Credentials::read_for_http(settings);
+        if credentials.has_certificates() && server.starts_with("http://") {
+            settings.error(URL, "expected https://, because the credentials contain certificates");
+        }
         let format = Format::read(settings);
         let timeout_ms = settings.number("clientConfiguration.readTimeoutMs", 0, 0..=600_000);
         let timeout_ms = if timeout_ms == 0 { DEFAULT_TIMEOUT_MS } else { timeout_ms };
@@ -282,6 +285,14 @@ impl HttpTarget {
                 field: credentials::CREDENTIALS.into(),
                 reason: format!("the service responded with status {status}"),
             }),
+            // A path with expressions was cut short, so its redirect says nothing about the full URL.
+            Ok(HttpResponse { status: status @ (301 | 308), .. })
+                if !self.path.has_expressions() =>
+            {
+                let reason =
+                    format!("the URL has moved (status {status}), and Sluice follows no redirects");
+                Err(FieldError { field: URL.into(), reason })
+            }
             Ok(_) => Ok(()),
             Err(RequestError::Connect(error)) => Err(credentials::connect_error(URL, &error)),
             Err(error) => Err(FieldError { field: URL.into(), reason: error.to_string() }),

@@ -19,6 +19,7 @@ use sluice_telemetry::{clock, task};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+pub use self::receiver::receive_filters;
 use self::receiver::{ORIGIN, Receiver};
 use self::session::{BridgeError, BridgeSession, Publication};
 use crate::batch::TargetBatch;
@@ -28,10 +29,11 @@ use crate::expression::ExpressionContext;
 use crate::format::Format;
 use crate::template::{Escape, Template};
 use crate::{
-    BoxFuture, FieldError, Inbox, IsStopped, Message, Outcome, Target, TargetRestrictions,
-    TemporaryError,
+    BoxFuture, ExclusiveResource, FieldError, Inbox, IsStopped, Message, Outcome, Target,
+    TargetRestrictions, TemporaryError,
 };
 
+const CLIENT_ID: &str = "clientConfiguration.clientId";
 const HOST: &str = "clientConfiguration.host";
 const TOPIC: &str = "clientConfiguration.topicName";
 
@@ -68,7 +70,7 @@ impl MqttTarget {
         settings: &mut ConfigReader<'_>,
         restrictions: &TargetRestrictions,
     ) -> Option<Self> {
-        let topic = settings.text(TOPIC).map(Template::parse).transpose();
+        let topic = settings.text(TOPIC).map(parse_topic_template).transpose();
         let topic = settings.value_or_report(TOPIC, topic);
         let use_message_topic =
             settings.flag("clientConfiguration.useMsgTopicName", topic.is_none());
@@ -280,14 +282,35 @@ fn is_usable(result: &Result<(), BridgeError>) -> bool {
     matches!(result, Ok(()) | Err(BridgeError::NotAccepted(_)))
 }
 
+/// Fails if the fixed text of the template already makes the topic invalid.
+fn parse_topic_template(text: &str) -> Result<Template, String> {
+    let template = Template::parse(text)?;
+    check_topic_name(&template.with_dummy_values())
+        .map_err(|error| format!("the topic {text:?} {error}"))?;
+    Ok(template)
+}
+
+fn read_port(settings: &mut ConfigReader<'_>, has_tls: bool) -> u16 {
+    let default = if has_tls { 8883 } else { 1883 };
+    settings.number("clientConfiguration.port", default, 1..=65_535) as u16
+}
+
+/// Identifies the session of a bridge on the other broker.
+pub(crate) fn remote_session(settings: &mut ConfigReader<'_>) -> Option<ExclusiveResource> {
+    let host = settings.text(HOST)?.to_ascii_lowercase();
+    let has_tls = settings.flag(credentials::SSL, false);
+    let port = read_port(settings, has_tls);
+    let client_id = settings.text(CLIENT_ID)?;
+    Some(ExclusiveResource { field: CLIENT_ID, name: format!("{host}:{port}/{client_id}") })
+}
+
 impl RemoteBroker {
     fn read(settings: &mut ConfigReader<'_>, restrictions: &TargetRestrictions) -> Option<Self> {
         let host = settings.required_text(HOST, "broker.example.com").to_owned();
-        let has_tls = settings.flag("clientConfiguration.ssl", false);
-        let default_port = if has_tls { 8883 } else { 1883 };
-        let port = settings.number("clientConfiguration.port", default_port, 1..=65_535) as u16;
+        let has_tls = settings.flag(credentials::SSL, false);
+        let port = read_port(settings, has_tls);
         let credentials = Credentials::read(settings);
-        let client_id = settings.required_text("clientConfiguration.clientId", "plant-1-bridge");
+        let client_id = settings.required_text(CLIENT_ID, "plant-1-bridge");
         let version = settings.number("clientConfiguration.mqttVersion", 5, 3..=5) as u8;
         let version = ProtocolVersion::from_level(version)?;
         let keep_alive_s = settings.number("clientConfiguration.keepAliveSec", 60, 0..=65_535);
@@ -380,10 +403,14 @@ impl Target for MqttTarget {
         })
     }
 
-    fn receive<'a>(&'a self, inbox: &'a dyn Inbox) -> Option<BoxFuture<'a, String>> {
+    fn receive<'a>(
+        &'a self,
+        inbox: &'a dyn Inbox,
+        removed_filters: &'a [String],
+    ) -> Option<BoxFuture<'a, String>> {
         let receiver = self.receiver.as_ref()?;
         Some(Box::pin(async move {
-            let Err(error) = receiver.run(&self.broker, inbox).await;
+            let Err(error) = receiver.run(&self.broker, inbox, removed_filters).await;
             error.to_string()
         }))
     }

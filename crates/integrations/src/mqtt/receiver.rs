@@ -10,17 +10,17 @@ use std::convert::Infallible;
 use serde_json::Value;
 use sluice_mqtt::codec::{
     Ack, AckKind, Connect, ConnectProperties, ForwardedProperty, Packet, Publish, Subscribe,
-    SubscribeFilter, forwarded_properties, put_forwarded_property,
+    SubscribeFilter, Unsubscribe, forwarded_properties, put_forwarded_property,
 };
 use sluice_mqtt::{
     PacketId, QoS, ReasonCode, RetainHandling, SubscriptionOptions, TopicFilter, check_topic_name,
-    matches,
+    is_reserved, matches,
 };
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio::sync::Mutex;
 
-use super::RemoteBroker;
 use super::session::{BridgeError, BridgeSession, MAX_PACKET_BYTES, is_error};
+use super::{RemoteBroker, parse_topic_template};
 use crate::config_reader::ConfigReader;
 use crate::expression::ExpressionContext;
 use crate::template::{Escape, Template};
@@ -66,7 +66,7 @@ impl Receiver {
     /// Creates the receiver from the bridge's settings. Returns `None` if the bridge is not
     /// configured to receive messages.
     pub(super) fn read(settings: &mut ConfigReader<'_>) -> Option<Self> {
-        let topic = settings.text(TOPIC).map(Template::parse).transpose();
+        let topic = settings.text(TOPIC).map(parse_local_topic).transpose();
         let topic = settings.value_or_report(TOPIC, topic);
         let filters = settings.value(FILTERS)?;
         let filter = |value: &Value| {
@@ -88,6 +88,7 @@ impl Receiver {
         &self,
         broker: &RemoteBroker,
         inbox: &dyn Inbox,
+        removed_filters: &[String],
     ) -> Result<Infallible, BridgeError> {
         let mut saved_ids = self.unreleased.lock().await;
         let connect = Connect {
@@ -102,10 +103,15 @@ impl Receiver {
             ..broker.connect.clone()
         };
         let mut session = broker.connect_as(&connect).await?;
-        if !session.session_present {
+        // Subscribe first, so that no message is missed if a new filter overlaps a removed one.
+        let mut packets =
+            vec![subscribe_packet(&session, &self.filters, RetainHandling::SendIfNew)];
+        if session.session_present {
+            packets.extend(unsubscribe_packets(removed_filters));
+        } else {
             saved_ids.clear();
         }
-        session.write(&[subscribe_packet(&self.filters, RetainHandling::SendIfNew)]).await?;
+        session.write(&packets).await?;
         loop {
             // Move the IDs out of `self` until the messages from this read are stored. Cancelling
             // this future then forgets the IDs, which can cause duplicates. Keeping them could lose
@@ -160,7 +166,7 @@ impl Receiver {
         if filters.is_empty() {
             return Ok(());
         }
-        session.write(&[subscribe_packet(&filters, RetainHandling::DoNotSend)]).await?;
+        session.write(&[subscribe_packet(session, &filters, RetainHandling::DoNotSend)]).await?;
         let is_subscribed = |packet: Packet<'_>| match packet {
             Packet::Suback(suback) => check_suback(&suback.codes).map(|()| true),
             Packet::Disconnect(disconnect) => {
@@ -215,7 +221,7 @@ impl Receiver {
                 inbox.subscribed();
                 (None, None)
             }
-            Packet::Pingresp => (None, None),
+            Packet::Unsuback(_) | Packet::Pingresp => (None, None),
             Packet::Disconnect(disconnect) => {
                 return Err(BridgeError::Closed(disconnect.reason.text().into()));
             }
@@ -225,8 +231,8 @@ impl Receiver {
     }
 
     /// Converts a PUBLISH into a message for the inbox. Returns `None` if the message has already
-    /// crossed this bridge, has no valid local topic, or matches only stale subscriptions, which
-    /// the other broker has kept from an earlier configuration.
+    /// crossed this bridge, has no valid local topic, or matches only filters that have been removed
+    /// from the settings.
     fn convert(&self, publish: &Publish<'_>, broker: &RemoteBroker) -> Option<ReceivedMessage> {
         let client_id = broker.connect.client_id.as_str();
         let origin_marker = ForwardedProperty::User(ORIGIN, &broker.origin_id);
@@ -273,9 +279,32 @@ impl Receiver {
     }
 }
 
-fn subscribe_packet(filters: &[TopicFilter], retain_handling: RetainHandling) -> Packet<'static> {
+/// The topic filters with which an integration subscribes on another broker.
+pub fn receive_filters(configuration: &Value) -> Vec<&str> {
+    let filters = ConfigReader::new(configuration, &[]).value(FILTERS).and_then(Value::as_array);
+    filters.into_iter().flatten().filter_map(Value::as_str).collect()
+}
+
+/// Parses the template for the topic that a received message gets in Sluice.
+fn parse_local_topic(text: &str) -> Result<Template, String> {
+    let template = parse_topic_template(text)?;
+    if is_reserved(&template.with_dummy_values()) {
+        return Err("topics that start with $ are reserved for the broker".into());
+    }
+    match ["clientId", "id"].into_iter().find(|name| template.uses_variable(name)) {
+        Some(name) => Err(format!("a received message has no variable {name}")),
+        None => Ok(template),
+    }
+}
+
+fn subscribe_packet(
+    session: &BridgeSession,
+    filters: &[TopicFilter],
+    retain_handling: RetainHandling,
+) -> Packet<'static> {
     let options = SubscriptionOptions {
-        qos: QoS::ExactlyOnce,
+        // A broker without QoS 2, such as AWS IoT Core, may ignore a SUBSCRIBE that asks for it.
+        qos: session.max_qos,
         no_local: false,
         retain_as_published: true,
         retain_handling,
@@ -287,6 +316,17 @@ fn subscribe_packet(filters: &[TopicFilter], retain_handling: RetainHandling) ->
         packet_id: PacketId::MIN,
         user_properties: Vec::new(),
         filters: filters.collect(),
+    })
+}
+
+/// Returns one packet per filter, because some brokers limit the filters in a packet. The packet
+/// IDs follow that of the SUBSCRIBE.
+fn unsubscribe_packets(filters: &[String]) -> impl Iterator<Item = Packet<'static>> {
+    let mut packet_id = PacketId::MIN;
+    filters.iter().map(move |filter| {
+        packet_id = packet_id.next();
+        let filters = vec![TopicFilter::new(filter)];
+        Packet::Unsubscribe(Unsubscribe { packet_id, user_properties: Vec::new(), filters })
     })
 }
 

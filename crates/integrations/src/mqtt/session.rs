@@ -88,7 +88,7 @@ pub(super) struct BridgeSession {
     // The next four fields are the broker's limits, from its CONNACK.
     max_in_flight: usize,
     max_packet_bytes: usize,
-    max_qos: QoS,
+    pub(super) max_qos: QoS,
     retain_available: bool,
     next_id: PacketId,
     /// The topics for which the broker has answered "not authorized".

@@ -252,6 +252,10 @@ async fn send_two_messages_twice(inbox: &TestInbox, last_packet: &[u8]) {
 /// Returns the bytes that the bridge has sent.
 async fn send_batches(inbox: &TestInbox, batches: &[Vec<u8>]) -> Vec<u8> {
     const CONNACK_WITH_SESSION: [u8; 5] = [0x20, 3, 1, 0, 0];
+    send_after_connack(inbox, &CONNACK_WITH_SESSION, batches).await
+}
+
+async fn send_after_connack(inbox: &TestInbox, connack: &[u8], batches: &[Vec<u8>]) -> Vec<u8> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let configuration = json!({ "clientConfiguration": {
         "host": "127.0.0.1",
@@ -263,7 +267,7 @@ async fn send_batches(inbox: &TestInbox, batches: &[Vec<u8>]) -> Vec<u8> {
     let target = target.expect("the settings are valid");
     let mut sent = Vec::new();
     for batch in batches {
-        let mut packets = CONNACK_WITH_SESSION.to_vec();
+        let mut packets = connack.to_vec();
         packets.extend_from_slice(batch);
         let serve = async {
             let (mut stream, _) = listener.accept().await.expect("the bridge connects");
@@ -271,10 +275,19 @@ async fn send_batches(inbox: &TestInbox, batches: &[Vec<u8>]) -> Vec<u8> {
             stream.shutdown().await.expect("the connection is open");
             stream.read_to_end(&mut sent).await.ok();
         };
-        let receive = target.receive(inbox).expect("the bridge receives messages");
+        let receive = target.receive(inbox, &[]).expect("the bridge receives messages");
         tokio::join!(receive, serve);
     }
     sent
+}
+
+#[tokio::test]
+async fn a_subscription_does_not_exceed_the_maximum_qos_of_the_broker() {
+    const CONNACK_WITH_MAXIMUM_QOS_1: [u8; 7] = [0x20, 5, 0, 0, 2, 0x24, 1];
+    let inbox = TestInbox::default();
+    let sent = send_after_connack(&inbox, &CONNACK_WITH_MAXIMUM_QOS_1, &[Vec::new()]).await;
+    let [.., b't', options] = sent[..] else { panic!("expected a SUBSCRIBE: {sent:?}") };
+    assert_eq!(options & 0b11, 1);
 }
 
 #[tokio::test]

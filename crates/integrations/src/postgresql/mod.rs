@@ -110,7 +110,7 @@ impl PostgresqlTarget {
         let port = settings.number("clientConfiguration.port", 5432, 1..=65_535) as u16;
         let database = settings.required_text(DATABASE, "plant");
         let table = settings.required_text(TABLE, "public.measurements");
-        let has_tls = settings.flag("clientConfiguration.ssl", false);
+        let has_tls = settings.flag(credentials::SSL, false);
         let credentials = Credentials::read(settings);
         let format = Format::read(settings);
         if format.field_names().next().is_none() || format.field_names().any(|name| name == "*") {

@@ -181,13 +181,14 @@ async fn rows_are_sent_over_tls() {
     let setup = "CREATE TABLE t (a text); CREATE USER secured PASSWORD 'secret'";
     client.batch_execute(setup).await.expect("table and user are created");
     let target = |ssl: bool, trusted: &rcgen::Certificate| {
+        let if_ssl = |pem: String| ssl.then_some(pem);
         let configuration = json!({"fields": {"a": "payload"}, "clientConfiguration": {
             "host": "127.0.0.1", "port": server.port, "database": "postgres", "table": "t",
             "ssl": ssl,
             "credentials": {
                 "type": "basic", "username": "secured", "password": "secret",
-                "caCert": trusted.pem(), "cert": client_identity.cert.pem(),
-                "privateKey": client_identity.signing_key.serialize_pem(),
+                "caCert": if_ssl(trusted.pem()), "cert": if_ssl(client_identity.cert.pem()),
+                "privateKey": if_ssl(client_identity.signing_key.serialize_pem()),
             },
         }});
         open("POSTGRESQL", &configuration, &TargetRestrictions::default())

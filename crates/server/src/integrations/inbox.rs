@@ -30,9 +30,11 @@ impl SessionInbox {
     }
 
     /// Receives messages, if the target sends any. Reconnects after a failure.
-    pub(super) async fn run(&self, target: &dyn Target) -> Infallible {
+    pub(super) async fn run(&self, target: &dyn Target, removed_filters: &[String]) -> Infallible {
         loop {
-            let Some(receiving) = target.receive(self) else { return std::future::pending().await };
+            let Some(receiving) = target.receive(self, removed_filters) else {
+                return std::future::pending().await;
+            };
             let error = receiving.await;
             let next_ms = clock::wall_ms() + RESTART_DELAY.as_millis() as u64;
             self.status.receiving_failed(error, next_ms);

@@ -8,6 +8,7 @@
 //!
 //! In a cluster, an integration runs on the node that owns its session.
 
+mod example;
 mod inbox;
 mod settings;
 mod status;
@@ -20,10 +21,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::Value;
 pub use sluice_integrations::hide_private_settings;
 use sluice_integrations::{
-    FieldError, Message, MessageId, Outcome, Target, TargetRestrictions, hide_secrets, keep_secrets,
+    ExclusiveResource, FieldError, Message, Outcome, Target, TargetRestrictions, hide_secrets,
+    keep_secrets,
 };
 use sluice_storage::{IntegrationProgress, Position, StorageError, TableStore};
 use sluice_telemetry::metrics::{IntegrationMetrics, observe_integrations};
@@ -32,6 +34,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+pub use self::example::Example;
 use self::inbox::SessionInbox;
 use self::settings::IntegrationSettings;
 use self::status::SharedStatus;
@@ -340,7 +343,7 @@ impl Integrations {
         tokio::select! {
             failed = self.retention_loop(&queue, &settings, status, LagSource::Worker) => failed,
             ended = worker.run() => Ok(ended?),
-            never = inbox.run(&*target) => match never {},
+            never = inbox.run(&*target, &integration.removed_receive_filters) => match never {},
         }
     }
 
@@ -517,6 +520,7 @@ impl Integrations {
             let reason = format!("there are already {MAX_INTEGRATIONS} integrations");
             errors.push(FieldError { field: "id".into(), reason });
         }
+        errors.extend(self.conflict(&draft));
         let mut configuration = draft.configuration;
         if let Some(existing) = &existing
             && existing.integration.r#type == draft.r#type
@@ -541,6 +545,8 @@ impl Integrations {
             r#type: draft.r#type,
             enabled: previous.is_none_or(|previous| previous.enabled),
             disconnected_time: previous.map_or(0, |previous| previous.disconnected_time),
+            removed_receive_filters: previous
+                .map_or_else(Vec::new, |previous| previous.removed_filters_after(&configuration)),
             configuration,
             additional_info: draft.additional_info,
             rewind_to_ms: previous.and_then(|previous| previous.rewind_to_ms),
@@ -549,17 +555,34 @@ impl Integrations {
         Ok(ValidatedDraft { integration, settings, target, is_new: existing.is_none() })
     }
 
+    /// Returns an error if another integration already uses the draft's folder or MQTT client ID.
+    fn conflict(&self, draft: &Draft) -> Option<FieldError> {
+        let resource = ExclusiveResource::of(&draft.r#type, &draft.configuration)?;
+        let other = self.all().into_iter().find(|other| {
+            Some(&other.id) != draft.id.as_ref()
+                && ExclusiveResource::of(&other.r#type, &other.configuration).as_ref()
+                    == Some(&resource)
+        })?;
+        let reason = format!("already used by the integration {}", other.name);
+        Some(FieldError { field: resource.field.into(), reason })
+    }
+
     /// Checks the settings and the connection to the target. Returns what would be sent for an
     /// example message.
-    pub async fn check(&self, draft: Draft) -> Result<Value, IntegrationError> {
+    pub async fn check(&self, draft: Draft, example: Example) -> Result<Value, IntegrationError> {
         let ValidatedDraft { settings, target, .. } = self.validate(draft)?;
+        let message = example.into_message(&settings.filters)?;
         check_target(&*target).await?;
-        Ok(target.preview(&example(&settings)))
+        Ok(target.preview(&message))
     }
 
     /// Sends an example message to the target, even while the integration is paused. Returns a
     /// preview of what was sent.
-    pub async fn send_example(&self, id: &str) -> Result<Value, IntegrationError> {
+    pub async fn send_example(
+        &self,
+        id: &str,
+        example: Example,
+    ) -> Result<Value, IntegrationError> {
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
         let integration = &stored.integration;
         let settings = IntegrationSettings::read(&integration.r#type, &integration.configuration)
@@ -571,7 +594,7 @@ impl Integrations {
             ));
         }
         let target = self.open_target(integration)?;
-        let messages = [example(&settings)];
+        let messages = [example.into_message(&settings.filters)?];
         let sent = tokio::time::timeout(CHECK_TIMEOUT, target.deliver(&messages)).await;
         let sent = sent.map_err(|_| no_response())?;
         match sent.map_err(|error| invalid("clientConfiguration", error.message))?.pop() {
@@ -672,7 +695,10 @@ impl Integrations {
         numbers: Option<&[u64]>,
     ) -> Result<usize, IntegrationError> {
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
-        let target = self.open_target(&stored.integration)?;
+        let integration = &stored.integration;
+        let settings = IntegrationSettings::read(&integration.r#type, &integration.configuration)
+            .map_err(IntegrationError::Invalid)?;
+        let target = self.open_target(integration)?;
         let mut letters = self.store.dead_letters(id);
         letters.retain(|letter| numbers.is_none_or(|numbers| numbers.contains(&letter.number)));
         let incarnation = self.sessions.integration_incarnation(id);
@@ -680,7 +706,26 @@ impl Integrations {
             to_target_message(incarnation, letter.queue_seq(), &letter.message)
         };
         let messages: Vec<Message> = letters.iter().map(convert).collect();
-        let (outcomes, error) = match target.deliver(&messages).await {
+        let (mut start, mut deleted) = (0, 0);
+        while start < messages.len() {
+            let end = start + settings.batch_len(messages[start..].iter().map(worker::size));
+            deleted += self
+                .resend_batch(id, &*target, &letters[start..end], &messages[start..end])
+                .await?;
+            start = end;
+        }
+        Ok(deleted)
+    }
+
+    /// Resends one batch for [`Self::send_dead_letters`]. `messages` are those of `letters`.
+    async fn resend_batch(
+        &self,
+        id: &str,
+        target: &dyn Target,
+        letters: &[Arc<DeadLetter>],
+        messages: &[Message],
+    ) -> Result<usize, IntegrationError> {
+        let (outcomes, error) = match target.deliver(messages).await {
             Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),
             Err(error) => (error.outcomes, Some(error.message)),
         };
@@ -783,24 +828,6 @@ fn no_response() -> IntegrationError {
     invalid("clientConfiguration", "the target did not respond")
 }
 
-/// An example message whose topic matches the integration's first filter.
-fn example(settings: &IntegrationSettings) -> Message {
-    let filter = settings.filters.first().map_or("example", |filter| filter.as_str());
-    Message {
-        // No real message has this ID, so the target cannot mistake a real message for a duplicate
-        // of the example.
-        id: MessageId { incarnation: 0, seq: 0, received_ms: 0 },
-        topic: filter.replace(['+', '#'], "example"),
-        payload: json!({ "temperature": 21.5 }).to_string().into(),
-        qos: 1,
-        retain: false,
-        client_id: Arc::from("example"),
-        received_ms: clock::wall_ms(),
-        payload_is_text: true,
-        ..Message::default()
-    }
-}
-
 /// Returns a random UUID (version 4). `RandomState` gets its keys from the operating system.
 fn new_id() -> String {
     use std::hash::{BuildHasher, RandomState};
@@ -825,6 +852,7 @@ fn without_secrets(integration: &Integration) -> Integration {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;
 

@@ -71,6 +71,16 @@ impl IntegrationSettings {
         if reader.errors.is_empty() { Ok(settings) } else { Err(reader.errors) }
     }
 
+    /// How many messages fit into the next batch, given the sizes of the waiting ones.
+    pub(super) fn batch_len(&self, sizes: impl Iterator<Item = usize>) -> usize {
+        let mut bytes = 0;
+        let fits = |(index, size): &(usize, usize)| {
+            bytes += size;
+            *index == 0 || bytes <= self.batch_bytes
+        };
+        sizes.take(self.batch_messages).enumerate().take_while(fits).count()
+    }
+
     /// Returns an error for each unknown key in `batch` and `retention`. [`Self::read`] ignores
     /// such keys, so that an integration that was stored with one keeps running.
     pub(super) fn unknown_keys(configuration: &Value) -> Vec<FieldError> {

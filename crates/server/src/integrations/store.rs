@@ -12,6 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use sluice_integrations::receive_filters;
 use sluice_limits::BATCH_BYTES;
 use sluice_routing::{decode_row, encode_row};
 use sluice_storage::{
@@ -32,6 +33,9 @@ const MAX_REASON_CHARS: usize = 1000;
 /// represent up to 90 times this value exactly. In a cluster, sequence numbers can reach this
 /// value. Resent dead letters then get different message IDs (docs/decisions/032).
 const REUSED_NUMBER_STEP: u64 = 100_000_000_000_000;
+
+/// The limit of [`Integration::removed_receive_filters`]. Above it, the oldest are forgotten.
+const MAX_REMOVED_FILTERS: usize = 100;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -56,6 +60,10 @@ pub struct Integration {
     /// that runs the integration removes this value once it has rewound the queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) rewind_to_ms: Option<u64>,
+    /// The filters that were removed from `receiveTopicFilters`, newest first. The other broker
+    /// keeps their subscriptions until the bridge unsubscribes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) removed_receive_filters: Vec<String>,
 }
 
 impl Integration {
@@ -64,6 +72,15 @@ impl Integration {
             self.enabled = enabled;
             self.disconnected_time = if enabled { 0 } else { clock::wall_ms() };
         }
+    }
+
+    /// Returns the new `removed_receive_filters` if the settings change to `configuration`.
+    pub(super) fn removed_filters_after(&self, configuration: &Value) -> Vec<String> {
+        let wanted = receive_filters(configuration);
+        let mut removed = receive_filters(&self.configuration);
+        removed.extend(self.removed_receive_filters.iter().map(String::as_str));
+        removed.retain(|filter| !wanted.contains(filter));
+        removed.into_iter().take(MAX_REMOVED_FILTERS).map(str::to_owned).collect()
     }
 
     pub(super) fn row(&self) -> Result<Row, StorageError> {
@@ -426,6 +443,7 @@ mod tests {
             configuration: Value::Null,
             additional_info: Value::Null,
             rewind_to_ms: None,
+            removed_receive_filters: Vec::new(),
         };
         store.save(&known).await.expect("it is stored");
         for id in ["known", "deleted"] {

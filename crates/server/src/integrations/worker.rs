@@ -77,12 +77,15 @@ pub(super) struct Worker {
 /// Messages that wait to be sent. There is one send queue for each parallel request.
 struct SendQueue {
     waiting: VecDeque<WaitingMessage>,
+    waiting_bytes: usize,
     /// When the next batch is sent even if it is not full.
     due: Instant,
     /// No batch is sent before this time, even if it is full.
     retry_at: Instant,
     /// The number of consecutive attempts in which no message was completed.
     failures: u32,
+    /// Whether the last attempt ended with an error.
+    has_failed: bool,
     is_sending: bool,
 }
 
@@ -141,7 +144,7 @@ impl PendingMessages {
 }
 
 /// The size of a message, including its topic, client ID and properties.
-fn size(message: &Message) -> usize {
+pub(super) fn size(message: &Message) -> usize {
     // Count the pair itself, because even an empty user property uses memory.
     let user_property = |pair: &(String, String)| size_of_val(pair) + pair.0.len() + pair.1.len();
     message.topic.len()
@@ -151,6 +154,12 @@ fn size(message: &Message) -> usize {
         + message.response_topic.as_ref().map_or(0, String::len)
         + message.correlation_data.as_ref().map_or(0, bytes::Bytes::len)
         + message.user_properties.iter().map(user_property).sum::<usize>()
+}
+
+fn sizes<'a>(
+    messages: impl IntoIterator<Item = &'a WaitingMessage>,
+) -> impl Iterator<Item = usize> {
+    messages.into_iter().map(|waiting| size(&waiting.message))
 }
 
 /// Copies messages that are only a small part of their publisher's batch, as with a narrow topic
@@ -182,9 +191,11 @@ impl Worker {
         let now = Instant::now();
         let send_queue = |_| SendQueue {
             waiting: VecDeque::new(),
+            waiting_bytes: 0,
             due: now,
             retry_at: now,
             failures: 0,
+            has_failed: false,
             is_sending: false,
         };
         let send_queues = (0..settings.parallel_requests).map(send_queue).collect();
@@ -290,6 +301,7 @@ impl Worker {
             if send_queue.waiting.is_empty() {
                 send_queue.due = Instant::now() + self.settings.batch_wait;
             }
+            send_queue.waiting_bytes += bytes;
             send_queue.waiting.push_back(WaitingMessage {
                 seq: queued.seq,
                 stored: queued.message,
@@ -310,21 +322,17 @@ impl Worker {
     /// Starts a request for every idle send queue whose next batch is due.
     fn start_requests(&mut self) {
         for (index, send_queue) in self.send_queues.iter_mut().enumerate() {
-            let is_full = send_queue.waiting.len() >= self.settings.batch_messages;
+            let is_full = send_queue.waiting.len() >= self.settings.batch_messages
+                || send_queue.waiting_bytes >= self.settings.batch_bytes
+                || self.pending.bytes >= MAX_PENDING_BYTES;
             let now = Instant::now();
             let is_due = (is_full || now >= send_queue.due) && now >= send_queue.retry_at;
             if send_queue.is_sending || send_queue.waiting.is_empty() || !is_due {
                 continue;
             }
-            let mut batch = Vec::new();
-            let mut bytes = 0;
-            while batch.len() < self.settings.batch_messages
-                && let Some(waiting) = send_queue.waiting.front()
-                && (batch.is_empty() || bytes + size(&waiting.message) <= self.settings.batch_bytes)
-            {
-                bytes += size(&waiting.message);
-                batch.extend(send_queue.waiting.pop_front());
-            }
+            let len = self.settings.batch_len(sizes(&send_queue.waiting));
+            let batch: Vec<_> = send_queue.waiting.drain(..len).collect();
+            send_queue.waiting_bytes -= sizes(&batch).sum::<usize>();
             send_queue.is_sending = true;
             let sender = self.sender.clone();
             self.requests.spawn(async move { (index, sender.send(batch).await) });
@@ -346,12 +354,14 @@ impl Worker {
         let send_queue = &mut self.send_queues[index];
         send_queue.is_sending = false;
         send_queue.failures = if completed.is_empty() { send_queue.failures + 1 } else { 0 };
-        if let Some(error) = error.filter(|_| !self.sender.stop.is_cancelled()) {
-            send_queue.retry_at =
-                Instant::now() + self.sender.report_retry(error, send_queue.failures);
-            send_queue.due = send_queue.retry_at;
-        }
+        send_queue.has_failed = error.is_some();
+        send_queue.waiting_bytes += sizes(&unsent).sum::<usize>();
         unsent.into_iter().rev().for_each(|waiting| send_queue.waiting.push_front(waiting));
+        if let Some(error) = error.filter(|_| !self.sender.stop.is_cancelled()) {
+            self.schedule_retry(index, error);
+        } else if !self.send_queues.iter().any(|send_queue| send_queue.has_failed) {
+            self.sender.status.clear_send_failure();
+        }
         let before = self.pending.position();
         self.pending.complete(&completed);
         let position = self.pending.position();
@@ -360,6 +370,20 @@ impl Worker {
         }
         self.report_position();
         Ok(())
+    }
+
+    /// Delays the next request of the send queue at `index`. If the target has asked for a pause,
+    /// the other send queues pause too.
+    fn schedule_retry(&mut self, index: usize, error: TemporaryError) {
+        let now = Instant::now();
+        let requested_pause = error.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
+        for send_queue in &mut self.send_queues {
+            send_queue.retry_at = send_queue.retry_at.max(now + requested_pause);
+        }
+        let failed = &mut self.send_queues[index];
+        failed.retry_at = failed.retry_at.max(now + backoff(failed.failures));
+        failed.due = failed.retry_at;
+        self.sender.report_retry(error.message, failed.retry_at - now);
     }
 }
 
@@ -429,29 +453,27 @@ impl IntegrationSender {
         self.status.sent.fetch_add(sent, Ordering::Relaxed);
         self.status.skipped.fetch_add(skipped, Ordering::Relaxed);
         self.status.rejected.fetch_add(rejected.len() as u64, Ordering::Relaxed);
-        if outcomes.iter().any(Option::is_some) {
-            self.status.clear_send_failure();
-        }
         Some(())
     }
 
-    /// Shows the error in the status. Returns the pause before the next attempt.
-    fn report_retry(&self, error: TemporaryError, failures: u32) -> Duration {
-        let TemporaryError { message, retry_after, .. } = error;
-        let backoff = RETRY_MIN.saturating_mul(1 << failures.clamp(1, 20)).min(RETRY_MAX);
-        // Wait between half and all of the backoff. Without this jitter, all integrations would
-        // retry at the same moment.
-        let jitter = ahash::RandomState::new().hash_one(failures) % 512;
-        let pause = backoff / 2 + backoff * jitter as u32 / 1024;
-        let pause = pause.max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
+    /// Shows the error and the time of the next attempt in the status.
+    fn report_retry(&self, message: String, pause: Duration) {
         let next_ms = clock::wall_ms() + pause.as_millis() as u64;
         tracing::debug!(
             integration = %self.id, error = message, ?pause, "request failed; will retry"
         );
         self.status.set_state(IntegrationState::Retrying { error: message, next_ms });
         self.status.retries.fetch_add(1, Ordering::Relaxed);
-        pause
     }
+}
+
+/// The pause after this many consecutive failures.
+fn backoff(failures: u32) -> Duration {
+    let longest = RETRY_MIN.saturating_mul(1 << failures.clamp(1, 20)).min(RETRY_MAX);
+    // Wait between half and all of that time. Without this jitter, all integrations would retry at
+    // the same moment.
+    let jitter = ahash::RandomState::new().hash_one(failures) % 512;
+    longest / 2 + longest * jitter as u32 / 1024
 }
 
 /// Converts a stored message for a target.
@@ -571,6 +593,57 @@ mod tests {
         assert_eq!(worker.pending.bytes, bytes);
         worker.pending.complete(&[1]);
         assert_eq!(worker.pending.bytes, 0);
+    }
+
+    /// A worker with one message that is ready to be sent. Also returns the index of an empty send
+    /// queue.
+    async fn worker_with_one_message(storage: &Memory) -> (Worker, usize) {
+        let worker = worker_after_read(storage, &batch_of("publisher", &["x"], None), 1).await;
+        let empty = worker.send_queues.iter().position(|queue| queue.waiting.is_empty());
+        (worker, empty.expect("there are several send queues"))
+    }
+
+    fn failure(retry_after: Option<Duration>) -> SendResult {
+        let error = TemporaryError { retry_after, ..TemporaryError::default() };
+        SendResult { error: Some(error), ..SendResult::default() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_success_does_not_hide_that_another_request_is_still_failing() {
+        let storage = Memory::new(MemoryConfig::default());
+        let (mut worker, failing) = worker_with_one_message(&storage).await;
+        let state = |worker: &Worker| worker.sender.status.view(&worker.settings).unwrap().state;
+        worker.finish_request(Ok((failing, failure(None)))).unwrap();
+        worker.start_requests();
+        let success = worker.requests.join_next().await.expect("a request has started");
+        worker.finish_request(success).unwrap();
+        assert!(matches!(state(&worker), IntegrationState::Retrying { .. }));
+        worker.finish_request(Ok((failing, SendResult::default()))).unwrap();
+        assert_eq!(state(&worker), IntegrationState::Running);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retry_after_delays_all_requests() {
+        let storage = Memory::new(MemoryConfig::default());
+        let (mut worker, failing) = worker_with_one_message(&storage).await;
+        worker.finish_request(Ok((failing, failure(Some(Duration::from_secs(60)))))).unwrap();
+        for (seconds, requests) in [(59, 0), (1, 1)] {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            worker.start_requests();
+            assert_eq!(worker.requests.len(), requests);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_batch_that_has_reached_its_byte_limit_does_not_wait() {
+        let storage = Memory::new(MemoryConfig::default());
+        let (mut worker, _) = worker_with_one_message(&storage).await;
+        worker.send_queues.iter_mut().for_each(|queue| queue.due += Duration::from_secs(60));
+        for (batch_bytes, requests) in [(1000, 0), (10, 1)] {
+            worker.settings.batch_bytes = batch_bytes;
+            worker.start_requests();
+            assert_eq!(worker.requests.len(), requests);
+        }
     }
 
     /// INT-3: the 500 messages share one batch of more than 50 KB. If each dead letter had the size

@@ -181,14 +181,33 @@ const remove = (path, name) => ask({
   },
 });
 
+const exampleFields = (defaultTopic) => [
+  field('Example topic', input('exampleTopic', { placeholder: defaultTopic })),
+  field('Example payload', input('examplePayload', { placeholder: '{"temperature":21.5}' })),
+];
+
+const exampleQuery = (form) => ({ topic: form.get('exampleTopic'), payload: form.get('examplePayload') });
+
+function testResult(example) {
+  const reached = 'The target can be reached';
+  if (typeof example.rejected === 'string') {
+    return notice('warning', `${reached}, but the example message would be rejected: ${example.rejected}`);
+  }
+  if (example.skipped === true) return notice('warning', `${reached}, but the condition excludes the example message.`);
+  return notice('ok', `${reached}. For an example message, it would get:`,
+    h('pre', { tabindex: 0 }, JSON.stringify(example, null, 2)));
+}
+
 const sendExample = (path, { topicFilters: [filter] }) => ask({
   title: 'Send an example to the real target?',
-  content: h('p', 'The target receives sample data for the topic ', h('code', filter.replace(/[+#]/g, 'example')),
-    ', and treats it like a real message: it may store it, act on it, or replace a retained message with it.'),
+  content: [
+    h('p', 'The target treats the example like a real message: it may store it, act on it, or replace a retained message with it.'),
+    ...exampleFields(filter.replace(/[+#]/g, 'example')),
+  ],
   submit: 'Send the example',
   danger: true,
-  async run() {
-    await request('POST', `${path}/test`);
+  async run(form) {
+    await request('POST', `${path}/test`, exampleQuery(form));
     return 'The target has accepted an example message';
   },
 });
@@ -255,9 +274,9 @@ async function edit(integration, onDone) {
     if (!form.reportValidity()) return;
     render(result, h('p', 'Connecting…'));
     try {
-      const { example } = await request('POST', 'integration/check', {}, draft(new FormData(form), integration));
-      render(result, notice('ok', 'The target can be reached. For an example message, it would get:',
-        h('pre', { tabindex: 0 }, JSON.stringify(example, null, 2))));
+      const values = new FormData(form);
+      const { example } = await request('POST', 'integration/check', exampleQuery(values), draft(values, integration));
+      render(result, testResult(example));
     } catch (error) {
       render(result, problem(error));
     }
@@ -281,11 +300,13 @@ async function edit(integration, onDone) {
       http,
       field('Other settings', settings,
         'In JSON. Passwords are not shown; those that you do not enter stay as they are, unless the address changes.'),
+      h('details', h('summary', 'Example message for the test'), h('div.fields', exampleFields('matches the first filter'))),
       button('Test', test), result,
+      h('label.check', h('input', { type: 'checkbox', name: 'skipCheck' }), 'Save even if the target cannot be reached'),
     ],
     submit: integration ? 'Save' : 'Create',
     async run(form) {
-      const saved = await request('POST', 'integration', {}, draft(form, integration));
+      const saved = await request('POST', 'integration', { check: String(!form.has('skipCheck')) }, draft(form, integration));
       onDone();
       return `${saved.name} is saved`;
     },
