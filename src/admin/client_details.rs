@@ -31,9 +31,9 @@ struct DetailsBody {
     /// QoS 1 and 2 messages that the client has not acknowledged, including those in flight. Null
     /// if the number is only known to another node, or if storage is unavailable.
     waiting_messages: Option<u64>,
-    /// When the oldest waiting message was received, in milliseconds since 1970-01-01 UTC. Null: there is
-    /// none, or the time is unknown. It is unknown for sessions that end with their connection, and
-    /// in a cluster for APPLICATION clients.
+    /// When the oldest waiting message was received, in milliseconds since 1970-01-01 UTC. Null:
+    /// there is none, or the time is unknown. It is unknown for sessions that end with their
+    /// connection, and in a cluster for APPLICATION clients.
     oldest_message_ts: Option<u64>,
     /// Null: the client is offline, or connected to another node. Only that node knows these
     /// values.

@@ -192,7 +192,7 @@ impl PropertiesBody {
 #[serde(rename_all = "camelCase")]
 #[into_params(parameter_in = Query)]
 struct LiveQuery {
-    /// An MQTT topic filter. Default: all topics.
+    /// An MQTT topic filter. Default: `#`.
     topic_filter: Option<String>,
     /// Only messages that this client has published.
     client_id: Option<String>,

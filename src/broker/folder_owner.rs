@@ -49,8 +49,8 @@ pub fn as_folder_owner<T>(
     if std::path::absolute(folder).is_ok_and(|path| path.exists()) {
         return write(folder);
     }
-    // The owner may not enter a parent, for example because the folder is below `/root` and the
-    // broker sees it through a container mount. This path bypasses the parents.
+    // The owner lacks permission to enter a parent folder, for example because the folder is below
+    // `/root` and the broker sees it through a container mount. This path bypasses the parents.
     let path = format!("/proc/self/fd/{}", opened.as_raw_fd());
     write(Path::new(&path))
         .map_err(|error| error.to_string().replace(&path, &folder.to_string_lossy()).into())

@@ -34,7 +34,8 @@ pub(super) struct ConfigFile {
     /// Why the file could be opened only for reading.
     write_error: Option<io::Error>,
     env: Env,
-    /// The settings before the import. `merge` removes those that it copies into a new file.
+    /// The settings before the import. `merge` removes those that it writes to a new file, so that
+    /// `needed_variables` does not list their environment variables.
     current: BTreeMap<String, Setting>,
     /// The settings to append, as lines of YAML.
     pub(super) added: Vec<String>,

@@ -101,7 +101,7 @@ fn roles_and_password_changes_are_enforced() {
 fn login_attempts_are_limited() {
     let broker = operator::start().start();
     let anonymous = Operator::anonymous(&broker);
-    let try_from = |source: [u8; 4], username: &str, password: &str| {
+    let log_in_from = |source: [u8; 4], username: &str, password: &str| {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         socket.bind(&SocketAddr::from((source, 0)).into()).unwrap();
         socket.connect(&SocketAddr::from(anonymous.address).into()).unwrap();
@@ -110,15 +110,19 @@ fn login_attempts_are_limited() {
     };
     let (attacker, other) = ([127, 0, 0, 1], [127, 0, 0, 2]);
     for attempt in 0..10 {
-        assert_eq!(try_from(attacker, "admin", &format!("guess {attempt}")), 401);
-    }
-    assert_eq!(try_from(attacker, "admin", PASSWORD), 429, "the correct password is rejected, too");
-    assert_eq!(try_from(other, "admin", PASSWORD), 200);
-    for account in 0..40 {
-        assert_eq!(try_from(attacker, &format!("user {account}"), "guess"), 401);
+        assert_eq!(log_in_from(attacker, "admin", &format!("guess {attempt}")), 401);
     }
     assert_eq!(
-        try_from(attacker, "another user", "guess"),
+        log_in_from(attacker, "admin", PASSWORD),
+        429,
+        "the correct password is rejected, too"
+    );
+    assert_eq!(log_in_from(other, "admin", PASSWORD), 200);
+    for account in 0..40 {
+        assert_eq!(log_in_from(attacker, &format!("user {account}"), "guess"), 401);
+    }
+    assert_eq!(
+        log_in_from(attacker, "another user", "guess"),
         429,
         "the address has reached its limit for all accounts"
     );
@@ -411,7 +415,8 @@ fn health_command(authority: &Authority, port: u16, pem: &str) -> std::process::
 }
 
 /// With HTTPS, the REST API and `sluice health` work, and plain HTTP gets no response. An
-/// administrator can reload the certificates of all listeners. If one is invalid, none changes.
+/// administrator can reload the certificates of all listeners. A listener whose files are invalid
+/// keeps its previous certificate.
 #[test]
 fn the_rest_api_supports_https_and_certificate_reload() {
     let (authority, port) = (Authority::new(), free_port());

@@ -405,12 +405,12 @@ fn blocked_clients_are_rejected_and_disconnected() {
     operator.delete("/api/blockedClient?type=CLIENT_ID&value=blocked").ok();
     operator.delete("/api/blockedClient?type=CLIENT_ID&value=blocked").refused(404);
     Client::connect(&broker, &connect("blocked")).disconnect();
-    let mut all = Client::connect(&broker, &connect("all"));
+    let mut local = Client::connect(&broker, &connect("local"));
     let expires_ms = now_ms() + 1500;
     let by_address =
         json!({ "type": "IP_ADDRESS", "value": "127.0.0.1", "expirationTime": expires_ms });
     operator.post("/api/blockedClient", &by_address).ok();
-    all.expect_disconnect(&[0x98]);
+    local.expect_disconnect(&[0x98]);
     broker.eventually("the block expires", |broker| {
         let mut client = Client::open(broker, Level::V5);
         client.send(&connect("again").bytes());

@@ -402,9 +402,8 @@ fn a_full_queue_keeps_the_messages_in_flight() {
         for number in 0..8_u64 {
             publisher.publish(id, number.to_string(), qos);
             packet_ids.push(client.expect_publish().id);
-            // In a cluster, Redis stores how far the queue has been sent, and answers this query
-            // only after that write. So Redis knows that this message is in flight before the next
-            // one is queued.
+            // In a cluster, this query also ensures that Redis has recorded the message as in
+            // flight before the next one is queued.
             await_queued(number + 1);
         }
         // The client has no credit left, so these messages wait. The limit applies only to them.

@@ -71,9 +71,9 @@ fn session(number: usize) -> Connect {
 fn publish_batch(publisher: &mut Client, session: usize, from: usize) {
     let mut packets = Vec::new();
     for id in 1..=BATCH_SIZE {
-        let number = format!("{} {}", from + id - 1, "x".repeat(100));
+        let payload = format!("{} {}", from + id - 1, "x".repeat(100));
         let topic = format!("device/{session}");
-        packets.extend(wire::publish(Level::V5, 2, topic, id as u16, &[], number));
+        packets.extend(wire::publish(Level::V5, 2, topic, id as u16, &[], payload));
     }
     publisher.send(&packets);
     publisher.acknowledged_all(AckKind::Puback, 1..=BATCH_SIZE as u16);

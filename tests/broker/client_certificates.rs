@@ -83,13 +83,13 @@ fn clients_authenticate_by_common_name() {
     let mut client = tls.connect(&pump, &Connect::v5("p"));
     assert_eq!(client.publish("d/pump-1/t", "m", 1), 0);
     assert_eq!(client.publish("d/pump-2/t", "m", 1), 0x87);
-    for (certificate, own_name, other) in [(&valve_1, "one", "others"), (&valve_2, "others", "one")]
+    for (certificate, allowed, denied) in [(&valve_1, "one", "others"), (&valve_2, "others", "one")]
     {
         let mut client = tls.connect(certificate, &Connect::v5("v"));
-        assert_eq!(client.publish(own_name, "m", 1), 0);
-        assert_eq!(client.publish(other, "m", 1), 0x87);
+        assert_eq!(client.publish(allowed, "m", 1), 0);
+        assert_eq!(client.publish(denied, "m", 1), 0x87);
         // Another device cannot take over the session.
-        let other_certificate = if own_name == "one" { &valve_2 } else { &valve_1 };
+        let other_certificate = if allowed == "one" { &valve_2 } else { &valve_1 };
         assert_eq!(tls.connack(Some(other_certificate), &Connect::v5("v")), Some(0x87));
         client.disconnect();
     }
@@ -189,7 +189,7 @@ fn rules_use_the_common_name_of_the_client() {
 /// Credentials that are imported from the TBMQ broker keep its semantics: a pattern can match any
 /// part of the common name, and the rules of all matching patterns are combined.
 #[test]
-fn certificates_of_tbmq_keep_their_permissions() {
+fn credentials_imported_from_tbmq_keep_their_permissions() {
     let mut tls = TlsBroker::start("required", |start, _| start);
     let allow = |topic| json!({ "pubAuthRulePatterns": [topic], "subAuthRulePatterns": null });
     let value = json!({ "certCnPattern": "^dev-", "certCnIsRegex": true,

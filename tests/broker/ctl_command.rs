@@ -543,7 +543,7 @@ fn a_target_cannot_send_control_characters_to_the_terminal() {
 
 /// INT-8: an integration obeys `Retry-After`, and `restart` ends the wait.
 #[test]
-fn a_restart_ends_the_wait_that_a_target_has_asked_for() {
+fn restarting_an_integration_ends_the_retry_after_delay() {
     let is_busy = AtomicBool::new(true);
     let service = HttpService::start(move |request| {
         let is_busy = !request.body.is_empty() && is_busy.swap(false, Ordering::SeqCst);

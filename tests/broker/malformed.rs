@@ -140,8 +140,8 @@ fn bad_publish_flags_end_the_connection() {
     let mut catch_all = Client::connect(&broker, &Connect::v5("everything"));
     catch_all.subscribe("#", 2);
     for level in Level::ALL {
-        for first in [0x06, 0x07, 0x08, 0x09, 0x0E, 0x0F] {
-            let bytes = wire::publish(level, first, "t", 7, &[], "bad");
+        for flags in [0x06, 0x07, 0x08, 0x09, 0x0E, 0x0F] {
+            let bytes = wire::publish(level, flags, "t", 7, &[], "bad");
             assert_refused(&broker, level, &bytes, &MALFORMED);
         }
     }

@@ -296,7 +296,7 @@ fn the_session_of_a_connected_client_is_imported() {
     }
 }
 
-/// The client could never connect to receive its messages.
+/// If the session were imported, its client could never connect to receive its messages.
 #[test]
 fn a_session_whose_client_id_is_above_the_limit_stops_the_import() {
     let Some(mut mosquitto) = start_persistent("") else { return skipped("mosquitto") };

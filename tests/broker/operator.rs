@@ -14,6 +14,7 @@ pub(crate) const PASSWORD: &str = "only for the tests";
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) status: u16,
+    /// The whole response, including the headers.
     pub(crate) text: String,
     pub(crate) body: Value,
 }

@@ -261,6 +261,13 @@ fn many_publishers_get_their_acknowledgements_in_order() {
         publishers[0].acknowledged_all(AckKind::Puback, [id]);
     }
     for publisher in &mut publishers[1..] {
-        publisher.acknowledged_all(AckKind::Puback, 1..=ROUNDS);
+        for expected in 1..=ROUNDS {
+            match publisher.recv() {
+                crate::support::Packet::Ack { kind: AckKind::Puback, id, code, .. } => {
+                    assert_eq!((id, code & 0x80), (expected, 0));
+                }
+                other => panic!("unexpected {other:?}"),
+            }
+        }
     }
 }

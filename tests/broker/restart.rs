@@ -339,7 +339,7 @@ fn a_clean_stop_under_load_loses_nothing() {
         .map(|level| Client::connect(&broker, &Connect::new(level, format!("{level:?}"))))
         .into();
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
-    let loader = std::thread::spawn(move || {
+    let publishing = std::thread::spawn(move || {
         let mut acked = 0;
         loop {
             let id = publisher.fresh_id();
@@ -358,7 +358,7 @@ fn a_clean_stop_under_load_loses_nothing() {
     });
     sleep(SECOND / 2);
     broker.stop();
-    let (acked, reason) = loader.join().unwrap();
+    let (acked, reason) = publishing.join().unwrap();
     assert_eq!(reason, Some(0x8B));
     idle.iter_mut().for_each(|client| client.expect_disconnect(&[0x8B]));
     broker.start_again();

@@ -278,7 +278,7 @@ fn message_expiry_survives_a_restart() {
 }
 
 /// RET-11, MQTT-3.3.1-9: a wildcard subscription receives all matching retained messages, however
-/// many there are, at every QoS, and even if the client reads slowly.
+/// many there are, even if the client reads slowly.
 #[test]
 fn a_wildcard_returns_every_retained_message() {
     const TOPICS: usize = 12_000;
@@ -519,22 +519,23 @@ fn updates_replace_the_retained_message() {
 }
 
 /// RET-15, MQTT-4.7.1-1, -2, MQTT-4.7.2-1: filters match retained messages in the same way as live
-/// ones, and agree with the reference implementation.
+/// ones, and agree with the test helper `matches`.
 #[test]
 fn retained_lookup_matches_like_live_routing() {
     let broker = Broker::start();
     let mut random = Random::seeded(15);
     let levels = ["", "a", "b", "my", "$x"];
-    let word = |random: &mut Random, choices: &[&str]| {
+    let random_path = |random: &mut Random, choices: &[&str]| {
         let count = 1 + random.below(4);
         let picked: Vec<&str> = (0..count).map(|_| *random.pick(choices)).collect();
         picked.join("/")
     };
-    let mut topics: BTreeSet<String> = (0..60).map(|_| word(&mut random, &levels)).collect();
+    let mut topics: BTreeSet<String> = (0..60).map(|_| random_path(&mut random, &levels)).collect();
     topics.extend(["my/topic", "my/topic/a", "/x", "a//b"].map(String::from));
     topics.retain(|topic| !topic.is_empty() && !topic.starts_with('$'));
     let choices = ["", "a", "b", "my", "$x", "+", "+"];
-    let mut filters: BTreeSet<String> = (0..40).map(|_| word(&mut random, &choices)).collect();
+    let mut filters: BTreeSet<String> =
+        (0..40).map(|_| random_path(&mut random, &choices)).collect();
     let subtree_filters: Vec<String> =
         filters.iter().take(15).map(|filter| format!("{filter}/#")).collect();
     filters.extend(subtree_filters);

@@ -50,7 +50,7 @@ fn settings(service: &HttpService, credentials: &str) -> Vec<(&'static str, Stri
 }
 
 /// Calls every GET endpoint of the REST API except event streams, with `id` for each path
-/// parameter. Returns the concatenated response bodies and the number of successful responses.
+/// parameter. Returns the concatenated responses and the number of successful ones.
 fn all_responses(operator: &Operator, id: &str) -> (String, usize) {
     let api = operator.get("/v3/api-docs").ok();
     let (mut text, mut succeeded) = (String::new(), 0);

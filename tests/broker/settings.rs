@@ -1,4 +1,4 @@
-//! PAR-7: every numeric setting works at 0, 1 and the largest number, or aborts startup with exit
+//! PAR-7: every numeric setting works at 0, 1 and `u64::MAX`, or aborts startup with exit
 //! code 2 and a message that contains its name.
 
 use std::time::Duration;

@@ -243,19 +243,19 @@ fn the_least_loaded_member_gets_the_next_message() {
     let setting = "MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE";
     let broker = Start::new().env(setting, "LEAST_INFLIGHT").start();
     let connect = |id: &str| Client::connect(&broker, &Connect::v5(id));
-    let (mut idle, mut busy) = (connect("idle"), connect("busy"));
-    idle.subscribe("$share/g/t", 1);
-    busy.subscribe("$share/g/t", 1);
+    let (mut stalled, mut fast) = (connect("stalled"), connect("fast"));
+    stalled.subscribe("$share/g/t", 1);
+    fast.subscribe("$share/g/t", 1);
     let mut publisher = connect("publisher");
     for number in 0..50 {
         publisher.publish("t", number.to_string(), 1);
         if number == 0 {
-            idle.expect_publish();
+            stalled.expect_publish();
             continue;
         }
-        // `idle` never acknowledges its message, so `busy` always has fewer in flight.
-        assert_eq!(busy.recv_and_ack().payload(), number.to_string());
-        busy.ping();
+        // `stalled` never acknowledges its message, so `fast` always has fewer in flight.
+        assert_eq!(fast.recv_and_ack().payload(), number.to_string());
+        fast.ping();
     }
 }
 

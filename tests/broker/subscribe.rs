@@ -106,7 +106,7 @@ fn no_local_compares_client_ids() {
         client.publish("t", "own", 1);
         other.publish("t", round, 1);
         assert_eq!(client.recv_and_ack().payload(), round);
-        // The client disconnects before its own message could be delivered.
+        // The client may be offline by the time this message is routed.
         client.publish("t", "own, queued", 1);
         client.disconnect();
         other.publish("t", "offline", 1);

@@ -154,7 +154,8 @@ fn a_session_belongs_to_its_user_on_every_node() {
     refused(&nodes[1], &connect("owner"));
 }
 
-/// The rules apply to a Will that is published because its client connects to another node.
+/// Authorization rules apply to a Will that is published because its client connects to another
+/// node.
 #[test]
 fn rules_apply_to_the_will_of_a_client_that_changes_nodes() {
     let env = [ADMIN[0], ("SECURITY_MQTT_BASIC_ENABLED", "true")];

@@ -181,7 +181,7 @@ fn publish(publisher: &mut Client, topic: &str, numbers: Range<usize>) {
     }
 }
 
-/// Expects the numbers from `first` on without a gap, and then `end`. Returns the next number.
+/// Expects consecutive numbers from `first`, then the payload "end". Returns the next number.
 #[track_caller]
 fn take_numbers(client: &mut Client, first: usize) -> usize {
     let mut next = first;

@@ -18,8 +18,8 @@ fn connect_with_small_buffer(broker: &Broker, connect: &Connect) -> Client {
     Client::open_with_small_buffer(broker, Level::V5).handshake(connect)
 }
 
-/// DEV-1, DEV-2, DEV-3, TKO-4: a congested session moves between two nodes several times. It gets
-/// all its messages, in order, and none is dropped.
+/// DEV-1, DEV-2, DEV-3, TKO-4: a congested session moves to another node and back. It gets all its
+/// messages, in order, and none is dropped.
 #[test]
 fn a_congested_session_recovers_on_another_node() {
     const MESSAGES: usize = 60;

@@ -360,7 +360,7 @@ fn acknowledged_messages_survive_draining_a_node() {
 }
 
 /// No acknowledged message is lost when Kafka brokers and Redis masters fail, too (STO-1, STO-3,
-/// docs/decisions/013). A message is acknowledged once two of the three Kafka brokers have stored
+/// docs/decisions/013). A message is acknowledged only after at least two Kafka brokers have stored
 /// it.
 #[test]
 fn acknowledged_messages_survive_kafka_and_redis_failures() {

@@ -115,7 +115,7 @@ async fn appends_to_a_full_queue_do_not_search_all_of_it() {
 }
 
 /// A full queue moves its sent, unacknowledged messages to a Redis hash. Acknowledgements must not
-/// list that hash, because this would block Redis (INV-5).
+/// list its fields (HKEYS), because this would block Redis (INV-5).
 #[tokio::test]
 async fn late_acknowledgements_do_not_list_all_sent_messages() {
     let server = RedisServer::start();

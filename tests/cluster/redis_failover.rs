@@ -67,8 +67,8 @@ async fn sentinel_promotes_a_lagging_replica() {
 }
 
 /// After a manual failover, or one caused by a short stall, the old master keeps accepting writes
-/// until Sentinel turns it into a replica. By then, a Sluice node has already discarded the recent
-/// writes that it keeps for replay on a new master.
+/// until Sentinel turns it into a replica. A Sluice node must switch to the new master sooner,
+/// because it does not keep its writes for replay that long.
 #[tokio::test]
 async fn no_message_is_lost_when_sentinel_replaces_a_running_master() {
     let master = RedisServer::start();

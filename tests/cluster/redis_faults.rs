@@ -216,8 +216,9 @@ async fn a_full_queue_recovers_from_the_eviction_of_its_list() {
     }
 }
 
-/// INV-5: a node can crash after it has stored a PUBREC, but before it reports its send position.
-/// The entry must stay, but later entries that are dropped must not leave placeholders.
+/// INV-5: a node can crash after it has stored a PUBREC, but before it reports its send position
+/// (`sent_below`). The entry must stay, but later entries that are dropped must free their slots in
+/// the Redis list.
 #[tokio::test]
 async fn a_pubrec_above_the_send_position_does_not_make_the_list_grow() {
     let server = RedisServer::start();

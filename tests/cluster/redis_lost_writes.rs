@@ -237,9 +237,9 @@ async fn a_read_restores_the_epoch_that_redis_has_lost() {
     assert!(matches!(read, Err(StorageError::Fenced)), "{read:?}");
 }
 
-/// FLO-10: a connection sends messages, and then Redis loses all record of it. An earlier
-/// connection reports afterwards that it has sent none of the messages. They must still be resent
-/// with DUP=1.
+/// FLO-10: a connection sends messages, and then Redis loses all record of that connection. An
+/// earlier connection reports afterwards that it has sent none of the messages. They must still be
+/// resent with DUP=1.
 #[tokio::test]
 async fn a_send_position_is_not_final_if_redis_may_have_lost_a_newer_connection() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);

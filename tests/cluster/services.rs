@@ -77,7 +77,7 @@ impl Services {
         PathBuf::from(&self.settings["SERVICES_DIR"])
     }
 
-    /// Sends `kill`, `stop`, `cont` or `start` to one service, such as `kafka1`.
+    /// Applies `kill`, `stop` (SIGSTOP), `cont` or `start` to one service, such as `kafka1`.
     pub(crate) fn control(&self, action: &str, name: &str) {
         let folder = self.folder();
         let script = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/services");

@@ -130,7 +130,7 @@ fn an_unsubscribed_member_returns_its_messages_after_it_has_moved() {
 /// SHR-1, QOS-8, INV-2: members with and without persistent sessions get every QoS 2 message
 /// exactly once.
 #[test]
-fn no_message_is_lost_when_the_node_that_distributes_a_group_fails() {
+fn no_message_is_lost_when_the_coordinator_of_a_group_fails() {
     const BACKLOG: usize = 900;
     let Some(mut nodes) = nodes_with(3, &[LIMIT], &["missed its heartbeats"]) else { return };
     for id in ["a", "b"] {
@@ -138,7 +138,7 @@ fn no_message_is_lost_when_the_node_that_distributes_a_group_fails() {
     }
     let mut p = Client::connect(&nodes[1], &Connect::v5("p"));
     publish(&mut p, "p/x", 2, 0..BACKLOG);
-    // Create enough groups that every node distributes the messages of at least one of them.
+    // Create enough groups that every node coordinates at least one of them.
     let groups: Vec<String> = (0..8).map(|n| format!("$share/live{n}/p/x")).collect();
     let mut plain = Client::connect(&nodes[2], &Connect::v5("plain"));
     for group in &groups {
@@ -192,8 +192,8 @@ fn members_that_move_between_nodes_lose_no_messages() {
     received.collect(&mut members, BACKLOG + 8 * 20);
 }
 
-/// SHR-1, ACL-1: the node that distributes a group's messages does not know the permissions of
-/// clients on other nodes. A message that one member may not read goes to another one.
+/// SHR-1, ACL-1: a group's coordinator does not know the permissions of clients on other nodes. A
+/// message that one member may not read goes to another one.
 #[test]
 fn members_without_permission_are_skipped_on_every_node() {
     const GROUPS: usize = 6;

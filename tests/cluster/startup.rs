@@ -1,4 +1,4 @@
-//! A node starts before Kafka and Redis.
+//! At startup, a node waits for Kafka and Redis, but exits on errors that retrying cannot fix.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -150,7 +150,7 @@ async fn log_records_are_deleted_when_no_node_needs_them() {
     stop(open(&settings).await.unwrap()).await;
 }
 
-/// CLU: a node joins with an old start commit while a deletion is waiting for the retention time.
+/// CLU: a joining node needs records that are already scheduled for deletion.
 #[tokio::test]
 async fn log_records_are_kept_for_a_node_that_joins_before_their_deletion() {
     let Some(mut settings) = settings() else { return };

@@ -128,8 +128,8 @@ fn lose_power(broker: &mut Broker, disk: &Disk) {
     broker.start_again();
 }
 
-/// Publishes with QoS 1 and 2 and several protocol versions during a fault.
-fn publish_during_fault(
+/// Publishes with QoS 1 and 2 and several protocol versions. Each result must be `allowed`.
+fn publish_variants(
     broker: &Broker,
     allowed: impl Fn(PublishResult) -> bool,
     acked: &mut Vec<String>,
@@ -176,7 +176,7 @@ fn a_full_disk_rejects_messages_and_recovers() {
         other => panic!("unexpected {other:?}"),
     }
     let is_unacknowledged = |result| result != PublishResult::Acknowledged;
-    publish_during_fault(&broker, is_unacknowledged, &mut acked, &mut refused);
+    publish_variants(&broker, is_unacknowledged, &mut acked, &mut refused);
     let body = await_health(&broker, 503);
     assert!(body.contains("DOWN"), "{body}");
     let mut flood = Client::open(&broker, Level::V311);
@@ -250,7 +250,7 @@ fn a_failed_sync_acknowledges_nothing() {
             let row_failed = scope != Scope::Log && matches!(first, PublishResult::Refused(_));
             assert!(first == PublishResult::Closed || row_failed, "{scope:?}: {first:?}");
         }
-        publish_during_fault(&broker, allowed, &mut acked, &mut refused);
+        publish_variants(&broker, allowed, &mut acked, &mut refused);
         if !log_works {
             await_health(&broker, 503);
         }
@@ -284,7 +284,7 @@ fn nothing_is_acknowledged_while_a_sync_hangs() {
     assert!(broker.get("/actuator/health").0 > 0, "the HTTP server does not respond");
     disk.set_sync_delay_us(0);
     acked.extend(await_recovery(&broker));
-    publish_during_fault(
+    publish_variants(
         &broker,
         |result| result == PublishResult::Acknowledged,
         &mut acked,

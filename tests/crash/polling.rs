@@ -70,7 +70,7 @@ fn io_uring_operations(broker: &Broker) -> Option<u64> {
 fn polled_connections_handle_every_kind_of_input() {
     let Some(broker) = start(Start::new()) else { return };
     let _load = SteadyLoad::start(&broker);
-    // The system may not allow io_uring.
+    // `None` is accepted, because io_uring may be unavailable.
     assert_ne!(io_uring_operations(&broker), Some(0));
     send_every_kind_of_input(broker);
 }
@@ -109,7 +109,8 @@ fn send_every_kind_of_input(mut broker: Broker) {
     pings.send(&wire::PINGREQ.repeat(100));
     (0..100).for_each(|_| assert!(matches!(pings.recv(), Packet::Pingresp)));
 
-    // The end of the stream arrives together with data. At QoS 0, no reply provokes a reset.
+    // The end of the stream arrives together with data. The message has QoS 0, because a PUBACK to
+    // the closed socket would cause a TCP reset.
     connect("closes").send(&wire::publish(Level::V5, 0, "t", 0, &[], "last"));
     assert_eq!(subscriber.recv_and_ack().payload(), "last");
     assert_eq!(subscriber.recv_and_ack_within(EVENT_TIMEOUT).expect("the Will").payload(), "will");

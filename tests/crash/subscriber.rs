@@ -122,7 +122,7 @@ impl Subscriber {
 
     fn handle(&mut self, packet: &Packet) -> Result<(), ConnectionEnd> {
         match packet {
-            Packet::Publish(publish) => self.publish(publish).map_err(|error| {
+            Packet::Publish(publish) => self.receive(publish).map_err(|error| {
                 let start = String::from_utf8_lossy(&publish.payload);
                 let start: String = start.chars().take(20).collect();
                 let (dup, qos, id) = (publish.dup, publish.qos, publish.id);
@@ -139,7 +139,7 @@ impl Subscriber {
         }
     }
 
-    fn publish(&mut self, publish: &Publish) -> Result<(), String> {
+    fn receive(&mut self, publish: &Publish) -> Result<(), String> {
         let (series, number) = read_payload(&publish.payload).ok_or("invalid payload")?;
         if publish.topic() != series.topic() {
             return Err(format!("wrong topic {}", publish.topic()));

@@ -1,4 +1,4 @@
-//! Runs the node, and injects faults: power failures, restarts and storage errors.
+//! Runs a single node, and injects faults: power failures, restarts and storage errors.
 
 use std::sync::Arc;
 use std::time::Duration;

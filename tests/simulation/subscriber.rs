@@ -46,7 +46,7 @@ pub(crate) struct Subscriber {
     is_outside_group: bool,
     /// `is_outside_group` was set at some time during the current connection.
     was_outside_group: bool,
-    /// A rejected subscription is repeated after this time.
+    /// When to retry a rejected SUBSCRIBE.
     retry_at: Instant,
     /// The next connection starts a new session.
     clean_start: bool,

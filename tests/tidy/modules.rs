@@ -6,9 +6,9 @@ use crate::source::{Source, is_identifier_char, words};
 
 /// Every `lib.rs` and `mod.rs` must begin with `//!`.
 pub(crate) fn module_docs(file: &Source) -> Vec<String> {
-    let with_folder = file.path.ends_with("/mod.rs") || file.path.ends_with("/lib.rs");
-    if with_folder && !file.text.starts_with("//!") {
-        let message = "a module with a folder must begin with a description (`//!`)";
+    let needs_description = file.path.ends_with("/mod.rs") || file.path.ends_with("/lib.rs");
+    if needs_description && !file.text.starts_with("//!") {
+        let message = "`lib.rs` and `mod.rs` must begin with a description (`//!`)";
         return vec![file.error(0, message)];
     }
     Vec::new()

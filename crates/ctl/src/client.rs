@@ -15,8 +15,8 @@ use super::context::{Contexts, DEFAULT_CONTEXT, LoginContext};
 const DEFAULT_URL: &str = "http://localhost:8083";
 const LOGIN_PATH: &str = "/api/auth/login";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the broker may send nothing before the connection counts as dead. A cluster's backup
-/// sends nothing during up to three waits, each of at most one minute plus `redis.replica-lag-ms`.
+/// How long the broker may send nothing before the connection counts as dead. During a backup, a
+/// cluster can be silent for several minutes.
 const READ_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Why a command has failed.
@@ -283,8 +283,8 @@ mod tests {
         assert_eq!(value.as_str().map(str::len), Some(bytes));
     }
 
-    /// Without a timeout, `sluice backup` waits forever on a connection that has died silently. But
-    /// a healthy cluster may send nothing while it waits three times for 65 seconds.
+    /// Without a timeout, `sluice backup` waits forever on a dead connection. But a healthy cluster
+    /// may be silent for three periods of one minute plus `redis.replica-lag-ms` (5 s).
     #[test]
     fn reads_time_out_later_than_the_waits_of_a_cluster_backup() {
         let timeout = agent(None).unwrap().config().timeout_per_read();

@@ -233,7 +233,7 @@ async fn a_socket_that_fails_ends_the_write_side() {
     assert_eq!(Arc::strong_count(&socket), 1, "the outbox must release the socket");
 }
 
-/// However much a batch writes, each client gets every byte once and in order.
+/// Each client gets every byte once and in order, even if an [`AckBatch`] writes only some or none.
 #[tokio::test(start_paused = true)]
 async fn an_outbox_writes_the_acknowledgements_that_its_batch_could_not() {
     let pubacks = [0x40, 2, 0, 1, 0x40, 2, 0, 2];

@@ -1,7 +1,7 @@
 //! Tests one outbox in hundreds of interleavings of its session task, its writer task and two
 //! dispatchers. Shuttle, a library for concurrency testing, chooses which thread continues
 //! whenever one takes the outbox's lock or uses the socket. This finds lost wake-ups, writer tasks
-//! that are not started or run twice, and bytes out of order.
+//! that are not started, and bytes out of order.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};

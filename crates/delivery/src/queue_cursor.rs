@@ -49,9 +49,8 @@ pub(super) struct QueueCursor {
     pub page_is_buffered: bool,
     /// The next read was due, but the writer task has written other output first.
     pub read_was_postponed: bool,
-    /// The cursor was behind when the connection became writable again, and has not reached the end
-    /// of the queue since. QoS 0 messages must leave buffer space for the queue, unless a read has
-    /// failed.
+    /// QoS 0 messages must leave buffer space for the queue. Set if the cursor is behind when the
+    /// connection becomes writable again. Cleared at the end of the queue, or when a read fails.
     pub has_priority_over_qos0: bool,
     /// After congestion, sending is paused for a while (DEV-2, DEV-3).
     pub pause: Pause,

@@ -65,7 +65,7 @@ impl WriteState {
         should_wake
     }
 
-    /// The socket and the unsent bytes, if there are any and they need no writer task.
+    /// The socket and the unsent bytes, if there are any and the caller may write them directly.
     pub(super) fn direct_output(&self) -> Option<(&dyn Socket, &OutBuffer)> {
         if self.writing || self.closing {
             return None;

@@ -76,8 +76,8 @@ impl UnackedGroupMessages {
     }
 }
 
-/// The size to count for a message from [`message_ref`]. It includes the publisher's client ID,
-/// because each message may be in a batch of its own.
+/// The memory held by a message from [`message_ref`]. Each such message may have its own copy of
+/// the publisher's client ID.
 pub(super) fn held_bytes(batch: &Batch, index: usize) -> usize {
     batch.message_bytes(index) + batch.publisher().client_id.as_str().len()
 }

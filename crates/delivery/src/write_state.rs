@@ -201,9 +201,9 @@ impl WriteState {
             && cursor.is_ready_to_read()
     }
 
-    /// Whether it is time to read a page, even if there is output. Under a steady flow of QoS 0
-    /// messages, there always is. But the previous page is written first: two pages could exceed
-    /// the high-water mark, which would pause a client that keeps up.
+    /// Whether it is time to read a page of the queue. A read does not wait for an empty buffer,
+    /// because QoS 0 messages may keep refilling it. But the previous page is written first: two
+    /// pages could exceed the high-water mark, which would pause a client that keeps up.
     pub(super) fn is_read_due(&self) -> bool {
         self.queue.as_deref().is_some_and(|cursor| !cursor.page_is_buffered)
             && self.should_read_queue()

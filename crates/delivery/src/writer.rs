@@ -21,8 +21,8 @@ use super::{Outbox, OutboxOwner};
 /// How long a closing connection may take to accept the buffered bytes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After a failed write, how long the outbox stays open for acknowledgements that the session task
-/// has yet to read. That task normally reaches the end of the stream, and closes the outbox, sooner.
+/// How long the outbox stays open after a failed write, so that the session task can read the
+/// client's last acknowledgements. That task normally closes the outbox sooner.
 const LAST_ACKS_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Delay before reading a queue again after an error.
@@ -52,7 +52,7 @@ pub async fn write<W: AsyncWrite + Unpin>(
         return;
     }
     if exit == WriterExit::Failed {
-        // A closed outbox ignores acknowledgements, so their messages would be sent again.
+        // Wait for the last acknowledgements, which a closed outbox would ignore.
         drop(Box::pin(timeout(LAST_ACKS_TIMEOUT, outbox.wait_until(|state| state.closing))).await);
     }
     // The session task notices a broken socket by itself, but not a closed outbox. It would keep

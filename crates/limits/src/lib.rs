@@ -127,7 +127,7 @@ pub const LARGE_PACKET_MAX_PERIODS: usize = 6;
 /// DISCONNECTs (OUT-4). When it is used up, nothing is read from the client, so that it cannot
 /// trigger more responses.
 pub const CONTROL_PACKET_BYTES: usize = 64 * KB;
-/// A socket counts as writable only while the kernel holds fewer unsent bytes than this (OUT-1).
+/// `TCP_NOTSENT_LOWAT`: the limit on unsent bytes in the kernel's socket buffer (OUT-1).
 pub const NOTSENT_LOWAT_BYTES: usize = 128 * KB;
 /// Messages in one *page*: the part of a durable queue that is read at once.
 pub const QUEUE_PAGE_MESSAGES: usize = 1024;

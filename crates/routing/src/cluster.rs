@@ -638,8 +638,8 @@ mod tests {
         }
     }
 
-    /// INV-2: a restarted coordinator picks no members until it has read its `Joined` record. After
-    /// an earlier commit and another crash, no node would pick members for the replayed messages.
+    /// INV-2: a restarted coordinator picks no members until it has read its `Joined` record. If it
+    /// committed earlier and crashed again, no node would pick members for the replayed messages.
     #[tokio::test(start_paused = true)]
     async fn a_restarted_node_commits_only_after_it_has_joined() {
         let (old_run, new_run) = (1, 2);

@@ -340,7 +340,7 @@ impl Socket for SocketWithoutWriter {
     fn start_writer(self: Arc<Self>, _: Arc<Outbox>, _: Weak<dyn OutboxOwner>) {}
 }
 
-/// A member that would drop a QoS 0 message to leave space for its queue is slow for that message.
+/// The member's outbox would drop a large QoS 0 message to leave space for queued messages.
 #[tokio::test]
 async fn a_group_skips_a_member_that_reserves_its_buffer_for_its_queue() {
     let memory = Memory::new(MemoryConfig::default());

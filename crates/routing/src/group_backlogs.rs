@@ -196,7 +196,7 @@ impl GroupBacklogs {
         }
     }
 
-    // === called by the task that delivers waiting messages ===
+    // === called by `group_redelivery`, which defines the terms *pass* and *page* ===
 
     /// All backlogs that may contain messages.
     pub(super) fn nonempty(&self) -> Vec<BacklogSnapshot> {

@@ -32,6 +32,7 @@ impl<'a> GroupReservation<'a> {
     }
 
     /// Returns `false` if a subscription to `filter` would create a group that exceeds the limit.
+    /// The groups of one session may use only half of the limit.
     pub fn try_add(&mut self, filter: &TopicFilter) -> bool {
         if !filter.is_shared() || self.dispatcher.cluster.is_none() {
             return true;

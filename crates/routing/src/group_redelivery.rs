@@ -183,7 +183,7 @@ impl GroupRedelivery {
         drop(tokio::time::timeout(MAX_COMMIT_WAIT, committed).await);
     }
 
-    /// Waits until the copies are stored.
+    /// Appends the copies to the log, and waits until they are stored.
     pub async fn store_returned(&self, ReturnedCopies(copies): ReturnedCopies) {
         self.dispatcher.return_to_groups(&copies).await;
     }

@@ -168,8 +168,9 @@ async fn a_denied_message_is_kept_for_a_member_that_connects_meanwhile() {
     }
 }
 
-/// SHR-1: while messages keep arriving, no pass finds the backlog empty. The next pass must still
-/// skip the denied messages, because reading them again would delay all groups.
+/// SHR-1: while messages keep arriving, `deliver_backlogs` never finds the backlog empty. Its next
+/// call must still skip the messages that no connected member may receive, because reading them
+/// again would delay all groups.
 #[tokio::test(start_paused = true)]
 async fn denied_messages_are_skipped_while_new_ones_arrive() {
     // The test messages have old timestamps, so disable expiry.

@@ -30,7 +30,7 @@ enum GroupRecipient {
     Nobody,
 }
 
-/// Why the recipient of a group's message is picked only after the message has been routed.
+/// Why the recipient of a group's message is picked later, rather than in `Dispatcher::route`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LatePick {
     /// This node has become the group's coordinator, for example because the previous one failed.

@@ -60,8 +60,8 @@ impl Progress {
         self.routed.get()
     }
 
-    /// In a cluster: the memory of the routed messages for which another node has yet to pick a
-    /// member of a shared group.
+    /// In a cluster: the memory used by shared group messages that wait for another node to pick
+    /// their recipient.
     pub fn pending_pick_bytes(&self) -> usize {
         self.pending_pick_bytes.load(Ordering::Relaxed)
     }

@@ -48,7 +48,8 @@ const COPY_OVERHEAD_BYTES: usize = 512;
 /// How long the messages of integrations may wait for further ones. Most of the cost of writing
 /// them is per request, and an integration sends in batches anyway (docs/decisions/032).
 const INTEGRATION_LINGER: Duration = Duration::from_millis(10);
-/// Lingering ends when the buffer has this size. The rest of it fills during the request.
+/// Lingering ends once this many bytes are buffered, which leaves room for the messages that arrive
+/// during the request.
 const MAX_LINGER_BYTES: usize = NORMAL_BUFFER_BYTES / 2;
 /// Delay between retries; doubles up to the maximum.
 const RETRY_MIN: Duration = Duration::from_millis(20);
@@ -230,8 +231,8 @@ impl QueueWriter {
         }
     }
 
-    /// Delays a shard's next request while it has only a few recent messages for integrations, and
-    /// no task waits for them.
+    /// Delays a shard's next request by up to [`INTEGRATION_LINGER`] if all of its messages are for
+    /// integrations. Ends early at [`MAX_LINGER_BYTES`], or if a task waits for the messages.
     async fn linger(&self, progress: &Progress, shard: usize) {
         loop {
             let check = self.check_linger.notified();

@@ -370,8 +370,8 @@ async fn a_backlog_that_is_removed_while_it_is_opened_does_not_remain() {
     let filter: Arc<str> = Arc::from("$share/g/t");
     let to = QueueKey::DeviceGroup(Arc::clone(&filter));
     let (queue, incarnation) = backlogs.add_record(&filter, &to, Position::default());
-    // The dispatcher's request to delete the queue is left out: it arrives first, and has no
-    // effect.
+    // The dispatcher would also delete the queue. The test omits this, because the queue does not
+    // exist yet at that point.
     let remove = async { backlogs.remove(&filter, incarnation) };
     let open = dispatcher.open_backlog(&queue, incarnation);
     let (opened, removed) = futures_util::future::join(open, remove).await;
@@ -381,9 +381,8 @@ async fn a_backlog_that_is_removed_while_it_is_opened_does_not_remain() {
     assert!(matches!(summary, Err(StorageError::Fenced)));
 }
 
-/// A backlog that cannot be read does not stall the backlogs after it.
 #[tokio::test(start_paused = true)]
-async fn a_storage_error_in_one_backlog_does_not_end_the_pass() {
+async fn a_storage_error_in_one_backlog_does_not_stall_the_others() {
     let memory = Memory::new(MemoryConfig::default());
     let (writer, dispatcher, slow) = writer(&memory).await;
     let member = ClientId::new("member");
@@ -449,19 +448,19 @@ async fn messages_for_an_integration_linger_unless_that_delays_others() {
     push(small(1)).await;
     push(small(2)).await;
     let_tasks_run().await;
-    assert_eq!(written(), [2], "after the linger time");
+    assert_eq!(written(), [2], "written together after the linger time");
 
     push(small(3)).await;
     push(copy("b", 4)).await;
-    assert_eq!(written(), [2], "with a message for a client");
+    assert_eq!(written(), [2], "a message for a client ends lingering");
 
     push(small(5)).await;
     push(large_write(&queue, [6])).await;
     push(large_write(&queue, [7])).await;
-    assert_eq!(written(), [3], "before the buffer is full");
+    assert_eq!(written(), [3], "a half-full buffer ends lingering");
 
     push(small(8)).await;
     writer.mark_routed(&dispatcher.progress, 9);
     let stored = dispatcher.progress.wait_stored(9);
-    tokio::time::timeout(Duration::from_millis(1), stored).await.expect("for a waiting task");
+    tokio::time::timeout(Duration::from_millis(1), stored).await.expect("a waiter ends lingering");
 }

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn unacknowledged_messages_of_an_earlier_release_get_distinct_sources() {
+    fn unacknowledged_messages_in_the_old_format_get_distinct_sources() {
         let message = crate::dispatcher_tests::batch("old");
         let dedup = Deduplicator::default().encode();
         let state = StoredDispatcherState { dedup: &dedup, backlogs: Vec::new() };

@@ -114,7 +114,8 @@ struct PendingChange {
     filter: TopicFilter,
     /// The new entry, or `None` if the subscription is removed.
     entry: Option<SubscriptionEntry>,
-    /// The size of the group that this change may create again after a pending removal, or 0.
+    /// The filter's [`group_bytes`] if the session rejoins a group while its removal is pending,
+    /// because the change may then recreate the group. Otherwise, 0.
     group_bytes: usize,
 }
 
@@ -394,12 +395,12 @@ impl SubscriptionState {
         self.pending.front().is_some_and(|change| change.offset < offset)
     }
 
-    /// The size of all groups (see `group_quota`), including those that pending changes may create.
+    /// The sum of [`group_bytes`] over all groups, including those that pending changes may create.
     pub(super) fn group_bytes(&self) -> usize {
         self.index.group_bytes() + self.pending_group_bytes
     }
 
-    /// The size of the groups in which the session is a member.
+    /// The sum of [`group_bytes`] over the session's groups.
     pub(super) fn group_bytes_of(&self, handle: HandleId) -> usize {
         self.filters.get(&handle).map_or(0, |filters| filters.group_bytes)
     }

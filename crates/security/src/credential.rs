@@ -23,7 +23,7 @@ pub enum ClientType {
 }
 
 impl ClientType {
-    /// The name in the REST API. Names and credential types follow TBMQ, another MQTT broker.
+    /// The name in the REST API. It is the same as in TBMQ, another MQTT broker.
     pub fn name(self) -> &'static str {
         match self {
             ClientType::Device => "DEVICE",

@@ -175,8 +175,8 @@ impl CredentialStore {
         self.inner.read().by_id.values().cloned().collect()
     }
 
-    /// Registers the grant, so that future changes to its credential apply to it. Also applies any
-    /// change since `credential`, the version of the credential that the grant was created from.
+    /// Registers the grant, so that future changes to its credential apply to it. `credential` is
+    /// the version that the grant was created from. If a newer one exists, it is applied at once.
     pub(super) fn watch(&self, grant: &Arc<Grant>, credential: &Arc<Credential>) {
         *grant.credential.lock() = Some(Arc::clone(credential));
         let mut grants = self.grants.lock();

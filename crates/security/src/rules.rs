@@ -75,15 +75,15 @@ const PLACEHOLDERS: [&str; 3] = ["clientId", "username", "cn"];
 /// The permissions of one client.
 #[derive(Debug, Default)]
 pub struct Permissions {
-    publish: DirectionRules,
-    subscribe: DirectionRules,
+    publish: OperationRules,
+    subscribe: OperationRules,
     /// The rules for client events. `None`: they are denied.
     client_events: Option<Box<RuleList>>,
 }
 
 /// The rules for either publishing or subscribing. `None`: everything is allowed.
 #[derive(Debug, Default)]
-struct DirectionRules(Option<RuleList>);
+struct OperationRules(Option<RuleList>);
 
 #[derive(Debug)]
 struct RuleList {
@@ -206,7 +206,7 @@ impl Permissions {
     /// large. Such a client must be rejected.
     pub fn compile(rules: &AuthRules, values: &PlaceholderValues<'_>) -> Result<Self, String> {
         let compile = |expressions: &Option<Vec<String>>, operation: Operation| {
-            DirectionRules::compile(
+            OperationRules::compile(
                 expressions.as_deref(),
                 rules.rules.as_deref(),
                 operation,
@@ -268,11 +268,11 @@ fn compile_client_events(
     }
     let expressions = Some(&*expressions);
     let rules = Some(&*rules);
-    let compiled = DirectionRules::compile(expressions, rules, Operation::Subscribe, values)?;
+    let compiled = OperationRules::compile(expressions, rules, Operation::Subscribe, values)?;
     Ok(compiled.0.map(Box::new))
 }
 
-impl DirectionRules {
+impl OperationRules {
     fn compile(
         expressions: Option<&[String]>,
         rules: Option<&[Rule]>,

@@ -136,7 +136,7 @@ fn client_events_need_a_rule_that_names_sys() {
 }
 
 #[test]
-fn each_direction_has_its_own_rules() {
+fn each_operation_has_its_own_rules() {
     let rules = AuthRules {
         publish: Some(vec!["out/.*".into()]),
         rules: Some(vec![Rule {

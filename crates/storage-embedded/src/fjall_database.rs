@@ -459,7 +459,7 @@ mod tests {
 
         put(&database, b"3", b"three");
         database.sync().expect("syncs");
-        // Reopening has removed the unwritten end of the journal.
+        // The file size is exact, because reopening has removed the journal's preallocated space.
         let synced_bytes = journal_bytes(folder.path());
         put(&database, b"4", b"four");
         fail();

@@ -21,7 +21,7 @@ pub(super) fn is_long(key: &[u8]) -> bool {
     key.len() > usize::from(u16::MAX)
 }
 
-/// Whether a space can have long keys. In all other spaces, all keys are numbers or constants.
+/// Whether a space can have long keys.
 pub(super) fn can_occur_in(space: Space) -> bool {
     matches!(space, Space::Queues | Space::Table(_))
 }

@@ -186,7 +186,7 @@ impl Queues {
         self.shard(&key).queues.insert(key, queue);
     }
 
-    /// Calls [`Queue::recover`] on every queue. Used after a crash, once the log has been replayed.
+    /// Calls [`Queue::recover`] on every queue. Recovery must have applied all queue frames.
     pub(super) fn recover_after_crash(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();
@@ -272,7 +272,7 @@ impl Queues {
         }
     }
 
-    /// Applies a frame's change, unless the queue was opened after that frame. A replay finds such
+    /// Applies a frame's change, unless the queue was opened after that frame. Recovery finds such
     /// an older frame if the queue was removed and then opened again with the same incarnation.
     fn apply_change(
         &self,
@@ -556,7 +556,7 @@ impl Queues {
         self.failed_removals.lock().push((key, incarnation));
     }
 
-    /// Takes the failed removals whose queues still wait for them.
+    /// Takes the failed removals that are still pending.
     pub(super) fn take_failed_removals(&self) -> Vec<(QueueKey, u64)> {
         let mut failed = std::mem::take(&mut *self.failed_removals.lock());
         failed.retain(|(key, incarnation)| {
@@ -698,7 +698,7 @@ mod tests {
     use super::*;
     use crate::format::queue_frame;
 
-    /// DEV-8: a replay can start below the frame that opened the queue. Older frames with the same
+    /// DEV-8: recovery can start below the frame that opened the queue. Older frames with the same
     /// queue key have no effect.
     #[test]
     fn older_frames_have_no_effect() {

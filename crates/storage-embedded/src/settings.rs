@@ -22,7 +22,7 @@ pub struct EmbeddedSettings {
     /// Approximate limits for one batch that the dispatcher reads.
     pub batch_bytes: usize,
     pub batch_messages: usize,
-    /// The maximum number of messages in a DEVICE queue (DEV-5). Set by
+    /// The maximum number of unsent messages in a DEVICE queue (DEV-5). Set by
     /// `mqtt.persistent-session.device.persisted-messages.limit`.
     pub queue_limit: u64,
     /// How long a DEVICE queue keeps a message without its own expiry time (DEV-6). Set by

@@ -119,10 +119,12 @@ pub enum LogItem {
     Publishes(Arc<Batch>),
     /// Copies that a node has created and addressed to one queue or session: retained messages, and
     /// messages of a shared group for the selected member. `incarnation` is that of the queue or
-    /// session. Routing also uses such a record to note that a rate limit has refused a copy. If
-    /// `copies` is empty and `to` is a group, the record deletes the group's backlog. If `copies`
-    /// is empty and `to` is a client, the record is a *fence*: it invalidates later records that
-    /// would move messages into or out of the client's queue (docs/decisions/010).
+    /// session. The record has three other uses:
+    ///
+    /// * It can note that a rate limit has refused a copy.
+    /// * If `copies` is empty and `to` is a group, it deletes the group's backlog.
+    /// * If `copies` is empty and `to` is a client, it is a *fence*: it invalidates later records
+    ///   that would move messages into or out of the client's queue (docs/decisions/010).
     Addressed { to: QueueKey, incarnation: u64, batch: Arc<Batch>, copies: Arc<[AddressedCopy]> },
 }
 

@@ -154,8 +154,7 @@ async fn store(
     let Import { credentials, other_credentials, blocks, sessions, retained, .. } = import;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
     // While `security` loads the settings table, `marker` looks for the row that an unfinished
-    // import or restore leaves behind. `marker` needs a receiver for the other rows, so it gets an
-    // empty `SharedSubscriptions` that the import never reads.
+    // import or restore leaves behind. The `SharedSubscriptions` is only a placeholder.
     let marker = IncompleteMarker::new(Arc::<SharedSubscriptions>::default());
     security.load(Arc::clone(&marker) as _)?;
     let is_repeated = match marker.incomplete() {

@@ -73,8 +73,8 @@ impl RestoredQueues {
                     self.store.apply_retention(&key, incarnation, KEEP_EVERYTHING).await?;
                 }
                 if key.is_application() {
-                    // Opening the queue made the store fetch from its Kafka topic. An `ack` without
-                    // sequence numbers tells the store that the reader is done, so it stops.
+                    // Opening the queue started a fetch from its Kafka topic. Stop it with an empty
+                    // `ack`, as a connection does when it ends.
                     self.store.ack(&key, incarnation, &[], 0);
                 }
                 self.queues

@@ -199,8 +199,8 @@ impl ImportWriter {
         self.put(others).await
     }
 
-    /// Stores rows and processes the log. The rows are split over several records if a single
-    /// record would be too large. A large row gets its own record, so it only has to fit by itself.
+    /// Stores rows in records of up to [`BATCH_BYTES`], and processes the log. A larger row gets
+    /// its own record.
     pub(super) async fn put(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
         let mut record = Vec::new();
         let mut bytes = 0;

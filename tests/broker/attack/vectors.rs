@@ -291,17 +291,17 @@ fn http(target: &Target, random: &mut Random) -> Breach {
              Connection: close\r\n\r\n{body}"
         )
     };
-    let valid = http_request("GET", &forged::token(random), "");
+    let well_formed = http_request("GET", &forged::token(random), "");
     let request = match random.below(6) {
         0 => random_bytes(random, 2000),
-        1 => valid.clone().into_bytes(),
+        1 => well_formed.clone().into_bytes(),
         2 => http_request("POST", "x", &"[".repeat(10_000)).into_bytes(),
         3 => format!("GET {path} HTTP/1.1\r\n{}", "A: b\r\n".repeat(2000)).into_bytes(),
         4 => "POST /api/auth/login HTTP/1.1\r\nHost: h\r\nContent-Type: application/json\r\n\
               Content-Length: 42\r\nConnection: close\r\n\r\n\
               {\"username\":\"nobody\",\"password\":\"guessed\"}"
             .into(),
-        _ => mutated(random, valid.as_bytes()),
+        _ => mutated(random, well_formed.as_bytes()),
     };
     let _result = socket.write_all(&request);
     let response = read_response(socket);

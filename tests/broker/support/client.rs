@@ -205,7 +205,7 @@ impl Client {
         }
     }
 
-    /// Waits for successful acknowledgements of all these IDs.
+    /// Waits for successful acknowledgements of all these IDs, in any order.
     #[track_caller]
     pub(crate) fn acknowledged_all(&mut self, kind: AckKind, ids: impl IntoIterator<Item = u16>) {
         for id in ids {

@@ -70,8 +70,8 @@ pub struct QuotaSettings {
     pub pauses_while_scarce: bool,
     /// How often to return unused tokens to the bucket; `None`: never (QUO-7).
     pub lease_return: Option<Duration>,
-    /// The largest deficit that is carried over. Other messages are refused while there is a
-    /// deficit, so it must stay small.
+    /// The limit on the *deficit*: tokens that were spent without having been leased. Draws cover
+    /// the deficit first, so a large one would block other messages. Any excess is not charged.
     pub max_deficit: u64,
 }
 

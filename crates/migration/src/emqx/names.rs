@@ -1,5 +1,5 @@
 //! Reads the settings with which EMQX replaces the client ID or the user name in CONNECT. Sluice
-//! has no such settings, so its clients can choose any name that is not part of their credential.
+//! has no such settings, so a client chooses both freely unless its credential specifies them.
 
 use serde_json::Value;
 
@@ -38,7 +38,7 @@ impl NameOverrides {
     }
 
     /// Returns the placeholder of Sluice's rules whose value clients can choose in Sluice, but
-    /// could not choose in EMQX. The password protects the name by which a client logs in.
+    /// could not choose in EMQX. The login name cannot be forged, because it needs a password.
     pub(super) fn forgeable_placeholder(&self, users_are_client_ids: bool) -> Option<&'static str> {
         if users_are_client_ids {
             (!self.username_settings.is_empty()).then_some("${username}")

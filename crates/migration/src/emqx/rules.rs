@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_clients_could_not_choose_in_emqx_allows_no_topics() {
+    fn allow_rules_with_a_forgeable_placeholder_are_not_imported() {
         for config in [
             json!({ "mqtt": { "peer_cert_as_clientid": "cn" } }),
             json!({ "mqtt": { "clientid_override": "username" } }),

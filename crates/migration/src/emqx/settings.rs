@@ -49,7 +49,8 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
             } else {
                 let location = format!("listeners.{transport}.{name}");
                 import.notes.push(format!(
-                    "{location}: not imported, because Sluice has one listener for each of tcp, ssl, ws and wss"
+                    "{location}: not imported, because Sluice has one listener for each of tcp, \
+                     ssl, ws and wss"
                 ));
             }
         }
@@ -58,7 +59,8 @@ pub(super) fn translate(config: &Value, import: &mut Import) {
     for (key, value) in config.as_object().into_iter().flatten().filter(|(_, v)| not_empty(v)) {
         if INTEGRATION_SECTIONS.contains(&key.as_str()) {
             import.notes.push(format!(
-                "{key} ({}): Sluice can send messages to other systems (docs/integrations.md)",
+                "{key} ({}): not imported; to send messages to other systems, create an \
+                 integration (docs/integrations.md)",
                 names(value.as_object()).join(", ")
             ));
         } else if !SKIPPED_SECTIONS.contains(&key.as_str()) && key != "mqtt" && key != "listeners" {

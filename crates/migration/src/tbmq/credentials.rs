@@ -269,8 +269,8 @@ fn translate_rules(rules: Option<AuthRules>) -> Result<AuthRules, String> {
 /// only if it has an unescaped `+` level.
 fn prevent_filter_matching(mut rules: AuthRules) -> AuthRules {
     // In a regular expression, `a/+/b` repeats the slash. It is not a wildcard.
-    let has_repeated_slash = |text: &&mut String| text.split('/').any(|level| level == "+");
-    let subscribe = rules.subscribe.iter_mut().flatten().filter(has_repeated_slash);
+    let has_plus_level = |text: &&mut String| text.split('/').any(|level| level == "+");
+    let subscribe = rules.subscribe.iter_mut().flatten().filter(has_plus_level);
     for expression in rules.publish.iter_mut().flatten().chain(subscribe) {
         if as_filter(expression).is_some() {
             *expression = format!("(?:{expression})");

@@ -12,8 +12,8 @@ use crate::ReasonCode;
 
 type Result<T> = std::result::Result<T, DecodeError>;
 
-/// User Properties in one packet (PAR-5). An empty one needs ten times its size in memory. This
-/// limit does not apply to a PUBLISH or a Will, whose properties stay encoded.
+/// The limit per packet (PAR-5): an empty User Property needs ten times its encoded size in memory.
+/// It does not apply to a PUBLISH or a Will, whose properties stay encoded.
 const MAX_USER_PROPERTIES: usize = 1024;
 
 /// Property identifiers (section 2.2.2.2).

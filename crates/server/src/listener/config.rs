@@ -20,7 +20,7 @@ pub struct ListenerConfig {
     pub so_receive_buffer_bytes: Option<usize>,
     /// SO_SNDBUF (OUT-1). `None` keeps the default of the operating system.
     pub so_send_buffer_bytes: Option<usize>,
-    /// Whether to use io_uring for polled sockets, if the system allows it.
+    /// Whether the log thread uses io_uring, if available, for socket I/O (see `hibernation`).
     pub io_uring: bool,
     /// Maximum number of connections to all listeners. Further clients wait in the listen backlog.
     /// `None` means no limit. At startup, the broker caps this value to fit the open file limit.

@@ -58,9 +58,8 @@ pub(super) struct Hibernation {
     connections: Mutex<Vec<Option<Box<TcpConnection>>>>,
     /// The sockets of `connections`. The token of a socket is its file descriptor.
     sockets: mio::Registry,
-    /// Locked until the events are handled. The log thread takes a connection out of `connections`
-    /// to serve it. Without the lock, the hibernation task could meanwhile fetch an event for that
-    /// connection, fail to find the connection, and lose the event.
+    /// Locked while events are fetched and handled. Otherwise, the hibernation task could fetch an
+    /// event for a connection that the log thread has taken out of `connections`, and lose it.
     poller: Mutex<Poller>,
     log_is_polling: AtomicBool,
     /// Used only by the log thread.
@@ -163,11 +162,12 @@ impl Hibernation {
         is_drained
     }
 
-    /// Takes the connection of an event out of the list, if the log thread may read its socket.
+    /// Takes the event's connection out of `connections`, if the log thread may read its socket.
     /// Otherwise, resumes the connection.
     fn take_for_polling(self: &Arc<Self>, event: &Event) -> Option<Box<TcpConnection>> {
         let connection = self.take(event.token().0 as RawFd)?;
-        // A single read would return the data but not the EOF, and no further event follows.
+        // If the client has closed the socket, a single read would return the data but not the EOF,
+        // and no further event would follow.
         if event.is_read_closed() || event.is_error() || !connection.client.allows_polled_read() {
             connection.client.prevent_polling();
             self.end_hibernation(connection);

@@ -253,8 +253,8 @@ async fn a_retained_replay_limits_the_size_of_its_batches() {
     assert!(largest < BATCH_BYTES + PAYLOAD_BYTES + 100, "{largest} bytes");
 }
 
-/// OUT-2: the queue of a busy client may never drain to half of the refill limit, because messages
-/// in flight count too. The client must still get its retained messages.
+/// OUT-2: the queue of a busy client can stay above half of `refill_limit` indefinitely, because
+/// messages in flight count too. The client must still get its retained messages.
 #[tokio::test(start_paused = true)]
 async fn a_retained_replay_uses_a_queue_that_stays_more_than_half_full() {
     let node = Node::new(1 << 20);

@@ -291,8 +291,8 @@ async fn a_command_is_executed_although_the_session_is_locked_again_and_again() 
     }
 }
 
-/// Opens packet ID 7 of client `p` in the dispatcher, as a PUBLISH from the session's first
-/// connection does if it reaches the log late.
+/// Marks packet ID 7 of client `p` as in use in the dispatcher, as a PUBLISH from the session's
+/// first connection does if it reaches the log late.
 async fn admit_late_publish(node: &Node) {
     let (context, client_id) = (&node.sessions.context, ClientId::new("p"));
     let mut locked = context.registry.lock(&client_id).await;
@@ -335,7 +335,8 @@ async fn rejecting_a_retransmission_frees_the_id_of_a_late_publish() {
 }
 
 /// QOS-1, INV-2: after a PUBREC with an error, the client would reuse the packet ID that the late
-/// PUBLISH has taken. That also applies if the log refuses the PUBREL for an invalid topic.
+/// PUBLISH has taken. The client is disconnected instead. In the second case, the topic is
+/// reserved, and the log refuses the PUBREL that Sluice stores to free the ID.
 #[tokio::test(start_paused = true)]
 async fn a_retransmission_that_the_log_refuses_is_not_rejected() {
     for body in [&b"\0\x01t\0\x07\0"[..], b"\0\x06$SYS/t\0\x07\0"] {

@@ -12,15 +12,15 @@ pub(super) enum ExchangeState {
     /// PUBLISH is in the log, or is being stored. A repeated PUBLISH gets PUBREC, and is stored
     /// again only if it has the RETAIN flag, and only once per connection. The client may have just
     /// resent an earlier QoS 1 message, which replaced the retained message with an older value.
-    /// Storing the PUBLISH again restores the newer value. In a cluster, a PUBLISH without DUP
-    /// counts as a new message instead.
+    /// Storing the PUBLISH again restores the newer value.
     Received,
     /// PUBREL is being stored. A repeated PUBREL gets its PUBCOMP once the first one is stored.
     Releasing,
     /// It is unknown whether the PUBLISH, or the table row for its retained message, is in the log.
-    /// A repeated PUBLISH is stored again, and the dispatcher drops the second copy. To reject
-    /// the repeated PUBLISH, Sluice first stores a PUBREL on the client's behalf. Otherwise, the
-    /// dispatcher could drop the next message with this packet ID as a duplicate.
+    /// A repeated PUBLISH is stored again, and the dispatcher drops the second copy. To reject the
+    /// repeated PUBLISH, Sluice first stores a PUBREL on the client's behalf. Otherwise, the
+    /// dispatcher could drop the next message with this packet ID as a duplicate. In a cluster, a
+    /// PUBLISH without DUP counts as a new message, not as a repeat.
     InDoubt,
     /// A repeated PUBLISH is being stored, because the outcome of the first was in doubt, or
     /// because it has the RETAIN flag.

@@ -112,7 +112,7 @@ async fn remove(topics: &dyn ApplicationTopics, orphans: &[String]) -> Result<()
 mod tests {
     use super::*;
 
-    /// APP-1: a topic is deleted only if it has had no owner at any time during the grace period.
+    /// APP-1: a topic is deleted only if it has had no owner for the whole grace period.
     #[test]
     fn a_topic_without_an_owner_is_deleted_after_the_grace_period() {
         let mut orphans = OrphanTopics::default();

@@ -89,7 +89,7 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
         !conn.is_ended() && !conn.outbox.is_low_on_credit()
     }
 
-    /// Takes the result of a read from the socket of this hibernating connection.
+    /// Buffers the bytes that the log thread has read, or ends the connection on EOF or an error.
     pub(crate) fn add_received(&mut self, received: io::Result<&[u8]>) {
         let SessionTask { conn, buffer, .. } = &mut *self.session;
         match received {
@@ -120,7 +120,7 @@ impl<R: AsyncRead + Unpin> AcceptedClient<R> {
         is_done
     }
 
-    /// Keeps an active connection from being polled, until the next keep-alive check.
+    /// Keeps the log thread from polling an active connection until the next keep-alive check.
     pub(crate) fn prevent_polling(&self) {
         self.session.conn.prevent_polling();
     }

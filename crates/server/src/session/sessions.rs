@@ -116,7 +116,7 @@ impl Sessions {
         session_task::open(Arc::clone(&self.context), read, write, incoming).await
     }
 
-    /// Lets the log poll the connections of a listener.
+    /// Lets the log thread read the sockets of a listener (docs/decisions/031).
     pub(crate) fn set_append_source(&self, source: Weak<dyn AppendSource>) {
         // Charging a message to the throughput quota means counting its subscribers, which can take
         // too long for the log thread.

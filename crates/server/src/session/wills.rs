@@ -103,7 +103,7 @@ pub(super) fn retry_now(context: &Context, session: &Session) {
 async fn next_attempt(context: &Context, will: &WillInProgress) -> Vec<PendingAppend> {
     *will.retry.lock() = WillRetry::Needed;
     drop(timeout(RETRY_DELAY, will.retried_early.notified()).await);
-    // Hold the lock during the append, so that a take-over cannot overtake it.
+    // Hold the lock during the append, so that the Will precedes a new connection's messages.
     let mut retry = will.retry.lock();
     match std::mem::replace(&mut *retry, WillRetry::NotNeeded) {
         WillRetry::Appended(appends) => appends,

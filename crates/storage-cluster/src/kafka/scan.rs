@@ -194,7 +194,7 @@ pub(super) fn is_out_of_range(error: &KafkaError) -> bool {
 }
 
 /// Whether librdkafka may have skipped a batch of records because its checksum is wrong. A
-/// consumer's common queue gets the same error for a malformed response, which skips nothing.
+/// malformed response skips nothing, but makes `BaseConsumer::poll` return the same error.
 pub(super) fn may_have_skipped(error: &KafkaError) -> bool {
     error.rdkafka_error_code() == Some(RDKafkaErrorCode::BadMessage)
 }

@@ -21,8 +21,8 @@ const LINGER_MS: &str = "1";
 /// The consumers' `fetch.wait.max.ms`: how long Kafka holds a fetch request that finds no records.
 const FETCH_WAIT_MS: &str = "500";
 /// The same for consumers of application logs. librdkafka omits a log whose buffer is full from the
-/// next fetch request, which then waits for the consumer's idle logs. A log with a backlog thus
-/// gets only one fetch of 1 MB per wait. A shorter wait costs more CPU time while logs are idle.
+/// next fetch request. If the other logs are idle, Kafka holds that request for this long, so a log
+/// with a backlog gets only 1 MB per wait. A shorter wait costs more CPU time while logs are idle.
 const APPLICATION_FETCH_WAIT_MS: &str = "100";
 /// The space that a Kafka record needs for its key and its header, in addition to the payload.
 const KEY_AND_HEADER_BYTES: usize = 3 * 65_536;

@@ -397,7 +397,7 @@ async fn a_wrong_checksum_in_the_log_stops_the_node() {
     assert!(reason.contains("wrong checksum"), "{reason}");
 }
 
-/// INV-2: librdkafka reports a wrong checksum for this batch once, and continues with the next.
+/// INV-2: librdkafka reports a wrong checksum for a batch changed to version 0, and skips it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_after_invalid_data_stops_the_node() {
     let fixture = Fixture::with_two_records().await;

@@ -293,6 +293,7 @@ mod tests {
         let address = RedisAddress { host: "localhost".into(), port: 6379 };
         let client = create_client(&RedisSettings::default(), &address, None, None, certificates);
         let error = client.expect_err("the key is invalid").to_string();
+        // The original error would print `AAAA` as a list of bytes.
         assert!(error.contains("invalid PEM") && !error.contains("65, 65"), "{error}");
     }
 }

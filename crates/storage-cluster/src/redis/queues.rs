@@ -254,8 +254,8 @@ impl DurableQueues for RedisQueues {
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let keys = self.keys(queue);
         // If the queue is not open here, another node may have it open. In that case, use the Unix
-        // time in milliseconds. Sequence numbers start at 1, so this value is far above any that a
-        // node has used.
+        // time in milliseconds as the next sequence number: it is far above any that a node has
+        // used.
         let next_seq = self.shards.open_queues.next_seq(keys.tag).unwrap_or_else(wall_ms);
         let restored = self.call(keys, incarnation, 0, QueueOperation::Restore { next_seq });
         Box::pin(async move { receive(restored).await.map(|_| ()) })

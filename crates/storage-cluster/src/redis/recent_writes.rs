@@ -75,7 +75,8 @@ impl Drop for TakenWrites<'_> {
 struct Inner {
     writes: VecDeque<(Instant, Arc<RecentWrite>)>,
     bytes: usize,
-    /// For the address of each long ID, the number of writes that share it. It counts only once.
+    /// How many writes share each allocation of a [`RedisKeys::long_id`], by memory address.
+    /// `bytes` includes each allocation only once.
     long_ids: HashMap<usize, usize>,
 }
 
@@ -265,8 +266,8 @@ mod tests {
         assert!(first_seqs(&[(Instant::now(), Arc::new(open))]).is_empty());
     }
 
-    /// INV-5: the writes keep their IDs in memory. One client with a long ID must not push out the
-    /// writes of the others, though.
+    /// INV-5: long client IDs count towards the size limit, but only once per allocation.
+    /// Otherwise, one client would push out the writes of the others.
     #[tokio::test]
     async fn each_copy_of_a_long_id_counts_once() {
         let long_id = || QueueKey::Device(ClientId::new(&"x".repeat(65_535)));

@@ -94,7 +94,7 @@ async fn a_message_in_many_queues_is_relocated_once() {
 
 /// IN-8: if relocation fails, the segment is kept, and the next checkpoint tries again.
 #[tokio::test]
-async fn a_failed_copy_is_repeated_before_its_segment_is_removed() {
+async fn a_failed_relocation_is_retried_before_its_segment_is_removed() {
     let mut settings = settings();
     settings.max_log_bytes = 20 << 10;
     let mut engine = Harness::new(settings);
@@ -147,15 +147,15 @@ async fn relocated_messages_are_deleted_when_no_queue_needs_them() {
     let mut engine = Harness::new(settings);
     let queues = queues();
     fill_queues_and_log(&mut engine, &queues).await;
-    let expected: Vec<u64> = (1..=MESSAGES).collect();
+    let seqs: Vec<u64> = (1..=MESSAGES).collect();
     let (last, others) = queues.split_last().expect("there are queues");
     for queue in others {
-        engine.stores.queues.ack(queue, 1, &expected, MESSAGES + 1);
+        engine.stores.queues.ack(queue, 1, &seqs, MESSAGES + 1);
     }
     engine.checkpoint();
     assert_eq!(texts(&engine, last).await, numbers(1..MESSAGES + 1));
     assert!(engine.database.bytes(Space::Relocated) > MESSAGES * 500);
-    engine.stores.queues.ack(last, 1, &expected, MESSAGES + 1);
+    engine.stores.queues.ack(last, 1, &seqs, MESSAGES + 1);
     engine.checkpoint();
     assert_eq!(engine.database.bytes(Space::Relocated), 0);
     assert_eq!(engine.database.bytes(Space::Entries), 0);

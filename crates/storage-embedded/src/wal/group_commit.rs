@@ -53,7 +53,7 @@ pub(super) struct GroupCommit {
     /// How many syncs will follow without a wait if the next wait is unproductive.
     back_off: u32,
     waits_to_skip: u32,
-    /// Rises with each productive wait, and falls with every other outcome.
+    /// Rises with each productive wait, and falls with each `Unproductive` or `Busy` one.
     score: u32,
     is_polling: bool,
     waits_until_measurement: u32,

@@ -174,7 +174,7 @@ impl Wal {
         self.inner.queue.push(Submission { frame, durability, data_crc, reply });
     }
 
-    /// Lets the log poll `source` while messages arrive steadily. Only the first call has an effect.
+    /// Lets the log poll `source` while messages arrive steadily. Later calls have no effect.
     pub fn set_source(&self, source: Weak<dyn AppendSource>) {
         self.inner.queue.source.get_or_init(|| source);
     }

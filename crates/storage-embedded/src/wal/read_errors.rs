@@ -22,8 +22,8 @@ use super::format::{self, HEADER_BLOCK};
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// These retries take at least five minutes.
 const RETRIES: u32 = 30;
-/// Frames are skipped only for this long after a failed retry, because the segment can recover, and
-/// an outage can begin.
+/// A permanent error is checked again before a frame is skipped, if the last retry is this old. In
+/// the meantime, the segment may have recovered, or the whole disk may have failed.
 const MAX_RETRY_AGE: Duration = Duration::from_secs(1);
 
 /// Reads the frame at an offset again.

@@ -46,9 +46,8 @@ pub(super) enum QueueChange {
     Received(Vec<u64>),
     Reserve(PacketIdRange),
     Remove,
-    /// Recreates a queue that was lost completely or in part. Its next entry gets at least this
-    /// sequence number. If `is_estimate` is set, the number is used only if the whole queue was
-    /// lost.
+    /// Recreates a queue that was lost completely or in part. Its next sequence number is at least
+    /// `seq`. If `is_estimate` is set, `seq` is used only if the whole queue was lost.
     Restore(ReplayStart),
 }
 

@@ -23,7 +23,7 @@ pub(super) struct SharedLogEntry {
     /// Identifies the append within that run.
     pub(super) number: u64,
     pub(super) record: SharedRecord,
-    /// Set if the record has no effect because its writer's run was no longer a live member.
+    /// Set if the record has no effect because its writer was no longer a live member.
     pub(super) is_void: bool,
     /// The cluster members after this record.
     pub(super) members: Arc<Members>,

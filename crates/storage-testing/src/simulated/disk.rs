@@ -60,7 +60,7 @@ struct DiskState {
 #[derive(Debug, Default)]
 struct DiskFaults {
     writes_to_fail: u64,
-    writes_find_no_space: bool,
+    is_full: bool,
     /// This many bytes can be written before one write fails.
     write_bytes_left: Option<u64>,
     syncs_to_fail: u64,
@@ -291,7 +291,7 @@ impl SimDisk {
     /// Makes all further writes fail with `StorageFull`. On a copy-on-write file system, even
     /// overwriting needs space.
     pub fn fill_up(&self) {
-        self.state.lock().faults.writes_find_no_space = true;
+        self.state.lock().faults.is_full = true;
     }
 
     /// Accepts `bytes` more bytes, which may cut a write short, and then fails one write.
@@ -434,7 +434,7 @@ impl DiskFile for SimFile {
         let mut bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
         let mut state = self.disk.state.lock();
         state.tick();
-        if state.faults.writes_find_no_space {
+        if state.faults.is_full {
             return Err(io::ErrorKind::StorageFull.into());
         }
         if state.faults.writes_to_fail > 0 {

@@ -116,13 +116,13 @@ impl Members {
         let is_finished = |name: &str, left_at: u64| {
             let mut others = self.nodes.iter().filter(|(other, _)| *other != name);
             others.all(|(_, other)| {
-                let may_take_over = other.left_at.is_none_or(|time| time > left_at);
+                let may_take_over = other.left_at.is_none_or(|position| position > left_at);
                 !may_take_over || other.commit > left_at
             })
         };
         let mut nodes = self.nodes.iter();
-        let finished =
-            nodes.find(|(name, node)| node.left_at.is_some_and(|time| is_finished(name, time)));
+        let finished = nodes
+            .find(|(name, node)| node.left_at.is_some_and(|left_at| is_finished(name, left_at)));
         finished.map(|(name, _)| name.as_str())
     }
 

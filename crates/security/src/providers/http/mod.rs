@@ -174,8 +174,8 @@ struct ResponseBody {
     client_type: Option<String>,
     #[serde(default)]
     auth_rules: AuthRules,
-    /// The connection ends after this time. Sluice adds this field to the response format of TBMQ,
-    /// another MQTT broker.
+    /// The MQTT client is disconnected after this time. Sluice adds this field to the response
+    /// format of TBMQ, another MQTT broker.
     expires_in_seconds: Option<u64>,
 }
 

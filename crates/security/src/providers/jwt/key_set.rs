@@ -110,9 +110,9 @@ impl KeySet {
         self.reload().await
     }
 
-    /// Reloads the set for a token without a key ID that was rejected with the keys in
-    /// `tried_keys`. Such a token matches every key for its algorithm, so `keys_for` cannot tell
-    /// that its key is new. Returns `None` for other tokens, or if the keys have not been replaced.
+    /// Reloads the set after `tried_keys` failed to verify a token that has no key ID. Such a token
+    /// matches every key for its algorithm, so `keys_for` cannot tell that its key is new. Returns
+    /// `None` for other tokens, or if the set was not reloaded.
     pub(super) async fn newer_keys_for(
         &self,
         token: &str,

@@ -162,12 +162,12 @@ impl JwtAuthenticator {
         let Some(token) = token.filter(|token| token.split('.').count() == 3) else {
             return Ok(AuthOutcome::Skipped("the password is not a JWT".into()));
         };
-        let set_keys = match &self.key_set {
+        let jwks_keys = match &self.key_set {
             Some(set) => set.keys_for(token).await,
             None => Arc::default(),
         };
         let is_unavailable =
-            self.key_set.is_some() && set_keys.is_empty() && !self.verifier.has_key_for(token);
+            self.key_set.is_some() && jwks_keys.is_empty() && !self.verifier.has_key_for(token);
         let verify = |keys: Arc<Vec<JwksKey>>| {
             let verifier = Arc::clone(&self.verifier);
             let token = token.to_owned();
@@ -176,10 +176,10 @@ impl JwtAuthenticator {
             move || verifier.verify(&keys, &token, &client_id, username.as_deref())
         };
         let address = attempt.peer.address;
-        let mut verified = security.pool.run(address, verify(Arc::clone(&set_keys))).await?;
+        let mut verified = security.pool.run(address, verify(Arc::clone(&jwks_keys))).await?;
         if verified.is_err()
             && let Some(set) = &self.key_set
-            && let Some(keys) = set.newer_keys_for(token, &set_keys).await
+            && let Some(keys) = set.newer_keys_for(token, &jwks_keys).await
         {
             verified = security.pool.run(address, verify(keys)).await?;
         }
@@ -196,7 +196,7 @@ impl JwtAuthenticator {
 }
 
 /// Like `jsonwebtoken::decode_header`, but first rejects a token whose header or claims are not
-/// safe to parse.
+/// safe to parse (see [`raw_value_key`]).
 fn decode_header(token: &str) -> jsonwebtoken::errors::Result<Header> {
     if raw_value_key::is_in_token(token) {
         return Err(ErrorKind::InvalidToken.into());

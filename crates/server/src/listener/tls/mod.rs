@@ -86,9 +86,9 @@ pub(super) async fn accept(
         }
         Err(error) => {
             if resumed {
-                // The handshake has given the client a new ticket for the same certificate. As long
-                // as that ticket is valid, the client is never asked for a renewed certificate.
-                // There is no way to invalidate a single ticket.
+                // The handshake has given the client a new ticket for the rejected certificate, so
+                // the client would keep resuming and never present a renewed one. Invalidate all
+                // tickets, because there is no way to invalidate only this one.
                 tls.ticket_keys.replace();
             }
             let error = CertificateError::Other(OtherError(Arc::new(error)));

@@ -61,7 +61,7 @@ pub(super) struct Inbound {
     window: Arc<AckWindow>,
     /// Topic aliases that the client has defined on this connection (PRP-5).
     aliases: Vec<Option<Box<str>>>,
-    /// Bytes of the topics that aliases were resolved to since the last [`PublishResult::Yield`].
+    /// Total length of the topics looked up by alias since the last [`PublishResult::Yield`].
     resolved_bytes: usize,
     /// `None` while there is nothing to append or acknowledge, to save memory.
     current: Option<Box<CurrentRead>>,
@@ -203,7 +203,7 @@ impl Inbound {
             }
         }
         if self.prepends_pubrel && publish.dup && publish.qos == QoS::ExactlyOnce {
-            // Another node may have stored the first copy, even if this node knows no exchange.
+            // Another node may have stored the first copy, even if this node has no record of it.
             self.current().has_repeats = true;
         }
         if self.is_denied(topic) {
@@ -419,8 +419,8 @@ impl Inbound {
             let bytes = topic.len() + publish.properties.len() + publish.payload.len();
             BatchBuilder::with_capacity(Arc::clone(&self.publisher), clock::wall_ms(), bytes)
         });
-        // An exchange that is in doubt may have ended for the client. A retransmission must have
-        // DUP (MQTT-3.3.1-1), so a message without it is new.
+        // The client may consider an in-doubt exchange finished, and reuse its packet ID. A
+        // retransmission must have DUP (MQTT-3.3.1-1), so a message without it is new.
         let is_new = publish.qos == QoS::ExactlyOnce
             && !publish.dup
             && matches!(exchange, None | Some(ExchangeState::InDoubt));

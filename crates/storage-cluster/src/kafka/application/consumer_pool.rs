@@ -40,7 +40,8 @@ pub(super) struct ConsumerPool {
     /// A separate consumer for metadata requests and offset commits. An offset commit in progress
     /// would delay the start of a [`LogStream`] on the same consumer.
     control: Arc<SharedConsumer>,
-    /// The consumer of [`Self::look_up`], because a topic may be assigned to any of `consumers`.
+    /// A separate consumer for [`Self::look_up`]. The topic may already be assigned to one of
+    /// `consumers`, and cannot be assigned to it twice.
     lookup: Arc<SharedConsumer>,
     /// Held during a lookup.
     lookup_lock: Mutex<()>,
@@ -96,7 +97,7 @@ impl ConsumerPool {
         }
     }
 
-    /// The index after those of `consumers` selects `lookup`, and the next one `control`.
+    /// Indexes all consumers in this order: `consumers`, `lookup`, `control`.
     fn consumer(&self, index: usize) -> &Arc<SharedConsumer> {
         self.consumers.iter().chain([&self.lookup]).nth(index).unwrap_or(&self.control)
     }

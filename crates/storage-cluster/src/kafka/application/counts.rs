@@ -1,10 +1,10 @@
 //! Counts the messages between two positions in a log of [packs](super::pack), without reading
 //! them.
 //!
-//! Every pack contains a [`Mark`]: the end of the log as its writer knew it. Usually, that is the
-//! pack's own place. If another node has appended meanwhile, the mark describes an earlier place,
-//! but is still true. Only the lag and the number of dropped messages depend on marks. Delivery
-//! does not.
+//! Every pack contains a [`Mark`]: a record number, and the number of messages before that
+//! record. Usually, that record is the pack itself. It is an earlier one if the writer did not know
+//! of another node's appends. Marks affect only the reported lag and the number of dropped
+//! messages, not delivery.
 //!
 //! This module performs no I/O and reads no clock.
 
@@ -24,13 +24,13 @@ pub(super) struct Mark {
 impl Mark {
     const START: Self = Self { record: 1, messages: 0 };
 
-    /// The mark of the next record, if this record has so many messages.
+    /// The mark of the next record, if this record has this many messages.
     pub(super) fn after(self, messages: usize) -> Self {
         Self { record: self.record + 1, messages: self.messages + messages as u64 }
     }
 
     /// The mark of a later record, assuming one message in each record between them. This is exact
-    /// for the records of earlier builds, and otherwise a lower bound.
+    /// for the single-message records of earlier builds, and a lower bound for packs.
     fn extended_to(self, record: u64) -> Self {
         Self { record, messages: self.messages + record.saturating_sub(self.record) }
     }

@@ -6,7 +6,7 @@
 //! contents of the application log, so all readers skip the same records.
 //!
 //! Here, each message of a [pack](super::pack) counts as a record. The sequence numbers of packs
-//! have gaps, so [`super::counts`] replaces the counts that this module returns.
+//! have gaps, so this module cannot count their messages. Use [`super::counts`] for that.
 //!
 //! This module performs no I/O and reads no clock.
 
@@ -56,7 +56,7 @@ pub(super) struct DeliveryState {
     /// The send position is final: the connection reported it when it ended, so no later message
     /// was sent.
     is_send_position_final: bool,
-    /// For an integration, the marks of its position and of the log's end, as of the last save.
+    /// For an integration, the [`Mark`]s of its position and of the log's end at the last save.
     /// They are stored after the [`StoredState`].
     pub(super) marks: Option<[Mark; 2]>,
 }
@@ -167,7 +167,7 @@ impl DeliveryState {
         }
         discarded += self.skip_unread(seq);
         self.acked_below = self.acked_below.max(seq);
-        self.remove_old_marks();
+        self.prune_below_acked();
         discarded
     }
 
@@ -273,11 +273,11 @@ impl DeliveryState {
             self.last_source = Some(record.source);
         }
         self.acked_below = self.window.front().map_or(self.read_below, |record| record.seq);
-        self.remove_old_marks();
+        self.prune_below_acked();
     }
 
-    /// Removes the acknowledgements, packet ID ranges and PUBREC marks below `acked_below`.
-    fn remove_old_marks(&mut self) {
+    /// Removes the acknowledgements, packet ID ranges and PUBRECs below `acked_below`.
+    fn prune_below_acked(&mut self) {
         let acked_below = self.acked_below;
         self.acked.remove_below(acked_below);
         self.compacted.remove_below(acked_below);
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn acknowledged_messages_keep_no_pubrec_marks() {
+    fn acknowledged_messages_are_removed_from_pubrecs() {
         let mut state = DeliveryState::new();
         for seq in 1..1000 {
             state.register_record(seq, source(seq));

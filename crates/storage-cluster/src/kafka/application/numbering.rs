@@ -48,7 +48,7 @@ impl Numbering {
     }
 
     /// The position before a record, for a reader that is at `position`. Until the reader has
-    /// reached the first pack, this is the record number, which skips neither kind of record.
+    /// reached the first pack, this is the record number: `pack_start` could skip single messages.
     pub(super) fn start_of(self, record: u64, position: u64) -> u64 {
         if self.is_packed(position) { pack_start(record) } else { record }
     }

@@ -6,7 +6,7 @@
 //! run:  header · batch
 //! ```
 //! A *run* contains consecutive messages of one publisher's batch, which are copied without being
-//! decoded. The mark and the headers are encoded with Postcard.
+//! decoded. The [`Mark`] and the headers are encoded with Postcard.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -184,8 +184,8 @@ impl Record {
             Some(_) => pack_start(self.number),
             None => numbering.start_of(self.number, *position),
         };
-        // If an earlier build has appended a single message after a pack, its record number would
-        // be below the position, and the message would be skipped.
+        // An earlier build may have appended a single message after a pack. Renumber it like a
+        // pack, or its sequence number would be below `position`, and it would be skipped.
         if let [(_, single)] = self.messages.as_mut_slice() {
             single.seq = start;
         }

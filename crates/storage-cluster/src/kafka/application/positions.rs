@@ -1,5 +1,6 @@
 //! Finds positions in an application log, and counts the messages between them. For an
-//! integration, this can require reading a few records (see [`super::counts`]).
+//! integration, this can require reading a few records to find a [`Mark`]: the number of messages
+//! that precede a record.
 
 use std::sync::Arc;
 
@@ -98,7 +99,7 @@ impl ApplicationLog {
     }
 
     /// Advances the end of the log past a record that this node has appended. For an integration,
-    /// the record is a pack with so many `messages`.
+    /// the record is a pack with this many `messages`.
     pub(super) async fn appended(
         self: &Arc<Self>,
         consumers: &Arc<ConsumerPool>,
@@ -162,7 +163,7 @@ impl ApplicationLog {
             let Some(record) = pool.first_since(&log.topic, time_ms)? else {
                 return Ok(log.numbering.end(pool.bounds(&log.topic)?.end));
             };
-            // No message matches if the topic replaces timestamps with the time of the append.
+            // With `LogAppendTime`, all messages of the record may be older than `time_ms`.
             let mut found = pool.look_up(&log.topic, record..record + 1, |found| {
                 found.first_since(time_ms).or_else(|| found.first_since(0))
             })?;

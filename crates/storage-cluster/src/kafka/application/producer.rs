@@ -140,8 +140,8 @@ impl ProducerContext for ApplicationDeliveryReports {
         match result {
             Ok(message) => {
                 self.0.clear_problem();
-                let seq = u64::try_from(message.offset()).map_or(0, |offset| offset + 1);
-                delivery.last_record.fetch_max(seq, Ordering::AcqRel);
+                let record = u64::try_from(message.offset()).map_or(0, |offset| offset + 1);
+                delivery.last_record.fetch_max(record, Ordering::AcqRel);
             }
             Err((error, _)) => delivery.fail(error),
         }

@@ -66,7 +66,7 @@ async fn a_partial_write_is_in_doubt_and_then_removed() {
     store(&wal, &callback, 1..4, 100).await;
     assert!((1..4).all(|append_id| callback.get(append_id) == Some(AppendOutcome::InDoubt)));
     store(&wal, &callback, 4..5, 100).await;
-    assert_eq!(append_ids(&open(&disk).1), [0, 4], "the next write removes the frames in doubt");
+    assert_eq!(append_ids(&open(&disk).1), [0, 4], "the frames in doubt are not replayed");
 }
 
 /// A failed sync may have stored some of the data, and is never retried (docs/decisions/021).
@@ -289,7 +289,6 @@ async fn a_missing_segment_is_an_error_if_it_is_needed() {
     assert_missing(&SimDisk::new(2), format::FIRST_BASE);
 }
 
-/// Files of newer versions are rejected.
 #[tokio::test(start_paused = true)]
 async fn unsupported_versions_and_kinds_are_rejected() {
     let disk = SimDisk::new(1);

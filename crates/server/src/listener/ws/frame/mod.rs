@@ -152,7 +152,7 @@ impl Decoder {
         ControlFlow::Continue(())
     }
 
-    /// Decodes payload that starts at `bytes[at]`. Returns the number of decoded bytes.
+    /// Decodes payload that starts at `bytes[offset]`. Returns the number of decoded bytes.
     fn decode_payload(
         &mut self,
         bytes: &mut [u8],
@@ -235,7 +235,7 @@ fn parse_close(payload: Vec<u8>) -> CloseCause {
     }
 }
 
-/// XORs `bytes` with the mask, starting at `mask[at]`, eight bytes at a time.
+/// XORs `bytes` with the mask, starting at `mask[offset]`, eight bytes at a time.
 fn unmask(bytes: &mut [u8], mut mask: [u8; 4], offset: usize) {
     mask.rotate_left(offset);
     let [a, b, c, d] = mask;
