@@ -73,8 +73,10 @@ async fn go_offline(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
     }
     if let EndReason::Disconnect(Some(expiry_s)) | EndReason::DisconnectWithWill(Some(expiry_s)) =
         end
+        && session.expiry_s > 0
     {
-        // This replaces the Session Expiry Interval of CONNECT (SES-2).
+        // This replaces the Session Expiry Interval of CONNECT (SES-2), but not the 0 that `remove`
+        // sets.
         session.expiry_s = context.config.capped_expiry_s(expiry_s);
     }
     handle_offline_session(context, client_id, &mut locked, true);

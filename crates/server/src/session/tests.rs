@@ -732,6 +732,22 @@ async fn the_end_of_a_session_is_stored_when_storage_recovers() {
     assert_eq!(node.restart().sessions.view("a").await, None);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_disconnect_does_not_keep_a_session_that_an_administrator_removes() {
+    const EXPIRY_OF_256_SECONDS: [u8; 7] = [0, 5, 0x11, 0, 0, 1, 0];
+    let node = Node::new(1 << 20);
+    let mut client = node.connect(5, b'a').await;
+    let (context, client_id) = (&node.sessions.context, sluice_mqtt::ClientId::new("a"));
+    // The session task reads the DISCONNECT, and then has to wait for this lock.
+    let mut locked = context.registry.lock(&client_id).await;
+    client.send(DISCONNECT, &EXPIRY_OF_256_SECONDS).await;
+    client.expect_end().await;
+    super::lifecycle::remove(context, &client_id, &mut locked);
+    drop(locked);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(node.sessions.view("a").await, None);
+}
+
 /// OUT-2: a retained message on its way to a queue is dropped if a newer value was stored first.
 #[tokio::test(start_paused = true)]
 async fn an_outdated_retained_message_is_not_delivered() {
