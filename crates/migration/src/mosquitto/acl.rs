@@ -42,7 +42,7 @@ impl Acl {
         let mut acl = Self::default();
         let mut user = None;
         for (index, line) in read_text(path)?.lines().enumerate() {
-            acl.add(line.trim_end(), &mut user).map_err(|problem| ImportError::Line {
+            acl.add(line, &mut user).map_err(|problem| ImportError::Line {
                 path: path.into(),
                 line: index + 1,
                 problem,
@@ -53,6 +53,7 @@ impl Acl {
 
     /// Adds one line. `user` is the index in `users` of the user named by the last `user` line.
     fn add(&mut self, line: &str, user: &mut Option<usize>) -> Result<(), String> {
+        let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             return Ok(());
         }
@@ -192,6 +193,12 @@ mod tests {
     fn rules(acl: &Acl, username: &str) -> Vec<(Action, Operation, String)> {
         let rules = acl.rules_of(username).rules.expect("there are rules");
         rules.into_iter().map(|rule| (rule.action, rule.operation, rule.filter)).collect()
+    }
+
+    #[test]
+    fn lines_may_be_indented() {
+        let acl = parse("user a\n  topic a/#\n").expect("the file is valid");
+        assert_eq!(rules(&acl, "a"), [(Action::Allow, Operation::All, "a/#".to_owned())]);
     }
 
     #[test]
