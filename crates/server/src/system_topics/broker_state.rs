@@ -85,7 +85,8 @@ impl BrokerState {
                 }
             };
             let known: Vec<f64> = values.into_iter().flatten().map(f64::from).collect();
-            let per_second = known.iter().sum::<f64>() / known.len().max(1) as f64;
+            // The sum of no values is -0.0, which would be printed with its sign.
+            let per_second = known.iter().sum::<f64>().abs() / known.len().max(1) as f64;
             Some((format!("load/{name}/{minutes}min"), format!("{:.2}", per_second * 60.0)))
         };
         recent.series.into_iter().filter_map(value).collect()
