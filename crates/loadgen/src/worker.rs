@@ -21,7 +21,7 @@ use super::tally::{Latencies, Tally, Timeline};
 const READ_BYTES: usize = 256 * 1024;
 /// Space in the read buffer for the topic of a PUBLISH, and for properties that the broker adds.
 const PACKET_OVERHEAD: usize = 128 * 1024;
-const KEEP_ALIVE_CHECK_INTERVAL_NS: u64 = 1_000_000_000;
+const KEEP_ALIVE_CHECK_INTERVAL_NS: u64 = 500_000_000;
 /// A client sends PINGREQ at the first check after it has been silent for 70% of its Keep Alive.
 const PING_AFTER_NS_PER_KEEP_ALIVE_SEC: u64 = 700_000_000;
 
