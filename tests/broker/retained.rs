@@ -287,11 +287,14 @@ fn a_wildcard_returns_every_retained_message() {
         .env("NETTY_WRITE_BUFFER_LOW_WATER_MARK", 32)
         .start();
     let mut publisher = publisher(&broker);
-    for number in 0..TOPICS {
-        let topic = format!("many/{}/{number}", number % 100);
-        publisher.send(&wire::publish(Level::V5, 1, topic, 0, &[], number.to_string()));
+    const RETAINED_AT_QOS_1: u8 = 0b011;
+    for round in 0..TOPICS / 100 {
+        for id in 1..=100 {
+            let topic = format!("many/{id}/{round}");
+            publisher.send(&wire::publish(Level::V5, RETAINED_AT_QOS_1, topic, id, &[], "value"));
+        }
+        publisher.acknowledged_all(AckKind::Puback, 1..=100);
     }
-    publisher.ping();
     broker.eventually("all messages are retained", |broker| {
         broker.metric("retainedMessages") == Some(TOPICS as f64)
     });
