@@ -113,6 +113,7 @@ fn placeholders_are_replaced_and_responses_cached() {
         true => (200, json!({ "result": "failure" }).to_string()),
         false => (200, String::new()),
     });
+    // In a setting, `$${` stands for a literal `${`.
     let broker = with_service(&(url(&service) + "/$${username}?id=$${clientId}"))
         .env("SECURITY_MQTT_HTTP_METHOD", "GET")
         .env("SECURITY_MQTT_HTTP_CACHE_TTL_MS", 600_000)

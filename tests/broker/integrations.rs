@@ -1010,7 +1010,7 @@ fn metrics_show_the_results_and_the_lag() {
     });
 }
 
-/// Saves a draft without the connection test, and returns the reason why it was refused.
+/// Tries to save a draft without the connection test, and returns why it was refused.
 fn refusal(operator: &Operator, draft: &Value) -> String {
     let response = operator.post("/api/integration?check=false", draft);
     let message = response.body["message"].as_str().unwrap_or_default().to_owned();

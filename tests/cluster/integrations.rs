@@ -150,7 +150,7 @@ fn every_node_says_when_an_integration_will_lose_messages() {
 /// INT-4: Kafka applies the size limit to whole records, which also contain the client ID. Here,
 /// topics and payloads alone would use 0.02 % of the limit.
 #[test]
-fn headers_count_towards_the_size_of_a_backlog() {
+fn client_ids_count_towards_the_size_of_a_backlog() {
     let Some(nodes) = nodes_with(1, &[("SECURITY_ADMIN_PASSWORD", PASSWORD)], &[]) else { return };
     let operator = Operator::login(&nodes[0]);
     create_paused(&operator, 1 << 20);

@@ -121,8 +121,8 @@ impl SharedState {
         self.sent.lock().clone()
     }
 
-    /// Whether the client may reconnect after its connection ended this way. Otherwise, reports an
-    /// error.
+    /// Whether the client may reconnect after its connection ended this way. If so, sleeps until
+    /// the next attempt is due. Otherwise, reports an error, which ends the run.
     pub(crate) fn can_retry(&self, client: &str, end: ConnectionEnd) -> bool {
         let error = match end {
             ConnectionEnd::Closed => None,

@@ -22,19 +22,16 @@ const JITTER_MAX_MS: u64 = 1000;
 
 /// Whether a session may send messages from its queue.
 ///
-/// ```text
-///      above high-water mark         below low-water mark, messages in flight
-/// sending ──────────────→ congested ───────────────────────────────────→ draining
-///   ↑                        └──below low-water mark, nothing in flight─→ sending
-///   └──── nothing in flight (after an ack, or at a check), or after the last check ────┘
+/// | state | event | next state |
+/// |---|---|---|
+/// | `Sending` | above the high-water mark | `Congested` |
+/// | `Congested` | below the low-water mark, nothing in flight | `Sending` |
+/// | `Congested` | below the low-water mark, messages in flight | `Draining` |
+/// | `Draining` | nothing in flight any more | `Sending` if writable, otherwise `Congested` |
+/// | `Draining` | last check, messages in flight | `Sending` if writable, otherwise `Overdue` |
+/// | `Overdue` | below the low-water mark | `Sending` |
 ///
-/// draining ──last check, non-writable, messages in flight──→ overdue
-/// overdue ──below low-water mark──→ sending
-/// ```
-///
-/// If the connection is non-writable when draining ends, the next state is `Congested`, or
-/// `Overdue` if messages are still in flight. Becoming non-writable while draining does not restart
-/// the checks, so draining always ends.
+/// Becoming non-writable while draining does not restart the checks, so draining always ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Pause {
     /// The session may send.

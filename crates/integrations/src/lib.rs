@@ -105,8 +105,8 @@ pub trait Target: Send + Sync {
     /// Returns a future that stores received messages in the inbox until the connection fails, and
     /// then resolves to the error. Returns `None` if Sluice only sends to this target.
     ///
-    /// The future also unsubscribes from `removed_filters`, which were [`receive_filters`] in
-    /// earlier settings of this integration.
+    /// The future also unsubscribes from `removed_filters`, which an administrator has removed
+    /// from the integration's settings.
     fn receive<'a>(
         &'a self,
         _inbox: &'a dyn Inbox,

@@ -285,12 +285,13 @@ impl HttpTarget {
                 field: credentials::CREDENTIALS.into(),
                 reason: format!("the service responded with status {status}"),
             }),
-            // A path with expressions was cut short, so its redirect says nothing about the full URL.
+            // If the path has expressions, the redirect may apply only to the requested prefix.
             Ok(HttpResponse { status: status @ (301 | 308), .. })
                 if !self.path.has_expressions() =>
             {
-                let reason =
-                    format!("the URL has moved (status {status}), and Sluice follows no redirects");
+                let reason = format!(
+                    "the URL has moved (status {status}), and Sluice does not follow redirects"
+                );
                 Err(FieldError { field: URL.into(), reason })
             }
             Ok(_) => Ok(()),

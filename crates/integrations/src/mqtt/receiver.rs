@@ -231,8 +231,8 @@ impl Receiver {
     }
 
     /// Converts a PUBLISH into a message for the inbox. Returns `None` if the message has already
-    /// crossed this bridge, has no valid local topic, or matches only filters that have been removed
-    /// from the settings.
+    /// crossed this bridge, has no valid local topic, or matches only filters that have been
+    /// removed from the settings.
     fn convert(&self, publish: &Publish<'_>, broker: &RemoteBroker) -> Option<ReceivedMessage> {
         let client_id = broker.connect.client_id.as_str();
         let origin_marker = ForwardedProperty::User(ORIGIN, &broker.origin_id);
@@ -292,7 +292,7 @@ fn parse_local_topic(text: &str) -> Result<Template, String> {
         return Err("topics that start with $ are reserved for the broker".into());
     }
     match ["clientId", "id"].into_iter().find(|name| template.uses_variable(name)) {
-        Some(name) => Err(format!("a received message has no variable {name}")),
+        Some(name) => Err(format!("the variable {name} is not available for received messages")),
         None => Ok(template),
     }
 }
@@ -319,8 +319,8 @@ fn subscribe_packet(
     })
 }
 
-/// Returns one packet per filter, because some brokers limit the filters in a packet. The packet
-/// IDs follow that of the SUBSCRIBE.
+/// Returns one packet per filter, because some brokers limit the number of filters in a packet.
+/// The packet IDs start at 2, because the SUBSCRIBE uses 1.
 fn unsubscribe_packets(filters: &[String]) -> impl Iterator<Item = Packet<'static>> {
     let mut packet_id = PacketId::MIN;
     filters.iter().map(move |filter| {

@@ -717,7 +717,7 @@ impl Integrations {
         Ok(deleted)
     }
 
-    /// Resends one batch for [`Self::send_dead_letters`]. `messages` are those of `letters`.
+    /// Resends one batch for [`Self::send_dead_letters`]. `messages[i]` comes from `letters[i]`.
     async fn resend_batch(
         &self,
         id: &str,

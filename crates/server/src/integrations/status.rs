@@ -150,7 +150,8 @@ impl SharedStatus {
     pub(super) fn sample_backlog(&self, settings: &IntegrationSettings) {
         let IntegrationProgress { unsent_bytes: bytes, lost, .. } = *self.progress.lock();
         let (messages, age_ms) = self.lag();
-        // A cluster knows the size of a backlog only after it has read one of its messages.
+        // The cluster engine estimates `bytes` from the messages that it has read, and reports 0
+        // until it has read one. Skip such samples.
         if bytes > 0 || messages == 0 {
             let is_sending = *self.state.lock() == Some(IntegrationState::Running);
             let keeps_up =

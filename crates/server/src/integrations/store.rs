@@ -34,12 +34,12 @@ const MAX_REASON_CHARS: usize = 1000;
 /// value. Resent dead letters then get different message IDs (docs/decisions/032).
 const REUSED_NUMBER_STEP: u64 = 100_000_000_000_000;
 
-/// The limit of [`Integration::removed_receive_filters`]. Above it, the oldest are forgotten.
+/// The maximum length of [`Integration::removed_receive_filters`]. The oldest are dropped first.
 const MAX_REMOVED_FILTERS: usize = 100;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An integration as it is stored. The field names are the same as in the TBMQ broker.
+/// An integration as it is stored. Its public fields have the same names as in the TBMQ broker.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Integration {

@@ -9,8 +9,8 @@ use sluice_storage::RetentionLimits;
 /// Growth rates are averages over at most this period.
 const WINDOW_MS: u64 = 60_000;
 /// A sample is *recent* if it was taken less than this long before the last one. This is slightly
-/// less than the sampling interval, so the extra sample after a restart does not count as a full
-/// interval.
+/// less than the sampling interval, so the previous sample is recent only if a restart has added an
+/// extra one.
 const RECENT_MS: u64 = 4000;
 /// Samples that are closer together than this yield no meaningful rate.
 const MIN_PERIOD_MS: u64 = 1000;

@@ -198,7 +198,7 @@ pub(super) struct KafkaTableStore {
     pub(super) committed: Mutex<u64>,
 }
 
-/// Converts a plain position to a [`Position`]. The log has only one partition.
+/// Converts a log offset to a [`Position`]. The log has only one partition.
 fn log_position(offset: u64) -> Position {
     Position { partition: 0, offset }
 }

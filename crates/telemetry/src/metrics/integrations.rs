@@ -24,7 +24,7 @@ pub(super) const LAG_SECONDS: Description = Description {
     help: "Age of the oldest message waiting to be sent, by integration.",
 };
 
-/// An integration's totals since the node started, and its current backlog.
+/// An integration's totals since this node began to run it, and its current backlog.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct IntegrationMetrics {
     /// The name of the integration, as chosen by the administrator.
