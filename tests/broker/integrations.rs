@@ -1093,8 +1093,15 @@ fn a_bridge_unsubscribes_from_filters_that_were_removed() {
         create(&operator, &draft);
     }
     broker.kill_and_restart();
-    Operator::login(&broker).post(&format!("{path}/resume"), &json!({})).ok();
+    let operator = Operator::login(&broker);
+    operator.post(&format!("{path}/resume"), &json!({})).ok();
     expect_subscriptions(&["in/a", "in/b"]);
+
+    let mut only_sending = receiving_bridge(port, &[]);
+    only_sending["id"] = operator.get(&path).ok()["id"].clone();
+    only_sending["configuration"]["topicFilters"] = json!(["out"]);
+    create(&operator, &only_sending);
+    expect_subscriptions(&[]);
 }
 
 #[test]

@@ -16,16 +16,25 @@ pub(crate) struct ConfigReader<'a> {
     /// unknown.
     known: Vec<&'static str>,
     errors: Vec<FieldError>,
+    /// Whether the settings come from storage, as opposed to an administrator's request.
+    pub(crate) is_stored: bool,
 }
 
 impl<'a> ConfigReader<'a> {
     /// The keys in `read_elsewhere` are not reported as unknown.
     pub(crate) fn new(configuration: &'a Value, read_elsewhere: &[&'static str]) -> Self {
-        Self { configuration, known: read_elsewhere.to_vec(), errors: Vec::new() }
+        Self { configuration, known: read_elsewhere.to_vec(), errors: Vec::new(), is_stored: false }
     }
 
     pub(crate) fn error(&mut self, key: &str, reason: impl Into<String>) {
         self.errors.push(FieldError { field: key.into(), reason: reason.into() });
+    }
+
+    /// Reports a mistake that earlier builds accepted. It does not stop a stored integration.
+    pub(crate) fn error_when_saving(&mut self, key: &str, reason: impl Into<String>) {
+        if !self.is_stored {
+            self.error(key, reason);
+        }
     }
 
     /// Returns the value, or reports the error and returns the default.

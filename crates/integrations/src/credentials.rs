@@ -61,7 +61,10 @@ impl Credentials {
             KINDS.into_iter().filter(|(_, kind)| *kind != CredentialsKind::Bearer).collect();
         let credentials = Self::read_one_of(settings, &kinds);
         if credentials.has_certificates() && !settings.flag(SSL, false) {
-            settings.error(SSL, "must be true, because the credentials contain certificates");
+            settings.error_when_saving(
+                SSL,
+                "must be true, because the credentials contain certificates",
+            );
         }
         credentials
     }
@@ -80,9 +83,12 @@ impl Credentials {
             token: text(TOKEN),
             tls: OutboundTlsConfig::default(),
         };
-        let has_login = !credentials.username.is_empty() || !credentials.token.is_empty();
-        if has_login && settings.value(KIND).is_none() {
-            settings.error(KIND, "required: use basic for a user name, or bearer for a token");
+        let has_no_kind = settings.value(KIND).is_none();
+        if !credentials.username.is_empty() && (has_no_kind || kind == CredentialsKind::Certificate)
+        {
+            settings.error_when_saving(KIND, "expected basic, because a username is set");
+        } else if !credentials.token.is_empty() && has_no_kind {
+            settings.error_when_saving(KIND, "expected bearer, because a token is set");
         }
         if kind == CredentialsKind::Basic && credentials.username.is_empty() {
             settings.error("clientConfiguration.credentials.username", "required");

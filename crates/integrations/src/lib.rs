@@ -154,7 +154,26 @@ pub fn open(
     configuration: &Value,
     restrictions: &TargetRestrictions,
 ) -> Result<Arc<dyn Target>, Vec<FieldError>> {
+    open_with(kind, ConfigReader::new(configuration, &CALLER_SETTINGS), restrictions)
+}
+
+/// Like [`open`], but tolerates the mistakes that earlier builds accepted, so that an upgrade does
+/// not stop an integration that works.
+pub fn open_stored(
+    kind: &str,
+    configuration: &Value,
+    restrictions: &TargetRestrictions,
+) -> Result<Arc<dyn Target>, Vec<FieldError>> {
     let mut settings = ConfigReader::new(configuration, &CALLER_SETTINGS);
+    settings.is_stored = true;
+    open_with(kind, settings, restrictions)
+}
+
+fn open_with(
+    kind: &str,
+    mut settings: ConfigReader<'_>,
+    restrictions: &TargetRestrictions,
+) -> Result<Arc<dyn Target>, Vec<FieldError>> {
     let target: Option<Arc<dyn Target>> = match kind {
         "HTTP" => HttpTarget::open(&mut settings, restrictions).map(|target| Arc::new(target) as _),
         "FILE" => FileTarget::open(&mut settings, restrictions).map(|target| Arc::new(target) as _),

@@ -92,8 +92,9 @@ impl HttpTarget {
         let headers = read_headers(settings);
         let body = read_body(settings);
         let credentials = Credentials::read_for_http(settings);
-        if credentials.has_certificates() && server.starts_with("http://") {
-            settings.error(URL, "expected https://, because the credentials contain certificates");
+        if credentials.has_certificates() && server.to_ascii_lowercase().starts_with("http://") {
+            let reason = "expected https://, because the credentials contain certificates";
+            settings.error_when_saving(URL, reason);
         }
         let format = Format::read(settings);
         let timeout_ms = settings.number("clientConfiguration.readTimeoutMs", 0, 0..=600_000);

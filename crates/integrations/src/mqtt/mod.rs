@@ -70,12 +70,15 @@ impl MqttTarget {
         settings: &mut ConfigReader<'_>,
         restrictions: &TargetRestrictions,
     ) -> Option<Self> {
-        let topic = settings.text(TOPIC).map(parse_topic_template).transpose();
+        let topic = settings.text(TOPIC).map(Template::parse).transpose();
         let topic = settings.value_or_report(TOPIC, topic);
         let use_message_topic =
             settings.flag("clientConfiguration.useMsgTopicName", topic.is_none());
         if !use_message_topic && topic.is_none() {
             settings.error(TOPIC, "required, for example plant-1/${topic}");
+        }
+        if !use_message_topic && let Some(Err(reason)) = topic.as_ref().map(check_topic_template) {
+            settings.error_when_saving(TOPIC, reason);
         }
         let has_qos = settings.value("clientConfiguration.qos").is_some();
         let use_message_qos = settings.flag("clientConfiguration.useMsgQoS", !has_qos);
@@ -283,11 +286,9 @@ fn is_usable(result: &Result<(), BridgeError>) -> bool {
 }
 
 /// Fails if the fixed text of the template already makes the topic invalid.
-fn parse_topic_template(text: &str) -> Result<Template, String> {
-    let template = Template::parse(text)?;
-    check_topic_name(&template.with_dummy_values())
-        .map_err(|error| format!("the topic {text:?} {error}"))?;
-    Ok(template)
+fn check_topic_template(template: &Template) -> Result<(), String> {
+    let topic = template.with_dummy_values();
+    check_topic_name(&topic).map(drop).map_err(|error| format!("the topic {error}"))
 }
 
 fn read_port(settings: &mut ConfigReader<'_>, has_tls: bool) -> u16 {
@@ -408,7 +409,15 @@ impl Target for MqttTarget {
         inbox: &'a dyn Inbox,
         removed_filters: &'a [String],
     ) -> Option<BoxFuture<'a, String>> {
-        let receiver = self.receiver.as_ref()?;
+        let Some(receiver) = &self.receiver else {
+            if removed_filters.is_empty() {
+                return None;
+            }
+            return Some(Box::pin(async {
+                receiver::end_session(&self.broker).await;
+                std::future::pending().await
+            }));
+        };
         Some(Box::pin(async move {
             let Err(error) = receiver.run(&self.broker, inbox, removed_filters).await;
             error.to_string()

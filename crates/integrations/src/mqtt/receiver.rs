@@ -20,7 +20,7 @@ use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio::sync::Mutex;
 
 use super::session::{BridgeError, BridgeSession, MAX_PACKET_BYTES, is_error};
-use super::{RemoteBroker, parse_topic_template};
+use super::{RemoteBroker, check_topic_template};
 use crate::config_reader::ConfigReader;
 use crate::expression::ExpressionContext;
 use crate::template::{Escape, Template};
@@ -93,7 +93,7 @@ impl Receiver {
         let mut saved_ids = self.unreleased.lock().await;
         let connect = Connect {
             clean_start: false,
-            client_id: format!("{}-receiver", broker.connect.client_id),
+            client_id: receiver_id(broker),
             properties: ConnectProperties {
                 session_expiry_s: Some(SESSION_EXPIRY_S),
                 receive_maximum: Some(RECEIVE_MAXIMUM),
@@ -103,25 +103,25 @@ impl Receiver {
             ..broker.connect.clone()
         };
         let mut session = broker.connect_as(&connect).await?;
-        // Subscribe first, so that no message is missed if a new filter overlaps a removed one.
-        let mut packets =
-            vec![subscribe_packet(&session, &self.filters, RetainHandling::SendIfNew)];
-        if session.session_present {
-            packets.extend(unsubscribe_packets(removed_filters));
-        } else {
+        if !session.session_present {
             saved_ids.clear();
         }
-        session.write(&packets).await?;
+        session
+            .write(&[subscribe_packet(&session, &self.filters, RetainHandling::SendIfNew)])
+            .await?;
         loop {
             // Move the IDs out of `self` until the messages from this read are stored. Cancelling
             // this future then forgets the IDs, which can cause duplicates. Keeping them could lose
             // a message: if it was not stored, its repeat would be ignored as a duplicate.
             let mut unreleased = std::mem::take(&mut *saved_ids);
             let mut pending = Vec::new();
+            let mut has_suback = false;
+            let mut handle = |packet: Packet<'_>| {
+                has_suback |= matches!(packet, Packet::Suback(_));
+                self.handle(&packet, &mut unreleased, broker, inbox)
+            };
             let mut result = loop {
-                match session
-                    .next_packet(|packet| self.handle(&packet, &mut unreleased, broker, inbox))
-                {
+                match session.next_packet(&mut handle) {
                     Ok(Some(work)) => pending.push(work),
                     Ok(None) => break Ok(()),
                     Err(error) => break Err(error),
@@ -154,6 +154,10 @@ impl Receiver {
             // time, so the messages after them would never be stored.
             let written = session.write(&acks).await;
             result.and(written)?;
+            // Keep the old subscriptions until the new ones are accepted, because they may overlap.
+            if has_suback && session.session_present {
+                session.write(&unsubscribe_packets(removed_filters).collect::<Vec<_>>()).await?;
+            }
             session.read_or_ping().await?;
         }
     }
@@ -287,13 +291,28 @@ pub fn receive_filters(configuration: &Value) -> Vec<&str> {
 
 /// Parses the template for the topic that a received message gets in Sluice.
 fn parse_local_topic(text: &str) -> Result<Template, String> {
-    let template = parse_topic_template(text)?;
+    let template = Template::parse(text)?;
+    check_topic_template(&template)?;
     if is_reserved(&template.with_dummy_values()) {
         return Err("topics that start with $ are reserved for the broker".into());
     }
     match ["clientId", "id"].into_iter().find(|name| template.uses_variable(name)) {
         Some(name) => Err(format!("the variable {name} is not available for received messages")),
         None => Ok(template),
+    }
+}
+
+fn receiver_id(broker: &RemoteBroker) -> String {
+    format!("{}-receiver", broker.connect.client_id)
+}
+
+/// Ends the session of a bridge that no longer receives messages. If this fails, the session
+/// expires after [`SESSION_EXPIRY_S`].
+pub(super) async fn end_session(broker: &RemoteBroker) {
+    let connect =
+        Connect { clean_start: true, client_id: receiver_id(broker), ..broker.connect.clone() };
+    if let Ok(session) = broker.connect_as(&connect).await {
+        session.close().await;
     }
 }
 

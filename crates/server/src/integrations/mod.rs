@@ -364,7 +364,7 @@ impl Integrations {
         if let Some(target) = open {
             return Ok(target);
         }
-        let target = sluice_integrations::open(r#type, configuration, &self.restrictions);
+        let target = sluice_integrations::open_stored(r#type, configuration, &self.restrictions);
         let target = target.map_err(IntegrationError::Invalid)?;
         targets.retain(|_, open| open.target.strong_count() > 0);
         let open = OpenTarget {
@@ -903,6 +903,16 @@ mod tests {
         let id = integrations.save(draft, false).await.expect("it is stored").id;
         let stored = integrations.store.get(&id).expect("it exists");
         (integrations, stored)
+    }
+
+    #[tokio::test]
+    async fn a_stored_integration_with_unused_credentials_still_runs() {
+        let node = Node::new(1 << 20);
+        let (integrations, stored) = paused_integration(&node).await;
+        let mut integration = stored.integration.clone();
+        integration.configuration["clientConfiguration"]["credentials"] =
+            json!({ "username": "u" });
+        assert!(integrations.open_target(&integration).is_ok());
     }
 
     /// INT-2: a worker hangs in a request while its node loses and regains the integration. A
