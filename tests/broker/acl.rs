@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::operator::{self, Operator};
 use crate::shared_backlog::{Received, publish};
+use crate::support::wire::{DUP, QOS_1, QOS_2};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, Will, wire};
 
 /// How long a test waits for messages that must not arrive.
@@ -167,13 +168,13 @@ fn denied_publishes_are_rejected_and_not_stored() {
     let mut client = Client::connect(&broker, &as_u(Level::V5, "v5"));
     assert_eq!(client.publish("denied", "m", 0), 0);
     assert_eq!(client.publish("denied", "m", 1), 0x87);
-    let first = wire::publish(Level::V5, 2 << 1, "denied", 9, &[], "m");
-    let repeated = wire::publish(Level::V5, 2 << 1 | 8, "denied", 9, &[], "m");
+    let first = wire::publish(Level::V5, QOS_2, "denied", 9, &[], "m");
+    let repeated = wire::publish(Level::V5, QOS_2 | DUP, "denied", 9, &[], "m");
     for packet in [first, repeated] {
         client.send(&packet);
         assert_eq!(client.acknowledged(AckKind::Pubrec, 9), 0x87);
     }
-    client.send(&wire::publish(Level::V5, 1 << 1, "ok", 9, &[], "m"));
+    client.send(&wire::publish(Level::V5, QOS_1, "ok", 9, &[], "m"));
     assert_eq!(client.acknowledged(AckKind::Puback, 9), 0);
     for qos in [1, 2] {
         let mut v3_client = Client::connect(&broker, &as_u(Level::V311, "v311"));

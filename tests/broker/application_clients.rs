@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::operator::{self, Operator};
+use crate::support::wire::QOS_1;
 use crate::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, Will, prop, wire,
 };
@@ -51,7 +52,7 @@ fn publish_numbers(publisher: &mut Client, topic: &str, numbers: std::ops::Range
         }
         let ids: Vec<u16> = chunk.iter().map(|_| publisher.fresh_id()).collect();
         let packet = |(number, id): (&usize, &u16)| {
-            wire::publish(publisher.level, 2, topic, *id, &[], number.to_string())
+            wire::publish(publisher.level, QOS_1, topic, *id, &[], number.to_string())
         };
         let packets: Vec<u8> = chunk.iter().zip(&ids).flat_map(packet).collect();
         publisher.send(&packets);

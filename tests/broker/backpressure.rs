@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::operator::{self, Operator};
+use crate::support::wire::{QOS_0, QOS_1};
 use crate::support::{
     AckKind, Broker, Client, Connect, Level, Packet, SetOnDrop, Start, prop, wire,
 };
@@ -73,7 +74,7 @@ fn acknowledged_messages_survive_a_crash() {
     client.disconnect();
     let mut publisher = publisher(&broker);
     let packets: Vec<u8> = (1..=900)
-        .flat_map(|id| wire::publish(Level::V5, 2, "t", id, &[], id.to_string()))
+        .flat_map(|id| wire::publish(Level::V5, QOS_1, "t", id, &[], id.to_string()))
         .collect();
     publisher.send(&packets);
     let mut acknowledged = 0;
@@ -126,7 +127,7 @@ fn tcp_backpressure_slows_fast_publishers() {
                     for number in 0..MESSAGES {
                         let payload = format!("{number:<60000}");
                         let topic = format!("t/{index}");
-                        client.send(&wire::publish(Level::V5, 0, topic, 0, &[], payload));
+                        client.send(&wire::publish(Level::V5, QOS_0, topic, 0, &[], payload));
                     }
                     client.ping();
                 })
@@ -155,7 +156,7 @@ fn paused_connections_are_always_read_again() {
         for index in 0..4 {
             let mut client = Client::connect(&broker, &Connect::v311(format!("paused {index}")));
             scope.spawn(move || {
-                let packet = |id| wire::publish(Level::V311, 2, "t", id, &[], "m");
+                let packet = |id| wire::publish(Level::V311, QOS_1, "t", id, &[], "m");
                 client.send(&(1..=MESSAGES).flat_map(packet).collect::<Vec<_>>());
                 for id in 1..=MESSAGES {
                     assert_eq!(client.acknowledged(AckKind::Puback, id), 0);
@@ -434,7 +435,7 @@ fn single_messages_and_bursts_are_delivered() {
         publisher.publish("t", format!("single {qos}"), qos);
         assert_eq!(subscriber.recv_and_ack().payload(), format!("single {qos}"));
     }
-    let packet = |number| wire::publish(Level::V5, 0, "t", 0, &[], format!("{number:<60}"));
+    let packet = |number| wire::publish(Level::V5, QOS_0, "t", 0, &[], format!("{number:<60}"));
     publisher.send(&(0..BURST).flat_map(packet).collect::<Vec<u8>>());
     for number in 0..BURST {
         assert_eq!(subscriber.recv_and_ack().payload().trim_end(), number.to_string());

@@ -15,6 +15,7 @@ use tempfile::TempDir;
 
 use crate::migration::{NOBODY, assert_owned_by_nobody};
 use crate::operator::{self, Operator, PASSWORD};
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, SetOnDrop, wire};
 use crate::third_party_clients::text;
 
@@ -73,7 +74,7 @@ fn publish_batch(publisher: &mut Client, session: usize, from: usize) {
     for id in 1..=BATCH_SIZE {
         let payload = format!("{} {}", from + id - 1, "x".repeat(100));
         let topic = format!("device/{session}");
-        packets.extend(wire::publish(Level::V5, 2, topic, id as u16, &[], payload));
+        packets.extend(wire::publish(Level::V5, QOS_1, topic, id as u16, &[], payload));
     }
     publisher.send(&packets);
     publisher.acknowledged_all(AckKind::Puback, 1..=BATCH_SIZE as u16);

@@ -6,6 +6,7 @@ use tempfile::TempDir;
 use crate::certificate_authority::Authority;
 use crate::mosquitto::Mosquitto;
 use crate::operator::{self, Operator};
+use crate::support::wire::QOS_2;
 use crate::support::{AckKind, Broker, Client, Connect, Level, free_port, hex, prop, wire};
 
 /// Starts Mosquitto with one bridge, `site.sluice`.
@@ -148,7 +149,7 @@ fn an_integration_sends_and_receives_without_loops() {
 fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
     let other = Broker::start();
     let mut crashed = Client::connect(&other, &Connect::v5("bridge").persistent());
-    crashed.send(&wire::publish(Level::V5, 4, "old", 1, &[], "old"));
+    crashed.send(&wire::publish(Level::V5, QOS_2, "old", 1, &[], "old"));
     crashed.acknowledged(AckKind::Pubrec, 1);
     drop(crashed);
     let mut remote = Client::connect(&other, &Connect::v5("remote"));

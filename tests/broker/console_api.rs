@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::authentication::refused;
 use crate::operator::{self, Operator, PASSWORD};
+use crate::support::wire::QOS_1;
 use crate::support::{Client, Connect, Level, TIMEOUT, prop, wire};
 
 /// Returns `field` of each entry in a list response.
@@ -509,7 +510,7 @@ fn the_history_shows_why_a_publish_ended_a_v3_connection() {
     operator.credential("u", &json!({ "userName": "u", "authRules": rules }));
     for (id, topic, code) in [("denied", "other", 0x87), ("invalid", "own/too/deep", 0x90)] {
         let mut client = Client::connect(&broker, &Connect::new(Level::V311, id).user("u"));
-        client.send(&wire::publish(Level::V311, 1 << 1, topic, 1, &[], "m"));
+        client.send(&wire::publish(Level::V311, QOS_1, topic, 1, &[], "m"));
         let events = || operator.get(&format!("/api/client-events?clientId={id}")).ok();
         broker.eventually("all events are stored", |_| {
             column(&events(), "type").contains(&"DISCONNECTED")

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::support::wire::{QOS_1, QOS_2};
 use crate::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, TIMEOUT, prop, wire,
 };
@@ -47,7 +48,7 @@ fn publish_fast_padded(broker: &Broker, count: usize, length: usize) {
         let ids = 1..=(count - start).min(500) as u16;
         let packet = |id: u16| {
             let number = start + usize::from(id) - 1;
-            wire::publish(Level::V5, 2, "t", id, &[], format!("{number:<length$}"))
+            wire::publish(Level::V5, QOS_1, "t", id, &[], format!("{number:<length$}"))
         };
         client.send(&ids.clone().flat_map(packet).collect::<Vec<_>>());
         for id in ids {
@@ -187,7 +188,7 @@ fn exceeding_the_receive_maximum_closes_the_connection() {
     let broker = Start::new().env("MQTT_MAX_IN_FLIGHT_MSGS", 5).start();
     let mut client = publisher(&broker);
     assert_eq!(client.connack.number(0x21), Some(5));
-    let qos2 = |id| wire::publish(Level::V5, 4, "t", id, &[], "m");
+    let qos2 = |id| wire::publish(Level::V5, QOS_2, "t", id, &[], "m");
     for id in 1..=5 {
         client.send(&qos2(id));
         assert_eq!(client.acknowledged(AckKind::Pubrec, id), 0);
@@ -204,7 +205,7 @@ fn exceeding_the_receive_maximum_closes_the_connection() {
     client.expect_disconnect(&[0x93]);
     let mut v3_client = Client::connect(&broker, &Connect::v311("v3"));
     for id in 1..=20 {
-        v3_client.send(&wire::publish(Level::V311, 4, "t", id, &[], "m"));
+        v3_client.send(&wire::publish(Level::V311, QOS_2, "t", id, &[], "m"));
     }
     assert_eq!(v3_client.acknowledged(AckKind::Pubrec, 20), 0, "MQTT 3 has no such limit");
 }
@@ -214,7 +215,7 @@ fn exceeding_the_receive_maximum_closes_the_connection() {
 fn open_exchanges_of_a_resumed_session_count_towards_the_receive_maximum() {
     let broker = Start::new().env("MQTT_MAX_IN_FLIGHT_MSGS", 2).start();
     let connect = Connect::v5("p").persistent();
-    let qos2 = |id| wire::publish(Level::V5, 4, "t", id, &[], "m");
+    let qos2 = |id| wire::publish(Level::V5, QOS_2, "t", id, &[], "m");
     let mut client = Client::connect(&broker, &connect);
     for id in 1..=2 {
         client.send(&qos2(id));

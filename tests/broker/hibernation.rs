@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
 
 /// Longer than the ten seconds of silence after which a connection hibernates.
@@ -20,7 +21,7 @@ fn connections_work_after_a_long_silence() {
             client
         });
     subscriber.subscribe("t", 2);
-    let packet = wire::publish(Level::V5, 2, "t", 7, &[], "in two parts");
+    let packet = wire::publish(Level::V5, QOS_1, "t", 7, &[], "in two parts");
     halfway.send(&packet[..5]);
     std::thread::sleep(SILENCE);
 
@@ -45,7 +46,7 @@ fn many_connections_wake_up_at_once() {
     let mut clients: Vec<Client> = (0..300).map(connect).collect();
     broker.pause();
     for client in &mut clients {
-        client.send(&wire::publish(Level::V5, 2, "t", 1, &[], "hello"));
+        client.send(&wire::publish(Level::V5, QOS_1, "t", 1, &[], "hello"));
     }
     broker.resume();
     for client in &mut clients {

@@ -15,6 +15,7 @@ use crate::backup::{back_up, restore, succeeds};
 use crate::certificate_authority::Authority;
 use crate::http_service::{HttpRequest, HttpService};
 use crate::operator::{self, Operator};
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Client, Connect, Level, prop, wire};
 
 /// The messages that an HTTP service has accepted.
@@ -117,7 +118,7 @@ fn integrations_lose_nothing_in_crashes() {
         let (mut packets, mut ids) = (Vec::new(), Vec::new());
         for number in round * MESSAGES..(round + 1) * MESSAGES {
             let (id, topic) = (publisher.fresh_id(), format!("plant/{}", number % 5));
-            packets.extend(wire::publish(Level::V5, 2, topic, id, &[], number.to_string()));
+            packets.extend(wire::publish(Level::V5, QOS_1, topic, id, &[], number.to_string()));
             ids.push(id);
         }
         publisher.send(&packets);
@@ -816,7 +817,7 @@ fn a_long_backlog_arrives_after_a_crash() {
         let (mut packets, mut ids) = (Vec::new(), Vec::new());
         for number in round * 1000..(round + 1) * 1000 {
             let (id, topic) = (publisher.fresh_id(), if number % 10 == 0 { "b" } else { "a" });
-            packets.extend(wire::publish(Level::V5, 2, topic, id, &[], number.to_string()));
+            packets.extend(wire::publish(Level::V5, QOS_1, topic, id, &[], number.to_string()));
             ids.push(id);
             expected.extend((topic == "a").then(|| number.to_string()));
         }

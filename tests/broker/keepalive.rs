@@ -6,6 +6,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use crate::support::wire::QOS_0;
 use crate::support::{Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -75,7 +76,7 @@ fn deliveries_do_not_keep_a_client_alive() {
 fn an_incomplete_packet_does_not_keep_a_client_alive() {
     let broker = Broker::start();
     let mut client = Client::connect(&broker, &Connect::v5("slow").keep_alive(1));
-    let packet = wire::publish(Level::V5, 0, "t", 0, &[], "a message that arrives slowly");
+    let packet = wire::publish(Level::V5, QOS_0, "t", 0, &[], "a message that arrives slowly");
     let mut sent = 0;
     for byte in &packet[..12] {
         sent += usize::from(client.try_send(&[*byte]));

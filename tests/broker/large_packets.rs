@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::support::wire::QOS_1;
 use crate::support::{Broker, Client, Connect, Level, Start, wire};
 
 const MIB: usize = 1 << 20;
@@ -11,7 +12,7 @@ const MIB: usize = 1 << 20;
 fn packets_over_the_size_limit_are_logged() {
     let broker = Start::new().env("TCP_NETTY_MAX_PAYLOAD_SIZE", 1000).start();
     let mut client = Client::connect(&broker, &Connect::v311("bridge"));
-    let packet = wire::publish(Level::V311, 2, "zigbee2mqtt/devices", 1, &[], [b'm'; 2000]);
+    let packet = wire::publish(Level::V311, QOS_1, "zigbee2mqtt/devices", 1, &[], [b'm'; 2000]);
     client.send(&packet);
     client.expect_disconnect(&[]);
     broker.eventually("the packet is logged", |broker| {
@@ -42,7 +43,7 @@ fn connect_packets_have_their_own_size_limit() {
 fn incomplete_large_packets_share_a_memory_limit() {
     const BUDGET: usize = 16 * MIB;
     let broker = Start::new().env("LISTENER_INBOUND_BUDGET_BYTES", BUDGET).start();
-    let packet = wire::publish(Level::V311, 2, "t", 1, &[], vec![b'm'; 4 * MIB]);
+    let packet = wire::publish(Level::V311, QOS_1, "t", 1, &[], vec![b'm'; 4 * MIB]);
     let before = broker.rss_kib();
     let mut incomplete: Vec<Client> = (0..40)
         .map(|number| Client::connect(&broker, &Connect::v311(format!("incomplete {number}"))))

@@ -1,5 +1,6 @@
 //! Malformed packets (PAR) end their connection, and affect nothing else.
 
+use crate::support::wire::QOS_1;
 use crate::support::{
     Broker, Client, Connect, Level, Packet, Start, TIMEOUT, Will, hex, prop, wire,
 };
@@ -123,11 +124,11 @@ fn a_packet_over_the_announced_limit_is_refused() {
     let limit = client.connack.number(0x27).expect("Maximum Packet Size") as usize;
     let fitting = vec![b'm'; limit - 11];
     client.subscribe("t", 1);
-    let packet = wire::publish(Level::V5, 2, "t", 1, &[], &fitting);
+    let packet = wire::publish(Level::V5, QOS_1, "t", 1, &[], &fitting);
     assert_eq!(packet.len(), limit, "the largest packet that is allowed");
     client.send(&packet);
     assert_eq!(client.recv_and_ack().payload.len(), fitting.len());
-    let oversized = wire::publish(Level::V5, 2, "t", 2, &[], vec![b'm'; limit]);
+    let oversized = wire::publish(Level::V5, QOS_1, "t", 2, &[], vec![b'm'; limit]);
     client.try_send(&oversized[..100]);
     client.expect_disconnect(&[0x95]);
 }
@@ -211,7 +212,7 @@ fn packets_may_arrive_byte_by_byte() {
         let bytes = wire::concat(&[
             &Connect::new(level, "slow").bytes(),
             &wire::subscribe(level, 1, &[], &[(b"t", 1)]),
-            &wire::publish(level, 2, "t", 2, &[], "payload"),
+            &wire::publish(level, QOS_1, "t", 2, &[], "payload"),
             &wire::PINGREQ,
         ]);
         for byte in bytes {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
 
 /// One MiB in KiB, the unit of `rss_kib`.
@@ -13,7 +14,7 @@ fn publish_many(client: &mut Client, topic: &str, from: usize, messages: usize, 
     let payload = vec![b'x'; bytes];
     for chunk in (from..from + messages).collect::<Vec<_>>().chunks(500) {
         let id = |n: &usize| (n % 60_000 + 1) as u16;
-        let frame = |n| wire::publish(client.level, 2, topic, id(n), &[], &payload);
+        let frame = |n| wire::publish(client.level, QOS_1, topic, id(n), &[], &payload);
         let frames: Vec<u8> = chunk.iter().flat_map(frame).collect();
         client.send(&frames);
         client.acknowledged_all(AckKind::Puback, chunk.iter().map(id));
@@ -165,7 +166,7 @@ fn reconnecting_after_oversized_packets_is_rate_limited() {
         .env("LISTENER_CONNECTION_RATE_PER_IP_CONFIG", "11:86400")
         .env("TCP_NETTY_MAX_PAYLOAD_SIZE", 65_536)
         .start();
-    let large = wire::publish(Level::V5, 2, "t", 1, &[], "m".repeat(65_537));
+    let large = wire::publish(Level::V5, QOS_1, "t", 1, &[], "m".repeat(65_537));
     let (mut accepted, mut refused) = (0, 0);
     for _ in 0..30 {
         let mut client = Client::open(&broker, Level::V5);

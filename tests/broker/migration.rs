@@ -9,6 +9,7 @@ use std::process::{Command, Output, Stdio};
 use tempfile::TempDir;
 
 use crate::mosquitto::Mosquitto;
+use crate::support::wire::QOS_2;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, prop, wire};
 use crate::third_party_clients::{skipped, text};
 
@@ -139,7 +140,7 @@ fn everything_is_imported_from_mosquitto() {
     publisher.publish_with("plant/c", "with properties", 1 << 1, &properties);
     publisher.retain("plant/r", "retained");
     // A QoS 2 exchange that the publisher has not completed.
-    let open = wire::publish(Level::V5, 4, "plant/d", 999, &[], "once");
+    let open = wire::publish(Level::V5, QOS_2, "plant/d", 999, &[], "once");
     publisher.send(&open);
     assert_eq!(publisher.acknowledged(AckKind::Pubrec, 999), 0);
     publisher.disconnect();

@@ -13,6 +13,7 @@ use tempfile::TempDir;
 use crate::certificate_authority::{Authority, Certificate};
 use crate::migration::{ACL, NOBODY, create_users, office, pump, valid_user, write_config};
 use crate::mosquitto::Mosquitto;
+use crate::support::wire::QOS_0;
 use crate::support::{Client, Connect, Level, free_port, wire};
 use crate::third_party_clients::{skipped, text};
 
@@ -165,7 +166,7 @@ fn clients_continue_on_the_same_ports_after_one_command() {
         assert_eq!(client.recv_and_ack().payload(), "queued");
     }
     assert!(new.session_present);
-    new.send(&wire::publish(Level::V5, 0, "own/new/n/a", 0, &[], "subscribed"));
+    new.send(&wire::publish(Level::V5, QOS_0, "own/new/n/a", 0, &[], "subscribed"));
     assert_eq!(new.recv_and_ack().payload(), "subscribed");
 
     let mut publisher = mosquitto.connect(&pump(Connect::v5("publisher")));

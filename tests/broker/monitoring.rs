@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::support::wire::QOS_1;
 use crate::support::{Broker, Client, Connect, Will, wire};
 
 /// Names and labels of all metric series.
@@ -56,7 +57,7 @@ fn a_paused_broker_continues() {
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher").keep_alive(60));
     broker.pause();
     for id in 1..=20 {
-        publisher.send(&wire::publish(publisher.level, 2, "t", id, &[], id.to_string()));
+        publisher.send(&wire::publish(publisher.level, QOS_1, "t", id, &[], id.to_string()));
     }
     subscriber.expect_silence(Duration::from_millis(200));
     broker.resume();

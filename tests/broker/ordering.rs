@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Random, Start, prop, wire};
 
 /// Checks the order of each topic. The payloads are consecutive numbers, and repeated messages must
@@ -85,7 +86,7 @@ fn many_publishers_on_one_topic_keep_their_order() {
                 let mut publisher = Client::connect(broker, &connect);
                 let publish = |index: usize| {
                     let text = format!("{number} {index}");
-                    wire::publish(Level::V311, 2, "one", index as u16 + 1, &[], text)
+                    wire::publish(Level::V311, QOS_1, "one", index as u16 + 1, &[], text)
                 };
                 for index in 0..PER_PUBLISHER {
                     publisher.send(&publish(index));
@@ -152,7 +153,7 @@ fn a_subscription_is_active_when_suback_arrives() {
     for round in 0..100_u16 {
         let topic = format!("h/{round}");
         let subscribe = wire::subscribe(Level::V5, 1000 + round, &[], &[(topic.as_bytes(), 1)]);
-        let publish = wire::publish(Level::V5, 2, &topic, 2000 + round, &[], "own");
+        let publish = wire::publish(Level::V5, QOS_1, &topic, 2000 + round, &[], "own");
         sub.send(&wire::concat(&[&subscribe, &publish]));
         assert_eq!(sub.recv_and_ack().topic(), topic, "SUBSCRIBE and PUBLISH in one write");
     }
@@ -169,7 +170,7 @@ fn acknowledgements_and_deliveries_are_in_packet_order() {
     let mut publisher = Client::connect(&broker, &Connect::v311("pub"));
     let mut chunk = Vec::new();
     for id in 1..=MESSAGES {
-        chunk.extend(wire::publish(Level::V311, 2, "t", id, &[], id.to_string()));
+        chunk.extend(wire::publish(Level::V311, QOS_1, "t", id, &[], id.to_string()));
         if id % 1000 == 0 {
             publisher.send(&std::mem::take(&mut chunk));
         }
@@ -255,7 +256,7 @@ fn many_publishers_get_their_acknowledgements_in_order() {
         // When the broker resumes, it finds a message on every socket.
         broker.pause();
         for publisher in &mut publishers {
-            publisher.send(&wire::publish(Level::V311, 2, "many", id, &[], "x"));
+            publisher.send(&wire::publish(Level::V311, QOS_1, "many", id, &[], "x"));
         }
         broker.resume();
         publishers[0].acknowledged_all(AckKind::Puback, [id]);

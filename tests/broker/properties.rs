@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::support::wire::{QOS_0, QOS_1, QOS_2};
 use crate::support::{Broker, Client, Connect, Level, Packet, Start, Will, prop, wire};
 
 const QUIET: Duration = Duration::from_millis(150);
@@ -124,7 +125,7 @@ fn responses_respect_the_clients_packet_size() {
     let suback = |packet: &Packet| matches!(packet, Packet::Suback { .. });
     assert!(!closed.packets.iter().any(suback), "{closed:?}");
     let mut client = Client::connect(&broker, &small("t", 100));
-    client.send(&wire::publish(Level::V5, 6, "t", 1, &[], "QoS 3"));
+    client.send(&wire::publish(Level::V5, QOS_1 | QOS_2, "t", 1, &[], "QoS 3"));
     let closed = client.expect_close();
     assert!(closed.reason().is_some(), "{closed:?}");
 }
@@ -224,7 +225,7 @@ fn inbound_topic_aliases_are_resolved() {
         ("", 0, 0x94),
     ] {
         let mut client = publisher(&broker);
-        client.send(&wire::publish(Level::V5, 0, topic, 0, &alias(number), "m"));
+        client.send(&wire::publish(Level::V5, QOS_0, topic, 0, &alias(number), "m"));
         client.expect_disconnect(&[code]);
     }
     watcher.expect_silence(QUIET);
@@ -418,8 +419,8 @@ fn properties_arrive_unaltered_on_every_path() {
 fn problem_information_can_be_disabled() {
     let broker = Start::new().env("MQTT_SUBSCRIPTION_MAX_PER_CLIENT", 1).start();
     let mut client = Client::connect(&broker, &Connect::v5("s").with(prop::byte(0x17, 0)));
-    client.send(&wire::publish(Level::V5, 2, "$x", 1, &[], "refused"));
-    client.send(&wire::publish(Level::V5, 4, "$x", 2, &[], "refused"));
+    client.send(&wire::publish(Level::V5, QOS_1, "$x", 1, &[], "refused"));
+    client.send(&wire::publish(Level::V5, QOS_2, "$x", 2, &[], "refused"));
     client.send(&wire::subscribe(Level::V5, 3, &[], &[(b"a", 0), (b"b", 0), (b"#/c", 0)]));
     client.send(&wire::unsubscribe(Level::V5, 4, &[b"none"]));
     client.send(&wire::ack(6, 77));

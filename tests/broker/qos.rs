@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::support::wire::{DUP, QOS_1, QOS_2};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, prop, wire};
 
 const LEVELS: [Level; 2] = [Level::V311, Level::V5];
-const DUP: u8 = 8;
-const QOS2: u8 = 4;
 
 fn publish_qos2(client: &mut Client, flags: u8, id: u16, text: &str) {
-    let bytes = wire::publish(client.level, QOS2 | flags, "t", id, &[], text);
+    let bytes = wire::publish(client.level, QOS_2 | flags, "t", id, &[], text);
     client.send(&bytes);
 }
 
@@ -85,7 +84,7 @@ fn a_dup_of_an_unknown_id_is_a_new_message() {
         publish_qos2(&mut publisher, DUP, 9, "two");
         assert_eq!(publisher.acknowledged(AckKind::Pubrec, 9), 0);
         assert_eq!(release(&mut publisher, 9), 0);
-        publisher.send(&wire::publish(level, DUP | 2, "t", 10, &[], "one"));
+        publisher.send(&wire::publish(level, QOS_1 | DUP, "t", 10, &[], "one"));
         publisher.acknowledged(AckKind::Puback, 10);
         for expected in ["two", "one"] {
             let received = sub.recv_and_ack();
@@ -156,7 +155,7 @@ fn completed_deliveries_stay_completed_after_a_kill() {
         sub.disconnect();
         let mut publisher = Client::connect(&broker, &Connect::v311("pub"));
         let packets: Vec<u8> = (1..=MESSAGES as u16)
-            .flat_map(|id| wire::publish(Level::V311, 2, "t", id, &[], id.to_string()))
+            .flat_map(|id| wire::publish(Level::V311, QOS_1, "t", id, &[], id.to_string()))
             .collect();
         // A message is delivered at QoS 2 only if it was published at QoS 2.
         let packets = if qos == 1 { packets } else { qos2_packets(MESSAGES) };
@@ -198,7 +197,7 @@ fn await_stored_acknowledgements(broker: &Broker) {
 }
 
 fn qos2_packets(count: usize) -> Vec<u8> {
-    let publish = |id: u16| wire::publish(Level::V311, QOS2, "t", id, &[], id.to_string());
+    let publish = |id: u16| wire::publish(Level::V311, QOS_2, "t", id, &[], id.to_string());
     (1..=count as u16).flat_map(publish).collect()
 }
 
@@ -212,11 +211,11 @@ fn expiry_does_not_end_a_started_exchange() {
     sub.subscribe("#", 2);
     let mut publisher = Client::connect(&broker, &Connect::v5("pub"));
     let expiry = prop::u32(0x02, 1);
-    publisher.publish_with("t", "short lived", QOS2, &expiry);
+    publisher.publish_with("t", "short lived", QOS_2, &expiry);
     let started = sub.expect_publish();
     sub.send(&wire::ack(5, started.id));
     assert_eq!(sub.acknowledged(AckKind::Pubrel, started.id), 0);
-    publisher.send(&wire::publish(Level::V5, QOS2, "u", 77, &expiry, "not released yet"));
+    publisher.send(&wire::publish(Level::V5, QOS_2, "u", 77, &expiry, "not released yet"));
     assert_eq!(publisher.acknowledged(AckKind::Pubrec, 77), 0);
     let waiting = sub.expect_publish();
     sub.reset();
@@ -297,7 +296,7 @@ fn endless_repeats_of_one_id_use_no_memory() {
     publish_qos2(&mut repeating, 0, 1, "again and again");
     assert_eq!(repeating.acknowledged(AckKind::Pubrec, 1), 0);
     let before = broker.rss_kib();
-    let repeat = wire::publish(Level::V5, QOS2 | DUP, "t", 1, &[], "again and again");
+    let repeat = wire::publish(Level::V5, QOS_2 | DUP, "t", 1, &[], "again and again");
     let sent = repeating.send_until_stuck(&repeat.repeat(1000), 1000, Duration::from_secs(2));
     let growth = broker.rss_kib().saturating_sub(before);
     assert!(growth < 24 * 1024, "memory grew by {growth} KiB after {sent} bytes");
@@ -342,5 +341,5 @@ fn completed_exchanges_release_their_state() {
 }
 
 fn qos2_v5_packets(count: u16) -> Vec<u8> {
-    (1..=count).flat_map(|id| wire::publish(Level::V5, QOS2, "x", id, &[], "payload")).collect()
+    (1..=count).flat_map(|id| wire::publish(Level::V5, QOS_2, "x", id, &[], "payload")).collect()
 }

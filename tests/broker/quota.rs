@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::operator::{self, Operator};
+use crate::support::wire::{DUP, QOS_0, QOS_1, QOS_2};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, Start, Will, wire};
 
 /// Time to wait for messages that must not arrive.
@@ -88,7 +89,7 @@ fn a_publish_is_charged_for_its_whole_fan_out() {
     );
     broker.await_dropped("Rate limits", 3);
     let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
-    v3_client.send(&wire::publish(Level::V311, 0, "t/x", 0, &[], "m"));
+    v3_client.send(&wire::publish(Level::V311, QOS_0, "t/x", 0, &[], "m"));
     v3_client.expect_disconnect(&[]);
     assert_eq!(broker.metric("rateLimited_total"), Some(4.0));
 }
@@ -192,13 +193,13 @@ fn resent_messages_are_not_rejected_by_the_quota() {
     let connect = Connect::v5("p").persistent();
     let mut publisher = Client::connect(&broker, &connect);
     for _ in 0..5 {
-        publisher.send(&wire::publish(Level::V5, 4 | 8, "t/x", 1, &[], "a"));
+        publisher.send(&wire::publish(Level::V5, QOS_2 | DUP, "t/x", 1, &[], "a"));
         assert_eq!(publisher.acknowledged(AckKind::Pubrec, 1) & 0x80, 0);
     }
     assert_eq!(publish(&mut publisher, "t/y", 2), [0, 0x97]);
     publisher.reset();
     let mut publisher = Client::connect(&broker, &connect.resume());
-    publisher.send(&wire::publish(Level::V5, 2 | 8, "t/x", 9, &[], "b"));
+    publisher.send(&wire::publish(Level::V5, QOS_1 | DUP, "t/x", 9, &[], "b"));
     assert_eq!(publisher.acknowledged(AckKind::Puback, 9) & 0x80, 0);
     assert_eq!(publish(&mut publisher, "t/y", 1), [0x97]);
 }

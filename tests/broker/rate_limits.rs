@@ -3,6 +3,7 @@
 
 use std::net::TcpStream;
 
+use crate::support::wire::{DUP, QOS_1, QOS_2};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Publish, Start, wire};
 
 const BURST: u16 = 100;
@@ -133,19 +134,19 @@ fn resent_messages_are_not_limited() {
     let broker = start_limited("2:3600");
     let connect = Connect::v5("p").persistent();
     let mut client = Client::connect(&broker, &connect);
-    client.send(&wire::publish(Level::V5, 4, "t/x", 1, &[], "a"));
+    client.send(&wire::publish(Level::V5, QOS_2, "t/x", 1, &[], "a"));
     assert_eq!(client.acknowledged(AckKind::Pubrec, 1) & 0x80, 0);
-    client.send(&wire::publish(Level::V5, 2, "t/x", 2, &[], "b"));
+    client.send(&wire::publish(Level::V5, QOS_1, "t/x", 2, &[], "b"));
     assert_eq!(client.acknowledged(AckKind::Puback, 2) & 0x80, 0);
-    client.send(&wire::publish(Level::V5, 4 | 8, "t/x", 1, &[], "a"));
+    client.send(&wire::publish(Level::V5, QOS_2 | DUP, "t/x", 1, &[], "a"));
     assert_eq!(client.acknowledged(AckKind::Pubrec, 1) & 0x80, 0, "repeated");
     client.reset();
     let mut client = Client::connect(&broker, &connect.resume());
-    client.send(&wire::publish(Level::V5, 2 | 8, "t/x", 2, &[], "b"));
+    client.send(&wire::publish(Level::V5, QOS_1 | DUP, "t/x", 2, &[], "b"));
     assert_eq!(client.acknowledged(AckKind::Puback, 2) & 0x80, 0, "resent");
-    client.send(&wire::publish(Level::V5, 2, "t/x", 3, &[], "c"));
+    client.send(&wire::publish(Level::V5, QOS_1, "t/x", 3, &[], "c"));
     assert_eq!(client.acknowledged(AckKind::Puback, 3), 0x97, "new");
-    client.send(&wire::publish(Level::V5, 2 | 8, "t/x", 4, &[], "d"));
+    client.send(&wire::publish(Level::V5, QOS_1 | DUP, "t/x", 4, &[], "d"));
     assert_eq!(
         client.acknowledged(AckKind::Puback, 4),
         0x97,

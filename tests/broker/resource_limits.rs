@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::support::wire::{QOS_1, RETAIN};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, prop, wire};
 
 fn publisher(broker: &Broker) -> Client {
@@ -15,7 +16,7 @@ fn the_number_of_retained_messages_is_limited() {
     let broker = Start::new().env("MQTT_RETAIN_MSG_MAX_COUNT", 3).start();
     let mut publisher = publisher(&broker);
     let burst: Vec<u8> = (1..=6)
-        .flat_map(|id| wire::publish(Level::V5, 3, format!("t/{id}"), id, &[], "m"))
+        .flat_map(|id| wire::publish(Level::V5, QOS_1 | RETAIN, format!("t/{id}"), id, &[], "m"))
         .collect();
     publisher.send(&burst);
     let codes: Vec<u8> = (1..=6).map(|id| publisher.acknowledged(AckKind::Puback, id)).collect();
@@ -27,7 +28,7 @@ fn the_number_of_retained_messages_is_limited() {
     broker.await_metric("retainedMessages", 2.0);
     assert_eq!(publisher.retain("t/9", "m"), 0);
     let mut v3_client = Client::connect(&broker, &Connect::v311("v3"));
-    v3_client.send(&wire::publish(Level::V311, 3, "t/10", 1, &[], "m"));
+    v3_client.send(&wire::publish(Level::V311, QOS_1 | RETAIN, "t/10", 1, &[], "m"));
     v3_client.expect_disconnect(&[]);
     broker.eventually("the reason is logged", |broker| {
         broker.log().contains("mqtt.retain-msg limit reached")

@@ -3,6 +3,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use crate::support::wire::{QOS_1, QOS_2};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, Will, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -28,7 +29,7 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
     publisher.publish("b", "qos 2", 2);
     // A QoS 2 exchange that is not complete before the crash.
     let id = publisher.fresh_id();
-    let open = wire::publish(Level::V5, 4, "b/open", id, &[], "once");
+    let open = wire::publish(Level::V5, QOS_2, "b/open", id, &[], "once");
     publisher.send(&open);
     assert_eq!(publisher.acknowledged(AckKind::Pubrec, id), 0);
     broker.kill_and_restart();
@@ -87,7 +88,7 @@ fn a_panic_of_the_dispatcher_stops_the_node() {
     std::fs::write(&prepared, "panic").unwrap();
     std::fs::rename(&prepared, &trigger).unwrap();
     let id = publisher.fresh_id();
-    publisher.send(&wire::publish(Level::V5, 2, "other", id, &[], "reaches the fail point"));
+    publisher.send(&wire::publish(Level::V5, QOS_1, "other", id, &[], "reaches the fail point"));
     assert_eq!(broker.await_exit().code(), Some(1));
 
     std::fs::remove_file(&trigger).unwrap();
@@ -116,7 +117,7 @@ fn kills_while_publishing_lose_nothing() {
         for number in 0..5 {
             let id = publisher.fresh_id();
             let payload = format!("{round}/open {number}");
-            publisher.send(&wire::publish(Level::V5, 2, "t", id, &[], &payload));
+            publisher.send(&wire::publish(Level::V5, QOS_1, "t", id, &[], &payload));
         }
         broker.kill_and_restart();
     }
@@ -177,7 +178,7 @@ fn repeated_kills_do_not_fill_the_queue_of_a_client_that_acknowledges() {
         let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
         let ids: Vec<u16> = (0..PER_ROUND).map(|_| publisher.fresh_id()).collect();
         let packet = |(number, id): (usize, &u16)| {
-            wire::publish(Level::V5, 2, "t", *id, &[], number.to_string())
+            wire::publish(Level::V5, QOS_1, "t", *id, &[], number.to_string())
         };
         publisher.send(&(next..).zip(&ids).flat_map(packet).collect::<Vec<u8>>());
         publisher.acknowledged_all(AckKind::Puback, ids);
@@ -343,7 +344,7 @@ fn a_clean_stop_under_load_loses_nothing() {
         let mut acked = 0;
         loop {
             let id = publisher.fresh_id();
-            let packet = wire::publish(Level::V5, 2, "t", id, &[], acked.to_string());
+            let packet = wire::publish(Level::V5, QOS_1, "t", id, &[], acked.to_string());
             if !publisher.try_send(&packet) {
                 return (acked, publisher.expect_close().reason());
             }

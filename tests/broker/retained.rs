@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use crate::support::wire::{QOS_1, RETAIN};
 use crate::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Random, Start, matches, prop, wire,
 };
@@ -287,11 +288,10 @@ fn a_wildcard_returns_every_retained_message() {
         .env("NETTY_WRITE_BUFFER_LOW_WATER_MARK", 32)
         .start();
     let mut publisher = publisher(&broker);
-    const RETAINED_AT_QOS_1: u8 = 0b011;
     for round in 0..TOPICS / 100 {
         for id in 1..=100 {
             let topic = format!("many/{id}/{round}");
-            publisher.send(&wire::publish(Level::V5, RETAINED_AT_QOS_1, topic, id, &[], "value"));
+            publisher.send(&wire::publish(Level::V5, QOS_1 | RETAIN, topic, id, &[], "value"));
         }
         publisher.acknowledged_all(AckKind::Puback, 1..=100);
     }
@@ -474,7 +474,7 @@ fn retain_many(publisher: &mut Client, groups: usize, per_group: usize, payload:
     for chunk in numbers.chunks(500) {
         for (id, number) in (1..).zip(chunk) {
             let topic = format!("many/{}/{number}", number % groups);
-            publisher.send(&wire::publish(Level::V5, 3, topic, id, &[], payload));
+            publisher.send(&wire::publish(Level::V5, QOS_1 | RETAIN, topic, id, &[], payload));
         }
         publisher.acknowledged_all(AckKind::Puback, 1..=chunk.len() as u16);
     }
@@ -497,7 +497,7 @@ fn updates_replace_the_retained_message() {
     let round = |publisher: &mut Client, payload: &str| {
         for topic in 0..200 {
             let topic = format!("u/{topic}");
-            publisher.send(&wire::publish(Level::V5, 1, topic, 0, &[], payload));
+            publisher.send(&wire::publish(Level::V5, RETAIN, topic, 0, &[], payload));
         }
         publisher.ping();
     };
@@ -600,7 +600,7 @@ fn no_older_value_follows_a_newer_one() {
                 for number in 0..1500 {
                     let topic = format!("race/{writer}/{}", number % 5);
                     let payload = format!("{topic} {number}");
-                    client.send(&wire::publish(Level::V5, 1, &topic, 0, &[], payload));
+                    client.send(&wire::publish(Level::V5, RETAIN, &topic, 0, &[], payload));
                     if number % 10 == 0 {
                         client.ping();
                     }

@@ -1,6 +1,7 @@
 //! CON-14: packets from the broker have exactly the specified format. The strict parser checks
 //! every packet that any test receives. These tests check one of each type, and the parser itself.
 
+use crate::support::wire::{QOS_1, QOS_2};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, hex, parse, prop, wire};
 
 /// CON-14, MQTT-2.1.3-1, MQTT-3.2.2-1: one of each packet type, in every protocol version.
@@ -42,8 +43,8 @@ fn mqtt_3_1_1_responses_are_well_formed() {
     let mut client = Client::open(&broker, Level::V311);
     client.send(&Connect::v311("bytes").bytes());
     client.send(&wire::subscribe(Level::V311, 10, &[], &[(b"a", 0), (b"b", 1), (b"c", 2)]));
-    client.send(&wire::publish(Level::V311, 2, "x", 7, &[], "m"));
-    client.send(&wire::publish(Level::V311, 4, "x", 8, &[], "m"));
+    client.send(&wire::publish(Level::V311, QOS_1, "x", 7, &[], "m"));
+    client.send(&wire::publish(Level::V311, QOS_2, "x", 8, &[], "m"));
     client.send(&wire::ack(6, 8));
     client.send(&wire::unsubscribe(Level::V311, 11, &[b"a"]));
     client.send(&wire::PINGREQ);

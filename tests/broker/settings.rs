@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::support::wire::{QOS_0, QOS_1};
 use crate::support::{Broker, Client, Connect, Level, Packet, Start, wire};
 
 /// Returns the environment variable and the last part of the YAML key for each numeric setting in
@@ -44,8 +45,8 @@ fn exchange_messages(broker: &mut Broker, name: &str, value: &str) {
     let packet = client.recv_within(Duration::from_secs(5));
     if matches!(packet, Some(Packet::Connack { code: 0, .. })) {
         client.try_send(&wire::subscribe(Level::V5, 1, &[], &[(b"a/b", 1)]));
-        client.try_send(&wire::publish(Level::V5, 0, "a/b", 0, &[], "0"));
-        client.try_send(&wire::publish(Level::V5, 2, "a/b", 9, &[], "1"));
+        client.try_send(&wire::publish(Level::V5, QOS_0, "a/b", 0, &[], "0"));
+        client.try_send(&wire::publish(Level::V5, QOS_1, "a/b", 9, &[], "1"));
         client.try_send(&wire::DISCONNECT);
         client.expect_close();
     }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::shared_backlog::{Received, publish};
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, prop, wire};
 
 const QUIET: Duration = Duration::from_millis(150);
@@ -187,7 +188,7 @@ fn messages_that_a_member_does_not_read_are_delivered_later() {
         let text = |number: usize| format!("{number:01000}");
         for number in 0..MESSAGES {
             let id = publisher.fresh_id();
-            publisher.send(&wire::publish(Level::V5, 2, "t", id, &[], text(number)));
+            publisher.send(&wire::publish(Level::V5, QOS_1, "t", id, &[], text(number)));
         }
         publisher.ping();
         broker.eventually("many messages are in flight", |broker| {
@@ -222,7 +223,7 @@ fn a_session_that_ends_with_an_empty_queue_loses_nothing() {
         ending.subscribe("$share/g/t", 1);
         let ids = 1..=PER_ROUND as u16;
         let message = |(id, number): (u16, usize)| {
-            wire::publish(Level::V5, 2, "t", id, &[], number.to_string())
+            wire::publish(Level::V5, QOS_1, "t", id, &[], number.to_string())
         };
         publisher.send(&ids.clone().zip(round * PER_ROUND..).flat_map(message).collect::<Vec<_>>());
         // Vary the delay, because the time that messages spend in the log depends on the disk.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::operator::{self, Operator};
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
 
 const ENTITIES: &str = "/api/app/shared/subs";
@@ -317,7 +318,7 @@ fn a_stalled_application_member_stays_in_its_group_or_leaves() {
         let mut publisher = dev(&broker, "publisher");
         let own_ids: Vec<u16> = (0..BACKLOG).map(|_| publisher.fresh_id()).collect();
         for ids in own_ids.chunks(100) {
-            let packet = |id: &u16| wire::publish(Level::V5, 2, "own", *id, &[], [b'x'; 1024]);
+            let packet = |id: &u16| wire::publish(Level::V5, QOS_1, "own", *id, &[], [b'x'; 1024]);
             publisher.send(&ids.iter().flat_map(packet).collect::<Vec<u8>>());
             publisher.acknowledged_all(AckKind::Puback, ids.iter().copied());
         }

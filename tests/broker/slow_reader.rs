@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::support::wire::QOS_0;
 use crate::support::{Broker, Client, Connect, Level, wire};
 
 const MESSAGES: usize = 3000;
@@ -21,7 +22,7 @@ fn a_subscriber_that_stops_reading_affects_no_other() {
     let mut received = 0;
     for number in 0..MESSAGES {
         let payload = format!("{number:<1024}");
-        publisher.send(&wire::publish(Level::V5, 0, "load", 0, &[], payload));
+        publisher.send(&wire::publish(Level::V5, QOS_0, "load", 0, &[], payload));
         if number.is_multiple_of(50) {
             publisher.ping();
         }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::operator::{self, Operator};
+use crate::support::wire::{QOS_0, QOS_1};
 use crate::support::{
     AckKind, Broker, Client, Connect, Level, Publish, Random, SetOnDrop, TIMEOUT, prop, wire,
 };
@@ -67,7 +68,7 @@ impl Round<'_> {
             let size = 16_usize << random.below(8);
             let frame = |n: u16| {
                 let payload = format!("{:<size$}", format!("{index} {}", number + usize::from(n)));
-                wire::publish(Level::V5, 2, format!("s/{index}"), 1 + n, &[], payload)
+                wire::publish(Level::V5, QOS_1, format!("s/{index}"), 1 + n, &[], payload)
             };
             client.send(&(0..burst).flat_map(frame).collect::<Vec<u8>>());
             client.acknowledged_all(AckKind::Puback, 1..=burst);
@@ -85,7 +86,7 @@ impl Round<'_> {
         let mut sent = 0;
         while !self.stop_publishing.load(Ordering::Relaxed) {
             let burst = random.below(200);
-            let frame = wire::publish(Level::V5, 0, "flood", 0, &[], [b'x'; 300]);
+            let frame = wire::publish(Level::V5, QOS_0, "flood", 0, &[], [b'x'; 300]);
             client.send(&frame.repeat(burst));
             client.ping();
             sent += burst;

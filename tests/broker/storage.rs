@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Publish, prop, wire};
 
 /// STO-9, section 4.1, MQTT-3.8.4-8: for an offline client, neither QoS 0 messages nor messages
@@ -98,7 +99,14 @@ fn queued_messages_keep_every_field_after_a_kill() {
         let ids = from..(from + 500).min(MESSAGES + 1);
         for id in ids.clone() {
             let properties = all_properties(usize::from(id));
-            publisher.send(&wire::publish(Level::V5, 2, topic(id), id, &properties, payload(id)));
+            publisher.send(&wire::publish(
+                Level::V5,
+                QOS_1,
+                topic(id),
+                id,
+                &properties,
+                payload(id),
+            ));
         }
         publisher.acknowledged_all(AckKind::Puback, ids);
     }

@@ -14,6 +14,7 @@ use tempfile::TempDir;
 
 use crate::backup::{back_up, restore, succeeds};
 use crate::operator::{self, Operator, PASSWORD};
+use crate::support::wire::{DUP, QOS_2};
 use crate::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Start, WallClock, prop, wire,
 };
@@ -101,7 +102,7 @@ fn fill(broker: &Broker) {
     receive_without_completing(broker);
     // The QoS 2 exchange of this publisher is not complete either.
     let mut publisher = Client::connect(broker, &user("device-publisher").user("device"));
-    publisher.send(&wire::publish(Level::V5, 2 << 1, "plant/rpm", 9, &[], "3"));
+    publisher.send(&wire::publish(Level::V5, QOS_2, "plant/rpm", 9, &[], "3"));
     publisher.acknowledged(AckKind::Pubrec, 9);
     // Once this message arrives, all earlier ones have been routed.
     publisher.subscribe("marker", 1);
@@ -127,7 +128,7 @@ fn check(broker: &Broker) {
     // The publisher repeats its message, which must not arrive twice.
     let mut publisher = Client::connect(broker, &user("device-publisher").user("device"));
     assert!(publisher.session_present);
-    publisher.send(&wire::publish(Level::V5, 2 << 1 | 8, "plant/rpm", 9, &[], "3"));
+    publisher.send(&wire::publish(Level::V5, QOS_2 | DUP, "plant/rpm", 9, &[], "3"));
     publisher.acknowledged(AckKind::Pubrec, 9);
     publisher.send(&wire::ack(6, 9));
     publisher.acknowledged(AckKind::Pubcomp, 9);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::support::wire::{QOS_1, QOS_2};
 use crate::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Random, hex, matches, prop, wire,
 };
@@ -283,8 +284,8 @@ fn packet_identifier_0_is_malformed() {
         for packet in [
             wire::subscribe(level, 0, &[], &[(b"t", 0)]),
             wire::unsubscribe(level, 0, &[b"t"]),
-            wire::publish(level, 2, "t", 0, &[], "m"),
-            wire::publish(level, 4, "t", 0, &[], "m"),
+            wire::publish(level, QOS_1, "t", 0, &[], "m"),
+            wire::publish(level, QOS_2, "t", 0, &[], "m"),
             wire::ack(4, 0),
             wire::ack(5, 0),
             wire::ack(6, 0),
@@ -354,7 +355,7 @@ fn a_suback_carries_the_identifier_of_its_subscribe() {
     let mut client = Client::connect(&broker, &Connect::v5("c"));
     let mut bytes = Vec::new();
     for id in [65_535, 1, 300] {
-        bytes.extend(wire::publish(Level::V5, 2, "x", id, &[], "m"));
+        bytes.extend(wire::publish(Level::V5, QOS_1, "x", id, &[], "m"));
         bytes.extend(wire::subscribe(Level::V5, id, &[], &[(b"t", 1)]));
     }
     client.send(&bytes);

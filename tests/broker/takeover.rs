@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::support::wire::{QOS_0, QOS_1};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Random, Will, prop, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -106,7 +107,7 @@ fn disconnect_is_processed_before_an_immediate_reconnect() {
         let mut open = Vec::new();
         for round in 0..ROUNDS {
             let mut client = Client::connect(&broker, &connect);
-            let message = wire::publish(level, 0, "w/alive", 0, &[], round.to_string());
+            let message = wire::publish(level, QOS_0, "w/alive", 0, &[], round.to_string());
             client.send(&wire::concat(&[&message, &wire::DISCONNECT]));
             // Every second client keeps its socket open until the broker closes the connection.
             open.extend((round % 2 == 0).then_some(client));
@@ -144,7 +145,7 @@ fn pipelined_connections_end_with_their_own_disconnect() {
     let connect = Connect::v311("x").will(Will::new("w/will", "will"));
     let connect_and_disconnect = |round: usize| {
         let mut client = Client::open(&broker, Level::V311);
-        let message = wire::publish(Level::V311, 0, "w/alive", 0, &[], round.to_string());
+        let message = wire::publish(Level::V311, QOS_0, "w/alive", 0, &[], round.to_string());
         client.send(&wire::concat(&[&connect.bytes(), &message, &wire::DISCONNECT]));
         client
     };
@@ -165,7 +166,7 @@ fn an_old_connection_that_keeps_sending_is_closed() {
     let deadline = Instant::now() + 10 * SECOND;
     thread::scope(|scope| {
         scope.spawn(|| {
-            let messages = wire::publish(Level::V5, 0, "t", 0, &[], [0; 100]).repeat(100);
+            let messages = wire::publish(Level::V5, QOS_0, "t", 0, &[], [0; 100]).repeat(100);
             while Instant::now() < deadline && old.try_send(&messages) {}
         });
         thread::sleep(SECOND / 5);
@@ -276,7 +277,7 @@ fn the_last_message_before_a_takeover_is_delivered() {
     for round in 0..150 {
         let payload = round.to_string();
         let id = publisher.fresh_id();
-        publisher.send(&wire::publish(Level::V5, 2, "t", id, &[], &payload));
+        publisher.send(&wire::publish(Level::V5, QOS_1, "t", id, &[], &payload));
         let next = Client::connect(&broker, &connect);
         drop(std::mem::replace(&mut client, next));
         assert_eq!(client.recv_and_ack().payload(), payload);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::support::wire::{QOS_1, RETAIN};
 use crate::support::{Broker, Client, Connect, Level, Start, Will, hex, matches, prop, wire};
 
 const MALFORMED: [u8; 3] = [0x81, 0x82, 0x90];
@@ -105,7 +106,7 @@ fn wildcards_are_refused_in_topic_names() {
     for level in Level::ALL {
         for topic in ["a/+/b", "a/#", "+", "#", "a+", "a/b#"] {
             let mut client = Client::connect(&broker, &Connect::new(level, "c"));
-            client.send(&wire::publish(level, 2, topic, 7, &[], "m"));
+            client.send(&wire::publish(level, QOS_1, topic, 7, &[], "m"));
             client.expect_disconnect(&MALFORMED);
         }
         let mut client = Client::open(&broker, level);
@@ -117,7 +118,7 @@ fn wildcards_are_refused_in_topic_names() {
     }
     let mut client = Client::connect(&broker, &Connect::v5("c"));
     let response_topic = prop::text(0x08, "a/+");
-    client.send(&wire::publish(Level::V5, 2, "a", 7, &response_topic, "m"));
+    client.send(&wire::publish(Level::V5, QOS_1, "a", 7, &response_topic, "m"));
     client.expect_disconnect(&MALFORMED);
     catch_all.publish("end", "", 1);
     assert_eq!(catch_all.recv_and_ack().topic(), "end", "an unexpected message was forwarded");
@@ -169,7 +170,7 @@ fn invalid_strings_in_publish_and_subscribe_end_the_connection() {
     for invalid in INVALID_STRINGS.map(hex) {
         for level in Level::ALL {
             let publish = |topic: &[u8], properties: &[u8]| {
-                wire::publish(level, 3, topic, 7, properties, "invalid")
+                wire::publish(level, QOS_1 | RETAIN, topic, 7, properties, "invalid")
             };
             let mut packets = vec![
                 publish(&invalid, &[]),
@@ -266,7 +267,7 @@ fn topics_with_many_levels_use_little_memory() {
 fn use_topic(broker: &Broker, topic: &[u8]) {
     let mut client = Client::connect(broker, &Connect::v5("deep"));
     client.send(&wire::subscribe(Level::V5, 1, &[], &[(topic, 0)]));
-    client.send(&wire::publish(Level::V5, 3, topic, 2, &[], "m"));
+    client.send(&wire::publish(Level::V5, QOS_1 | RETAIN, topic, 2, &[], "m"));
     client.send(&wire::unsubscribe(Level::V5, 3, &[topic]));
     client.try_send(&wire::PINGREQ);
     client.try_send(&wire::DISCONNECT);

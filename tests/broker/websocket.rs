@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use crate::support::wire::QOS_0;
 use crate::support::{Broker, Connect, Level, Packet, Start, free_port, parse, wire};
 
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -162,7 +163,7 @@ fn packets_can_span_and_share_websocket_frames() {
     let bytes = wire::concat(&[
         &connect("split"),
         &wire::subscribe(Level::V5, 1, &[], &[(b"t", 0)]),
-        &wire::publish(Level::V5, 0, "t", 0, &[], vec![b'm'; 300]),
+        &wire::publish(Level::V5, QOS_0, "t", 0, &[], vec![b'm'; 300]),
         &wire::PINGREQ,
     ]);
     let (first, rest) = bytes.split_at(bytes.len() / 2);
@@ -268,7 +269,7 @@ fn the_websocket_listener_has_its_own_packet_limit() {
     let connack = packets(&mut stream, 1).remove(0);
     let Packet::Connack { properties, .. } = connack else { panic!("{connack:?}") };
     assert_eq!(properties.number(0x27), Some(300));
-    let large = wire::publish(Level::V5, 0, "t", 0, &[], vec![b'm'; 300]);
+    let large = wire::publish(Level::V5, QOS_0, "t", 0, &[], vec![b'm'; 300]);
     stream.write_all(&frame(0x82, &large)).unwrap();
     let last = packets(&mut stream, 1);
     assert!(matches!(last[0], Packet::Disconnect { code: 0x95, .. }), "{last:?}");

@@ -3,6 +3,7 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use crate::support::wire::QOS_0;
 use crate::support::{Broker, Client, Connect, Level, Start, Will, prop, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -190,7 +191,7 @@ fn a_will_follows_the_last_message_of_its_client() {
             let will = Will::new("w/x", "will").qos(qos);
             let mut client = Client::connect(&broker, &Connect::new(level, "x").will(will));
             // Send a last message and, in the same write, a PINGRESP, which a client may not send.
-            let last = wire::publish(level, 0, "w/x", 0, &[], "last message");
+            let last = wire::publish(level, QOS_0, "w/x", 0, &[], "last message");
             client.send(&wire::concat(&[&last, &[0xD0, 0]]));
             client.expect_disconnect(&[0x81, 0x82]);
             assert_eq!(watcher.recv_and_ack().payload(), "last message");

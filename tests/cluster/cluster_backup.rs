@@ -20,6 +20,7 @@ use crate::operator::{Operator, PASSWORD};
 use crate::redis_server::RedisServer;
 use crate::services::services;
 use crate::startup::append_damaged_copy;
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, wire};
 
 fn sluice(arguments: &[&str], settings: &[(String, String)]) -> Output {
@@ -175,8 +176,7 @@ fn publisher(node: &Broker) -> Client {
 
 fn publish(publisher: &mut Client, topic: &str, numbers: Range<usize>) {
     for chunk in Vec::from_iter(numbers).chunks(100) {
-        // The fixed header flags are 2, which means QoS 1.
-        let packet = |(id, n)| wire::publish(Level::V5, 2, topic, id, &[], format!("{n:0100}"));
+        let packet = |(id, n)| wire::publish(Level::V5, QOS_1, topic, id, &[], format!("{n:0100}"));
         publisher.send(&Vec::from_iter((1..).zip(chunk).flat_map(packet)));
         publisher.acknowledged_all(AckKind::Puback, 1..=chunk.len() as u16);
     }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::nodes::{nodes_with, nodes_with_own_settings, payloads};
 use crate::operator::{self, Operator};
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, wire};
 
 /// Water marks so low that a few messages exceed them.
@@ -284,7 +285,7 @@ fn overload(node: &Broker, rate: u64, end: Instant) -> (u64, u64) {
     while next < end {
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
         next += pause;
-        let publish = |id| wire::publish(Level::V5, 2, "nobody", id, &[], "m");
+        let publish = |id| wire::publish(Level::V5, QOS_1, "nobody", id, &[], "m");
         client.send(&(1..=BATCH_SIZE).flat_map(publish).collect::<Vec<u8>>());
         for id in 1..=BATCH_SIZE {
             match client.acknowledged(AckKind::Puback, id) {

@@ -15,6 +15,7 @@ use crate::application_nodes::application_topics;
 use crate::nodes::nodes_with;
 use crate::operator::{Operator, PASSWORD};
 use crate::services::services;
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Client, Connect, Level, wire};
 
 const MESSAGES: usize = 1000;
@@ -86,7 +87,7 @@ fn an_integration_survives_the_failure_of_its_node() {
         let (mut packets, mut ids) = (Vec::new(), Vec::new());
         for number in round * MESSAGES..(round + 1) * MESSAGES {
             let id = publisher.fresh_id();
-            packets.extend(wire::publish(Level::V5, 2, "t", id, &[], number.to_string()));
+            packets.extend(wire::publish(Level::V5, QOS_1, "t", id, &[], number.to_string()));
             ids.push(id);
         }
         publisher.send(&packets);

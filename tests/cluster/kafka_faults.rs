@@ -13,6 +13,7 @@ use crate::application_nodes::application_topics;
 use crate::nodes::nodes_with;
 use crate::operator::{Operator, PASSWORD};
 use crate::services::{Services, services};
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, wire};
 
 /// Starts a Sluice broker that uses `services`. Other tests must not share these services, because
@@ -39,7 +40,7 @@ fn options(services: &Services, append_timeout: Duration) -> Start {
 
 /// Publishes without waiting for the acknowledgement.
 fn publish(client: &mut Client, id: u16, payload: &str) {
-    client.send(&wire::publish(Level::V5, 2, "t", id, &[], payload));
+    client.send(&wire::publish(Level::V5, QOS_1, "t", id, &[], payload));
 }
 
 /// Waits until the connection ends. Fails if there is an acknowledgement.
@@ -280,8 +281,9 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
         _ => number.to_string(),
     };
     let ids: Vec<u16> = (0..30).map(|_| publisher.fresh_id()).collect();
-    let packet =
-        |(number, id): (usize, &u16)| wire::publish(Level::V5, 2, "t", *id, &[], payload(number));
+    let packet = |(number, id): (usize, &u16)| {
+        wire::publish(Level::V5, QOS_1, "t", *id, &[], payload(number))
+    };
     let packets: Vec<u8> = ids.iter().enumerate().flat_map(packet).collect();
     publisher.send(&packets);
     publisher.acknowledged_all(AckKind::Puback, ids);

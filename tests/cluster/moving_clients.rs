@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::nodes::{nodes, nodes_with, payloads};
+use crate::support::wire::{DUP, QOS_0, QOS_2};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Random, Will, prop, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -199,7 +200,7 @@ fn a_disconnect_takes_effect_before_a_connect_to_another_node() {
     for round in 0..ROUNDS {
         let mut client = Client::connect(&nodes[round % 2], &connect);
         resumed += usize::from(client.session_present);
-        let message = wire::publish(Level::V5, 0, "w/alive", 0, &[], round.to_string());
+        let message = wire::publish(Level::V5, QOS_0, "w/alive", 0, &[], round.to_string());
         let disconnect = wire::frame(0xE0, &wire::concat(&[&[0], &expiry]));
         client.send(&wire::concat(&[&message, &disconnect]));
     }
@@ -279,7 +280,7 @@ fn qos2_exchanges_continue_on_another_node() {
         first[3..].iter().map(|message| (message.id, true, message.payload())).collect();
     assert_eq!(resent, expected);
 
-    publisher.send(&wire::publish(Level::V5, 4, "t", 50, &[], "cut off"));
+    publisher.send(&wire::publish(Level::V5, QOS_2, "t", 50, &[], "cut off"));
     publisher.acknowledged(AckKind::Pubrec, 50);
     publisher.reset();
     let mut publisher = Client::connect(&nodes[0], &sender);
@@ -287,7 +288,7 @@ fn qos2_exchanges_continue_on_another_node() {
     assert_eq!(publisher.acknowledged(AckKind::Pubcomp, 50), 0);
     publisher.send(&wire::ack(6, 51));
     assert_eq!(publisher.acknowledged(AckKind::Pubcomp, 51), 0x92, "an unused packet ID");
-    publisher.send(&wire::publish(Level::V5, 4 | 8, "t", 52, &[], "its first copy was lost"));
+    publisher.send(&wire::publish(Level::V5, QOS_2 | DUP, "t", 52, &[], "its first copy was lost"));
     publisher.acknowledged(AckKind::Pubrec, 52);
     publisher.send(&wire::ack(6, 52));
     publisher.acknowledged(AckKind::Pubcomp, 52);

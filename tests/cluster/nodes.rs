@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use crate::services::services;
+use crate::support::wire::{QOS_1, QOS_2};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
 /// Starts nodes `a`, `b`, … on one Kafka and one Redis. Returns `None` if these services are
@@ -172,7 +173,7 @@ fn a_repeated_qos2_publish_is_delivered_once() {
     subscriber.subscribe("t", 2);
     let connect = Connect::v5("publisher").persistent();
     let publish = |client: &mut Client, dup: u8, id: u16, payload: &str| {
-        client.send(&wire::publish(client.level, 4 | dup << 3, "t", id, &[], payload));
+        client.send(&wire::publish(client.level, QOS_2 | dup << 3, "t", id, &[], payload));
         assert_eq!(client.acknowledged(AckKind::Pubrec, id), 0);
     };
     let mut publisher = Client::connect(&nodes[0], &connect);
@@ -325,7 +326,7 @@ fn many_clients_can_subscribe_to_wildcards_at_once() {
         let publisher = &mut publishers[(number + 1) % 3];
         let publish = |k: u16| {
             let (topic, payload) = (format!("c/{number}/{k}/x/y"), k.to_string());
-            wire::publish(Level::V5, 2, topic, k + 1, &[], payload)
+            wire::publish(Level::V5, QOS_1, topic, k + 1, &[], payload)
         };
         publisher.send(&(0..5).flat_map(publish).collect::<Vec<u8>>());
         publisher.acknowledged_all(AckKind::Puback, 1..=5);

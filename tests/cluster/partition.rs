@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::nodes::payloads;
 use crate::operator::{Operator, PASSWORD};
 use crate::services::{Services, services};
+use crate::support::wire::{DUP, QOS_1, RETAIN};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Start, free_port, wire};
 use crate::tcp_proxy::TcpProxy;
 
@@ -84,7 +85,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     assert_eq!(payloads(&mut old, 2), ["0", "1"]);
     old.ping();
     block(&partition);
-    publisher_b.send(&wire::publish(publisher_b.level, 2, "t", 7, &[], "2"));
+    publisher_b.send(&wire::publish(publisher_b.level, QOS_1, "t", 7, &[], "2"));
     partition
         .a
         .eventually("node a declares node b failed", |a| a.log().contains("missed its heartbeats"));
@@ -102,7 +103,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     publisher_b.expect_close();
     let mut publisher_b = Client::connect(&partition.a, &publisher);
     assert!(publisher_b.session_present);
-    publisher_b.send(&wire::publish(publisher_b.level, 2 | 8, "t", 7, &[], "2"));
+    publisher_b.send(&wire::publish(publisher_b.level, QOS_1 | DUP, "t", 7, &[], "2"));
     assert_eq!(publisher_b.acknowledged(AckKind::Puback, 7) & 0x80, 0);
     let mut received = vec![next_new(&mut new)];
     publisher_a.publish("t", "4", 1);
@@ -209,7 +210,7 @@ fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     let mut old = Client::connect(&partition.b, &publisher);
     let mut old_other = Client::connect(&partition.b, &without_resend);
     partition.kafka.block();
-    let retained = wire::publish(Level::V5, 2 | 1, "kept", 9, &[], "old");
+    let retained = wire::publish(Level::V5, QOS_1 | RETAIN, "kept", 9, &[], "old");
     old.send(&wire::concat(&[&retained, &publish(4, 7, "once"), &publish(2, 8, "late")]));
     old_other.send(&publish(4, 7, "forgotten"));
     let mut new = Client::connect(&partition.a, &publisher);

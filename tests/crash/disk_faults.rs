@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::lost_writes::{Disk, EIO, ENOSPC, Loss, Scope, on_lossy_disk};
+use crate::support::wire::{QOS_0, QOS_1};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Random, Start, wire};
 
 /// The maximum time for a response and for the recovery.
@@ -167,7 +168,7 @@ fn a_full_disk_rejects_messages_and_recovers() {
     disk.fail_writes(ENOSPC);
     // Publish on a connection that was opened before the fault. The broker knows that the message
     // is not stored, so it may answer with an error code.
-    steady.send(&wire::publish(Level::V5, 2, "t", 9, &[], "steady"));
+    steady.send(&wire::publish(Level::V5, QOS_1, "t", 9, &[], "steady"));
     match steady.recv_or_end(TIMEOUT) {
         Ok(Some(Packet::Ack { kind: AckKind::Puback, id: 9, code: 0x80 | 0x97, .. })) => {
             refused.push("steady".to_owned());
@@ -182,7 +183,7 @@ fn a_full_disk_rejects_messages_and_recovers() {
     let mut flood = Client::open(&broker, Level::V311);
     flood.try_send(&Connect::v311("flood").bytes());
     for _ in 0..200 {
-        flood.try_send(&wire::publish(Level::V311, 0, "t", 0, &[], [0; 2000]));
+        flood.try_send(&wire::publish(Level::V311, QOS_0, "t", 0, &[], [0; 2000]));
     }
     let growth = broker.rss_kib().saturating_sub(before);
     assert!(growth < 32 * 1024, "memory grew by {growth} KiB while the disk was full");
@@ -304,8 +305,8 @@ fn qos_0_messages_of_a_failed_mixed_batch_are_counted() {
     let mut publisher = Client::connect(&broker, &Connect::v5("mixed"));
     assert_eq!(publisher.publish("t", "before", 1), 0);
     disk.fail_writes(ENOSPC);
-    let qos_0 = wire::publish(Level::V5, 0, "t", 0, &[], "m");
-    let qos_1 = wire::publish(Level::V5, 2, "t", 9, &[], "m");
+    let qos_0 = wire::publish(Level::V5, QOS_0, "t", 0, &[], "m");
+    let qos_1 = wire::publish(Level::V5, QOS_1, "t", 9, &[], "m");
     publisher.send(&[qos_0.repeat(2), qos_1].concat());
     broker.eventually("two drops are counted", |broker| broker.dropped("Internal error") == 2);
     disk.fail_writes(0);

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::journal::{Change, JournalEntry};
 use crate::lost_writes::{Disk, on_lossy_disk};
+use crate::support::wire::{QOS_1, QOS_2};
 use crate::support::{AckKind, Client, Connect, Start, Will, wire};
 
 fn has_bytes(bytes: &[u8], text: &[u8]) -> bool {
@@ -51,10 +52,10 @@ fn the_log_is_synced_before_the_acknowledgement_is_sent() {
     let mut publisher = Client::connect(&broker, &Connect::v311("traced"));
     disk.trace();
     let before = disk.syncs();
-    publisher.send(&wire::publish(publisher.level, 2, "t", 0x4142, &[], "the first message"));
+    publisher.send(&wire::publish(publisher.level, QOS_1, "t", 0x4142, &[], "the first message"));
     publisher.acknowledged(AckKind::Puback, 0x4142);
     assert!(disk.syncs() > before, "the shim saw no fdatasync of the log");
-    publisher.send(&wire::publish(publisher.level, 4, "t", 0x4344, &[], "the second message"));
+    publisher.send(&wire::publish(publisher.level, QOS_2, "t", 0x4344, &[], "the second message"));
     publisher.acknowledged(AckKind::Pubrec, 0x4344);
     let released = disk.journal().len();
     publisher.send(&wire::ack(6, 0x4344));

@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::lost_writes::{Disk, on_lossy_disk};
+use crate::support::wire::{QOS_0, QOS_1};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Will, wire};
 
 /// After ten seconds of silence, a connection is woken anyway, which would hide a missed event.
@@ -38,7 +39,7 @@ impl SteadyLoad {
             while keep_running.load(Ordering::Relaxed) {
                 for client in &mut clients {
                     let id = client.fresh_id();
-                    client.try_send(&wire::publish(Level::V311, 2, "steady", id, &[], ""));
+                    client.try_send(&wire::publish(Level::V311, QOS_1, "steady", id, &[], ""));
                     std::thread::sleep(Duration::from_millis(1));
                 }
             }
@@ -87,7 +88,7 @@ fn polling_works_without_io_uring() {
 fn send_every_kind_of_input(mut broker: Broker) {
     let connect =
         |id: &str| Client::connect(&broker, &Connect::v5(id).will(Will::new("t", "will")));
-    let packet = |id, payload: &str| wire::publish(Level::V5, 2, "t", id, &[], payload);
+    let packet = |id, payload: &str| wire::publish(Level::V5, QOS_1, "t", id, &[], payload);
     let mut subscriber = connect("subscriber");
     subscriber.subscribe("t", 2);
 
@@ -111,7 +112,7 @@ fn send_every_kind_of_input(mut broker: Broker) {
 
     // The end of the stream arrives together with data. The message has QoS 0, because a PUBACK to
     // the closed socket would cause a TCP reset.
-    connect("closes").send(&wire::publish(Level::V5, 0, "t", 0, &[], "last"));
+    connect("closes").send(&wire::publish(Level::V5, QOS_0, "t", 0, &[], "last"));
     assert_eq!(subscriber.recv_and_ack().payload(), "last");
     assert_eq!(subscriber.recv_and_ack_within(EVENT_TIMEOUT).expect("the Will").payload(), "will");
 
@@ -149,7 +150,7 @@ fn pings_are_answered_while_a_polling_log_waits_for_the_disk() {
     let _load = SteadyLoad::start(&broker);
     let disk = Disk::of(&broker);
     disk.set_sync_delay_us(u32::MAX);
-    client.send(&wire::publish(Level::V5, 2, "t", 1, &[], "hung"));
+    client.send(&wire::publish(Level::V5, QOS_1, "t", 1, &[], "hung"));
     client.expect_silence(Duration::from_millis(200));
     client.send(&wire::PINGREQ);
     assert!(matches!(client.recv_within(EVENT_TIMEOUT), Some(Packet::Pingresp)));

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::connection::{Connection, ConnectionEnd};
 use crate::shared_state::{Phase, SharedState};
+use crate::support::wire::QOS_1;
 use crate::support::{AckKind, Connect, Level, Packet, Publish, Random, wire};
 
 const TOPICS: usize = 6;
@@ -149,7 +150,9 @@ impl StateChecker {
         topic: &str,
         text: &str,
     ) -> Result<(), ConnectionEnd> {
-        self.request(connection, |id| wire::publish(Level::V5, 2 | retain, topic, id, &[], text))
+        self.request(connection, |id| {
+            wire::publish(Level::V5, QOS_1 | retain, topic, id, &[], text)
+        })
     }
 
     /// Sends a packet and waits for its acknowledgement.

@@ -13,12 +13,10 @@ use crate::ONE_AT_A_TIME;
 use crate::host::{Backend, Host, StoppedStorage};
 use crate::plan::Plan;
 use crate::rng::Rng;
+use crate::wire::wire::{DUP, QOS_1, QOS_2};
 use crate::wire::{AckKind, Connect, Level, Packet, parse, wire};
 
 // Flags of PUBLISH.
-const QOS_1: u8 = 2;
-const QOS_2: u8 = 4;
-const DUP: u8 = 8;
 
 struct Client {
     stream: DuplexStream,

@@ -13,6 +13,7 @@ use serde_json::json;
 use super::forged;
 use super::{PRIVATE_TOPIC, Target};
 use crate::listeners::TRANSPORTS;
+use crate::support::wire::QOS_1;
 use crate::support::{
     ClientStream, Connect, Level, Packet, Random, Transport, parse, prop, server_certificate,
     tls_config, wire,
@@ -237,8 +238,8 @@ fn packets(target: &Target, random: &mut Random) -> Breach {
     let level = *random.pick(&[Level::V311, Level::V5]);
     let mut connection = connection(target, random);
     let connect = Connect::new(level, "guest").user("guest").password("guest").bytes();
-    let publish = wire::publish(level, 1 << 1, PRIVATE_TOPIC, 7, &[], "m");
-    let allowed_publish = wire::publish(level, 1 << 1, "guest/t", 8, &[], "m");
+    let publish = wire::publish(level, QOS_1, PRIVATE_TOPIC, 7, &[], "m");
+    let allowed_publish = wire::publish(level, QOS_1, "guest/t", 8, &[], "m");
     let subscribe = wire::subscribe(level, 9, &[], &[(b"#", 1), (PRIVATE_TOPIC.as_bytes(), 1)]);
     let shared = wire::subscribe(level, 10, &[], &[(b"$share/g/regular/#", 1)]);
     let packet =

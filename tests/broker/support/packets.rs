@@ -110,8 +110,13 @@ pub(crate) mod wire {
         concat(&[&varint(properties.len()), properties])
     }
 
-    /// PUBLISH. `flags` are as in the fixed header: 1 is RETAIN, 2 is QoS 1, 4 is QoS 2, and 8 is
-    /// DUP.
+    // The flags in the fixed header of a PUBLISH.
+    pub(crate) const QOS_0: u8 = 0;
+    pub(crate) const QOS_1: u8 = 0b0010;
+    pub(crate) const QOS_2: u8 = 0b0100;
+    pub(crate) const RETAIN: u8 = 0b0001;
+    pub(crate) const DUP: u8 = 0b1000;
+
     pub(crate) fn publish(
         level: Level,
         flags: u8,
