@@ -765,8 +765,8 @@ mqtt:
       # clients.
       ttl: "${BLOCKED_CLIENT_CLEANUP_TTL_MINUTES:10080}"
   # [bytes, 37 to 65535, default 1024] Longest client ID. Longer ones are refused with 0x85 (MQTT
-  # 3.x: return code 2). A higher value lets clients use more memory than the other limits count
-  # (docs/limits.md).
+  # 3.x: return code 2). Raise this only for trusted clients, because the memory limits do not count
+  # all copies of a client ID (docs/limits.md).
   max-client-id-bytes: "${MQTT_MAX_CLIENT_ID_BYTES:1024}"
   version-3-1:
     # [characters, 23 to 65535, default 1024] Longest client ID of an MQTT 3.1 client. Longer ones

@@ -289,7 +289,8 @@ fn deleting_a_credential_cancels_wills_but_a_new_password_does_not() {
 }
 
 /// As in TBMQ, another MQTT broker, there is one list of regular expressions for publishing and one
-/// for subscribing. An expression must match the whole topic or filter.
+/// for subscribing. An expression must match the whole topic or filter. If it looks like a topic
+/// filter, such as `sensors/\+/t`, Sluice also allows the topics that this filter matches.
 #[test]
 fn regular_expressions_match_as_in_tbmq() {
     let rules = json!({ "pubAuthRulePatterns": ["out/.*", "x|y"],

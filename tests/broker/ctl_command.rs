@@ -410,6 +410,7 @@ fn integrations_are_managed_on_the_command_line() {
     let show = || ctl.json(&["integrations", "show", "shop"]);
     let url = format!("http://127.0.0.1:{}/", service.port());
     run(&["create", "shop", "--topic", "#", "--target-url", &url]);
+    // `test` sends an example message, whose ID is always `0-0-0`.
     assert!(run(&["test", "shop", "--send"]).contains("0-0-0"));
     assert_eq!(count("\"0-0-0\""), 1);
     let preview = run(&["test", "shop", "--topic", "shelf/7", "--payload", "salt & pepper"]);

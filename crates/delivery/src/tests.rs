@@ -368,7 +368,8 @@ async fn a_qos0_flood_does_not_starve_the_queue() {
     assert_eq!(fixture.read_during_flood(40, acknowledges).await, (0..40).collect::<Vec<u32>>());
 }
 
-/// DEV-3: a pause ends after its last check, even if the connection is not writable at that moment.
+/// DEV-3: paused delivery waits about half a minute for acknowledgements. If the connection is not
+/// writable at that point, delivery resumes as soon as it is, without a second wait.
 #[tokio::test(start_paused = true)]
 async fn a_qos0_flood_does_not_prolong_a_pause() {
     let mut fixture = Fixture::new(1000).await;
@@ -382,7 +383,7 @@ async fn a_qos0_flood_does_not_prolong_a_pause() {
 #[tokio::test(start_paused = true)]
 async fn an_unreadable_queue_reserves_no_buffer_space() {
     for error in [StorageError::Unavailable("down".into()), StorageError::Rejected("no".into())] {
-        // This test takes the place of the writer task, which cannot run without an `await`.
+        // The writer task gets no chance to run, so this test performs its steps by hand.
         let fixture = Fixture::new(1000).await;
         fixture.flood();
         fixture.write_buffer();
@@ -393,11 +394,11 @@ async fn an_unreadable_queue_reserves_no_buffer_space() {
     }
 }
 
-/// A page on top of a QoS 0 burst could exceed the high-water mark, so the burst is written first.
-/// Further QoS 0 messages do not postpone the read again.
+/// A buffered QoS 0 burst is written before the next page of the queue is read, because together
+/// they could exceed the high-water mark. Further QoS 0 messages do not postpone the read again.
 #[tokio::test(start_paused = true)]
 async fn a_qos0_burst_postpones_each_read_once() {
-    // This test takes the place of the writer task, which cannot run without an `await`.
+    // The writer task gets no chance to run, so this test performs its steps by hand.
     let fixture = Fixture::new(1000).await;
     fixture.offer(QoS::AtMostOnce, 5);
     fixture.write_buffer();

@@ -1,6 +1,7 @@
-//! In a cluster, limits the total size of the filters of shared groups. The dispatcher commits the
-//! filters of all backlogs in one Kafka record (see `stored_state`), and any group can get a
-//! backlog. If that record is too large, no node can commit.
+//! In a cluster, limits the total size of the filters of shared groups. Each commit of the
+//! dispatcher is one Kafka record, which lists the filter of every group that has a backlog (see
+//! `stored_state`). If that record is too large, no node can commit. The limit applies to all
+//! groups, because any of them can get a backlog.
 
 use std::sync::atomic::Ordering;
 
@@ -46,8 +47,9 @@ impl<'a> GroupReservation<'a> {
         {
             return false;
         }
-        // A backlog outlives its group for a moment, so a client could otherwise accumulate
-        // backlogs by replacing its groups. With this check, they stay below twice the limit.
+        // A backlog outlives its group for a moment, so a client could accumulate backlogs by
+        // replacing its groups. Checking the filters of the backlogs too keeps their total size
+        // below twice the limit.
         let group_state = &self.dispatcher.group_state;
         let used = subscriptions.group_bytes().max(group_state.backlogs.filter_bytes());
         // The read lock keeps other reservations from turning into groups in the meantime.

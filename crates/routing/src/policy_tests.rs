@@ -138,7 +138,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     /// SHR-1, SHR-2: with every policy, a connected member is picked if any member is available.
-    /// Otherwise, a member with a queue is picked, which sends the message to the group's backlog.
+    /// Otherwise, the message goes to the group's backlog, provided that a member has a queue.
     #[test]
     fn all_policies_prefer_available_members(
         members in proptest::collection::vec((state(), proptest::option::of(0_u64..4)), 1..25),

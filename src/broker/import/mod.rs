@@ -154,7 +154,8 @@ async fn store(
     let Import { credentials, other_credentials, blocks, sessions, retained, .. } = import;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
     // While `security` loads the settings table, `marker` looks for the row that an unfinished
-    // import or restore leaves behind. The `SharedSubscriptions` is only a placeholder.
+    // import or restore leaves behind. It needs an observer for the other rows, so it gets a
+    // `SharedSubscriptions` that is never read.
     let marker = IncompleteMarker::new(Arc::<SharedSubscriptions>::default());
     security.load(Arc::clone(&marker) as _)?;
     let is_repeated = match marker.incomplete() {

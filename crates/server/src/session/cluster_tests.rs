@@ -150,7 +150,8 @@ async fn join_long_group(client: &mut Client, number: usize) -> bool {
     code == ReasonCode::GrantedQoS1 as u8
 }
 
-/// The dispatcher commits the filters of all backlogs in one Kafka record of limited size.
+/// Each commit of the dispatcher is one Kafka record of limited size, which lists the filter of
+/// every group that has a backlog.
 #[tokio::test(start_paused = true)]
 async fn the_filters_of_all_shared_groups_have_a_size_limit() {
     let cluster = Cluster::new(1);

@@ -57,7 +57,7 @@ impl LogReader {
     /// and returns. The node would otherwise keep its clients without delivering anything to them.
     pub(super) fn run(&self, stopped: &dyn Fn() -> bool) {
         // A malformed response causes the same error as a wrong checksum, but must not stop the
-        // node. After a wrong checksum, the next record follows a gap, or the error repeats.
+        // node. Assume a wrong checksum only if offsets are then skipped or the error persists.
         let mut invalid_fetches = 0;
         while !stopped() {
             if !self.queue.wait_for_space(POLL_TIMEOUT) {
@@ -261,6 +261,7 @@ impl LogReader {
         let membership: MembershipRecord = decode_state(record.payload.unwrap_or_default())?;
         let run = record.header.writer;
         if run == self.writer.run {
+            // In a membership record, `number` is the time at which the node sent it.
             self.queue.set_stored_after(record.header.number);
         }
         if position.offset >= self.applied_at_start {
