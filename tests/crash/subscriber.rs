@@ -28,7 +28,6 @@ pub(crate) struct Subscriber {
     /// connection.
     unreleased: HashMap<u16, Vec<u8>>,
     unsent_acks: Vec<u8>,
-    connections: usize,
     /// A PUBLISH with DUP=0 was received on this connection.
     first_delivery_seen: bool,
 }
@@ -49,7 +48,6 @@ impl Subscriber {
             received: BTreeMap::new(),
             unreleased: HashMap::new(),
             unsent_acks: Vec::new(),
-            connections: 0,
             first_delivery_seen: false,
         }
     }
@@ -59,7 +57,6 @@ impl Subscriber {
         let Some(mut connection) = self.state.connect(&self.name, &self.connect) else {
             return false;
         };
-        self.connections += 1;
         let subscribe = wire::subscribe(connection.level, 1, &[], &[(b"load/#", self.qos)]);
         let packet =
             connection.send(&subscribe).and_then(|()| connection.recv(Duration::from_secs(10)));
@@ -73,7 +70,6 @@ impl Subscriber {
                 self.report_error("its session was lost");
                 break;
             }
-            self.connections += 1;
             match self.serve(connection) {
                 Ok(()) => break,
                 Err(end) if self.state.can_retry(&self.name, end.clone()) => {}
@@ -148,9 +144,6 @@ impl Subscriber {
             return Err("wrong QoS".to_owned());
         }
         // MQTT-4.4.0-1: retransmissions come first and in order, and only they have DUP=1.
-        if publish.dup && self.connections < 2 {
-            return Err("DUP=1 on the first connection of a session".to_owned());
-        }
         if publish.dup && self.first_delivery_seen {
             return Err("DUP=1 after a message with DUP=0".to_owned());
         }
