@@ -232,8 +232,8 @@ impl History {
                 Err(format!("{:?} was received with RETAIN, but published without it", receipt.key))
             };
         }
-        // There is no order between messages to different members of a shared subscription
-        // (MQTT-4.6.0-6).
+        // The messages of a shared subscription may arrive in any order, even at one member.
+        // MQTT-4.6.0-6 applies only to non-shared subscriptions.
         let is_shared = session.is_member() && matches(SHARED_TOPICS, &receipt.topic);
         let count = session.counts.entry(receipt.key).or_default();
         if count.total == 0 {

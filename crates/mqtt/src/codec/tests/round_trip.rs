@@ -189,6 +189,8 @@ proptest! {
     }
 }
 
+/// Whether the packet may contain diagnostic properties only if the client's Request Problem
+/// Information allows them (MQTT-3.1.2-29).
 fn needs_problem_information(packet: &Packet<'_>) -> bool {
     matches!(packet, Packet::Ack(..) | Packet::Suback(_) | Packet::Unsuback(_) | Packet::Auth(_))
 }

@@ -1,4 +1,5 @@
 //! Tracks which messages of an application log the client has received and acknowledged.
+//! Messages are identified by [sequence numbers](super::numbering), derived from Kafka offsets.
 //!
 //! After a failover, another node may have appended some messages again. Each record has a source:
 //! the position of its message in the publish log. Sources normally increase, so a record whose
