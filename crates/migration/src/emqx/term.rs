@@ -311,7 +311,8 @@ impl TextTermParser<'_> {
         let mut characters = self.0.char_indices();
         while let Some((offset, character)) = characters.next() {
             match character {
-                '\\' => text.extend(characters.next().map(|(_, escaped)| escaped)),
+                '\\' => text
+                    .extend(characters.next().map(|(_, escaped)| unescape(escaped)).transpose()?),
                 end if end == quote => {
                     self.0 = &self.0[offset + 1..];
                     return Ok(text);
@@ -333,6 +334,26 @@ impl TextTermParser<'_> {
         self.0 = rest;
         Ok(word.parse().map_or_else(|_| Term::Atom(word.to_owned()), Term::Integer))
     }
+}
+
+/// Decodes the character after a backslash. Character codes are refused, because a rule with a
+/// misread topic or name could allow too much.
+fn unescape(escaped: char) -> Result<char, String> {
+    Ok(match escaped {
+        'b' => '\x08',
+        'd' => '\x7f',
+        'e' => '\x1b',
+        'f' => '\x0c',
+        'n' => '\n',
+        'r' => '\r',
+        's' => ' ',
+        't' => '\t',
+        'v' => '\x0b',
+        'x' | '^' | '0'..='7' => {
+            return Err(format!("\\{escaped} is not supported: write the character itself"));
+        }
+        other => other,
+    })
 }
 
 /// Writes the term as in `acl.conf`. Binaries look like strings.
@@ -395,6 +416,12 @@ mod tests {
             let decoded = Term::decode(&[b"\x83h\x02", term, b"a\x07"].concat());
             assert_eq!(decoded, Ok(Term::Tuple(vec![Term::Opaque, Term::Integer(7)])), "{term:?}");
         }
+    }
+
+    #[test]
+    fn escape_sequences_are_decoded_or_refused() {
+        assert_eq!(parse(r#""a\sb\t\\\."."#), Ok(vec![Term::Binary(b"a b\t\\.".to_vec())]));
+        assert!(parse(r#""caf\x{e9}"."#).is_err_and(|error| error.contains(r"\x")));
     }
 
     #[test]
