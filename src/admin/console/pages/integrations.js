@@ -194,8 +194,9 @@ function testResult(example) {
     return notice('warning', `${reached}, but the example message would be rejected: ${example.rejected}`);
   }
   if (example.skipped === true) return notice('warning', `${reached}, but the condition excludes the example message.`);
+  const line = ([name, value]) => `${name}: ${typeof value === 'string' ? value : JSON.stringify(value)}`;
   return notice('ok', `${reached}. For an example message, it would get:`,
-    h('pre', { tabindex: 0 }, JSON.stringify(example, null, 2)));
+    h('pre.wrapped', { tabindex: 0 }, Object.entries(example).map(line).join('\n')));
 }
 
 const sendExample = (path, { topicFilters: [filter] }) => ask({
@@ -281,6 +282,12 @@ async function edit(integration, onDone) {
       render(result, problem(error));
     }
   };
+  // Without this, Enter would save the integration.
+  const testOnEnter = (event) => {
+    if (event.key !== 'Enter') return;
+    event.preventDefault();
+    test(event);
+  };
   const http = h('div.fields', { hidden: type !== 'HTTP' },
     field('URL', input('restEndpointUrl', { value: restEndpointUrl, type: 'url', placeholder: 'https://example.com/events' })),
     field('Requests', select('requestFormat', FORMATS, requestFormat)));
@@ -300,7 +307,8 @@ async function edit(integration, onDone) {
       http,
       field('Other settings', settings,
         'In JSON. Passwords are not shown; those that you do not enter stay as they are, unless the address changes.'),
-      h('details', h('summary', 'Example message for the test'), h('div.fields', exampleFields('matches the first filter'))),
+      h('details', h('summary', 'Example message for the test'),
+        h('div.fields', { onkeydown: testOnEnter }, exampleFields('matches the first filter'))),
       button('Test', test), result,
       h('label.check', h('input', { type: 'checkbox', name: 'skipCheck' }), 'Save even if the target cannot be reached'),
     ],
