@@ -66,7 +66,7 @@ impl Receiver {
     /// Creates the receiver from the bridge's settings. Returns `None` if the bridge is not
     /// configured to receive messages.
     pub(super) fn read(settings: &mut ConfigReader<'_>) -> Option<Self> {
-        let topic = settings.text(TOPIC).map(parse_local_topic).transpose();
+        let topic = settings.text(TOPIC).map(Template::parse).transpose();
         let topic = settings.value_or_report(TOPIC, topic);
         let filters = settings.value(FILTERS)?;
         let filter = |value: &Value| {
@@ -78,8 +78,13 @@ impl Receiver {
             None => Err("expected a list of topic filters".into()),
         };
         let filters = settings.value_or_report(FILTERS, filters);
-        let unreleased = Mutex::default();
-        (!filters.is_empty()).then_some(Self { filters, topic, unreleased })
+        if filters.is_empty() {
+            return None;
+        }
+        if let Some(template) = &topic {
+            check_local_topic(template, settings);
+        }
+        Some(Self { filters, topic, unreleased: Mutex::default() })
     }
 
     /// Subscribes on the other broker, and stores the received messages in the inbox, until the
@@ -289,16 +294,17 @@ pub fn receive_filters(configuration: &Value) -> Vec<&str> {
     filters.into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
-/// Parses the template for the topic that a received message gets in Sluice.
-fn parse_local_topic(text: &str) -> Result<Template, String> {
-    let template = Template::parse(text)?;
-    check_topic_template(&template)?;
-    if is_reserved(&template.with_dummy_values()) {
-        return Err("topics that start with $ are reserved for the broker".into());
+/// Checks the template for the topic that a received message gets in Sluice. An invalid topic stops
+/// even a stored bridge, which would otherwise drop the messages that it receives.
+fn check_local_topic(template: &Template, settings: &mut ConfigReader<'_>) {
+    if let Err(reason) = check_topic_template(template) {
+        settings.error(TOPIC, reason);
+    } else if is_reserved(&template.with_dummy_values()) {
+        settings.error(TOPIC, "topics that start with $ are reserved for the broker");
     }
-    match ["clientId", "id"].into_iter().find(|name| template.uses_variable(name)) {
-        Some(name) => Err(format!("the variable {name} is not available for received messages")),
-        None => Ok(template),
+    for name in ["clientId", "id"].into_iter().filter(|name| template.uses_variable(name)) {
+        let reason = format!("the variable {name} is not available for received messages");
+        settings.error_when_saving(TOPIC, reason);
     }
 }
 

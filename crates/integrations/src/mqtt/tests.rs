@@ -282,6 +282,22 @@ async fn send_after_connack(inbox: &TestInbox, connack: &[u8], batches: &[Vec<u8
 }
 
 #[tokio::test]
+async fn a_stored_topic_template_stops_the_bridge_only_if_it_would_drop_messages() {
+    for (filters, template, opens) in [
+        (json!(["t"]), "in/${clientId}", true),
+        (json!([]), "in/#", true),
+        (json!(["t"]), "in/#", false),
+    ] {
+        let configuration = json!({ "clientConfiguration": {
+            "host": "127.0.0.1", "clientId": "bridge",
+            "receiveTopicFilters": filters, "receiveTopicName": template,
+        }});
+        let opened = crate::open_stored("MQTT", &configuration, &TargetRestrictions::default());
+        assert_eq!(opened.is_ok(), opens, "{configuration}");
+    }
+}
+
+#[tokio::test]
 async fn a_subscription_does_not_exceed_the_maximum_qos_of_the_broker() {
     const CONNACK_WITH_MAXIMUM_QOS_1: [u8; 7] = [0x20, 5, 0, 0, 2, 0x24, 1];
     let inbox = TestInbox::default();
