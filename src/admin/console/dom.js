@@ -2,7 +2,7 @@
 
 const SVG = 'http://www.w3.org/2000/svg';
 const SVG_TAGS = ['svg', 'use', 'path', 'line', 'rect'];
-const HANDLERS = ['onclick', 'onsubmit', 'oninput', 'onchange', 'onpointermove', 'onpointerleave'];
+const HANDLERS = ['onclick', 'onsubmit', 'oninput', 'onchange', 'onkeydown', 'onpointermove', 'onpointerleave'];
 
 /**
  * Creates an element: `h('p.note', { id: 'a' }, 'text', otherElement)`. The properties are optional.
