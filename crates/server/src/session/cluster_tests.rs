@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_limits::BATCH_BYTES;
-use sluice_mqtt::{ClientId, PacketId, ReasonCode};
+use sluice_mqtt::codec::Unsubscribe;
+use sluice_mqtt::{ClientId, PacketId, ReasonCode, TopicFilter};
 use sluice_storage::{
     AppendCallback, Durability, Position, Publisher, Resolver, Row, StorageError, Table,
     TableObserver, TableStore,
@@ -14,8 +15,10 @@ use sluice_storage_testing::cluster::{Cluster, ClusterNode, LinkFaults, Traffic}
 use sluice_storage_testing::{Memory, MemoryConfig};
 use tokio::time::sleep;
 
+use super::conn::EndReason;
 use super::lifecycle;
 use super::rows::SessionCommand;
+use super::subscribe::SubscribeHandler;
 use super::tests::{Client, Node, SUBACK, SUBSCRIBE, config};
 
 const PUBLISH_QOS2: u8 = 0x34;
@@ -377,4 +380,29 @@ async fn a_resumed_session_knows_the_exchanges_that_its_take_over_missed() {
     assert_eq!(client.expect(PUBCOMP).await, [0, 7]);
     sleep(QUIET_PERIOD).await;
     assert!(context.dedup.open_exchanges().is_empty());
+}
+
+/// The old connection has already decoded its UNSUBSCRIBE when the new one claims the session.
+#[tokio::test(start_paused = true)]
+async fn an_unsubscribe_after_a_take_over_is_not_reported_as_a_storage_failure() {
+    let cluster = Cluster::new(1);
+    let (a, a_storage) = load(&cluster, "a").await;
+    let (b, _b_storage) = load(&cluster, "b").await;
+    let mut old = a.connect(4, b'c').await;
+    old.subscribe().await;
+    let client_id = ClientId::new("c");
+    let mut locked = a.sessions.context.registry.lock(&client_id).await;
+    let conn = locked.session().as_ref().and_then(|session| session.conn.clone()).unwrap();
+    drop(locked);
+    let filters = vec![TopicFilter::new("t")];
+    let packet = Unsubscribe { packet_id: PacketId::MIN, user_properties: Vec::new(), filters };
+    let handler = SubscribeHandler { context: &a.sessions.context, conn: &conn };
+    a_storage.set_faults(LinkFaults { blocked: &[Traffic::LogWrites], ..LinkFaults::default() });
+    let take_over = async {
+        let new = b.connect(4, b'c').await;
+        a_storage.set_faults(LinkFaults::default());
+        new
+    };
+    let (result, _new) = tokio::join!(handler.unsubscribe(packet), take_over);
+    assert!(matches!(result, Err(EndReason::TakenOver)), "{result:?}");
 }

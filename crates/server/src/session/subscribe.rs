@@ -263,9 +263,8 @@ impl SubscribeHandler<'_> {
     /// Stores the rows. Returns `false` if they are not stored, if the outcome is in doubt, or if a
     /// connection to another node has claimed the session meanwhile.
     async fn put(&self, mut rows: Vec<Row>) -> bool {
-        let directory = self.context.directory.as_ref();
         let epoch = self.conn.epoch;
-        if directory.is_some() {
+        if self.context.directory.is_some() {
             // Add the connection's epoch to each subscription row, so that the nodes can ignore a
             // row that follows a newer claim in the log.
             let with_epoch = |row: Row| {
@@ -281,8 +280,13 @@ impl SubscribeHandler<'_> {
             self.context.tables.put(rows, self.durability(), callback, 0);
         });
         let wait = tokio::time::timeout(self.context.config.append_timeout, pending.outcome());
-        matches!(wait.await, Ok(AppendOutcome::Stored(_)))
-            && directory.is_none_or(|directory| directory.epoch(self.client_id()) == Some(epoch))
+        matches!(wait.await, Ok(AppendOutcome::Stored(_))) && self.owns_session()
+    }
+
+    /// Returns `false` if this cluster node has read a newer claim of the session from the log.
+    fn owns_session(&self) -> bool {
+        let directory = self.context.directory.as_ref();
+        directory.is_none_or(|directory| directory.epoch(self.client_id()) == Some(self.conn.epoch))
     }
 
     fn deletion(&self, filter: &TopicFilter) -> Row {
@@ -329,7 +333,11 @@ impl SubscribeHandler<'_> {
         if !rows.is_empty() && !self.put(rows).await {
             if !self.conn.version.is_v5() {
                 // An MQTT 3.x UNSUBACK has no reason codes, so it would report success.
-                return Err(EndReason::StorageFailed);
+                return Err(if self.owns_session() {
+                    EndReason::StorageFailed
+                } else {
+                    EndReason::TakenOver
+                });
             }
             for code in codes.iter_mut().filter(|code| **code == ReasonCode::Success) {
                 *code = ReasonCode::UnspecifiedError;
