@@ -103,10 +103,10 @@ pub trait Target: Send + Sync {
     fn check(&self) -> BoxFuture<'_, Result<(), Vec<FieldError>>>;
 
     /// Returns a future that stores received messages in the inbox until the connection fails, and
-    /// then resolves to the error. Returns `None` if Sluice only sends to this target.
+    /// then resolves to the error. The future also unsubscribes from `removed_filters`, which an
+    /// administrator has removed from the integration's settings.
     ///
-    /// The future also unsubscribes from `removed_filters`, which an administrator has removed
-    /// from the integration's settings.
+    /// Returns `None` if there is nothing to receive and nothing to unsubscribe from.
     fn receive<'a>(
         &'a self,
         _inbox: &'a dyn Inbox,
