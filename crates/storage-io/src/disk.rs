@@ -33,6 +33,10 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn sync(&self) -> io::Result<()>;
     /// The length of the file.
     fn bytes(&self) -> io::Result<u64>;
+    /// Writing only part of a block of this size may have to read the block from the disk first.
+    fn block_bytes(&self) -> u64 {
+        1
+    }
     /// Grows the file to `bytes` with zeros and allocates the space.
     fn grow(&self, bytes: u64) -> io::Result<()>;
     /// Shortens the file to `bytes`, and syncs it.

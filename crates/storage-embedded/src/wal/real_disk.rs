@@ -18,6 +18,8 @@ const FILL_STEP_BYTES: u64 = 1 << 20;
 /// The size of each write within a step. Larger writes create larger folios (groups of pages) in
 /// the page cache, and ext4 visits all blocks of a folio for every later write and sync.
 const FILL_WRITE_BYTES: u64 = 64 << 10;
+/// The default block size of ext4, XFS and Btrfs.
+const BLOCK_BYTES: u64 = 4096;
 
 /// The folder that contains the log's files. It is locked, so that no other process can use it.
 #[derive(Debug)]
@@ -128,6 +130,10 @@ impl DiskFile for RealFile {
 
     fn bytes(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
+    }
+
+    fn block_bytes(&self) -> u64 {
+        BLOCK_BYTES
     }
 
     /// Allocates the space, which fails early if the disk is full, and then writes zeros. This

@@ -69,7 +69,7 @@ impl Staging {
             self.parts.push(StagedPart::Body(frame.body.clone()));
         }
         let data_len = FRAME_HEADER + frame.metadata.len() + frame.body.len();
-        self.copy_to_buffer(&[0; 8][..padded(data_len) - data_len]);
+        self.push_zeros(padded(data_len) - data_len);
         self.bytes += header.frame_len();
     }
 
@@ -79,13 +79,24 @@ impl Staging {
         self.bytes += header.frame_len();
     }
 
+    /// Adds zeros to the write, without changing [`Self::bytes`].
+    pub(super) fn push_zeros(&mut self, count: usize) {
+        let from = self.buffer.len();
+        self.buffer.resize(from + count, 0);
+        self.stage_buffer_from(from);
+    }
+
     fn copy_to_buffer(&mut self, bytes: &[u8]) {
-        if bytes.is_empty() {
-            return;
-        }
         let from = self.buffer.len();
         self.buffer.extend_from_slice(bytes);
+        self.stage_buffer_from(from);
+    }
+
+    fn stage_buffer_from(&mut self, from: usize) {
         let to = self.buffer.len();
+        if from == to {
+            return;
+        }
         match self.parts.last_mut() {
             Some(StagedPart::Buffered(range)) => range.end = to,
             Some(StagedPart::Body(_)) | None => self.parts.push(StagedPart::Buffered(from..to)),

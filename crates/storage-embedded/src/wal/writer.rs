@@ -106,6 +106,12 @@ struct ActiveSegment {
     valid_end: Option<u64>,
 }
 
+impl ActiveSegment {
+    fn new(PreparedSegment { header, file }: PreparedSegment) -> Self {
+        Self { at: header.base, header, file, valid_end: None }
+    }
+}
+
 pub(super) struct Writer {
     disk: Arc<dyn Disk>,
     config: WalConfig,
@@ -133,12 +139,7 @@ impl Writer {
     ) -> Self {
         let synced = if config.sync == SyncMode::Always { prepared.header.base } else { 0 };
         segments.push_active(prepared.header.base, Arc::clone(&prepared.file));
-        let active = ActiveSegment {
-            at: prepared.header.base,
-            header: prepared.header,
-            file: prepared.file,
-            valid_end: None,
-        };
+        let active = ActiveSegment::new(prepared);
         let next = NextSegment::new(Arc::clone(&disk), Arc::clone(&segments));
         let staging = Staging::default();
         let completion_runner = CompletionRunner::default();
@@ -265,9 +266,18 @@ impl Writer {
         Ok(())
     }
 
+    /// A write that reaches a new block of the file fills that block with zeros. Otherwise, the
+    /// kernel would first read the block from the disk, unless it is still in the page cache.
     fn write_staged(&mut self) -> Result<(), WriteFailed> {
-        let at = self.active.at - self.active.header.base + HEADER_BLOCK;
-        self.staging.write(&*self.active.file, at)
+        let ActiveSegment { header, file, .. } = &self.active;
+        let at = self.active.at - header.base + HEADER_BLOCK;
+        let end = at + self.staging.bytes();
+        let block_bytes = file.block_bytes();
+        if end > at.next_multiple_of(block_bytes) {
+            let block_end = end.next_multiple_of(block_bytes).min(HEADER_BLOCK + header.capacity);
+            self.staging.push_zeros((block_end - end) as usize);
+        }
+        self.staging.write(&**file, at)
     }
 
     fn sync_to(&mut self, end: u64) -> io::Result<()> {
@@ -337,12 +347,7 @@ impl Writer {
             Err((error, SegmentState::Unknown)) => return Err(error),
         }
         self.segments.push_active(prepared.header.base, Arc::clone(&prepared.file));
-        self.active = ActiveSegment {
-            at: prepared.header.base,
-            header: prepared.header,
-            file: prepared.file,
-            valid_end: None,
-        };
+        self.active = ActiveSegment::new(prepared);
         if self.config.sync == SyncMode::Always {
             self.synced = self.active.at;
         }

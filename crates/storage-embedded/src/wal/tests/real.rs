@@ -1,8 +1,10 @@
 //! Tests the log in a real folder, with the writer running on its own thread.
 
+use std::io::IoSlice;
 use std::path::Path;
 
 use super::*;
+use crate::wal::format::{HEADER_BLOCK, file_name};
 use crate::wal::{FolderLock, RealDisk};
 
 fn config() -> WalConfig {
@@ -54,6 +56,32 @@ fn frames_from_many_threads_are_totally_ordered() {
     }
     wal.remove_before(wal.end()).expect("removes");
     assert!(wal.segments().len() <= 2);
+}
+
+/// A partial write would wait for the kernel to read the block, if it is not in the page cache.
+#[test]
+fn a_write_fills_its_last_block_but_does_not_grow_the_file() {
+    const SEGMENT_BYTES: usize = 6000;
+    let folder = tempfile::tempdir().expect("a folder");
+    let disk = RealDisk::open(folder.path()).expect("opens");
+    let config = WalConfig { segment_bytes: SEGMENT_BYTES as u64, ..config() };
+    let (wal, _) = open_at(&disk, config, 0).expect("opens");
+    let file = disk.open(&file_name(wal.segments()[0].base)).expect("the segment exists");
+    let mut contents = [0xff; SEGMENT_BYTES];
+    file.write_at(&[IoSlice::new(&contents)], HEADER_BLOCK).expect("writes");
+    wal.start(Box::new(Applied::default()), Driver::Thread).expect("starts");
+    let callback = Arc::new(Outcomes::default());
+
+    submit(&wal, &callback, 0, 100, Durability::Durable);
+    callback.wait(1);
+    file.read_at(&mut contents, HEADER_BLOCK).expect("reads");
+    assert_eq!(contents[4095..=4096], [0, 0xff]);
+
+    submit(&wal, &callback, 1, 5000, Durability::Durable);
+    callback.wait(2);
+    file.read_at(&mut contents, HEADER_BLOCK).expect("reads");
+    assert_eq!(contents.last(), Some(&0));
+    assert_eq!(file.bytes().expect("a length"), HEADER_BLOCK + SEGMENT_BYTES as u64);
 }
 
 #[test]
