@@ -110,7 +110,7 @@ impl Dispatcher {
         let mut job_recipients = Vec::new();
         for (index, recipient) in matches.iter().enumerate() {
             let Some(handle) = self.session_handles.by_id(recipient.handle_id) else {
-                undelivered.extend(recipient.copies.iter().filter(|copy| copy.must_redeliver()));
+                undelivered.extend(self.session_ended_after_matching(batch, &recipient.copies));
                 continue;
             };
             let mut copies = Cow::Borrowed(recipient.copies.as_slice());
@@ -177,7 +177,7 @@ impl Dispatcher {
             returned.extend(self.enqueue(writes).await);
         }
         picks.returned.extend(returned);
-        self.add_backlog_picks(batch, &self.to_backlogs(undelivered), picks);
+        self.add_backlog_picks(batch, &self.to_backlogs(batch, undelivered), picks);
     }
 
     /// Appends the picks to the log, and waits until they are stored. This takes a disk sync or a
@@ -319,11 +319,40 @@ impl Dispatcher {
         parallel::run_all(jobs).await;
     }
 
+    /// Returns the copies that another member of a shared group must get, and drops the others.
+    fn session_ended_after_matching<'a>(
+        &self,
+        batch: &LogBatch,
+        copies: &'a [MessageCopy],
+    ) -> Vec<&'a MessageCopy> {
+        let (undelivered, dropped): (Vec<_>, Vec<_>) =
+            copies.iter().partition(|copy| copy.must_redeliver());
+        // In a cluster, the session's own node may already have delivered the copies.
+        if self.cluster.is_none() {
+            dropped.into_iter().for_each(|copy| self.count_without_recipient(batch, copy));
+        }
+        undelivered
+    }
+
+    /// Counts a copy as dropped. The statistics name its publisher, because the recipient is gone.
+    fn count_without_recipient(&self, batch: &LogBatch, copy: &MessageCopy) {
+        let (position, publishes) = source_of(batch, copy);
+        if !self.is_replay(position) {
+            let publisher = publishes.publisher().client_id.as_str();
+            let topic = publishes.view(copy.index as usize).topic;
+            let reason = DropReason::SessionEnded;
+            sluice_telemetry::record_dropped(reason, Direction::Outbound, publisher, topic, 1);
+        }
+    }
+
     /// Redirects copies to the backlogs of their groups. The caller appends the result to the log.
-    fn to_backlogs(&self, copies: Vec<&MessageCopy>) -> Vec<BackloggedMessage> {
+    fn to_backlogs(&self, batch: &LogBatch, copies: Vec<&MessageCopy>) -> Vec<BackloggedMessage> {
         let message = |copy: &MessageCopy| {
             let group = copy.group?;
-            let backlog = self.backlog_of(group)?;
+            let Some(backlog) = self.backlog_of(group) else {
+                self.count_without_recipient(batch, copy);
+                return None;
+            };
             self.backlog_append_started(&backlog);
             let item = copy.item as usize;
             let index = copy.index as usize;

@@ -23,6 +23,7 @@ use sluice_storage::{
     Publisher, QueueKey, Row, Stores, Table, TableObserver, retained_row,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
+use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
 use super::decisions::Decisions;
 use super::dedup::Deduplicator;
@@ -327,6 +328,29 @@ async fn a_new_session_receives_nothing_that_was_matched_for_an_earlier_one() {
     assert_eq!(reused.id(), handle.id());
     dispatcher.deliver(&log, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
     assert_eq!(socket.0.load(Ordering::Relaxed), 0, "bytes sent to the new session");
+}
+
+/// INV-7
+#[tokio::test]
+async fn a_copy_is_counted_as_dropped_if_its_recipient_leaves_after_matching() {
+    let dropped = || dropped_so_far(DropReason::SessionEnded, Direction::Outbound);
+    for filter in ["$share/g/t", "t"] {
+        let dispatcher = Dispatcher::for_test(&Memory::new(MemoryConfig::default()).stores());
+        let client_id = ClientId::new("leaving");
+        connect_and_discard_output(&dispatcher, &client_id);
+        subscribe(&dispatcher.subscriptions, &client_id, filter, QoS::AtLeastOnce);
+        let (mut matches, mut decisions) = (Arc::<MatchedCopies>::default(), Decisions::default());
+        let log = Arc::new(log_batch("m"));
+        dispatcher.match_messages(&log, 0..1, Arc::make_mut(&mut matches), &decisions);
+
+        let handle = dispatcher.session_handles.ensure(&client_id);
+        dispatcher.subscriptions.remove_all(handle.id());
+        dispatcher.session_handles.remove(&handle);
+        let before = dropped();
+        dispatcher.deliver(&log, 0..1, &matches, &mut decisions, &mut Picks::default()).await;
+        // Other tests may also increase the counter.
+        assert!(dropped() > before, "{filter}");
+    }
 }
 
 /// A socket that accepts everything. Its writer task never runs, so the queue is never read.
