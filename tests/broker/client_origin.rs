@@ -74,6 +74,7 @@ fn connack(stream: &mut TcpStream, connect: &Connect) -> u8 {
 fn the_address_from_the_proxy_protocol_is_used_everywhere() {
     let start = operator::start_basic()
         .env("MQTT_PROXY_PROTOCOL_ENABLED", true)
+        .env("RUST_LOG", "info,sluice_server::listener=debug")
         .env("MQTT_CONNECT_TIMEOUT_MS", LONG_CONNECT_TIMEOUT_MS)
         .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 1);
     let listeners = Listeners::start(start);
@@ -92,6 +93,10 @@ fn the_address_from_the_proxy_protocol_is_used_everywhere() {
             ended.is_ok_and(|read| read == 0),
             "a second connection from the same address is closed ({transport:?})"
         );
+        listeners.broker.eventually("the log names the rejected address", |broker| {
+            let is_match = |line: &&str| line.contains("before CONNECT") && line.contains(REMOTE);
+            broker.log().lines().filter(is_match).count() > number
+        });
         client.ping();
         client.disconnect();
         listeners.broker.await_metric("connectedSessions", 0.0);

@@ -201,14 +201,16 @@ impl PendingConnection {
     ) -> Option<Established<TcpStream>> {
         let context = Arc::clone(&self.context);
         let socket_address = self.peer.address;
+        let mut address = socket_address;
         let establish = async {
             context.set_socket_options(&stream)?;
-            let address = read_proxy_header(&context, socket_address, &mut stream).await?;
-            Ok((address, context.limits.check_address(address)?))
+            address = read_proxy_header(&context, socket_address, &mut stream).await?;
+            Ok(context.limits.check_address(address)?)
         };
-        match self.before_deadline(establish).await {
-            Ok((address, address_permit)) => {
-                self.peer.address = address;
+        let result = self.before_deadline(establish).await;
+        self.peer.address = address;
+        match result {
+            Ok(address_permit) => {
                 self.peer.may_be_remote = is_forwarded_from_remote(&context, socket_address);
                 Some(Established { stream, incoming: self.into_incoming(), address_permit })
             }
