@@ -256,7 +256,7 @@ fn parse_role(info: &str) -> ServerRole {
     // Set a bit, because a value of all zeros means "no term".
     term[0] |= 1;
     ServerRole {
-        is_master: field("role") == Some("master") && field("loading") != Some("1"),
+        is_master: field("role") == Some("master"),
         term: MasterTerm(term),
         replicas: field("connected_slaves").and_then(|count| count.parse().ok()).unwrap_or(0),
     }
