@@ -1070,6 +1070,56 @@ fn two_integrations_cannot_have_the_same_client_id_or_folder() {
     }
 }
 
+/// Sluice cannot tell whether two addresses belong to the same broker.
+#[test]
+fn no_other_bridge_can_use_the_client_id_of_a_receiver() {
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let save = |draft: &Value| operator.post("/api/integration?check=false", draft).ok();
+    let bridge = |port: u16, client_id: &str, filters: &[&str]| {
+        let mut draft = receiving_bridge(port, filters);
+        draft["name"] = json!(format!("port {port}"));
+        draft["enabled"] = json!(false);
+        draft["configuration"]["topicFilters"] = json!(["out"]);
+        draft["configuration"]["clientConfiguration"]["clientId"] = json!(client_id);
+        draft
+    };
+    save(&bridge(1, "plant", &["a"]));
+    for draft in [bridge(2, "plant", &["b"]), bridge(2, "plant-receiver", &[])] {
+        let message = refusal(&operator, &draft);
+        assert!(message.starts_with("clientConfiguration.clientId: "), "{message}");
+    }
+    // A bridge that only sends has no session that could lose messages.
+    save(&bridge(2, "plant", &[]));
+}
+
+#[test]
+fn an_interrupted_resend_says_how_many_dead_letters_were_sent() {
+    let posts = AtomicUsize::new(0);
+    let service = HttpService::start(move |request| {
+        let is_post = request.line.starts_with("POST");
+        let status = match is_post.then(|| posts.fetch_add(1, Ordering::SeqCst)) {
+            Some(0..3) => 400,
+            Some(3..5) | None => 200,
+            Some(5..) => 503,
+        };
+        (status, String::new())
+    });
+    let broker = operator::start().start();
+    let operator = Operator::login(&broker);
+    let mut draft = integration(&service, "#");
+    draft["configuration"]["batch"] = json!({ "maxMessages": 1 });
+    let path = create(&operator, &draft);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
+    for _ in 0..3 {
+        publisher.publish("t", "1", 1);
+    }
+    broker.eventually("all are rejected", |_| operator.get(&path).ok()["deadLetters"] == 3);
+    let response = operator.post(&format!("{path}/dead-letters/send"), &json!({}));
+    assert!(response.text.contains("stopped after 2 of 3 dead letters"), "{}", response.text);
+    assert_eq!(operator.get(&path).ok()["deadLetters"], 1);
+}
+
 /// The other broker would otherwise keep the old subscriptions in the bridge's persistent session.
 #[test]
 fn a_bridge_unsubscribes_from_filters_that_were_removed() {

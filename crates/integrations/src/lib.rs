@@ -203,13 +203,18 @@ pub struct ExclusiveResource {
 }
 
 impl ExclusiveResource {
-    /// The resource that a target with these settings needs, if any.
-    pub fn of(kind: &str, configuration: &Value) -> Option<Self> {
+    /// The resources that a target with these settings needs.
+    pub fn of(kind: &str, configuration: &Value) -> Vec<Self> {
         let mut settings = ConfigReader::new(configuration, &[]);
         match kind {
-            "FILE" => Some(Self { field: file::FOLDER, name: settings.text(file::FOLDER)?.into() }),
-            "MQTT" => mqtt::remote_session(&mut settings),
-            _ => None,
+            "FILE" => {
+                let folder = settings.text(file::FOLDER);
+                Vec::from_iter(folder.map(|name| Self { field: file::FOLDER, name: name.into() }))
+            }
+            "MQTT" => {
+                mqtt::remote_sessions(&mut settings, !receive_filters(configuration).is_empty())
+            }
+            _ => Vec::new(),
         }
     }
 }

@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 pub use self::receiver::receive_filters;
-use self::receiver::{ORIGIN, Receiver};
+use self::receiver::{ORIGIN, RECEIVER_SUFFIX, Receiver};
 use self::session::{BridgeError, BridgeSession, Publication};
 use crate::batch::TargetBatch;
 use crate::config_reader::ConfigReader;
@@ -296,13 +296,26 @@ fn read_port(settings: &mut ConfigReader<'_>, has_tls: bool) -> u16 {
     settings.number("clientConfiguration.port", default, 1..=65_535) as u16
 }
 
-/// Identifies the session of a bridge on the other broker.
-pub(crate) fn remote_session(settings: &mut ConfigReader<'_>) -> Option<ExclusiveResource> {
-    let host = settings.text(HOST)?.to_ascii_lowercase();
+/// Identifies the sessions of a bridge on the other broker.
+pub(crate) fn remote_sessions(
+    settings: &mut ConfigReader<'_>,
+    receives: bool,
+) -> Vec<ExclusiveResource> {
+    let (Some(host), Some(client_id)) = (settings.text(HOST), settings.text(CLIENT_ID)) else {
+        return Vec::new();
+    };
     let has_tls = settings.flag(credentials::SSL, false);
     let port = read_port(settings, has_tls);
-    let client_id = settings.text(CLIENT_ID)?;
-    Some(ExclusiveResource { field: CLIENT_ID, name: format!("{host}:{port}/{client_id}") })
+    let mut names = vec![format!("{}:{port}/{client_id}", host.to_ascii_lowercase())];
+    // Sharing a receiver's session loses messages, and one broker can have many addresses. So the
+    // client ID of a receiver must be unique regardless of the address.
+    if receives {
+        names.push(format!("{client_id}{RECEIVER_SUFFIX}"));
+    }
+    if client_id.ends_with(RECEIVER_SUFFIX) {
+        names.push(client_id.to_owned());
+    }
+    names.into_iter().map(|name| ExclusiveResource { field: CLIENT_ID, name }).collect()
 }
 
 impl RemoteBroker {

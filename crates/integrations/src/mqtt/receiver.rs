@@ -39,6 +39,8 @@ const TOPIC: &str = "clientConfiguration.receiveTopicName";
 /// ignores received messages that carry this second value.
 pub(super) const ORIGIN: &str = "sluice-bridge";
 
+/// The receiver's client ID is that of the bridge, followed by this suffix.
+pub(super) const RECEIVER_SUFFIX: &str = "-receiver";
 /// How long the other broker keeps messages while Sluice is down.
 const SESSION_EXPIRY_S: u32 = 7 * 24 * 3600;
 /// The maximum number of unacknowledged messages from the other broker.
@@ -309,7 +311,7 @@ fn check_local_topic(template: &Template, settings: &mut ConfigReader<'_>) {
 }
 
 fn receiver_id(broker: &RemoteBroker) -> String {
-    format!("{}-receiver", broker.connect.client_id)
+    format!("{}{RECEIVER_SUFFIX}", broker.connect.client_id)
 }
 
 /// Ends the session of a bridge that no longer receives messages. If this fails, the session

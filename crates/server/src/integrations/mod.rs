@@ -557,14 +557,15 @@ impl Integrations {
 
     /// Returns an error if another integration already uses the draft's folder or MQTT client ID.
     fn conflict(&self, draft: &Draft) -> Option<FieldError> {
-        let resource = ExclusiveResource::of(&draft.r#type, &draft.configuration)?;
-        let other = self.all().into_iter().find(|other| {
-            Some(&other.id) != draft.id.as_ref()
-                && ExclusiveResource::of(&other.r#type, &other.configuration).as_ref()
-                    == Some(&resource)
-        })?;
-        let reason = format!("already used by the integration {}", other.name);
-        Some(FieldError { field: resource.field.into(), reason })
+        let needed = ExclusiveResource::of(&draft.r#type, &draft.configuration);
+        let mut others =
+            self.all().into_iter().filter(|other| Some(&other.id) != draft.id.as_ref());
+        others.find_map(|other| {
+            let used = ExclusiveResource::of(&other.r#type, &other.configuration);
+            let resource = needed.iter().find(|resource| used.contains(resource))?;
+            let reason = format!("already used by the integration {}", other.name);
+            Some(FieldError { field: resource.field.into(), reason })
+        })
     }
 
     /// Checks the settings and the connection to the target. Returns what would be sent for an
@@ -709,26 +710,28 @@ impl Integrations {
         let (mut start, mut deleted) = (0, 0);
         while start < messages.len() {
             let end = start + settings.batch_len(messages[start..].iter().map(worker::size));
-            deleted += self
-                .resend_batch(id, &*target, &letters[start..end], &messages[start..end])
-                .await?;
+            let (outcomes, error) = match target.deliver(&messages[start..end]).await {
+                Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),
+                Err(error) => (error.outcomes, Some(error.message)),
+            };
+            deleted += self.update_dead_letters(id, &letters[start..end], outcomes).await?;
+            if let Some(error) = error {
+                let total = letters.len();
+                let reason = format!("stopped after {deleted} of {total} dead letters: {error}");
+                return Err(invalid("clientConfiguration", reason));
+            }
             start = end;
         }
         Ok(deleted)
     }
 
-    /// Resends one batch for [`Self::send_dead_letters`]. `messages[i]` comes from `letters[i]`.
-    async fn resend_batch(
+    /// Stores the outcomes of resent dead letters. Returns how many of them it has deleted.
+    async fn update_dead_letters(
         &self,
         id: &str,
-        target: &dyn Target,
         letters: &[Arc<DeadLetter>],
-        messages: &[Message],
+        outcomes: Vec<Option<Outcome>>,
     ) -> Result<usize, IntegrationError> {
-        let (outcomes, error) = match target.deliver(messages).await {
-            Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),
-            Err(error) => (error.outcomes, Some(error.message)),
-        };
         let is_done = |(_, outcome): &(&Arc<DeadLetter>, &Option<Outcome>)| match outcome {
             Some(Outcome::Delivered | Outcome::Skipped) => true,
             Some(Outcome::Rejected(_)) | None => false,
@@ -754,10 +757,7 @@ impl Integrations {
         if !rejected.is_empty() {
             self.store.add_dead_letters(id, &rejected).await?;
         }
-        match error {
-            Some(error) => Err(invalid("clientConfiguration", error)),
-            None => Ok(done.len()),
-        }
+        Ok(done.len())
     }
 
     /// Deletes the dead letters with these numbers, or all of them if `numbers` is `None`.
