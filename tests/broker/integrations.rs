@@ -1035,6 +1035,7 @@ fn bridge_settings_that_cannot_work_are_reported_when_saving() {
         ("topicName", json!("cloud/#"), "topicName"),
         ("receiveTopicName", json!("cloud/+/${topic}"), "receiveTopicName"),
         ("receiveTopicName", json!("$SYS/${topic}"), "receiveTopicName"),
+        ("receiveTopicFilters", json!(["$SYS/#"]), "receiveTopicName"),
         ("receiveTopicName", json!("${clientId}"), "receiveTopicName"),
         ("receiveTopicName", json!("${'x' + id}"), "receiveTopicName"),
         ("credentials", json!({ "username": "u", "password": "p" }), "credentials.type"),

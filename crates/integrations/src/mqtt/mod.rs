@@ -37,6 +37,9 @@ const CLIENT_ID: &str = "clientConfiguration.clientId";
 const HOST: &str = "clientConfiguration.host";
 const TOPIC: &str = "clientConfiguration.topicName";
 
+/// The user property with the message ID, which lets subscribers recognize duplicates.
+const MESSAGE_ID: &str = "sluice-id";
+
 pub(crate) struct MqttTarget {
     broker: RemoteBroker,
     /// If `None`, each message keeps its original topic.
@@ -138,6 +141,7 @@ impl MqttTarget {
 
     fn properties(&self, message: &Message) -> Result<Vec<u8>, String> {
         let is_raw_payload = self.format.is_raw_payload();
+        let id = message.id.to_string();
         let mut properties = Vec::new();
         let mut put = |property| {
             put_forwarded_property(&mut properties, property).map_err(|error| error.to_string())
@@ -158,6 +162,7 @@ impl MqttTarget {
         for (name, value) in &message.user_properties {
             put(ForwardedProperty::User(name, value))?;
         }
+        put(ForwardedProperty::User(MESSAGE_ID, &id))?;
         if self.receiver.is_some() {
             // Unlike the origin ID, the client ID lets the receiver recognize the message after a
             // restart.

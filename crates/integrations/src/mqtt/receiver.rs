@@ -85,6 +85,9 @@ impl Receiver {
         }
         if let Some(template) = &topic {
             check_local_topic(template, settings);
+        } else if filters.iter().any(|filter| is_reserved(filter.plain())) {
+            let reason = "required for topics that start with $, for example remote/${topic}";
+            settings.error_when_saving(TOPIC, reason);
         }
         Some(Self { filters, topic, unreleased: Mutex::default() })
     }

@@ -173,6 +173,8 @@ impl BridgeSession {
         let mut next = 0;
         // Maps packet IDs to indexes in `messages`.
         let mut in_flight = HashMap::new();
+        // Maps a topic to the index of its last QoS 2 message, until the PUBREC for it arrives.
+        let mut awaiting_pubrec = HashMap::new();
         let mut packets = Vec::new();
         let mut retry_reason = None;
         let mut sent_at_qos_0 = Vec::new();
@@ -180,8 +182,18 @@ impl BridgeSession {
         loop {
             while next < messages.len() && in_flight.len() < self.max_in_flight {
                 if outcomes[next].is_none() {
+                    let Publication { topic, qos, .. } = messages[next];
+                    let is_qos_2 = self.max_qos.min(*qos) == QoS::ExactlyOnce;
+                    // A broker may hold a QoS 2 message until its PUBREL, so a message with a lower
+                    // QoS could overtake it.
+                    if !is_qos_2 && awaiting_pubrec.contains_key(topic) {
+                        break;
+                    }
                     match self.encode(messages[next], &mut packets) {
-                        Ok(Some(id)) => drop(in_flight.insert(id, next)),
+                        Ok(Some(id)) => {
+                            in_flight.insert(id, next);
+                            awaiting_pubrec.extend(is_qos_2.then_some((topic, next)));
+                        }
                         Ok(None) => sent_at_qos_0.push(next),
                         Err(reason) => outcomes[next] = Some(Outcome::Rejected(reason)),
                     }
@@ -199,6 +211,9 @@ impl BridgeSession {
             };
             let Response::Ack(kind, ack) = response else { continue };
             let Some(index) = in_flight.get(&ack.packet_id).copied() else { continue };
+            if awaiting_pubrec.get(&messages[index].topic) == Some(&index) {
+                awaiting_pubrec.remove(&messages[index].topic);
+            }
             // A PUBCOMP does not show that the broker still accepts messages, because the broker
             // checked the permissions earlier, before it sent PUBREC.
             if kind != AckKind::Pubcomp && !is_error(ack.reason) {

@@ -86,8 +86,8 @@ async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
     let outcomes = target.deliver(&messages).await.expect("all outcomes are known");
     assert!(matches!(&outcomes[2], Outcome::Rejected(_)), "{outcomes:?}");
     assert_eq!(outcomes.iter().filter(|outcome| **outcome == Outcome::Delivered).count(), 3);
-    // The subscriber was offline, so it misses the QoS 0 message. The broker forwards the QoS 2
-    // message only after its PUBREL, so that message may arrive after the QoS 1 message.
+    // The subscriber was offline, so it misses the QoS 0 message. The other two have different
+    // topics, so they can arrive in any order.
     let mut received = subscriber.receive(2).await;
     received.sort_by_key(|message| message["qos"] != 2);
     assert_eq!((&received[0]["topic"], &received[0]["qos"]), (&"plant-1/a/b".into(), &2.into()));
@@ -96,7 +96,25 @@ async fn messages_keep_their_properties_when_the_topic_is_rewritten() {
     assert_eq!(properties["content-type"], "application/json");
     assert_eq!(properties["response-topic"], "reply");
     assert_eq!(properties["user-properties"]["unit"], "C");
+    assert_eq!(properties["user-properties"]["sluice-id"], messages[0].id.to_string());
     assert_eq!((&received[1]["topic"], &received[1]["qos"]), (&"plant-1/a".into(), &1.into()));
+}
+
+/// Mosquitto forwards a QoS 2 message only after its PUBREL.
+#[tokio::test]
+async fn a_lower_qos_does_not_overtake_qos_2() {
+    if !is_installed("mosquitto") {
+        return;
+    }
+    let server = mosquitto("allow_anonymous true\nqueue_qos0_messages true").await;
+    let subscriber = Subscriber::new(&server, "1");
+    let sent = [("a", 2), ("b", 2), ("c", 1), ("d", 2), ("e", 0), ("f", 1)];
+    let messages = sent.map(|(payload, qos)| message("t", payload.as_bytes(), qos));
+    let outcomes = target(&server, json!({})).deliver(&messages).await;
+    assert_eq!(outcomes, Ok(vec![Outcome::Delivered; 6]));
+    let received = subscriber.receive(6).await;
+    let payloads = received.iter().filter_map(|message| message["payload"].as_str());
+    assert_eq!(payloads.collect::<String>(), "abcdef");
 }
 
 /// Without loop detection, bridges that send to each other, or to their own broker, would forward a
