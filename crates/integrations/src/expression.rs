@@ -6,8 +6,8 @@ use std::thread;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use cel::common::ast::{EntryExpr, Expr};
-use cel::{Context, Env, ExecutionError, IdedExpr, Program};
+use cel::common::ast::{CallExpr, EntryExpr, Expr, operators};
+use cel::{Context, Env, ExecutionError, IdedExpr};
 use serde_json::{Map, Value};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -143,7 +143,7 @@ pub(crate) enum Expression {
     /// bypass the interpreter and return numbers exactly as they are in the payload.
     Path { variable: String, steps: Vec<String> },
     Program {
-        program: Program,
+        program: IdedExpr,
         /// The variables that the program uses. Only these are computed for a message.
         variables: Vec<&'static str>,
     },
@@ -210,9 +210,13 @@ impl Expression {
             for variable in variables {
                 cel_context.add_variable_from_value(*variable, context.cel_variable(variable));
             }
-            match program.execute(&cel_context) {
+            match cel_context.resolve(program) {
                 Ok(value) => from_cel(&value).map_err(EvaluationError::Other),
                 Err(ExecutionError::NoSuchKey(_)) => Err(EvaluationError::MissingField),
+                // The expression selects a field of a value that is not an object.
+                Err(ExecutionError::NoSuchOverload(error)) if error.function() == "_._" => {
+                    Err(EvaluationError::MissingField)
+                }
                 Err(error) => Err(EvaluationError::Other(error.to_string())),
             }
         })
@@ -220,14 +224,16 @@ impl Expression {
 }
 
 /// Compiles an expression on a dedicated thread, because the parser needs a large stack.
-fn compile(text: &str) -> Result<Program, String> {
+fn compile(text: &str) -> Result<IdedExpr, String> {
     let compile = || {
         let program = ENVIRONMENT.compile(text).map_err(|error| {
             let text = error.to_string();
             format!("invalid expression: {}", text.lines().next().unwrap_or_default())
         })?;
         check(program.expression(), 0)?;
-        Ok(program)
+        let mut expression = program.expression().clone();
+        guard_has(&mut expression);
+        Ok(expression)
     };
     thread::scope(|scope| {
         let thread = thread::Builder::new().stack_size(COMPILER_STACK_BYTES);
@@ -270,6 +276,43 @@ fn check(expression: &IdedExpr, depth: usize) -> Result<(), String> {
             EntryExpr::StructField(field) => check(&field.value, depth + 1),
         }),
         Expr::Struct(_) => Err("struct literals are not supported".into()),
+    }
+}
+
+/// Rewrites `has(x.f)` as `type(x) == map && has(x.f)`. In CEL, `has` fails unless `x` is an object,
+/// but a payload can be of any type.
+fn guard_has(expression: &mut IdedExpr) {
+    let id = expression.id;
+    let call = |name: &str, args| IdedExpr {
+        id,
+        expr: Expr::Call(CallExpr { func_name: name.into(), target: None, args }),
+    };
+    match &mut expression.expr {
+        // `x` itself is not rewritten, because each level would double the size of the expression.
+        Expr::Select(select) if select.test => {
+            let operand_type = call("type", vec![*select.operand.clone()]);
+            let map = IdedExpr { id, expr: Expr::Ident("map".into()) };
+            let is_object = call(operators::EQUALS, vec![operand_type, map]);
+            *expression = call(operators::LOGICAL_AND, vec![is_object, expression.clone()]);
+        }
+        Expr::Select(select) => guard_has(&mut select.operand),
+        Expr::Call(call) => {
+            call.args.iter_mut().chain(call.target.as_deref_mut()).for_each(guard_has);
+        }
+        Expr::List(list) => list.elements.iter_mut().for_each(guard_has),
+        Expr::Map(map) => {
+            for entry in &mut map.entries {
+                if let EntryExpr::MapEntry(entry) = &mut entry.expr {
+                    guard_has(&mut entry.key);
+                    guard_has(&mut entry.value);
+                }
+            }
+        }
+        Expr::Unspecified
+        | Expr::Ident(_)
+        | Expr::Literal(_)
+        | Expr::Comprehension(_)
+        | Expr::Struct(_) => {}
     }
 }
 
@@ -457,6 +500,23 @@ mod tests {
             "type(topic) == string && type([]) == list && type({}) != null_type",
         ] {
             assert!(is_true(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_value_that_is_not_an_object_has_no_fields() {
+        for payload in ["21.5", "online", "[1]", "null", "{}"] {
+            let message = Message { payload: payload.into(), ..Message::default() };
+            for (text, expected) in [
+                ("has(payload.t)", Value::from(false)),
+                ("!has(payload.t)", true.into()),
+                ("[has(payload.t) ? payload.t : 0.0][0]", 0.into()),
+                ("payload.t > 1.0", Value::Null),
+            ] {
+                let expression = Expression::parse(text).expect("it is valid");
+                let value = expression.value(&ExpressionContext::new(&message));
+                assert_eq!(value, Ok(expected), "{text} for {payload}");
+            }
         }
     }
 
