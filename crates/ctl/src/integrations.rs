@@ -109,7 +109,7 @@ fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
     let status = |name: &'static str| move |entry: &Value| text(&entry["status"][name]);
     let oldest = |entry: &Value| oldest_age(&entry["status"]);
     let loss = |entry: &Value| data_loss(&entry["status"]);
-    let columns: [TableColumn<'_>; 10] = [
+    let columns: [TableColumn<'_>; 11] = [
         ("NAME", &field("name")),
         ("TYPE", &field("type")),
         ("STATE", &status("state")),
@@ -118,6 +118,7 @@ fn show_list(page: &Value, earlier: &Value, output: &Output) -> Result<()> {
         ("WAITING", &status("lagMessages")),
         ("OLDEST", &oldest),
         ("DATA LOSS", &loss),
+        ("LOST", &status("lost")),
         ("REJECTED", &field("deadLetters")),
         ("ERROR", &status("error")),
     ];

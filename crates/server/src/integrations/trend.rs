@@ -14,6 +14,9 @@ const WINDOW_MS: u64 = 60_000;
 const RECENT_MS: u64 = 4000;
 /// Samples that are closer together than this yield no meaningful rate.
 const MIN_PERIOD_MS: u64 = 1000;
+/// Storage deletes many messages at once, so a full backlog can be as small as this share of its
+/// limit.
+const FULL_PERCENT: u64 = 90;
 
 /// The backlog at one point in time.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +35,8 @@ pub(super) struct Sample {
 #[derive(Debug, Default)]
 pub(super) struct BacklogTrend {
     samples: VecDeque<Sample>,
-    /// The time of the last sample in which `lost` had increased.
+    /// The time of the last sample in which `lost` had increased. Cleared when the integration has
+    /// caught up.
     last_loss_ms: Option<u64>,
 }
 
@@ -41,6 +45,8 @@ impl BacklogTrend {
         let has_lost = self.samples.back().is_some_and(|last| sample.lost > last.lost);
         if has_lost {
             self.last_loss_ms = Some(sample.at_ms);
+        } else if sample.keeps_up {
+            self.last_loss_ms = None;
         }
         // A backlog does not grow while the integration keeps up, or while it is at a limit.
         // Samples from such a time would dilute the rate of the change that follows.
@@ -54,6 +60,10 @@ impl BacklogTrend {
     /// The time until loss for an integration that sends nothing. `age_ms` is the current age of
     /// its oldest unsent message.
     pub(super) fn time_until_loss_if_stopped(&self, limits: RetentionLimits, age_ms: u64) -> u64 {
+        let is_full = |last: &Sample| last.bytes >= limits.max_bytes / 100 * FULL_PERCENT;
+        if self.last_loss_ms.is_some() && self.samples.back().is_some_and(is_full) {
+            return 0;
+        }
         let until_too_old = max_age_ms(limits).saturating_sub(age_ms);
         let until_full = self.samples.front().and_then(|first| self.until_full(first, limits));
         until_full.map_or(until_too_old, |until_full| until_full.min(until_too_old))
@@ -165,6 +175,17 @@ mod tests {
         trend.add(Sample { lost: 3, ..sample(5, 985, 10) });
         assert_eq!(trend.time_until_loss_if_sending(LIMITS), Some(0));
         assert_eq!(trend.time_until_loss_if_stopped(LIMITS, 10_000), 0);
+    }
+
+    #[test]
+    fn a_backlog_stays_full_while_nobody_publishes() {
+        let mut trend = trend(&[(0, 500, 10)]);
+        for at_s in [5, 10, 15] {
+            trend.add(Sample { lost: 3, ..sample(at_s, 985, 10) });
+        }
+        assert_eq!(trend.time_until_loss_if_stopped(LIMITS, 10_000), 0);
+        let raised = RetentionLimits { max_bytes: 2000, ..LIMITS };
+        assert_eq!(trend.time_until_loss_if_stopped(raised, 10_000), 490_000);
     }
 
     #[test]

@@ -57,6 +57,7 @@ function list() {
       { title: 'Waiting', cell: ({ status }) => status && waiting(status) },
       { title: 'Data loss', class: 'wide', cell: dataLoss },
       { title: 'Per second', class: 'number wide', cell: (row) => number(rates(row)) },
+      { title: 'Lost', class: 'number wide', cell: ({ status }) => status && number(status.lost) },
       { title: 'Rejected', class: 'number', cell: ({ deadLetters }) => number(deadLetters) },
       { title: 'Type', class: 'wide', sort: 'type', cell: ({ type }) => type },
     ],
@@ -96,8 +97,8 @@ function details(id) {
     return [
       heading(name,
         action('Edit', () => edit(integration, main.refresh)),
-        enabled ? action('Pause', control('pause', 'Sending is paused'))
-          : action('Resume', control('resume', 'Sending has resumed')),
+        enabled ? action('Pause', control('pause', 'The integration is paused'))
+          : action('Resume', control('resume', 'The integration has resumed')),
         configuration.topicFilters.length > 0 && action('Send an example', () => sendExample(path, configuration)),
         action('Rewind…', () => rewind(path, main.refresh)),
         action('Delete', () => remove(path, name))),
@@ -152,7 +153,7 @@ function deadLetterList(path, onDone) {
     actions: [action('Retry rejected messages', () => send({})), action('Delete all', forgetAll)],
     columns: [
       { title: 'Time', cell: ({ rejectedTime }) => ago(rejectedTime) },
-      { title: 'Reason', cell: ({ reason }) => reason },
+      { title: 'Reason', cell: ({ reason }) => h('span.reason', reason) },
       { title: 'Topic', cell: ({ topic }) => topicLink(topic) },
       { title: 'Client', class: 'wide', cell: ({ clientId }) => clientLink(clientId) },
       { title: 'Payload', class: 'wide', cell: (row) => payloadButton(row) },
@@ -281,6 +282,7 @@ async function edit(integration, onDone) {
     } catch (error) {
       render(result, problem(error));
     }
+    result.scrollIntoView({ block: 'nearest' });
   };
   // Without this, Enter would save the integration.
   const testOnEnter = (event) => {
@@ -290,10 +292,13 @@ async function edit(integration, onDone) {
   };
   const http = h('div.fields', { hidden: type !== 'HTTP' },
     field('URL', input('restEndpointUrl', { value: restEndpointUrl, type: 'url', placeholder: 'https://example.com/events' })),
-    field('Requests', select('requestFormat', FORMATS, requestFormat)));
-  const settings = h('textarea', { name: 'others', rows: 6, spellcheck: 'false' }, shown);
+    field('Requests', select('requestFormat', FORMATS, requestFormat, { required: true })));
+  const settings = h('textarea', { name: 'others', rows: 6, spellcheck: 'false', onchange: moveToFields }, shown);
   const typeChanged = ({ target }) => {
     http.hidden = target.value !== 'HTTP';
+    // The browser validates a hidden input, unless it is disabled.
+    for (const control of http.querySelectorAll('input, select')) control.disabled = http.hidden;
+    render(result);
     if (!integration) settings.value = JSON.stringify({ clientConfiguration: EXAMPLES[target.value] }, null, 2) ?? '{}';
   };
   ask({
@@ -319,6 +324,26 @@ async function edit(integration, onDone) {
       return `${saved.name} is saved`;
     },
   });
+}
+
+/** Moves settings from the JSON text to their own fields, which would otherwise override them. */
+function moveToFields({ target }) {
+  const fields = target.form.elements;
+  let others;
+  try {
+    others = JSON.parse(target.value);
+  } catch {
+    return; // `draft` reports the error.
+  }
+  const move = (object, name, to) => {
+    if (object?.[name] === undefined) return;
+    to.value = [object[name]].flat().join('\n');
+    delete object[name];
+    target.value = JSON.stringify(others, null, 2);
+  };
+  move(others, 'topicFilters', fields.topics);
+  move(others?.clientConfiguration, 'restEndpointUrl', fields.restEndpointUrl);
+  move(others?.clientConfiguration, 'requestFormat', fields.requestFormat);
 }
 
 function draft(form, integration) {
