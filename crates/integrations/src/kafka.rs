@@ -173,6 +173,18 @@ struct DeliveryContext {
     connect_error: Mutex<Option<FieldError>>,
 }
 
+impl DeliveryContext {
+    /// Adds the cause to a timeout, if it is known.
+    fn describe(&self, error: &KafkaError) -> String {
+        match (error.rdkafka_error_code(), &*self.connect_error.lock()) {
+            (Some(RDKafkaErrorCode::MessageTimedOut), Some(cause)) => {
+                format!("Kafka did not confirm the messages in time: {}", cause.reason)
+            }
+            _ => error.to_string(),
+        }
+    }
+}
+
 /// Connection errors are logged only at debug level, because they are repeated several times per
 /// second while Kafka is down. The outage is still reported: [`KafkaTarget::send`] returns an error
 /// when messages time out.
@@ -304,14 +316,14 @@ impl KafkaTarget {
     async fn send(
         &self,
         items: &[PreparedMessage<'_, KafkaRecord>],
-    ) -> (Vec<Option<Outcome>>, Option<KafkaError>) {
+    ) -> (Vec<Option<Outcome>>, Option<String>) {
         let enqueuing = self.round.read().await;
         if self.is_idempotent && !self.linger.is_zero() {
             tokio::time::sleep(self.linger).await;
         }
         let producer = match self.producer() {
             Ok(producer) => producer,
-            Err(error) => return (vec![None; items.len()], Some(error)),
+            Err(error) => return (vec![None; items.len()], Some(error.to_string())),
         };
         let batch_bytes = producer.context().batch_bytes;
         let fills_batch =
@@ -332,13 +344,18 @@ impl KafkaTarget {
             }
         }
         drop(enqueuing);
+        let context = Arc::clone(producer.context());
         self.finish_round(producer, finished).await;
         let mut reports = collector.reports.lock();
         if reports.needs_smaller_batches {
             // Shrink the batches to a quarter at once, because each step costs a retry.
             self.batch_bytes.fetch_min(batch_bytes / 4, Ordering::Relaxed);
         }
-        (std::mem::take(&mut reports.outcomes), reports.error.take())
+        if reports.error.is_none() {
+            *context.connect_error.lock() = None;
+        }
+        let error = reports.error.as_ref().map(|error| context.describe(error));
+        (std::mem::take(&mut reports.outcomes), error)
     }
 
     /// Sends the enqueued records, and waits for `reported`, which resolves when all of the
@@ -769,6 +786,19 @@ mod tests {
             let outcomes = target.deliver(&[Message { topic, ..Message::default() }]).await;
             assert!(matches!(outcomes.as_deref(), Ok([Outcome::Rejected(_)])), "{outcomes:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_timeout_says_why_kafka_cannot_be_reached() {
+        let configuration = json!({ "clientConfiguration": {
+            "bootstrapServers": "127.0.0.1:1",
+            "topic": "t",
+            "otherProperties": { "message.timeout.ms": "2000" },
+        }});
+        let target = crate::open("KAFKA", &configuration, &TargetRestrictions::default());
+        let sent = target.expect("valid settings").deliver(&[Message::default()]).await;
+        let error = sent.expect_err("nothing listens on this port");
+        assert!(error.message.contains("127.0.0.1:1"), "{error:?}");
     }
 
     #[test]

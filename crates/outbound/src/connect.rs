@@ -32,6 +32,27 @@ pub enum ConnectError {
     ServerName,
     #[error("TLS handshake failed: {0}")]
     Tls(io::Error),
+    #[error("TLS handshake failed: {0}; check that this port uses TLS")]
+    NotTls(io::Error),
+    #[error(
+        "TLS handshake failed: the server's own certificate is marked as a CA; create it with \
+         basicConstraints=CA:FALSE"
+    )]
+    CaAsServerCertificate,
+}
+
+impl ConnectError {
+    fn from_handshake(error: io::Error) -> Self {
+        match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            // The server has answered in another protocol, or has closed the connection.
+            Some(rustls::Error::InvalidMessage(_)) | None => Self::NotTls(error),
+            // rustls has no variant for this error of its certificate verifier.
+            Some(_) if error.to_string().contains("CaUsedAsEndEntity") => {
+                Self::CaAsServerCertificate
+            }
+            Some(_) => Self::Tls(error),
+        }
+    }
 }
 
 /// A connection, encrypted or not.
@@ -60,7 +81,7 @@ impl Endpoint {
         let Some(config) = &self.tls else { return Ok(Box::new(stream)) };
         let name = ServerName::try_from(self.host.clone()).map_err(|_| ConnectError::ServerName)?;
         let encrypted = TlsConnector::from(Arc::clone(config)).connect(name, stream).await;
-        Ok(Box::new(encrypted.map_err(ConnectError::Tls)?))
+        Ok(Box::new(encrypted.map_err(ConnectError::from_handshake)?))
     }
 
     /// Returns the addresses of the server. Private addresses are filtered out here rather than

@@ -64,7 +64,7 @@ pub enum RequestError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// The connection failed before a response arrived.
-    #[error("connection failed: {0}")]
+    #[error("connection failed: {}", root_cause(.0))]
     NoResponse(hyper::Error),
     #[error("invalid response: {0}")]
     InvalidResponse(Box<dyn std::error::Error + Send + Sync>),
@@ -72,6 +72,11 @@ pub enum RequestError {
     InvalidPath,
     #[error("no response within {} ms", .0.as_millis())]
     Timeout(Duration),
+}
+
+/// hyper's own message often says only "connection error".
+fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 impl HttpClient {

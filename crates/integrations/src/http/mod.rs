@@ -3,7 +3,10 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
+use hyper::header::{
+    AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER,
+    TRANSFER_ENCODING,
+};
 use hyper::{Method, Uri};
 use serde_json::{Value, json};
 use sluice_outbound::{HttpClient, HttpClientConfig, HttpResponse, RequestError, split_url};
@@ -343,6 +346,11 @@ fn read_headers(settings: &mut ConfigReader<'_>) -> Vec<(HeaderName, Template)> 
     for (name, value) in settings.pairs(HEADERS).into_iter().filter(|pair| !pair.1.is_empty()) {
         let parsed = name.parse::<HeaderName>().map_err(|_| "invalid header name".to_owned());
         match parsed.and_then(|name| Ok((name, Template::parse(value)?))) {
+            // A wrong value would truncate the body.
+            Ok((header, _)) if header == CONTENT_LENGTH || header == TRANSFER_ENCODING => {
+                let reason = "remove this header, because Sluice sets the length of the body";
+                settings.error_when_saving(&format!("{HEADERS}.{name}"), reason);
+            }
             Ok(header) => headers.push(header),
             Err(reason) => settings.error(&format!("{HEADERS}.{name}"), reason),
         }

@@ -287,6 +287,17 @@ async fn the_connection_check_finds_wrong_credentials_and_addresses() {
 }
 
 #[tokio::test]
+async fn the_connection_check_finds_a_port_without_tls() {
+    let url = Server::start(|_| status(200)).await.url.replace("http", "https");
+    let trusted = rcgen::generate_simple_self_signed([]).expect("a certificate").cert.pem();
+    let client = json!({"restEndpointUrl": url, "credentials": {"caCert": trusted}});
+    let target = open("HTTP", &json!({"clientConfiguration": client}), &Default::default());
+    let errors = target.expect("valid settings").check().await.expect_err("TLS fails");
+    assert_eq!(errors[0].field, "clientConfiguration.restEndpointUrl");
+    assert!(errors[0].reason.contains("uses TLS"), "{errors:?}");
+}
+
+#[tokio::test]
 async fn invalid_settings_are_reported_with_their_fields() {
     let errors = |client: Value, top_level: Value| -> Vec<(String, String)> {
         let mut configuration = top_level;
@@ -320,6 +331,10 @@ async fn invalid_settings_are_reported_with_their_fields() {
     let unknown = "unknown variable \"topik\", expected one of: topic, levels, payload";
     assert!(found[1].1.starts_with(unknown), "{found:?}");
     assert_eq!(errors(json!({}), json!({}))[0].0, "clientConfiguration.restEndpointUrl");
+    for name in ["Content-Length", "transfer-encoding"] {
+        let client = json!({"restEndpointUrl": "http://localhost", "headers": {name: "5"}});
+        assert_eq!(errors(client, json!({}))[0].0, format!("clientConfiguration.headers.{name}"));
+    }
     let credentials = json!({"type": "bearer", "token": "two\nlines"});
     let client = json!({"restEndpointUrl": "http://localhost", "credentials": credentials});
     assert_eq!(errors(client, json!({}))[0].0, "clientConfiguration.credentials.token");

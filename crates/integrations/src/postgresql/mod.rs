@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
-use tokio_postgres::{Client, Config, NoTls};
+use tokio_postgres::{Client, Config, NoTls, Row};
 
 use crate::batch::{Failure, PreparedMessage, TargetBatch};
 use crate::config_reader::ConfigReader;
@@ -53,6 +53,7 @@ pub(crate) struct PostgresqlTarget {
     endpoint: Endpoint,
     config: Config,
     format: Format,
+    table: String,
     statement: String,
     /// Converts the rows as `statement` does, but does not insert them.
     conversion: String,
@@ -68,12 +69,16 @@ struct DatabaseConnection {
 impl DatabaseConnection {
     /// Uses an explicit transaction, so that the server does not commit a statement that finishes
     /// after Sluice has stopped waiting for it.
-    async fn execute(&self, statement: &str, rows: &str) -> Result<(), tokio_postgres::Error> {
+    async fn execute(
+        &self,
+        statement: &str,
+        json: &str,
+    ) -> Result<Vec<Row>, tokio_postgres::Error> {
         self.client.batch_execute(BEGIN).await?;
-        let executed = self.client.query_typed(statement, &[(&rows, Type::TEXT)]).await;
+        let executed = self.client.query_typed(statement, &[(&json, Type::TEXT)]).await;
         let end = if executed.is_ok() { "COMMIT" } else { "ROLLBACK" };
         let ended = self.client.batch_execute(end).await;
-        executed.and(ended)
+        executed.and_then(|rows| ended.map(|()| rows))
     }
 }
 
@@ -134,6 +139,7 @@ impl PostgresqlTarget {
         Some(Self {
             endpoint: Endpoint { host, port, tls: tls.flatten(), only_public_addresses },
             config,
+            table: table.to_owned(),
             statement: insert_statement(table, format.field_names()),
             conversion: format!("SELECT count(*) FROM {}", converted_rows(table)),
             format,
@@ -146,14 +152,14 @@ impl PostgresqlTarget {
         if self.format.includes(context)? { self.format.json(context).map(Some) } else { Ok(None) }
     }
 
-    /// `rows` is a JSON array of objects.
-    async fn execute(&self, statement: &str, rows: &str) -> Result<(), PostgresError> {
+    /// Executes a statement whose only parameter is `json`.
+    async fn execute(&self, statement: &str, json: &str) -> Result<Vec<Row>, PostgresError> {
         let idle = self.idle.lock().pop().filter(|connection| !connection.client.is_closed());
         let connection = match idle {
             Some(connection) => connection,
             None => self.connect().await?,
         };
-        let result = timeout(TRANSACTION_TIMEOUT, connection.execute(statement, rows)).await;
+        let result = timeout(TRANSACTION_TIMEOUT, connection.execute(statement, json)).await;
         let result = result.map_err(|_| PostgresError::Timeout(TRANSACTION_TIMEOUT))?;
         let is_reusable = result.as_ref().err().is_none_or(is_rejection);
         if is_reusable {
@@ -162,8 +168,7 @@ impl PostgresqlTarget {
                 idle.push(connection);
             }
         }
-        result?;
-        Ok(())
+        Ok(result?)
     }
 
     async fn connect(&self) -> Result<DatabaseConnection, PostgresError> {
@@ -196,7 +201,7 @@ impl PostgresqlTarget {
         let rows = [b"[", rows.join(&b","[..]).as_slice(), b"]"].concat();
         let rows = String::from_utf8(rows).map_err(Failure::temporary)?;
         match self.execute(&self.statement, &rows).await {
-            Ok(()) => Ok(()),
+            Ok(_) => Ok(()),
             Err(PostgresError::Postgres(error)) => {
                 if is_rejection(&error) || self.is_conversion_error(&error, &rows).await {
                     return Err(Failure::Rejected(describe(&error)));
@@ -205,6 +210,18 @@ impl PostgresqlTarget {
             }
             Err(error) => Err(Failure::temporary(error)),
         }
+    }
+
+    /// Finds definitions that would make the table refuse every row.
+    async fn check_table(&self) -> Vec<FieldError> {
+        let columns: Vec<_> = self.format.field_names().collect();
+        let target = json!({ "table": quote_table(&self.table), "columns": columns });
+        // Ignore a failure, because inserts work without access to the system catalogs.
+        let rows = self.execute(include_str!("check_table.sql"), &target.to_string()).await;
+        let error = |row: Row| {
+            Some(FieldError { field: row.try_get(0).ok()?, reason: row.try_get(1).ok()? })
+        };
+        rows.into_iter().flatten().filter_map(error).collect()
     }
 
     /// Whether the values in `rows` have caused `error`. For arrays and types such as `tsvector`
@@ -280,9 +297,13 @@ fn field_error(error: &PostgresError) -> FieldError {
         Some(
             SqlState::UNDEFINED_TABLE
             | SqlState::INSUFFICIENT_PRIVILEGE
+            | SqlState::INVALID_SCHEMA_NAME
+            | SqlState::WRONG_OBJECT_TYPE
+            | SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE
+            | SqlState::FEATURE_NOT_SUPPORTED
             | SqlState::LOCK_NOT_AVAILABLE,
         ) => TABLE,
-        Some(SqlState::UNDEFINED_COLUMN) => FIELDS,
+        Some(SqlState::UNDEFINED_COLUMN | SqlState::GENERATED_ALWAYS) => FIELDS,
         Some(_) | None => HOST,
     };
     FieldError { field: field.into(), reason: error.to_string() }
@@ -310,7 +331,9 @@ impl Target for PostgresqlTarget {
             // Insert zero rows, because PostgreSQL checks privileges only when it executes a
             // statement.
             let inserted = self.execute(&self.statement, "[]").await;
-            inserted.map_err(|error| vec![field_error(&error)])
+            inserted.map_err(|error| vec![field_error(&error)])?;
+            let errors = self.check_table().await;
+            if errors.is_empty() { Ok(()) } else { Err(errors) }
         })
     }
 

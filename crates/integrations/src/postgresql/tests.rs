@@ -162,6 +162,63 @@ async fn the_check_reports_which_setting_is_wrong() {
     }
 }
 
+#[tokio::test]
+async fn the_check_finds_tables_that_would_refuse_every_row() {
+    let Some(server) = postgresql().await else { return };
+    let setup = "CREATE TABLE required (a int, b int NOT NULL); \
+                 CREATE TABLE generated (a int GENERATED ALWAYS AS IDENTITY); \
+                 CREATE DOMAIN present AS int NOT NULL; \
+                 CREATE TABLE domain (a int, b present DEFAULT 1); \
+                 CREATE TABLE deferred (a int UNIQUE DEFERRABLE); \
+                 CREATE VIEW constant AS SELECT 1 AS a; \
+                 CREATE TABLE defaults (a present NOT NULL, b serial, \
+                     c int GENERATED ALWAYS AS IDENTITY); \
+                 CREATE TABLE triggered (LIKE required); \
+                 CREATE FUNCTION fill() RETURNS trigger LANGUAGE plpgsql \
+                     AS 'BEGIN NEW.b = 1; RETURN NEW; END'; \
+                 CREATE TRIGGER fill BEFORE INSERT ON triggered FOR EACH ROW \
+                     EXECUTE FUNCTION fill()";
+    connect(&server).await.batch_execute(setup).await.expect("the tables are created");
+    for (table, field) in [
+        ("required", Some("fields")),
+        ("generated", Some("fields")),
+        ("domain", Some("fields")),
+        ("deferred", Some("clientConfiguration.table")),
+        ("constant", Some("clientConfiguration.table")),
+        ("defaults", None),
+        ("triggered", None),
+    ] {
+        let target = target(&server, "secret", table, json!({"a": "payload"}));
+        let errors = target.check().await.err().unwrap_or_default();
+        assert_eq!(errors.first().map(|error| &*error.field), field, "{table}: {errors:?}");
+        let is_inserted = target.deliver(&[message(1, "1")]).await == Ok(vec![Outcome::Delivered]);
+        assert_eq!(is_inserted, field.is_none(), "{table}");
+    }
+}
+
+/// `openssl req -x509` creates such a certificate by default.
+#[tokio::test]
+async fn the_check_explains_why_a_ca_certificate_cannot_identify_a_server() {
+    let key = rcgen::KeyPair::generate().expect("a key");
+    let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).expect("a valid name");
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let certificate = params.self_signed(&key).expect("a certificate").pem();
+    let files = [
+        ("postgresql.auto.conf", "ssl = on\n"),
+        ("server.crt", &certificate),
+        ("server.key", &key.serialize_pem()),
+    ];
+    let Some(server) = postgresql_with(&files).await else { return };
+    connect(&server).await;
+    let configuration = json!({"fields": {"a": "payload"}, "clientConfiguration": {
+        "host": "127.0.0.1", "port": server.port, "database": "postgres", "table": "t",
+        "ssl": true, "credentials": {"caCert": certificate},
+    }});
+    let target = open("POSTGRESQL", &configuration, &TargetRestrictions::default());
+    let errors = target.expect("valid settings").check().await.expect_err("TLS fails");
+    assert!(errors[0].reason.contains("CA:FALSE"), "{errors:?}");
+}
+
 /// INT-7: the server accepts the user `secured` only with TLS, a client certificate and a password.
 #[tokio::test]
 async fn rows_are_sent_over_tls() {
