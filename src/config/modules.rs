@@ -285,7 +285,7 @@ fn check(r: &mut Reader<'_>, config: &Config) {
         let budgets = ["listener.read_ahead_bytes", "listener.inbound_budget_bytes"];
         r.report_error(
             &budgets,
-            "the limit of the node must not be lower than that of one connection",
+            "the per-connection limit must not exceed the limit for the whole node",
         );
     }
     r.errors.extend(check_engine(config.storage.engine, cfg!(feature = "cluster")).err());

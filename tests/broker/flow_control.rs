@@ -493,7 +493,7 @@ fn messages_that_wait_too_long_for_credit_are_dropped() {
 }
 
 /// RM-2, MQTT-4.5.0-1: a client without a persistent session receives every message, even if it
-/// reads or acknowledges slowly.
+/// reads or acknowledges slowly, as long as its waiting messages stay within the limits.
 #[test]
 fn slow_clients_without_a_queue_receive_everything() {
     const MESSAGES: usize = 1000;
@@ -526,6 +526,8 @@ fn slow_clients_without_a_queue_receive_everything() {
 #[test]
 fn the_size_of_messages_waiting_for_credit_is_limited() {
     const MESSAGES: usize = 300;
+    // The total limit counts only the bytes above each client's high-water mark (64 KiB here), so
+    // both limits allow a similar number of messages.
     let limits = [
         ("MQTT_FLOW_CONTROL_DELAYED_QUEUE_MAX_BYTES", 200_000),
         ("MQTT_FLOW_CONTROL_DELAYED_QUEUE_TOTAL_BYTES", 100_000),

@@ -255,14 +255,14 @@ fn key_sets_are_loaded_only_from_a_trusted_server() {
     let set =
         |issuer: &Issuer| serde_json::to_string(&JwkSet { keys: vec![issuer.public()] }).unwrap();
     let claims = json!({ "sub": "c", "exp": seconds_from_now(600) });
-    let device = trusted.device("the broker", 5);
+    let cert = trusted.device("the broker", 5);
     let start = start()
         .env("SECURITY_MQTT_JWT_JWKS_REFRESH_MS", 1000)
         .env("SECURITY_MQTT_JWT_JWKS_CA_FILE", trusted.path("ca.pem").display())
-        .env("SECURITY_MQTT_JWT_JWKS_CERT_FILE", trusted.write("own.pem", &device.pem).display())
+        .env("SECURITY_MQTT_JWT_JWKS_CERT_FILE", trusted.write("own.pem", &cert.pem).display())
         .env(
             "SECURITY_MQTT_JWT_JWKS_KEY_FILE",
-            trusted.write("own_key.pem", &device.key.serialize_pem()).display(),
+            trusted.write("own_key.pem", &cert.key.serialize_pem()).display(),
         )
         .env("SECURITY_MQTT_JWT_JWKS_USERNAME", "broker")
         .env("SECURITY_MQTT_JWT_JWKS_PASSWORD", "service-secret")

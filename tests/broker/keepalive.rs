@@ -1,4 +1,4 @@
-//! Keep alive, and timeouts for connections without a complete CONNECT (KAL).
+//! Keep alive, and timeouts for connections without a complete CONNECT (requirements `KAL-*`).
 //!
 //! The tests check strictly that no connection is closed too early. They tolerate a late close,
 //! because other tests may slow down the machine.

@@ -1,4 +1,4 @@
-//! Malformed packets (PAR) end their connection, and affect nothing else.
+//! Malformed packets (requirements `PAR-*`) end their connection, and affect nothing else.
 
 use crate::support::wire::QOS_1;
 use crate::support::{

@@ -136,7 +136,7 @@ fn everything_is_imported_from_mosquitto() {
     for number in 0..40 {
         publisher.publish("plant/b", number.to_string(), 1);
     }
-    let properties = [prop::user("k", "v"), prop::u32(2, 1000)].concat();
+    let properties = [prop::user("k", "v"), prop::message_expiry(1000)].concat();
     publisher.publish_with("plant/c", "with properties", 1 << 1, &properties);
     publisher.retain("plant/r", "retained");
     // A QoS 2 exchange that the publisher has not completed.

@@ -1,5 +1,5 @@
-//! Order of messages (ORD): messages of one publisher arrive in order, including queued and resent
-//! messages.
+//! Order of messages (requirements `ORD-*`): messages of one publisher arrive in order, including
+//! queued and resent messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -295,7 +295,7 @@ fn expired_messages_are_counted() {
     let mut client = Client::connect(&broker, &session);
     client.subscribe("t", 2);
     let mut publisher = publisher(&broker);
-    publisher.publish_with("t", "live", 2, &prop::u32(2, 30));
+    publisher.publish_with("t", "live", 2, &prop::message_expiry(30));
     assert!([29, 30].contains(&client.recv_and_ack().properties.number(2).unwrap()));
     client.ping();
     client.reset();
@@ -307,7 +307,7 @@ fn expired_messages_are_counted() {
             number.to_string(),
             // The flags for QoS 1 (2) or, for every third message, QoS 2 (4).
             2 + number % 3 % 2 * 2,
-            &prop::u32(2, expiry),
+            &prop::message_expiry(expiry),
         );
     }
     publisher.publish("t", "without expiry", 1);
@@ -341,7 +341,7 @@ fn queued_messages_expire_after_the_configured_time() {
     client.disconnect();
     let mut publisher = publisher(&broker);
     publisher.publish("t", "by the setting", 1);
-    publisher.publish_with("t", "by the publisher", 2, &prop::u32(2, 60));
+    publisher.publish_with("t", "by the publisher", 2, &prop::message_expiry(60));
     std::thread::sleep(Duration::from_millis(1200));
     let mut client = Client::connect(&broker, &session);
     assert_eq!(client.recv_and_ack().payload(), "by the publisher");

@@ -1,4 +1,4 @@
-//! QoS 1 and 2 exchanges (QOS).
+//! QoS 1 and 2 exchanges (requirements `QOS-*`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -210,7 +210,7 @@ fn expiry_does_not_end_a_started_exchange() {
     let mut sub = Client::connect(&broker, &connect);
     sub.subscribe("#", 2);
     let mut publisher = Client::connect(&broker, &Connect::v5("pub"));
-    let expiry = prop::u32(0x02, 1);
+    let expiry = prop::message_expiry(1);
     publisher.publish_with("t", "short lived", QOS_2, &expiry);
     let started = sub.expect_publish();
     sub.send(&wire::ack(5, started.id));

@@ -265,7 +265,7 @@ fn expired_messages_do_not_displace_live_ones_in_a_queue() {
         if number == 100 {
             std::thread::sleep(Duration::from_millis(1100));
         }
-        let expiry = if (40..100).contains(&number) { prop::u32(2, 1) } else { Vec::new() };
+        let expiry = if (40..100).contains(&number) { prop::message_expiry(1) } else { Vec::new() };
         publisher.publish_with("t", number.to_string(), 2, &expiry);
     }
     let mut offline = Client::connect(&broker, &connect);

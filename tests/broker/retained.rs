@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::support::wire::{QOS_1, RETAIN};
+use crate::support::wire::{QOS_1, QOS_2, RETAIN};
 use crate::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Random, Start, matches, prop, wire,
 };
@@ -70,7 +70,7 @@ fn retained_messages_are_sent_with_the_retain_flag() {
     let mut live = client(&broker, "live");
     live.subscribe("t", 2);
     let mut publisher = publisher(&broker);
-    assert_eq!(publisher.publish_with("t", "r", 2 << 1 | 1, &[]), 0);
+    assert_eq!(publisher.publish_with("t", "r", QOS_2 | RETAIN, &[]), 0);
     let received = live.recv_and_ack();
     assert_eq!((received.payload().as_str(), received.retain, received.qos), ("r", false, 2));
     for level in Level::ALL {
@@ -223,7 +223,7 @@ fn a_retained_message_expires() {
     let broker = Start::new().env("MQTT_RETAIN_MSG_EXPIRY_PROCESSING_PERIOD_MS", 100).start();
     let mut publisher = publisher(&broker);
     let start = Instant::now();
-    publisher.publish_with("t", "r", 3, &prop::u32(2, 3));
+    publisher.publish_with("t", "r", QOS_1 | RETAIN, &prop::message_expiry(3));
     std::thread::sleep(Duration::from_millis(1100));
     let mut early = client(&broker, "early");
     early.subscribe("t", 1);
@@ -243,7 +243,12 @@ fn a_new_retained_message_does_not_expire_with_the_one_it_replaced() {
     let mut publisher = publisher(&broker);
     // Each message is replaced shortly before or after it expires.
     for age_ms in (970..=1040).step_by(10) {
-        publisher.publish_with(format!("t/{age_ms}"), "short", 3, &prop::u32(2, 1));
+        publisher.publish_with(
+            format!("t/{age_ms}"),
+            "short",
+            QOS_1 | RETAIN,
+            &prop::message_expiry(1),
+        );
         std::thread::sleep(Duration::from_millis(age_ms));
         publisher.retain(format!("t/{age_ms}"), "stays");
     }
@@ -261,8 +266,18 @@ fn message_expiry_survives_a_restart() {
     offline.disconnect();
     let mut publisher = publisher(&broker);
     for (seconds, name) in [(2, "short"), (60, "long")] {
-        publisher.publish_with(format!("r/{name}"), "r", 3, &prop::u32(2, seconds));
-        publisher.publish_with(format!("queued/{name}"), "q", 2, &prop::u32(2, seconds));
+        publisher.publish_with(
+            format!("r/{name}"),
+            "r",
+            QOS_1 | RETAIN,
+            &prop::message_expiry(seconds),
+        );
+        publisher.publish_with(
+            format!("queued/{name}"),
+            "q",
+            QOS_1,
+            &prop::message_expiry(seconds),
+        );
     }
     let start = Instant::now();
     broker.kill_and_restart();

@@ -1,4 +1,4 @@
-//! Clean start, Session Present and session expiry (SES).
+//! Clean start, Session Present and session expiry (requirements `SES-*`).
 
 use std::thread::sleep;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Stored messages and sessions after a restart (STO).
+//! Stored messages and sessions after a restart (requirements `STO-*`).
 
 use std::time::{Duration, Instant};
 
@@ -69,7 +69,7 @@ fn the_first_publish_after_a_restart_reaches_everyone() {
 fn all_properties(number: usize) -> Vec<u8> {
     wire::concat(&[
         &prop::byte(0x01, 1),
-        &prop::u32(0x02, 3600),
+        &prop::message_expiry(3600),
         &prop::text(0x03, "text/plain"),
         &prop::text(0x08, format!("answers/{number}")),
         &prop::text(0x09, [0, 1, number as u8]),

@@ -1,4 +1,4 @@
-//! SUBSCRIBE and UNSUBSCRIBE (SUB).
+//! SUBSCRIBE and UNSUBSCRIBE (requirements `SUB-*`).
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Session takeover (TKO): a new connection with the same client ID replaces the old one.
-//! `tests/cluster` tests this with several nodes.
+//! Session takeover (requirements `TKO-*`): a new connection with the same client ID replaces the
+//! old one. `tests/cluster` tests this with several nodes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Topic names and filters (TOP) are compared byte by byte, level by level.
+//! Topic names and filters (requirements `TOP-*`) are compared byte by byte, level by level.
 
 use std::time::Duration;
 

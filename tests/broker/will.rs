@@ -1,4 +1,4 @@
-//! When Wills are published, and when they are not (WIL).
+//! When Wills are published, and when they are not (requirements `WIL-*`).
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -245,7 +245,7 @@ fn a_will_is_queued_for_an_offline_session() {
         client.disconnect();
     }
     let will = Will::new("w/x", "gone").qos(2).with(prop::text(0x03, "text/plain"));
-    let will = will.with(prop::user("k", "v")).with(prop::u32(0x02, LONG));
+    let will = will.with(prop::user("k", "v")).with(prop::message_expiry(LONG));
     Client::connect(&broker, &Connect::v5("x").will(will)).reset();
     broker.await_metric("publishedWills_total", 1.0);
     broker.kill_and_restart();

@@ -95,24 +95,24 @@ fn receive_maximum_is_reset_on_another_node() {
         "QoS 0 does not count towards Receive Maximum"
     );
     let mut client = Client::connect(&nodes[1], &connect(5));
-    let resent: Vec<_> = (0..5).map(|_| client.expect_publish()).collect();
+    let received: Vec<_> = (0..5).map(|_| client.expect_publish()).collect();
     assert_eq!(
-        resent[..2].iter().map(|publish| publish.id).collect::<Vec<_>>(),
+        received[..2].iter().map(|publish| publish.id).collect::<Vec<_>>(),
         first.map(|publish| publish.id)
     );
     assert!(
-        resent[..2].iter().all(|publish| publish.dup)
-            && resent[2..].iter().all(|publish| !publish.dup)
+        received[..2].iter().all(|publish| publish.dup)
+            && received[2..].iter().all(|publish| !publish.dup)
     );
     publisher.publish("zero", "z", 0);
     assert_eq!(client.recv_and_ack().payload(), "z", "Receive Maximum is reached");
     let acks: Vec<u8> =
-        resent.iter().flat_map(|publish| crate::support::wire::ack(4, publish.id)).collect();
+        received.iter().flat_map(|publish| crate::support::wire::ack(4, publish.id)).collect();
     client.send(&acks);
     assert_eq!(payloads(&mut client, 5), ["5", "6", "7", "8", "9"]);
 }
 
-/// DEV-7, INV-2: all nodes share the token bucket that limits the copies of messages into DEVICE
+/// DEV-7, INV-2: all nodes share the token bucket that limits how fast messages enter DEVICE
 /// queues. A rejected copy is counted on the session's node, and does not arrive after the session
 /// has moved.
 #[test]

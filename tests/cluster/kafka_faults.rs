@@ -204,7 +204,8 @@ fn a_shutdown_fails_if_the_node_cannot_leave_the_cluster() {
     assert_eq!(status.code(), Some(1));
     let log = broker.log();
     let error = log.lines().find(|line| line.contains("stopped after a fatal error"));
-    assert!(error.is_some_and(|line| line.contains("this node has left")), "{error:?}");
+    let expected = "cannot tell the other nodes that this node has left";
+    assert!(error.is_some_and(|line| line.contains(expected)), "{error:?}");
 }
 
 /// CLU-7: while a node is suspended, Kafka deletes log records that the node has not read,

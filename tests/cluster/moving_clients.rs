@@ -233,7 +233,7 @@ fn retained_messages_are_the_same_on_every_node() {
     fresh.subscribe("t", 1);
     publisher.publish("t", "only live", 1);
     assert_eq!(fresh.recv_and_ack().payload(), "only live");
-    publisher.publish_with("short", "soon gone", 1 << 1 | 1, &prop::u32(2, 1));
+    publisher.publish_with("short", "soon gone", 1 << 1 | 1, &prop::message_expiry(1));
     nodes[1].eventually("the retained message expires on the other node", |node| {
         let mut new = client(node, "new");
         new.subscribe("short", 1);

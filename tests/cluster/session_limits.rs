@@ -52,17 +52,17 @@ fn connect_many(nodes: &[Broker], name: &str, count: usize) -> Vec<Session> {
     accepted((0..count).map(|index| connect(nodes, name, index)).collect())
 }
 
-/// Connects clients until `limit` of them are accepted, then checks that further ones are rejected.
-fn fill(nodes: &[Broker], name: &str, limit: usize) -> Vec<Session> {
+/// Connects clients until `free` of them are accepted, then checks that further ones are rejected.
+fn fill_free_slots(nodes: &[Broker], name: &str, free: usize) -> Vec<Session> {
     let (deadline, mut sessions) = (Instant::now() + TIMEOUT, Vec::new());
     let mut attempts = 0;
-    while sessions.len() < limit {
-        assert!(Instant::now() < deadline, "{name}: {} of {limit} were accepted", sessions.len());
+    while sessions.len() < free {
+        assert!(Instant::now() < deadline, "{name}: {} of {free} were accepted", sessions.len());
         sessions.extend(accepted(vec![connect(nodes, name, attempts)]));
         attempts += 1;
     }
     let extra_sessions = connect_many(nodes, &format!("beyond {name}"), 9).len();
-    assert_eq!(extra_sessions, 0, "{name}: more than {limit} were accepted");
+    assert_eq!(extra_sessions, 0, "{name}: more than {free} were accepted");
     sessions
 }
 
@@ -75,7 +75,7 @@ fn the_session_limit_applies_to_the_whole_cluster() {
     let Some(mut nodes) = nodes_with(3, &limit, &["missed its heartbeats"]) else { return };
     let mut sessions = connect_many(&nodes, "first", 60);
     assert_eq!(sessions.len(), 12);
-    fill(&nodes, "none", 0);
+    fill_free_slots(&nodes, "none", 0);
     // Clients with a persistent session can always reconnect, to any node.
     for session in sessions.iter_mut().filter(|session| session.is_persistent) {
         session.node = (session.node + 1) % 3;
@@ -83,19 +83,19 @@ fn the_session_limit_applies_to_the_whole_cluster() {
         session.client = Client::connect(&nodes[session.node], &connect);
         assert!(session.client.session_present);
     }
-    fill(&nodes, "after reconnects", 0);
+    fill_free_slots(&nodes, "after reconnects", 0);
     let ending: Vec<Session> = sessions.extract_if(.., |session| !session.is_persistent).collect();
     let freed = ending.len();
     ending.into_iter().for_each(|session| session.client.disconnect());
-    sessions.extend(fill(&nodes, "after some ended", freed));
+    sessions.extend(fill_free_slots(&nodes, "after some ended", freed));
     let failed = 2;
     nodes[failed].kill();
-    fill(&nodes[..failed], "after a node was killed", 0);
+    fill_free_slots(&nodes[..failed], "after a node was killed", 0);
     let ended =
         sessions.iter().filter(|session| session.node == failed && !session.is_persistent).count();
-    sessions.extend(fill(&nodes[..failed], "after the node was declared failed", ended));
+    sessions.extend(fill_free_slots(&nodes[..failed], "after the node was declared failed", ended));
     nodes[failed].start_again();
-    fill(&nodes, "after the node was restarted", 0);
+    fill_free_slots(&nodes, "after the node was restarted", 0);
 }
 
 /// `mqtt.application-clients-limit` counts the persistent APPLICATION clients of all nodes.

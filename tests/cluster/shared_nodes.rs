@@ -140,9 +140,9 @@ fn no_message_is_lost_when_the_coordinator_of_a_group_fails() {
     publish(&mut p, "p/x", 2, 0..BACKLOG);
     // Create enough groups that every node coordinates at least one of them.
     let groups: Vec<String> = (0..8).map(|n| format!("$share/live{n}/p/x")).collect();
-    let mut plain = Client::connect(&nodes[2], &Connect::v5("plain"));
+    let mut non_persistent = Client::connect(&nodes[2], &Connect::v5("plain"));
     for group in &groups {
-        assert_eq!(plain.subscribe(group, 2), 2);
+        assert_eq!(non_persistent.subscribe(group, 2), 2);
     }
     let limited = |id: &str| member(id).with(prop::receive_maximum(5));
     let mut members =
@@ -155,12 +155,12 @@ fn no_message_is_lost_when_the_coordinator_of_a_group_fails() {
     received.collect(&mut members, BACKLOG + 80);
     received.assert_no_duplicates();
     received.assert_order();
-    let mut live = Received::default();
-    let mut plain = [plain];
+    let mut copies = Received::default();
+    let mut non_persistent = [non_persistent];
     let total = 80 * groups.len();
-    live.collect_copies(&mut plain, total);
-    plain[0].expect_silence(QUIET);
-    let times: Vec<usize> = live.counts.values().copied().collect();
+    copies.collect_copies(&mut non_persistent, total);
+    non_persistent[0].expect_silence(QUIET);
+    let times: Vec<usize> = copies.counts.values().copied().collect();
     assert!(times.iter().all(|times| *times == groups.len()), "{times:?}");
 }
 
@@ -211,8 +211,8 @@ fn members_without_permission_are_skipped_on_every_node() {
     nodes[1].await_metric("mqttClientCredentials", 2.0);
     let connect = |(node, user): (usize, &str)| {
         let persistent = member(&format!("{user}{node}p")).user(user);
-        let plain = Connect::v5(format!("{user}{node}")).user(user);
-        [persistent, plain].map(|connect| {
+        let non_persistent = Connect::v5(format!("{user}{node}")).user(user);
+        [persistent, non_persistent].map(|connect| {
             let mut client = Client::connect(&nodes[node], &connect);
             for group in 0..GROUPS {
                 assert_eq!(client.subscribe(format!("$share/g{group}/s/#"), 1), 1);

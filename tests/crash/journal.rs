@@ -45,7 +45,7 @@ pub(crate) enum Change {
         path: PathBuf,
         synced_to: u64,
     },
-    /// Recorded while tracing: the first bytes of a write to a socket.
+    /// The first bytes of a write to a socket. Recorded only if the shim's `trace` flag is set.
     Sent {
         bytes: Vec<u8>,
     },

@@ -16,8 +16,6 @@ use crate::rng::Rng;
 use crate::wire::wire::{DUP, QOS_1, QOS_2};
 use crate::wire::{AckKind, Connect, Level, Packet, parse, wire};
 
-// Flags of PUBLISH.
-
 struct Client {
     stream: DuplexStream,
     unread: Vec<u8>,

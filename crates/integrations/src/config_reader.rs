@@ -30,7 +30,8 @@ impl<'a> ConfigReader<'a> {
         self.errors.push(FieldError { field: key.into(), reason: reason.into() });
     }
 
-    /// Reports a mistake that earlier builds accepted. It does not stop a stored integration.
+    /// Reports an error unless the settings come from storage. Use this for checks that earlier
+    /// builds did not have, so that stored integrations still start after an upgrade.
     pub(crate) fn error_when_saving(&mut self, key: &str, reason: impl Into<String>) {
         if !self.is_stored {
             self.error(key, reason);

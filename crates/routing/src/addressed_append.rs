@@ -2,7 +2,9 @@
 //! the dispatcher does not match it against subscriptions.
 //!
 //! Shared subscriptions use such copies to record which member gets a message, and to move messages
-//! between queues. The rate limit of DEVICE queues uses them to record which copies it refused.
+//! between queues. They also record which messages the rate limit for DEVICE queues
+//! (`mqtt.rate-limits.device-persisted-messages`) has refused, so that a replay of the log refuses
+//! the same ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -160,8 +162,10 @@ struct AppendAttempt<'a> {
 
 /// Appends all records to the log, and returns the position of the last one. Retries until the log
 /// accepts them; meanwhile, the dispatcher lags behind, so publishers are paused (IN-8). Until this
-/// returns, the dispatcher must not commit a position past the original messages. Decisions that a
-/// retry may have stored twice are recorded in `decisions`.
+/// returns, the dispatcher must not commit a position past the original messages.
+///
+/// A record can contain decisions, such as which member of a shared group gets a message. If a
+/// retry may have stored a decision twice, `decisions` is told so that it can detect the duplicate.
 pub(super) async fn append_all(
     log: &dyn PublishLog,
     mut appends: &[AddressedAppend],

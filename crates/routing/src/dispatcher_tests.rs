@@ -183,7 +183,7 @@ async fn only_the_log_decides_whether_an_expired_retained_copy_is_queued() {
     log.items[0].1 = LogItem::Addressed { to, incarnation: 1, batch: expired, copies };
     let is_queued =
         || !dispatcher.addressed_copies(&log, 0..1, &mut Decisions::default()).writes.is_empty();
-    assert!(is_queued(), "the message may have expired after the first run");
+    assert!(is_queued(), "an expired message is queued until a row in the log deletes it");
 
     let deletions = dispatcher.retained.next_expiry_rows();
     assert_eq!(deletions.len(), 1);

@@ -119,7 +119,7 @@ mod tests {
             let (mut ranges, mut plain, mut next) = (Ranges::default(), BTreeSet::new(), 1);
             for (add, number) in steps {
                 if add {
-                    // Leave a gap, as a queue does when it trims new entries right away.
+                    // Sometimes leave a gap, as when the newest entries were acknowledged first.
                     let start = next + number % 3;
                     ranges.extend(start, number % 7);
                     plain.extend(start..start + number % 7);

@@ -1,5 +1,5 @@
 //! This node's view of the cluster. The reader of the log updates it; sessions and the dispatcher
-//! use it.
+//! use it. A *run* is one process of a node, from startup to exit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

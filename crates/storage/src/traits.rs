@@ -410,7 +410,7 @@ pub struct Resolver {
 /// * A retained message and its row are in the same record, or the row follows the message with no
 ///   other record for that topic between them.
 /// * `load` visits the newest row of every key, with its position. Call it before `observe`, and
-///   both before the first `put`.
+///   both before the first `put`. A cluster backup also calls `load` later, on a running node.
 /// * For subscriptions and retained messages, `load` visits the rows that were valid at the
 ///   consumer's last commit. Later durable rows follow in order: subscriptions when `observe` is
 ///   called, and retained messages when the consumer reaches them. This ensures that the records

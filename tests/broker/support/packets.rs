@@ -61,6 +61,10 @@ pub(crate) mod prop {
         wire::concat(&[&[0x0B], &wire::varint(id)])
     }
 
+    pub(crate) fn message_expiry(seconds: u32) -> Vec<u8> {
+        u32(0x02, seconds)
+    }
+
     pub(crate) fn session_expiry(seconds: u32) -> Vec<u8> {
         u32(0x11, seconds)
     }

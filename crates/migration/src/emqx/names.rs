@@ -37,8 +37,9 @@ impl NameOverrides {
         Self { client_id_is_username, client_id_settings, username_settings }
     }
 
-    /// Returns the placeholder of Sluice's rules whose value clients can choose in Sluice, but
-    /// could not choose in EMQX. The login name cannot be forged, because it needs a password.
+    /// Returns the topic rule placeholder that a client could forge after the import: EMQX replaced
+    /// its value, but Sluice takes it from CONNECT. The password protects only the field that
+    /// identifies the user: the client ID if `users_are_client_ids`, and otherwise the user name.
     pub(super) fn forgeable_placeholder(&self, users_are_client_ids: bool) -> Option<&'static str> {
         if users_are_client_ids {
             (!self.username_settings.is_empty()).then_some("${username}")

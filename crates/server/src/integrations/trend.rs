@@ -9,8 +9,8 @@ use sluice_storage::RetentionLimits;
 /// Growth rates are averages over at most this period.
 const WINDOW_MS: u64 = 60_000;
 /// A sample is *recent* if it was taken less than this long before the last one. This is slightly
-/// less than the sampling interval, so the previous sample is recent only if a restart has added an
-/// extra one.
+/// less than the sampling interval, so the previous sample is recent only if a restart of the
+/// integration has added an extra one.
 const RECENT_MS: u64 = 4000;
 /// Samples that are closer together than this yield no meaningful rate.
 const MIN_PERIOD_MS: u64 = 1000;
@@ -74,8 +74,8 @@ impl BacklogTrend {
     pub(super) fn time_until_loss_if_sending(&self, limits: RetentionLimits) -> Option<u64> {
         let last = self.samples.back()?;
         // Once the backlog shrinks, ignore its growth during the preceding outage or pause.
-        let recent = self.samples.iter().rfind(|old| !is_recent(old.at_ms, last));
-        let first = recent.filter(|recent| last.bytes < recent.bytes).or(self.samples.front())?;
+        let previous = self.samples.iter().rfind(|old| !is_recent(old.at_ms, last));
+        let first = previous.filter(|old| last.bytes < old.bytes).or(self.samples.front())?;
         let age_left = max_age_ms(limits).saturating_sub(last.age_ms);
         let until_too_old =
             self.time_to_change(first, age_left, last.age_ms.saturating_sub(first.age_ms));

@@ -247,7 +247,7 @@ impl<'a> ClaimStore<'a> {
         match self.mode {
             Mode::SingleNode => {
                 // The connection may have been closed to return messages to shared groups.
-                lifecycle::keep_session(context, client_id, locked);
+                lifecycle::mark_offline_after_failed_claim(context, client_id, locked);
                 error
             }
             Mode::Cluster(directory) if directory.belongs_to_another_user(client_id, identity) => {

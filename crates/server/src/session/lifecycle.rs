@@ -205,7 +205,11 @@ fn return_messages_and_end(context: &Arc<Context>, client_id: &ClientId) {
 
 /// Marks a session as offline after a failed take-over: the old connection was closed, and then the
 /// new connection's claim failed.
-pub(super) fn keep_session(context: &Arc<Context>, client_id: &ClientId, locked: &mut Locked<'_>) {
+pub(super) fn mark_offline_after_failed_claim(
+    context: &Arc<Context>,
+    client_id: &ClientId,
+    locked: &mut Locked<'_>,
+) {
     let is_offline = |session: &&mut Session| session.conn.is_none();
     if let Some(session) = locked.session().as_mut().filter(is_offline) {
         session.offline_since_ms.get_or_insert_with(clock::steady_ms);

@@ -122,7 +122,8 @@ async fn the_size_of_pending_wills_is_limited() {
 
 /// RET-18: an empty retained message that is stored late must not delete a message from a later
 /// connection of the same client. To recognize such a late deletion, the table of retained messages
-/// needs a row that names the publisher.
+/// must know the publisher. An empty Will therefore writes two rows: first the empty message, which
+/// names its publisher, and then the deletion.
 #[tokio::test(start_paused = true)]
 async fn an_empty_retained_will_names_its_publisher() {
     let node = Node::new(1 << 20);

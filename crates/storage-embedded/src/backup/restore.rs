@@ -114,7 +114,7 @@ fn check_replaceable(folder: &Path) -> Result<(), BackupError> {
 struct RestoredFolder {
     folder: PathBuf,
     database: FjallDatabase,
-    /// The most recent file of the backup. `None` before the first one.
+    /// The file that is being restored. `None` before the first one.
     file: Option<File>,
     /// Rows that are not committed to the database yet.
     rows: WriteBatch,

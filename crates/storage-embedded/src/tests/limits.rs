@@ -283,7 +283,8 @@ async fn expired_messages_leave_an_application_queue_that_nobody_reads() {
         while batch.items.is_empty() {
             batch = engine.next().await;
         }
-        engine.enqueue_with(&batch, Some(1)).await;
+        let expires_at_ms = Some(1);
+        engine.enqueue_with(&batch, expires_at_ms).await;
         engine.publish(&["valid"]).await;
         engine.route().await;
         engine.checkpoint();
@@ -295,7 +296,7 @@ async fn expired_messages_leave_an_application_queue_that_nobody_reads() {
         tokio::time::sleep(Duration::from_secs(61)).await;
         engine.checkpoint();
         assert_eq!(engine.stores.queues.depth(&key), 3, "{key}");
-        assert!(engine.stored_entries().len() < 1000, "the empty chunks are deleted");
+        assert!(engine.stored_entries().len() < 1000, "most expired entries left the database");
         // The connection closes after it has sent only the first message.
         engine.stores.queues.ack(&key, 1, &[], 2);
         tokio::time::sleep(Duration::from_secs(61)).await;

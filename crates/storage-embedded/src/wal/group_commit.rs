@@ -18,11 +18,12 @@ const BACK_OFF_MAX: u32 = 1024;
 const FRAMES_MIN: usize = 3;
 /// Polling starts when [`GroupCommit::score`] reaches this value, and stops when it reaches 0.
 const POLLING_SCORE: u32 = 32;
-/// Polling stops at once if a write overruns the interval by this much, because clients would wait
-/// too long between polls.
+/// Polling stops at once if a write overruns [`GroupCommit::interval`] by this much, because
+/// clients would wait too long between polls.
 const SLOW_WRITE: Duration = Duration::from_millis(10);
-/// At the highest score, the log leaves this many waits unmeasured between two measurements. Each
-/// measurement costs an extra poll, which shows whether frames still arrive late in the wait.
+/// A polling log needs an extra poll to *measure* a wait, that is, to find out whether frames still
+/// arrive in its last quarter. While the score is [`POLLING_SCORE`], the log skips that poll for
+/// this many waits after each measurement.
 const UNMEASURED_WAITS: u32 = 15;
 
 /// The result of a wait.
@@ -49,6 +50,8 @@ impl WaitOutcome {
 
 #[derive(Debug, Default)]
 pub(super) struct GroupCommit {
+    /// A wait ends this long after the log began to write the previous *group*: the frames that
+    /// share one sync.
     interval: Duration,
     /// How many syncs will follow without a wait if the next wait is unproductive.
     back_off: u32,

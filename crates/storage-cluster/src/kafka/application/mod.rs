@@ -8,6 +8,9 @@
 //! A topic belongs to one session and has its incarnation in the name, so a new session never finds
 //! messages of an earlier one, even if the old topic is deleted late. After a failover, another
 //! node may append some messages again; readers skip such duplicates ([`DeliveryState`]).
+//!
+//! In an integration's log, one Kafka record holds many messages. To count them, the log keeps
+//! *marks*, each of which states how many messages precede a record (see the `counts` module).
 
 mod append;
 mod consumer_pool;

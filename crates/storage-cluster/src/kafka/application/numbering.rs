@@ -4,6 +4,8 @@
 //! message that has a record of its own. A [pack](super::pack) instead has a fixed range of
 //! sequence numbers, and uses as many as it has messages. Nodes that append concurrently therefore
 //! need not agree on anything.
+//!
+//! A reader's *position* is the lowest sequence number that it has yet to read.
 
 use sluice_storage::QueueKey;
 
@@ -47,8 +49,9 @@ impl Numbering {
         seq - self.start_of(self.record_of(seq), seq)
     }
 
-    /// The position before a record, for a reader that is at `position`. Until the reader has
-    /// reached the first pack, this is the record number: `pack_start` could skip single messages.
+    /// The position to which a reader at `position` moves in order to read `record` next. Until the
+    /// reader has reached the first pack, this is the record number. `record` may still hold a
+    /// single message, whose sequence number is below `pack_start(record)`.
     pub(super) fn start_of(self, record: u64, position: u64) -> u64 {
         if self.is_packed(position) { pack_start(record) } else { record }
     }
