@@ -110,6 +110,22 @@ struct Inner {
     expressions: Arc<Vec<(Regex, Arc<Block>)>>,
 }
 
+impl Inner {
+    fn remove(&mut self, id: &str) {
+        let Some(old) = self.by_id.remove(id) else { return };
+        match old.kind {
+            BlockType::ClientId | BlockType::Username => {}
+            BlockType::IpAddress => self.addresses.retain(|_, blocks| {
+                blocks.retain(|block| !Arc::ptr_eq(block, &old));
+                !blocks.is_empty()
+            }),
+            BlockType::Regex => {
+                Arc::make_mut(&mut self.expressions).retain(|(_, block)| block.id() != *id);
+            }
+        }
+    }
+}
+
 impl BlockList {
     pub(super) fn load(&self, value: &[u8]) -> Result<(), StorageError> {
         self.set(Arc::new(decode(value, "blocked client")?));
@@ -118,12 +134,12 @@ impl BlockList {
 
     fn set(&self, block: Arc<Block>) {
         let id = block.id();
-        self.remove(&id);
         let expression = match block.kind {
             BlockType::Regex => blocklist_regex(&block.value).ok(),
             BlockType::ClientId | BlockType::Username | BlockType::IpAddress => None,
         };
         let mut inner = self.inner.write();
+        inner.remove(&id);
         match block.kind {
             BlockType::ClientId | BlockType::Username => {}
             BlockType::IpAddress => {
@@ -146,18 +162,7 @@ impl BlockList {
     }
 
     fn remove(&self, id: &str) {
-        let mut inner = self.inner.write();
-        let Some(old) = inner.by_id.remove(id) else { return };
-        match old.kind {
-            BlockType::ClientId | BlockType::Username => {}
-            BlockType::IpAddress => inner.addresses.retain(|_, blocks| {
-                blocks.retain(|block| !Arc::ptr_eq(block, &old));
-                !blocks.is_empty()
-            }),
-            BlockType::Regex => {
-                Arc::make_mut(&mut inner.expressions).retain(|(_, block)| block.id() != *id);
-            }
-        }
+        self.inner.write().remove(id);
     }
 
     /// Returns the first block that applies to this client. Like the TBMQ broker, checks the client
@@ -296,6 +301,20 @@ mod tests {
             blocked.remove(&block.id());
         }
         assert!(find("x", Some("bad-1"), Some(address)).is_none() && blocked.all().is_empty());
+    }
+
+    #[test]
+    fn a_block_applies_while_it_is_being_replaced() {
+        let blocked = BlockList::default();
+        let block = block(BlockType::Regex, "bad-.*", Some(MatchTarget::ByClientId));
+        let replace = || blocked.set(Arc::new(block.clone()));
+        replace();
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| (0..200).for_each(|_| replace()));
+            while !writer.is_finished() {
+                assert!(blocked.find("bad-1", None, None, 5).is_some());
+            }
+        });
     }
 
     #[test]
