@@ -602,8 +602,9 @@ actors:
   system:
     # [ms, 0 to 600000, default 15000] Time allowed for sessions to finish their work at shutdown. 0
     # ends them at once. Acknowledged messages are safe either way. A cluster node then waits for
-    # APPLICATION queues, and again for Redis, for up to this time or 15 seconds, whichever is
-    # longer. The whole shutdown takes at most this time plus 20 seconds.
+    # its pending writes, first to APPLICATION queues and then to Redis, each for up to this time or
+    # 15 seconds, whichever is longer. The deadline for the whole shutdown is this time plus 20
+    # seconds, and can cut these waits short.
     disconnect-wait-timeout-ms: "${ACTORS_SYSTEM_DISCONNECT_WAIT_TIMEOUT_MS:15000}"
     # [clients per second, 0 to 1000000, default 500] At shutdown, a cluster node disconnects its
     # clients at this rate, so that they do not all reconnect to other nodes at once. It raises the

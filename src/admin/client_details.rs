@@ -60,7 +60,8 @@ struct ConnectionBody {
     /// also acknowledged the messages in flight, but for at most about 30 seconds.
     sending_paused: bool,
     /// Whether reading from the client is paused. This happens if it sends faster than its messages
-    /// can be stored or than a quota allows, or if it does not read its acknowledgements.
+    /// can be stored, if it does not read its acknowledgements, or while the node fetches more
+    /// tokens from the throughput quota.
     receiving_paused: bool,
 }
 

@@ -285,7 +285,7 @@ fn repeated_user_properties_keep_their_order() {
     client.subscribe("t", 1);
     let pairs = [("b", "1"), ("a", "2"), ("b", "3"), ("", "")];
     let properties: Vec<u8> = pairs.iter().flat_map(|(k, v)| prop::user(k, v)).collect();
-    client.publish_with("t", "m", 2, &properties);
+    client.publish_with("t", "m", wire::QOS_1, &properties);
     let expected: Vec<(String, String)> =
         pairs.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect();
     assert_eq!(client.recv_and_ack().properties.user(), expected);

@@ -329,8 +329,8 @@ fn dup_is_set_only_on_resends() {
     let mut client = subscriber(&broker, &session(10), 2);
     let mut at_qos_0 = subscriber(&broker, &Connect::v5("qos-0"), 0);
     let mut publisher = publisher(&broker);
-    publisher.publish_with("t", "0", 8 | 2, &[]);
-    publisher.publish_with("t", "1", 8 | 4, &[]);
+    publisher.publish_with("t", "0", wire::DUP | QOS_1, &[]);
+    publisher.publish_with("t", "1", wire::DUP | QOS_2, &[]);
     for _ in 0..2 {
         assert!(!at_qos_0.recv_and_ack().dup);
         assert!(!client.expect_publish().dup);

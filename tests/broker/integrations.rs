@@ -970,7 +970,7 @@ fn properties_count_towards_the_size_of_a_batch() {
     let path = create(&operator, &draft);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     for _ in 0..3 {
-        publisher.publish_with("t", "1", 2, &prop::user("name", "x".repeat(600)));
+        publisher.publish_with("t", "1", QOS_1, &prop::user("name", "x".repeat(600)));
     }
     operator.post(&format!("{path}/resume"), &json!({})).ok();
     broker.eventually("the messages have arrived", |_| received.payloads().len() == 3);

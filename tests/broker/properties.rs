@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::wire::{QOS_0, QOS_1, QOS_2};
+use crate::support::wire::{QOS_0, QOS_1, QOS_2, RETAIN};
 use crate::support::{Broker, Client, Connect, Level, Packet, Start, Will, prop, wire};
 
 const QUIET: Duration = Duration::from_millis(150);
@@ -208,7 +208,7 @@ fn inbound_topic_aliases_are_resolved() {
         ("", alias_maximum, "v"),
         ("", 1, "u"),
     ] {
-        assert_eq!(client.publish_with(topic, "m", 3, &alias(number)), 0);
+        assert_eq!(client.publish_with(topic, "m", QOS_1 | RETAIN, &alias(number)), 0);
         assert_eq!(watcher.recv_and_ack().topic(), expected);
     }
     let mut late = Client::connect(&broker, &Connect::v5("late"));
@@ -295,7 +295,7 @@ fn expired_messages_are_counted() {
     let mut client = Client::connect(&broker, &session);
     client.subscribe("t", 2);
     let mut publisher = publisher(&broker);
-    publisher.publish_with("t", "live", 2, &prop::message_expiry(30));
+    publisher.publish_with("t", "live", QOS_1, &prop::message_expiry(30));
     assert!([29, 30].contains(&client.recv_and_ack().properties.number(2).unwrap()));
     client.ping();
     client.reset();
@@ -305,8 +305,7 @@ fn expired_messages_are_counted() {
         publisher.publish_with(
             "t",
             number.to_string(),
-            // The flags for QoS 1 (2) or, for every third message, QoS 2 (4).
-            2 + number % 3 % 2 * 2,
+            if number % 3 == 1 { QOS_2 } else { QOS_1 },
             &prop::message_expiry(expiry),
         );
     }
@@ -340,11 +339,11 @@ fn queued_messages_expire_after_the_configured_time() {
     client.subscribe("t", 1);
     client.disconnect();
     let mut publisher = publisher(&broker);
-    publisher.publish("t", "by the setting", 1);
-    publisher.publish_with("t", "by the publisher", 2, &prop::message_expiry(60));
+    publisher.publish("t", "default expiry", 1);
+    publisher.publish_with("t", "own expiry", QOS_1, &prop::message_expiry(60));
     std::thread::sleep(Duration::from_millis(1200));
     let mut client = Client::connect(&broker, &session);
-    assert_eq!(client.recv_and_ack().payload(), "by the publisher");
+    assert_eq!(client.recv_and_ack().payload(), "own expiry");
     client.expect_silence(QUIET);
     broker.await_dropped("Message expired", 1);
 }
@@ -395,7 +394,7 @@ fn properties_arrive_unaltered_on_every_path() {
     let mut v3_client = Client::connect(&broker, &Connect::v311("old"));
     v3_client.subscribe("t", 1);
     let mut publisher = publisher(&broker);
-    assert_eq!(publisher.publish_with("t", "m", 3, &properties), 0);
+    assert_eq!(publisher.publish_with("t", "m", QOS_1 | RETAIN, &properties), 0);
     check(&mut live);
     check(&mut member);
     assert_eq!(v3_client.recv_and_ack().payload(), "m");

@@ -266,7 +266,7 @@ fn expired_messages_do_not_displace_live_ones_in_a_queue() {
             std::thread::sleep(Duration::from_millis(1100));
         }
         let expiry = if (40..100).contains(&number) { prop::message_expiry(1) } else { Vec::new() };
-        publisher.publish_with("t", number.to_string(), 2, &expiry);
+        publisher.publish_with("t", number.to_string(), QOS_1, &expiry);
     }
     let mut offline = Client::connect(&broker, &connect);
     for number in (0..40).chain(100..130) {

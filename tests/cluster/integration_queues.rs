@@ -93,7 +93,8 @@ impl Cluster {
         let topic = self.topic();
         for number in numbers {
             let batch = batch_of("publisher", &[&number.to_string()], None);
-            // Version, the source that `copy` uses, QoS, three empty fields, length.
+            // The format version, the same `SourceId` as in `redis_helpers::copy` (four bytes),
+            // QoS 1, no retain flag, no subscription IDs, no expiry, and the length of the batch.
             let fields = [1, 5, 3, number, 0, 1, 0, 0, 0, batch.body().len() as u8];
             let payload = [&fields[..], batch.body()].concat();
             assert!(producer.send(BaseRecord::<(), [u8]>::to(&topic).payload(&payload)).is_ok());

@@ -1,7 +1,7 @@
 //! When a connection becomes writable again, delivery from its session's queue stays paused until
-//! the client has acknowledged the messages in flight, or until 30 to 36 seconds have passed
-//! (DEV-2, DEV-3, docs/decisions/017). This is a pure state machine; the timer runs in the writer
-//! task.
+//! the client has acknowledged the messages in flight, or until 30 seconds plus up to 6 seconds of
+//! jitter have passed (DEV-2, DEV-3, docs/decisions/017). This is a pure state machine; the timer
+//! runs in the writer task.
 
 use std::time::Duration;
 

@@ -141,8 +141,9 @@ async fn a_full_batch_is_appended() {
     }
 }
 
-/// Refused messages fill no batch, and with a topic alias, one read can contain thousands of long
-/// topics. The session must let other tasks run while it checks them.
+/// With a topic alias, one read can contain thousands of messages with a long topic. The session
+/// must let other tasks run while it checks them. The batch size limit does not ensure this,
+/// because refused messages are not added to the batch.
 #[tokio::test(start_paused = true)]
 async fn refused_messages_with_a_topic_alias_do_not_block_other_tasks() {
     const TOPIC_BYTES: u16 = 60_000;
@@ -253,8 +254,9 @@ async fn a_retained_replay_limits_the_size_of_its_batches() {
     assert!(largest < BATCH_BYTES + PAYLOAD_BYTES + 100, "{largest} bytes");
 }
 
-/// OUT-2: the queue of a busy client can stay above half of `refill_limit` indefinitely, because
-/// messages in flight count too. The client must still get its retained messages.
+/// OUT-2: a retained replay normally waits until the queue is down to half of `refill_limit`. The
+/// queue of a busy client may never get that short, because messages in flight count too. The
+/// client must still get its retained messages.
 #[tokio::test(start_paused = true)]
 async fn a_retained_replay_uses_a_queue_that_stays_more_than_half_full() {
     let node = Node::new(1 << 20);

@@ -88,6 +88,7 @@ impl Fixture {
 
     /// The number of records in the log's topic, including duplicates.
     fn records(&self, log: &ApplicationLog) -> u64 {
+        // `end` is a record number, not a Kafka offset. Record numbers start at 1.
         self.logs.inner.context.consumers.bounds(&log.topic).expect("can be read").end - 1
     }
 
@@ -167,7 +168,7 @@ async fn an_append_fails_unless_the_controller_confirms_that_the_topic_is_missin
 
 const DENIED: RDKafkaRespErr = RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED;
 
-/// STO-7: the node may describe the topic, but not write to it.
+/// STO-7: Kafka's ACLs allow the node to describe the topic, but not to write to it.
 #[tokio::test]
 async fn a_message_that_an_acl_denies_is_not_dropped() {
     let fixture = Fixture::new(|settings| settings.config.command_timeout = Duration::from_secs(5));

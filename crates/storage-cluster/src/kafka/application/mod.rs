@@ -88,8 +88,8 @@ struct Inner {
     other_queues: Arc<dyn DurableQueues>,
     /// One log for each session and group that this node appends to or reads from.
     logs: Mutex<HashMap<QueueKey, Arc<ApplicationLog>, ahash::RandomState>>,
-    /// All queues of the last [`Self::append`] call that failed while writing concurrently. They
-    /// are retried one at a time, and each is removed from the set when its retry succeeds.
+    /// If one of its concurrent writes fails, [`Self::append`] puts all queues of that call here.
+    /// They are retried one at a time, and each is removed from the set when its retry succeeds.
     failed_queues: Mutex<HashSet<QueueKey>>,
     is_stopped: Arc<AtomicBool>,
 }
