@@ -113,7 +113,7 @@ fn offer(c: &mut Criterion) {
                         index,
                         delivery: Delivery { qos: QoS::AtMostOnce, retain: false },
                         subscription_ids: &[],
-                        charged: false,
+                        quota_charged: false,
                         group: None,
                     });
                     outbox.offer(copies, &mut limits);

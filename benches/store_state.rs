@@ -15,7 +15,7 @@ use sluice_storage::{
     QueueAppend, QueueEntry, Row, SourceId, Stores, Table,
 };
 use sluice_storage_embedded::{Embedded, EmbeddedSettings};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client};
+use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
@@ -95,7 +95,7 @@ fn queue_appends(
     let delivery = Delivery { qos: QoS::AtLeastOnce, retain: false };
     let position = Position { partition: 0, offset: round };
     let append = |queue: usize| QueueAppend {
-        queue: client(&format!("client-{queue}")),
+        queue: device_queue(&format!("client-{queue}")),
         incarnation: 1,
         entries: (0..MESSAGES_PER_QUEUE)
             .map(|index| QueueEntry {
@@ -116,7 +116,7 @@ fn queues(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("a runtime");
     let folder = folder();
     let (embedded, stores) = runtime.block_on(async { open(&folder) });
-    let keys: Vec<_> = (0..QUEUES).map(|queue| client(&format!("client-{queue}"))).collect();
+    let keys: Vec<_> = (0..QUEUES).map(|queue| device_queue(&format!("client-{queue}"))).collect();
     runtime.block_on(async {
         for key in &keys {
             stores.queues.open(key, 1).await.expect("opens");

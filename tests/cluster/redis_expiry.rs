@@ -7,20 +7,20 @@ use sluice_storage::{BatchBuilder, MessageRef, QueueAppend};
 use sluice_storage_cluster::{Redis, RedisSettings};
 use sluice_storage_testing::contract::AppendOutcomes;
 
-use crate::redis_helpers::{all, client, copy, id_range, wait_until};
+use crate::redis_helpers::{all, copy, device_queue, id_range, wait_until};
 use crate::redis_server::RedisServer;
 
 const NEVER: u64 = 1 << 40;
 
 async fn open(server: &RedisServer, queue_limit: u64) -> Redis {
     let redis = Redis::connect(RedisSettings { queue_limit, ..server.settings() }).await.unwrap();
-    redis.queues().open(&client("c"), 1).await.unwrap();
+    redis.queues().open(&device_queue("c"), 1).await.unwrap();
     redis
 }
 
 /// Appends the messages with these sequence numbers in one call.
 async fn append(redis: &Redis, seqs: Range<u64>, now_ms: u64, expires_at_ms: u64) {
-    let queue = client("c");
+    let queue = device_queue("c");
     let mut entries: Vec<_> = seqs.flat_map(|seq| copy(&queue, seq, "m").entries).collect();
     for entry in &mut entries {
         let publisher =
@@ -34,7 +34,7 @@ async fn append(redis: &Redis, seqs: Range<u64>, now_ms: u64, expires_at_ms: u64
 }
 
 async fn seqs(redis: &Redis) -> Vec<u64> {
-    all(&*redis.queues(), &client("c")).await.into_iter().map(|(seq, ..)| seq).collect()
+    all(&*redis.queues(), &device_queue("c")).await.into_iter().map(|(seq, ..)| seq).collect()
 }
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn messages_that_expire_in_a_full_queue_are_dropped_first() {
         append(&redis, 6..8, 3000, NEVER).await;
         assert_eq!(seqs(&redis).await, [2, 5, 6, 7]);
     }
-    redis.queues().ack(&client("c"), 1, &[2, 3, 5], 6);
+    redis.queues().ack(&device_queue("c"), 1, &[2, 3, 5], 6);
     assert_eq!(seqs(&redis).await, [6, 7]);
     append(&redis, 8..10, 3000, NEVER).await;
     assert_eq!(seqs(&redis).await, [6, 7, 8, 9]);
@@ -85,7 +85,7 @@ async fn a_message_from_a_node_with_a_fast_clock_does_not_empty_a_queue() {
 async fn expired_messages_that_may_have_been_sent_stay() {
     let server = RedisServer::start();
     let redis = open(&server, 4).await;
-    let (queues, queue) = (redis.queues(), client("c"));
+    let (queues, queue) = (redis.queues(), device_queue("c"));
     append(&redis, 1..5, 1000, 2000).await;
     let outcomes = Arc::new(AppendOutcomes::default());
     queues.reserve_ids(&queue, 1, id_range(1, 1, 2), Arc::clone(&outcomes) as _, 1);
@@ -120,7 +120,7 @@ async fn appends_to_a_full_queue_do_not_search_all_of_it() {
 async fn late_acknowledgements_do_not_list_all_sent_messages() {
     let server = RedisServer::start();
     let redis = open(&server, 100).await;
-    let (queues, queue) = (redis.queues(), client("c"));
+    let (queues, queue) = (redis.queues(), device_queue("c"));
     append(&redis, 1..101, 1000, NEVER).await;
     let outcomes = Arc::new(AppendOutcomes::default());
     queues.reserve_ids(&queue, 1, id_range(1, 1, 100), Arc::clone(&outcomes) as _, 1);
@@ -149,7 +149,7 @@ async fn late_acknowledgements_do_not_list_all_sent_messages() {
 async fn an_unacknowledged_message_does_not_keep_later_id_ranges() {
     let server = RedisServer::start();
     let redis = open(&server, 1000).await;
-    let (queues, queue) = (redis.queues(), client("c"));
+    let (queues, queue) = (redis.queues(), device_queue("c"));
     let sum_of_strings = "local sum = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
         sum = sum + (tonumber(redis.pcall('STRLEN', key)) or 0) end return sum";
     let mut sizes: Vec<u64> = Vec::new();

@@ -9,8 +9,8 @@ use sluice_storage_cluster::{Redis, RedisSettings};
 use sluice_storage_testing::contract::AppendOutcomes;
 
 use crate::redis_helpers::{
-    TIMEOUT, append, client, copy, expected, id_range, records, retry, texts, try_all, try_texts,
-    wait_until,
+    TIMEOUT, append, copy, device_queue, expected, id_range, records, retry, texts, try_all,
+    try_texts, wait_until,
 };
 use crate::redis_server::{RedisCluster, RedisServer, Sentinel, send_command};
 
@@ -47,7 +47,7 @@ async fn sentinel_promotes_a_lagging_replica() {
     let settings = RedisSettings { replica_lag: Duration::from_secs(120), ..sentinel.settings() };
     let redis = Redis::connect(with_short_timeout(settings)).await.unwrap();
     let queues = redis.queues();
-    let queue = client("c");
+    let queue = device_queue("c");
     queues.open(&queue, 1).await.unwrap();
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 20)).await;
     replica.wait_until_in_sync_with(&master);
@@ -76,7 +76,7 @@ async fn no_message_is_lost_when_sentinel_replaces_a_running_master() {
     let sentinel = manual_sentinel(&master);
     let redis = Redis::connect(sentinel.settings()).await.unwrap();
     let queues = redis.queues();
-    let queue = client("c");
+    let queue = device_queue("c");
     queues.open(&queue, 1).await.unwrap();
     replica.wait_until_in_sync_with(&master);
     fail_over(&sentinel).await;
@@ -99,7 +99,7 @@ async fn no_message_is_lost_when_a_cluster_master_fails() {
     let mut cluster = RedisCluster::start();
     let redis = Redis::connect(with_short_timeout(cluster.settings())).await.unwrap();
     let (queues, outcomes) = (redis.queues(), Arc::new(AppendOutcomes::default()));
-    let keys: Vec<QueueKey> = (0..30).map(|n| client(&format!("c{n}"))).collect();
+    let keys: Vec<QueueKey> = (0..30).map(|n| device_queue(&format!("c{n}"))).collect();
     for queue in &keys {
         queues.open(queue, 1).await.unwrap();
     }
@@ -132,7 +132,7 @@ async fn queues_move_with_their_slots() {
     let cluster = RedisCluster::start();
     let redis = Redis::connect(with_short_timeout(cluster.settings())).await.unwrap();
     let queues = redis.queues();
-    let keys: Vec<QueueKey> = (0..30).map(|n| client(&format!("c{n}"))).collect();
+    let keys: Vec<QueueKey> = (0..30).map(|n| device_queue(&format!("c{n}"))).collect();
     for queue in &keys {
         queues.open(queue, 1).await.unwrap();
     }
@@ -156,7 +156,7 @@ async fn queues_move_with_their_slots() {
 async fn a_stalled_migration_fails_only_the_calls_for_its_slot() {
     let cluster = RedisCluster::start();
     let redis = Redis::connect(with_short_timeout(cluster.settings())).await.unwrap();
-    let (queue, queues) = (client("c"), redis.queues());
+    let (queue, queues) = (device_queue("c"), redis.queues());
     queues.open(&queue, 1).await.unwrap();
     let masters = &cluster.nodes[..3];
     let owner = masters.iter().position(|node| node.command(&["DBSIZE"]) == "1").unwrap();
@@ -170,7 +170,7 @@ async fn a_stalled_migration_fails_only_the_calls_for_its_slot() {
 
     // These calls have no deadline, and fill more than one pipeline.
     (0..300).for_each(|_| queues.remove(&queue, 1));
-    let mut others = (0..99).map(|n| client(&format!("c{n}")));
+    let mut others = (0..99).map(|n| device_queue(&format!("c{n}")));
     let other = others.find(|other| queues.shard(other) == queues.shard(&queue)).unwrap();
     let opens = async { tokio::join!(queues.open(&queue, 1), queues.open(&other, 1)) };
     let (redirected, unrelated) = tokio::time::timeout(TIMEOUT, opens).await.expect("calls end");
@@ -191,7 +191,7 @@ async fn a_shutdown_waits_for_calls_whose_slots_have_moved() {
     let queues = redis.queues();
     // The first master has no queues of its own, so the shutdown initially has nothing to wait for
     // there.
-    let keys = (0..60).map(|n| client(&format!("c{n}")));
+    let keys = (0..60).map(|n| device_queue(&format!("c{n}")));
     let keys: Vec<QueueKey> = keys.filter(|queue| queues.shard(queue) != 0).collect();
     for queue in &keys {
         queues.open(queue, 1).await.unwrap();
@@ -218,7 +218,7 @@ async fn a_replaced_master_does_not_confirm_durable_writes() {
     let sentinel = manual_sentinel(&master);
     let redis = Redis::connect(sentinel.settings()).await.unwrap();
     let (queues, outcomes) = (redis.queues(), Arc::new(AppendOutcomes::default()));
-    let queue = client("c");
+    let queue = device_queue("c");
     queues.open(&queue, 1).await.unwrap();
     queues.reserve_ids(&queue, 1, id_range(1, 1, 16), Arc::clone(&outcomes) as _, 0);
     outcomes.stored(0).await;

@@ -8,7 +8,7 @@ use sluice_storage_cluster::{Redis, RedisAddress, RedisKind, RedisSettings, Redi
 use sluice_storage_testing::contract::AppendOutcomes;
 use tokio::task::JoinSet;
 
-use crate::redis_helpers::{TIMEOUT, all, client, copy, id_range, retry, texts, wait_until};
+use crate::redis_helpers::{TIMEOUT, all, copy, device_queue, id_range, retry, texts, wait_until};
 use crate::redis_server::RedisServer;
 
 fn with_short_timeout(server: &RedisServer) -> RedisSettings {
@@ -30,7 +30,7 @@ async fn fill(redis: &Redis, queue: &QueueKey, count: u64) {
 async fn calls_during_an_outage_are_executed_afterwards() {
     let mut server = RedisServer::start();
     let redis = Redis::connect(with_short_timeout(&server)).await.unwrap();
-    let (queue, removed) = (client("c"), client("gone"));
+    let (queue, removed) = (device_queue("c"), device_queue("gone"));
     fill(&redis, &queue, 6).await;
     fill(&redis, &removed, 1).await;
     assert_eq!(redis.problem(), None);
@@ -73,7 +73,7 @@ async fn calls_during_an_outage_are_executed_afterwards() {
 async fn a_hanging_redis_executes_delayed_calls_once() {
     let server = RedisServer::start();
     let redis = Redis::connect(with_short_timeout(&server)).await.unwrap();
-    let queue = client("c");
+    let queue = device_queue("c");
     fill(&redis, &queue, 3).await;
     let queues = redis.queues();
     server.signal("STOP");
@@ -99,7 +99,7 @@ async fn refused_writes_are_not_lost() {
     for (setting, code) in [("maxmemory", "OOM"), ("min-replicas-to-write", "NOREPLICAS")] {
         let server = RedisServer::start();
         let redis = Redis::connect(server.settings()).await.unwrap();
-        let (queue, queues) = (client("c"), redis.queues());
+        let (queue, queues) = (device_queue("c"), redis.queues());
         fill(&redis, &queue, 2).await;
         assert_eq!(server.command(&["CONFIG", "SET", setting, "1"]), "OK");
         let appended = queues.append(vec![copy(&queue, 2, "2")]).await;
@@ -123,7 +123,7 @@ async fn writes_that_an_acl_denies_in_a_script_are_not_lost() {
     for denied in ["-get", "-rpush"] {
         let server = RedisServer::start();
         let redis = Redis::connect(server.settings()).await.unwrap();
-        let (queue, queues) = (client("c"), redis.queues());
+        let (queue, queues) = (device_queue("c"), redis.queues());
         fill(&redis, &queue, 2).await;
         assert_eq!(server.command(&["ACL", "SETUSER", "default", denied]), "OK");
         let appended = queues.append(vec![copy(&queue, 2, "2")]).await;
@@ -143,7 +143,7 @@ async fn an_acl_that_denies_only_some_writes_damages_no_queue() {
         let server = RedisServer::start();
         let settings = RedisSettings { queue_limit, ..with_short_timeout(&server) };
         let redis = Redis::connect(settings).await.unwrap();
-        let (queue, queues) = (client("c"), redis.queues());
+        let (queue, queues) = (device_queue("c"), redis.queues());
         fill(&redis, &queue, 2).await;
         assert_eq!(server.command(&["ACL", "SETUSER", "default", denied]), "OK");
         let appended = queues.append(vec![copy(&queue, 2, "2")]).await;
@@ -162,7 +162,7 @@ async fn an_acl_that_denies_only_some_writes_damages_no_queue() {
 async fn an_acknowledgement_waits_until_the_acl_allows_all_its_writes() {
     let server = RedisServer::start();
     let redis = Redis::connect(server.settings()).await.unwrap();
-    let (queue, queues) = (client("c"), redis.queues());
+    let (queue, queues) = (device_queue("c"), redis.queues());
     fill(&redis, &queue, 3).await;
     assert_eq!(server.command(&["ACL", "SETUSER", "default", "-set"]), "OK");
     server.command(&["CONFIG", "RESETSTAT"]);
@@ -183,7 +183,7 @@ async fn a_script_that_fails_after_a_write_is_not_repeated() {
     let server = RedisServer::start();
     let settings = RedisSettings { queue_limit: 2, ..server.settings() };
     let redis = Redis::connect(settings).await.unwrap();
-    let (queue, queues) = (client("c"), redis.queues());
+    let (queue, queues) = (device_queue("c"), redis.queues());
     fill(&redis, &queue, 2).await;
     queues.ack(&queue, 1, &[1], 3);
     wait_until("the acknowledgement", async || texts(&*queues, &queue).await == ["1"]).await;
@@ -204,7 +204,7 @@ async fn a_script_that_fails_after_a_write_is_not_repeated() {
 async fn a_full_queue_recovers_from_the_eviction_of_its_list() {
     for queue_limit in [3, 1] {
         let server = RedisServer::start();
-        let queue = client("c");
+        let queue = device_queue("c");
         fill(&Redis::connect(server.settings()).await.unwrap(), &queue, 3).await;
         let evict = "return redis.call('DEL', redis.call('KEYS', '*}l')[1])";
         server.command(&["EVAL", evict, "0"]);
@@ -224,7 +224,7 @@ async fn a_pubrec_above_the_send_position_does_not_make_the_list_grow() {
     let server = RedisServer::start();
     let settings = RedisSettings { queue_limit: 3, ..server.settings() };
     let redis = Redis::connect(settings).await.unwrap();
-    let (queue, queues) = (client("c"), redis.queues());
+    let (queue, queues) = (device_queue("c"), redis.queues());
     fill(&redis, &queue, 3).await;
     let outcomes = Arc::new(AppendOutcomes::default());
     queues.mark_received(&queue, 1, &[1], Arc::clone(&outcomes) as _, 1);
@@ -249,7 +249,7 @@ async fn an_evicted_entry_can_be_acknowledged() {
     {
         let server = RedisServer::start();
         let redis = Redis::connect(server.settings()).await.unwrap();
-        let (queue, queues) = (client("c"), redis.queues());
+        let (queue, queues) = (device_queue("c"), redis.queues());
         fill(&redis, &queue, 3).await;
         let evict = "return redis.call('DEL', redis.call('KEYS', '*}l')[1])";
         assert_eq!(server.command(&["EVAL", evict, "0"]), "1");
@@ -278,7 +278,7 @@ async fn pubrecs_from_before_a_crash_do_not_count_towards_the_limit() {
     let server = RedisServer::start();
     let connect = || Redis::connect(RedisSettings { queue_limit: 3, ..server.settings() });
     let crashed = connect().await.unwrap();
-    let (queue, queues) = (client("c"), crashed.queues());
+    let (queue, queues) = (device_queue("c"), crashed.queues());
     queues.open(&queue, 1).await.unwrap();
     let outcomes = Arc::new(AppendOutcomes::default());
     for seq in 1..=5 {
@@ -307,7 +307,7 @@ async fn a_summary_omits_evicted_entries() {
         let server = RedisServer::start();
         let settings = RedisSettings { queue_limit: 2, ..server.settings() };
         let redis = Redis::connect(settings).await.unwrap();
-        let (queue, queues) = (client("c"), redis.queues());
+        let (queue, queues) = (device_queue("c"), redis.queues());
         fill(&redis, &queue, 2).await;
         if has_parked {
             queues.ack(&queue, 1, &[1], 3);
@@ -328,7 +328,7 @@ async fn a_summary_omits_evicted_entries() {
 async fn missing_scripts_are_loaded_again() {
     let server = RedisServer::start();
     let redis = Redis::connect(server.settings()).await.unwrap();
-    let queue = client("c");
+    let queue = device_queue("c");
     fill(&redis, &queue, 1).await;
     server.command(&["SCRIPT", "FLUSH"]);
     let queues = redis.queues();
@@ -344,7 +344,7 @@ async fn missing_scripts_are_loaded_again() {
 async fn an_acknowledgement_waits_until_the_scripts_can_be_loaded() {
     let server = RedisServer::start();
     let redis = Redis::connect(server.settings()).await.unwrap();
-    let (queue, queues) = (client("c"), redis.queues());
+    let (queue, queues) = (device_queue("c"), redis.queues());
     fill(&redis, &queue, 3).await;
     // This opens the connection for acknowledgements.
     queues.ack(&queue, 1, &[1], 2);
@@ -367,7 +367,7 @@ async fn a_removal_returns_only_after_redis_has_executed_it() {
     let server = RedisServer::start();
     let settings = RedisSettings { read_timeout: Duration::from_secs(60), ..server.settings() };
     let redis = Redis::connect(settings).await.unwrap();
-    let (queue, queues) = (client("c"), redis.queues());
+    let (queue, queues) = (device_queue("c"), redis.queues());
     fill(&redis, &queue, 3).await;
     // This opens the connection for removals.
     queues.remove_entries(&queue, 1, &[1]).await.unwrap();
@@ -395,7 +395,7 @@ async fn unusual_client_ids_have_their_own_queues() {
     let long = "x".repeat(65_535);
     let longer = format!("{}y", &long[1..]);
     let ids = ["a", "A", "a{b}", "{a}", "{", "}", "a b", "a:b", "é", " ", &long, &longer];
-    let mut keys: Vec<QueueKey> = ids.iter().map(|id| client(id)).collect();
+    let mut keys: Vec<QueueKey> = ids.iter().map(|id| device_queue(id)).collect();
     keys.push(QueueKey::DeviceGroup("a".into()));
     let queues = redis.queues();
     for (offset, queue) in (0_u64..).zip(&keys) {
@@ -422,7 +422,7 @@ async fn an_earlier_owner_is_fenced() {
     let server = RedisServer::start();
     let earlier = Redis::connect(server.settings()).await.unwrap();
     let later = Redis::connect(server.settings()).await.unwrap();
-    let (queue, outcomes) = (client("c"), Arc::new(AppendOutcomes::default()));
+    let (queue, outcomes) = (device_queue("c"), Arc::new(AppendOutcomes::default()));
     earlier.queues().open_with_epoch(&queue, 1, 700).await.unwrap();
     let stale = earlier.queues();
     stale.append((0..3).map(|n| copy(&queue, n, &n.to_string())).collect()).await.unwrap();
@@ -471,7 +471,7 @@ async fn an_acl_user_needs_only_the_documented_rights() {
         ..settings
     };
     let redis = Redis::connect(settings).await.unwrap();
-    let queue = client("c");
+    let queue = device_queue("c");
     fill(&redis, &queue, 2).await;
     assert_eq!(texts(&*redis.queues(), &queue).await, ["0", "1"]);
     assert_eq!(redis.quota_bucket().draw(3).await.unwrap(), 3);
@@ -486,7 +486,7 @@ async fn tls_verifies_both_certificates() {
     let tls = RedisTls { ca: Some(folder.join("ca.pem")), client };
     let settings = RedisSettings { kind, tls: Some(tls.clone()), ..RedisSettings::default() };
     let redis = Redis::connect(settings.clone()).await.unwrap();
-    let queue = crate::redis_helpers::client("c");
+    let queue = crate::redis_helpers::device_queue("c");
     fill(&redis, &queue, 2).await;
     assert_eq!(texts(&*redis.queues(), &queue).await, ["0", "1"]);
     let without_certificate = RedisTls { client: None, ..tls.clone() };
@@ -505,7 +505,7 @@ async fn read_large_pages(buffer_limit: &str) -> String {
     let server = RedisServer::start();
     let settings = RedisSettings { read_timeout: TIMEOUT, ..server.settings() };
     let redis = Redis::connect(settings).await.unwrap();
-    let (queue, queues) = (client("c"), redis.queues());
+    let (queue, queues) = (device_queue("c"), redis.queues());
     queues.open(&queue, 1).await.unwrap();
     queues.append(vec![copy(&queue, 0, &"m".repeat(2 << 20))]).await.unwrap();
     let limit = format!("normal {buffer_limit} 0 0");

@@ -13,7 +13,7 @@ use sluice_storage_testing::contract::{batch_of, text};
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The queue key of a DEVICE client.
-pub(crate) fn client(id: &str) -> QueueKey {
+pub(crate) fn device_queue(id: &str) -> QueueKey {
     QueueKey::Device(ClientId::new(id))
 }
 

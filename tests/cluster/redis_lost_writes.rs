@@ -10,7 +10,7 @@ use sluice_storage_cluster::{Redis, RedisSettings};
 use sluice_storage_testing::contract::AppendOutcomes;
 
 use crate::redis_helpers::{
-    all, append, client, copy, expected, id_range, records, retry, texts, wait_until,
+    all, append, copy, device_queue, expected, id_range, records, retry, texts, wait_until,
 };
 use crate::redis_server::RedisServer;
 
@@ -23,7 +23,7 @@ fn settings(server: &RedisServer) -> RedisSettings {
 async fn appends_are_idempotent() {
     let server = RedisServer::start();
     let redis = Redis::connect(settings(&server)).await.unwrap();
-    let (first, second) = (client("one"), client("two"));
+    let (first, second) = (device_queue("one"), device_queue("two"));
     let queues = redis.queues();
     for queue in [&first, &second] {
         queues.open(queue, 1).await.unwrap();
@@ -42,7 +42,7 @@ async fn appends_are_idempotent() {
 async fn recent_writes_are_restored_after_redis_restarts_empty() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
     let redis = Redis::connect(settings(&server)).await.unwrap();
-    let (queue, removed, queues) = (client("c"), client("gone"), redis.queues());
+    let (queue, removed, queues) = (device_queue("c"), device_queue("gone"), redis.queues());
     for queue in [&queue, &removed] {
         queues.open_with_epoch(queue, 1, 7).await.unwrap();
     }
@@ -74,7 +74,7 @@ async fn recent_writes_are_restored_even_if_a_call_is_cancelled() {
     let replica_lag = Duration::from_secs(600);
     let settings = RedisSettings { quota_windows, replica_lag, ..settings(&server) };
     let redis = Redis::connect(settings).await.unwrap();
-    let (queue, queues, bucket) = (client("c"), redis.queues(), redis.quota_bucket());
+    let (queue, queues, bucket) = (device_queue("c"), redis.queues(), redis.quota_bucket());
     queues.open(&queue, 1).await.unwrap();
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 500)).await;
     server.kill();
@@ -98,7 +98,7 @@ async fn repeated_writes_restore_the_sequence_numbers() {
         Redis::connect(settings(&server)).await.unwrap(),
         Redis::connect(settings(&server)).await.unwrap(),
     );
-    let (queue, queues) = (client("c"), second.queues());
+    let (queue, queues) = (device_queue("c"), second.queues());
     first.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
     let records = records(std::slice::from_ref(&queue), 0, 10);
     append(&*first.queues(), &records).await;
@@ -126,7 +126,7 @@ async fn late_writes_keep_their_sequence_numbers() {
         Redis::connect(settings(&server)).await.unwrap(),
         Redis::connect(settings(&server)).await.unwrap(),
     );
-    let (queue, queues) = (client("c"), late.queues());
+    let (queue, queues) = (device_queue("c"), late.queues());
     let entries = |from, to| records(std::slice::from_ref(&queue), from, to);
     successor.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
     append(&*successor.queues(), &entries(0, 5)).await;
@@ -151,7 +151,7 @@ async fn moved_entries_do_not_come_back() {
         Redis::connect(settings(&server)).await.unwrap(),
         Redis::connect(settings(&server)).await.unwrap(),
     );
-    let (queue, queues) = (client("c"), second.queues());
+    let (queue, queues) = (device_queue("c"), second.queues());
     let records = records(std::slice::from_ref(&queue), 0, 5);
     first.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
     append(&*first.queues(), &records).await;
@@ -174,7 +174,7 @@ async fn packet_ids_of_an_earlier_connection_are_restored() {
         Redis::connect(settings(&server)).await.unwrap(),
         Redis::connect(settings(&server)).await.unwrap(),
     );
-    let (queue, queues) = (client("c"), second.queues());
+    let (queue, queues) = (device_queue("c"), second.queues());
     let (range, outcomes) = (id_range(1, 40, 16), Arc::new(AppendOutcomes::default()));
     first.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
     append(&*first.queues(), &records(std::slice::from_ref(&queue), 0, 3)).await;
@@ -198,7 +198,7 @@ async fn a_late_reservation_does_not_change_the_packet_ids_of_a_newer_connection
     let settings = RedisSettings { replica_lag: Duration::ZERO, ..settings(&server) };
     let earlier = Redis::connect(settings.clone()).await.unwrap();
     let newer = Redis::connect(settings).await.unwrap();
-    let (queue, outcomes) = (client("c"), Arc::new(AppendOutcomes::default()));
+    let (queue, outcomes) = (device_queue("c"), Arc::new(AppendOutcomes::default()));
     earlier.queues().open_with_epoch(&queue, 1, 7).await.unwrap();
     append(&*earlier.queues(), &records(std::slice::from_ref(&queue), 0, 3)).await;
     server.command(&["save"]);
@@ -225,7 +225,8 @@ async fn a_read_restores_the_epoch_that_redis_has_lost() {
     let settings = RedisSettings { replica_lag: Duration::ZERO, ..settings(&server) };
     let earlier = Redis::connect(settings.clone()).await.unwrap();
     let newer = Redis::connect(settings).await.unwrap();
-    let (queue, earlier_queues, newer_queues) = (client("c"), earlier.queues(), newer.queues());
+    let (queue, earlier_queues, newer_queues) =
+        (device_queue("c"), earlier.queues(), newer.queues());
     earlier_queues.open_with_epoch(&queue, 1, 7).await.unwrap();
     server.command(&["save"]);
     newer_queues.open_with_epoch(&queue, 1, 8).await.unwrap();
@@ -245,7 +246,7 @@ async fn a_send_position_is_not_final_if_redis_may_have_lost_a_newer_connection(
     let mut server = RedisServer::with(&["--appendonly", "no"]);
     let earlier = Redis::connect(settings(&server)).await.unwrap();
     let newer = Redis::connect(settings(&server)).await.unwrap();
-    let (queue, queues) = (client("c"), earlier.queues());
+    let (queue, queues) = (device_queue("c"), earlier.queues());
     let outcomes = Arc::new(AppendOutcomes::default());
     queues.open_with_epoch(&queue, 1, 7).await.unwrap();
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 3)).await;
@@ -270,7 +271,7 @@ async fn a_lost_idle_queue_keeps_its_sequence_numbers() {
     let mut server = RedisServer::with(&["--appendonly", "no"]);
     let replica_lag = Duration::from_millis(1);
     let redis = Redis::connect(RedisSettings { replica_lag, ..settings(&server) }).await.unwrap();
-    let (queue, other, queues) = (client("c"), client("other"), redis.queues());
+    let (queue, other, queues) = (device_queue("c"), device_queue("other"), redis.queues());
     for queue in [&queue, &other] {
         queues.open_with_epoch(queue, 1, 7).await.unwrap();
     }
@@ -296,7 +297,7 @@ async fn a_promoted_replica_gets_the_missing_writes() {
     let mut replica = RedisServer::replica_of(&master);
     let redis = Redis::connect(settings(&master)).await.unwrap();
     let queues = redis.queues();
-    let (old, removed) = (client("old"), client("gone"));
+    let (old, removed) = (device_queue("old"), device_queue("gone"));
     for queue in [&old, &removed] {
         queues.open(queue, 1).await.unwrap();
     }
@@ -304,7 +305,7 @@ async fn a_promoted_replica_gets_the_missing_writes() {
     replica.wait_until_in_sync_with(&master);
     // Stop replication.
     replica.signal("STOP");
-    let fresh = client("fresh");
+    let fresh = device_queue("fresh");
     queues.open(&fresh, 1).await.unwrap();
     queues.remove(&removed, 1);
     append(&*queues, &records(&[old.clone(), fresh.clone()], 10, 30)).await;
@@ -335,7 +336,7 @@ async fn a_pubrec_and_reserved_packet_ids_survive_a_failover() {
     let mut replica = RedisServer::replica_of(&master);
     let redis = Redis::connect(settings(&master)).await.unwrap();
     let (queues, outcomes) = (redis.queues(), Arc::new(AppendOutcomes::default()));
-    let queue = client("c");
+    let queue = device_queue("c");
     queues.open(&queue, 1).await.unwrap();
     append(&*queues, &records(std::slice::from_ref(&queue), 0, 4)).await;
     queues.reserve_ids(&queue, 1, id_range(1, 40, 16), Arc::clone(&outcomes) as _, 1);

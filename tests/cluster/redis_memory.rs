@@ -3,7 +3,7 @@
 
 use sluice_storage_cluster::Redis;
 
-use crate::redis_helpers::{client, copy};
+use crate::redis_helpers::{copy, device_queue};
 use crate::redis_server::RedisServer;
 
 /// The memory of all keys. The server's `used_memory` is unsuitable, because it also includes the
@@ -24,7 +24,7 @@ async fn check_memory(queues: u64, depth: u64, payload: usize, is_acked: fn(u64)
     let redis = Redis::connect(server.settings()).await.unwrap();
     let store = redis.queues();
     let text = "x".repeat(payload);
-    let key = |number: u64| client(&format!("sensor-{number:06}"));
+    let key = |number: u64| device_queue(&format!("sensor-{number:06}"));
     let before = used_bytes(&server);
     for number in 0..queues {
         let queue = key(number);

@@ -204,7 +204,7 @@ impl Publisher {
             self.shared.message_skipped();
             return Ok(());
         }
-        let number = self.shared.streams[self.number].lock().send(self.shared.now());
+        let number = self.shared.histories[self.number].lock().send(self.shared.now());
         self.out.clear();
         self.append(number);
         connection.write(&self.out).await
@@ -214,7 +214,7 @@ impl Publisher {
     async fn resend(&mut self, connection: &mut Connection) -> io::Result<()> {
         self.out.clear();
         for (_, number) in std::mem::take(&mut self.in_flight) {
-            self.shared.streams[self.number].lock().resend(number);
+            self.shared.histories[self.number].lock().resend(number);
             self.append(number);
         }
         connection.write(&self.out).await
@@ -235,7 +235,7 @@ impl Publisher {
         let Some((_, number)) = self.in_flight.remove(index) else { return };
         // A reason of 0x80 or more: the node rejected the message, and need not deliver it.
         if body.get(2).is_none_or(|reason| *reason < 0x80) {
-            self.shared.streams[self.number].lock().ack(number);
+            self.shared.histories[self.number].lock().ack(number);
         }
     }
 }
@@ -322,7 +322,7 @@ impl Subscriber {
         self.acks.clear();
         self.latencies.clear();
         let now = self.shared.now();
-        let mut stream = self.shared.streams[self.number].lock();
+        let mut history = self.shared.histories[self.number].lock();
         connection.packets(|first, body| {
             if first >> 4 != PUBLISH {
                 return;
@@ -331,12 +331,12 @@ impl Subscriber {
             let word =
                 |offset: usize| u32::from_be_bytes(payload[offset..offset + 4].try_into().unwrap());
             assert_eq!(word(0) as usize, self.number, "a message from another topic");
-            let latency = stream.receive(word(4), first & 8 != 0, now);
+            let latency = history.receive(word(4), first & 8 != 0, now);
             self.latencies.extend(latency.filter(|latency| now - latency >= self.online_since));
             self.acks.extend_from_slice(&[PUBACK << 4, 2]);
             self.acks.extend_from_slice(&id.to_be_bytes());
         });
-        drop(stream);
+        drop(history);
         self.shared.record(now, self.number, &self.latencies);
     }
 }

@@ -221,7 +221,7 @@ impl WildcardSubscriber {
     pub(crate) fn lag(&self) -> Ticks {
         let now = self.shared.now();
         let age = |(pair, next): (usize, &Option<u32>)| {
-            let sent = self.shared.streams[pair].lock().sent_at((*next)?)?;
+            let sent = self.shared.histories[pair].lock().sent_at((*next)?)?;
             Some(now.saturating_sub(sent))
         };
         self.next.lock().iter().enumerate().filter_map(age).max().unwrap_or(0)

@@ -17,7 +17,7 @@ struct Message {
 
 /// The messages from one publisher to one subscriber, in order.
 #[derive(Debug, Default)]
-pub(crate) struct Stream {
+pub(crate) struct MessageHistory {
     /// The number of the first message of the current test case.
     first: u32,
     messages: Vec<Message>,
@@ -41,10 +41,13 @@ pub(crate) struct Counts {
     pub(crate) duplicates: usize,
 }
 
-impl Stream {
+impl MessageHistory {
     /// Drops all messages of the previous case.
     pub(crate) fn begin(&mut self) {
-        *self = Stream { first: self.first + self.messages.len() as u32, ..Stream::default() };
+        *self = MessageHistory {
+            first: self.first + self.messages.len() as u32,
+            ..MessageHistory::default()
+        };
     }
 
     /// Records a new message, and returns its number.
@@ -144,18 +147,18 @@ impl Counts {
 
 #[test]
 fn lost_reordered_and_repeated_messages_are_counted() {
-    let mut stream = Stream::default();
-    (0..6).for_each(|now| _ = stream.send(now));
-    (0..5).for_each(|number| stream.ack(number));
-    stream.resend(3);
+    let mut history = MessageHistory::default();
+    (0..6).for_each(|now| _ = history.send(now));
+    (0..5).for_each(|number| history.ack(number));
+    history.resend(3);
     for (number, dup) in [(0, false), (2, false), (1, false), (0, true), (2, false), (3, false)] {
-        stream.receive(number, dup, 10);
+        history.receive(number, dup, 10);
     }
-    assert_eq!(stream.receive(3, false, 10), None);
-    let found = stream.counts();
+    assert_eq!(history.receive(3, false, 10), None);
+    let found = history.counts();
     let expected =
         Counts { sent: 6, acked: 5, lost: 1, reordered: 1, redelivered: 2, duplicates: 1 };
     assert_eq!(found, expected);
-    assert_eq!((stream.next(), stream.losses()), (Some((4, true)), Some((1, 4, 4))));
-    assert!(!stream.all_received());
+    assert_eq!((history.next(), history.losses()), (Some((4, true)), Some((1, 4, 4))));
+    assert!(!history.all_received());
 }

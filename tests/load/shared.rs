@@ -7,7 +7,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use crate::connection::Failure;
-use crate::oracle::{Counts, Stream, TICKS_PER_SECOND, Ticks};
+use crate::oracle::{Counts, MessageHistory, TICKS_PER_SECOND, Ticks};
 
 pub(crate) const NODES: usize = 3;
 /// Pairs of a publisher and a persistent subscriber.
@@ -38,7 +38,8 @@ pub(crate) struct Refusal {
 pub(crate) struct Shared {
     start: Instant,
     pub(crate) addresses: [SocketAddr; NODES],
-    pub(crate) streams: Vec<Mutex<Stream>>,
+    /// The sent and received messages of each pair.
+    pub(crate) histories: Vec<Mutex<MessageHistory>>,
     /// The node of each subscriber; `NODES` while it is not connected.
     pub(crate) subscriber_nodes: Vec<AtomicUsize>,
     windows: Mutex<Vec<Window>>,
@@ -64,7 +65,7 @@ impl Shared {
         Shared {
             start: Instant::now(),
             addresses,
-            streams: (0..PAIRS).map(|_| Mutex::default()).collect(),
+            histories: (0..PAIRS).map(|_| Mutex::default()).collect(),
             subscriber_nodes: (0..PAIRS).map(|_| AtomicUsize::new(NODES)).collect(),
             windows: Mutex::default(),
             refusals: Mutex::default(),
@@ -171,8 +172,9 @@ impl Shared {
     /// acknowledged messages.
     pub(crate) fn sample(&self) -> [Ticks; NODES] {
         let (now, mut lag, mut lag_by_node) = (self.now(), 0, [0; NODES]);
-        for (pair, (stream, node)) in self.streams.iter().zip(&self.subscriber_nodes).enumerate() {
-            let next = stream.lock().next().filter(|_| !self.is_offline(pair));
+        for (pair, (history, node)) in self.histories.iter().zip(&self.subscriber_nodes).enumerate()
+        {
+            let next = history.lock().next().filter(|_| !self.is_offline(pair));
             let Some((since, acked)) = next else { continue };
             let age = now.saturating_sub(since);
             lag = lag.max(age);
@@ -196,14 +198,14 @@ impl Shared {
 
     /// Begins a new case: messages and measurements of the previous one are dropped.
     pub(crate) fn begin(&self) {
-        self.streams.iter().for_each(|stream| stream.lock().begin());
+        self.histories.iter().for_each(|history| history.lock().begin());
         self.windows.lock().iter_mut().for_each(|window| *window = Window::default());
         self.skipped.store(0, Ordering::Relaxed);
         self.sessions_lost.store(0, Ordering::Relaxed);
     }
 
     pub(crate) fn all_received(&self) -> bool {
-        self.streams.iter().all(|stream| stream.lock().all_received())
+        self.histories.iter().all(|history| history.lock().all_received())
     }
 
     pub(crate) fn skipped(&self) -> usize {
@@ -217,8 +219,8 @@ impl Shared {
     /// For each subscriber that lost messages: its index, the number lost, and when the first and
     /// last of them were sent.
     pub(crate) fn losses(&self) -> Vec<(usize, usize, Ticks, Ticks)> {
-        let streams = self.streams.iter().enumerate();
-        let lost = streams.map(|(pair, stream)| (pair, stream.lock().losses()));
+        let histories = self.histories.iter().enumerate();
+        let lost = histories.map(|(pair, history)| (pair, history.lock().losses()));
         let losses =
             lost.filter_map(|(pair, lost)| lost.map(|lost| (pair, lost.0, lost.1, lost.2)));
         losses.collect()
@@ -226,12 +228,12 @@ impl Shared {
 
     /// Messages of this case that were received.
     pub(crate) fn received(&self) -> usize {
-        self.streams.iter().map(|stream| stream.lock().received()).sum()
+        self.histories.iter().map(|history| history.lock().received()).sum()
     }
 
     pub(crate) fn counts(&self) -> Counts {
         let mut sum = Counts::default();
-        self.streams.iter().for_each(|stream| sum.add(stream.lock().counts()));
+        self.histories.iter().for_each(|history| sum.add(history.lock().counts()));
         sum
     }
 }

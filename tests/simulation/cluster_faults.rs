@@ -24,11 +24,11 @@ const MAX_SHORT_STALL_MS: u64 = 3000;
 /// Runs a node until the end of the simulation.
 pub(crate) async fn run_node(sim: Arc<Simulation>, number: usize, cluster: Cluster, mut rng: Rng) {
     let host = &sim.hosts[number];
-    let mut running = host.start(&sim.plan, StoppedStorage::Cluster(cluster), &mut rng).await;
+    let mut running = host.start(&sim.scenario, StoppedStorage::Cluster(cluster), &mut rng).await;
     sim.trace.note(&host.name, "runs");
     sim.subscribed().await;
     while sim.phase() == Phase::Run {
-        let quiet = sleep(rng.ms(50, sim.plan.max_fault_pause_ms));
+        let quiet = sleep(rng.ms(50, sim.scenario.max_fault_pause_ms));
         tokio::select! {
             biased;
             () = fenced(&running) => running = restart(&sim, host, running, &mut rng).await,
@@ -95,23 +95,23 @@ async fn restart_after(
         host.crash(running)
     };
     sleep(downtime).await;
-    let running = host.start(&sim.plan, stopped_storage, rng).await;
+    let running = host.start(&sim.scenario, stopped_storage, rng).await;
     sim.record_outage();
     sim.trace.note(&host.name, "runs again");
     running
 }
 
-/// Injects a fault that the plan allows.
+/// Injects a fault that the scenario allows.
 async fn inject_fault(
     sim: &Arc<Simulation>,
     host: &Host,
     running: Running,
     rng: &mut Rng,
 ) -> Running {
-    let faults = sim.plan.faults;
-    // The probability grows with the pause between faults, so that all plans have about the same
-    // rate of crashes.
-    if faults.crashes && rng.chance_per_mille(sim.plan.max_fault_pause_ms / 20) {
+    let faults = sim.scenario.faults;
+    // The probability grows with the pause between faults, so that all scenarios have about the
+    // same rate of crashes.
+    if faults.crashes && rng.chance_per_mille(sim.scenario.max_fault_pause_ms / 20) {
         if rng.chance_per_mille(400) {
             // Make the node lag behind the log first, so that the others must take over more work.
             if faults.storage_errors {
@@ -178,7 +178,7 @@ async fn block(
 /// master.
 pub(crate) async fn run_redis_failovers(sim: Arc<Simulation>, cluster: Cluster, mut rng: Rng) {
     sim.subscribed().await;
-    while sim.phase() == Phase::Run && sim.plan.has_redis_failovers {
+    while sim.phase() == Phase::Run && sim.scenario.has_redis_failovers {
         let max_ms = *rng.pick(&[200, 5000, 15_000]);
         sleep(rng.ms(0, max_ms)).await;
         cluster.stop_replication();

@@ -16,7 +16,7 @@ const NAME: &str = "node";
 /// Runs the node until the end of the simulation.
 pub(crate) async fn run_host(sim: Arc<Simulation>, stopped_storage: StoppedStorage, mut rng: Rng) {
     let host = &sim.hosts[0];
-    let mut running = host.start(&sim.plan, stopped_storage, &mut rng).await;
+    let mut running = host.start(&sim.scenario, stopped_storage, &mut rng).await;
     sim.trace.note(NAME, "runs");
     sim.subscribed().await;
     while sim.phase() == Phase::Run {
@@ -25,11 +25,11 @@ pub(crate) async fn run_host(sim: Arc<Simulation>, stopped_storage: StoppedStora
         let must_restart = tokio::select! {
             biased;
             () = running.power.lost() => true,
-            () = sim.crash_soon.notified(), if sim.plan.faults.crashes => {
+            () = sim.crash_soon.notified(), if sim.scenario.faults.crashes => {
                 drop(timeout(delay, running.power.lost()).await);
                 true
             }
-            () = quiet => sim.plan.faults.crashes && rng.chance_per_mille(300),
+            () = quiet => sim.scenario.faults.crashes && rng.chance_per_mille(300),
         };
         if must_restart {
             running = restart(&sim, running, &mut rng).await;
@@ -63,14 +63,14 @@ async fn restart(sim: &Simulation, running: Running, rng: &mut Rng) -> Running {
         memory.set_faults(Faults { rollback: true, ..Faults::default() });
     }
     sim.record_outage();
-    let running = sim.hosts[0].start(&sim.plan, stopped_storage, rng).await;
+    let running = sim.hosts[0].start(&sim.scenario, stopped_storage, rng).await;
     sim.trace.note(NAME, "runs again");
     running
 }
 
-/// Injects a storage fault that the plan allows.
+/// Injects a storage fault that the scenario allows.
 async fn inject_fault(sim: &Simulation, running: &Running, rng: &mut Rng) {
-    let faults = sim.plan.faults;
+    let faults = sim.scenario.faults;
     match &running.backend {
         Backend::Memory(memory) => {
             let delay = *rng.pick(&[0, 1, 20, 200]);

@@ -25,7 +25,7 @@ pub(crate) async fn check(sim: &Simulation, dropped: u64, rng: Rng) {
     check_received(sim);
     check_shared(sim);
     check_wills(sim);
-    if !sim.plan.faults.unreliable_clients {
+    if !sim.scenario.faults.unreliable_clients {
         check_drop_counters(sim, dropped);
     }
     check_retained(sim, rng).await;
@@ -47,7 +47,7 @@ async fn check_idle_cluster(sim: &Simulation, cluster: &Cluster) {
     let written = cluster.records() - before;
     // A storage fault can lose an acknowledgement. The message then stays queued until its client
     // reconnects.
-    let backlogs = if sim.plan.faults.storage_errors { vec![] } else { cluster.backlogs() };
+    let backlogs = if sim.scenario.faults.storage_errors { vec![] } else { cluster.backlogs() };
     let non_persistent = sim.non_persistent.lock();
     let left: Vec<String> =
         cluster.sessions().into_iter().filter(|client| non_persistent.contains(client)).collect();
@@ -98,7 +98,7 @@ fn expects(session: &Session, message: &Message) -> bool {
 /// be lost if the session of their member ends. Members without a persistent session can lose
 /// messages when their buffers are full, so the check is skipped if the run has such members.
 fn check_shared(sim: &Simulation) {
-    if sim.plan.non_persistent_members > 0 {
+    if sim.scenario.non_persistent_members > 0 {
         return;
     }
     let history = sim.history.lock();
@@ -134,7 +134,7 @@ fn check_wills(sim: &Simulation) {
     let outages = sim.outages.lock();
     // When a client moves to another node, that node waits only half a second for the old node to
     // process the DISCONNECT. If storage is slow, the takeover can come first and publish the Will.
-    let takeover_may_come_first = sim.plan.nodes > 1 && sim.plan.faults.storage_errors;
+    let takeover_may_come_first = sim.scenario.nodes > 1 && sim.scenario.faults.storage_errors;
     for (key, expected, at_ms) in sim.wills.lock().iter() {
         let near_outage =
             outages.iter().any(|out| (*at_ms..at_ms + WILL_STORED_WITHIN_MS).contains(out));

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::plan::Plan;
+use crate::scenario::Scenario;
 
 /// Identifies a message: the number of its publisher, and its sequence number.
 pub(crate) type Key = (u32, u32);
@@ -129,8 +129,8 @@ pub(crate) struct History {
 }
 
 impl History {
-    pub(crate) fn new(plan: &Plan) -> Self {
-        Self { has_several_nodes: plan.nodes > 1, ..Self::default() }
+    pub(crate) fn new(scenario: &Scenario) -> Self {
+        Self { has_several_nodes: scenario.nodes > 1, ..Self::default() }
     }
 
     fn tick(&mut self) -> u64 {

@@ -18,9 +18,9 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::plan::{MAX_PACKET_BYTES, Plan, StorageKind};
-use crate::power::{Image, Link, Power, PowerDisk};
+use crate::power::{CrashableDisk, Image, Link, Power};
 use crate::rng::Rng;
+use crate::scenario::{MAX_PACKET_BYTES, Scenario, StorageKind};
 use crate::shared_writer::SharedWriter;
 
 /// The storage of a node that is not running.
@@ -33,7 +33,7 @@ pub(crate) enum StoppedStorage {
 
 /// The storage of a running node.
 pub(crate) enum Backend {
-    Disk(PowerDisk, Embedded),
+    Disk(CrashableDisk, Embedded),
     Memory(Memory),
     Cluster(Cluster, ClusterNode),
 }
@@ -119,14 +119,14 @@ impl Host {
 
     pub(crate) async fn start(
         &self,
-        plan: &Plan,
+        scenario: &Scenario,
         stopped_storage: StoppedStorage,
         rng: &mut Rng,
     ) -> Running {
         let power = Arc::new(Power::default());
-        let mut config = plan.config.clone();
+        let mut config = scenario.config.clone();
         config.service.id = Arc::clone(&self.name);
-        let (backend, stores) = self.open(plan, stopped_storage, Arc::clone(&power), rng).await;
+        let (backend, stores) = self.open(scenario, stopped_storage, Arc::clone(&power), rng).await;
         let loaded = Node::load(&config, &stores).expect("stored data can be loaded");
         let node = loaded.start().await;
         *self.endpoint.lock() = Some(Endpoint {
@@ -141,13 +141,15 @@ impl Host {
 
     async fn open(
         &self,
-        plan: &Plan,
+        scenario: &Scenario,
         stopped_storage: StoppedStorage,
         power: Arc<Power>,
         rng: &mut Rng,
     ) -> (Backend, Stores) {
         match stopped_storage {
-            StoppedStorage::Disk(disk, database) => open_disk(plan, (disk, database), power, rng),
+            StoppedStorage::Disk(disk, database) => {
+                open_disk(scenario, (disk, database), power, rng)
+            }
             StoppedStorage::Memory(memory) => {
                 let stores = memory.stores();
                 (Backend::Memory(memory), stores)
@@ -166,7 +168,7 @@ impl Host {
         let Running { node, backend, power } = running;
         let stopped_storage = match backend {
             Backend::Disk(disk, embedded) => {
-                let Image { disk: left, database } = disk.cut();
+                let Image { disk: left, database } = disk.cut_power_and_take_image();
                 // The engine still writes when it is dropped, but only to the old disk, not to the
                 // saved image.
                 drop(embedded);
@@ -199,7 +201,7 @@ impl Host {
                 // Stopping can fail on a faulty disk, but that does not affect data that is synced.
                 drop(embedded.stop());
                 if power.is_lost() {
-                    let Image { disk, database } = disk.cut();
+                    let Image { disk, database } = disk.cut_power_and_take_image();
                     StoppedStorage::Disk(disk, Arc::new(database))
                 } else {
                     // Remove the faults, because a node cannot start on a faulty disk.
@@ -226,8 +228,8 @@ impl Host {
 }
 
 /// Empty storage.
-pub(crate) fn empty_storage(plan: &Plan, rng: &mut Rng) -> StoppedStorage {
-    match plan.storage_kind {
+pub(crate) fn empty_storage(scenario: &Scenario, rng: &mut Rng) -> StoppedStorage {
+    match scenario.storage_kind {
         StorageKind::Disk => StoppedStorage::Disk(SimDisk::new(rng.next()), Arc::default()),
         StorageKind::Memory => {
             let config = MemoryConfig { seed: rng.next(), ..MemoryConfig::default() };
@@ -238,14 +240,14 @@ pub(crate) fn empty_storage(plan: &Plan, rng: &mut Rng) -> StoppedStorage {
 }
 
 fn open_disk(
-    plan: &Plan,
+    scenario: &Scenario,
     (disk, database): (SimDisk, Arc<MemoryDatabase>),
     power: Arc<Power>,
     rng: &mut Rng,
 ) -> (Backend, Stores) {
-    let disk = PowerDisk::new(disk, Arc::clone(&database), power, rng.fork());
+    let disk = CrashableDisk::new(disk, Arc::clone(&database), power, rng.fork());
     let mut settings = EmbeddedSettings::default();
-    settings.wal.segment_bytes = plan.config.storage.embedded.segment_bytes;
+    settings.wal.segment_bytes = scenario.config.storage.embedded.segment_bytes;
     settings.wal.incarnation = Some(77);
     settings.wal.retry_after = Duration::from_millis(50);
     settings.checkpoint_every = Duration::from_millis(rng.between(5, 400));
@@ -253,7 +255,7 @@ fn open_disk(
     settings.max_log_bytes = rng.between(32, 512) << 10;
     settings.consumer_buffer_items = rng.between(1, 64) as usize;
     settings.batch_messages = rng.between(1, 64) as usize;
-    settings.max_hot_bytes = rng.between(4, 256) << 10;
+    settings.max_queue_memory_bytes = rng.between(4, 256) << 10;
     let opened = Embedded::simulated(Arc::new(disk.clone()), database, settings);
     let (embedded, stores) = opened.expect("stored data can be opened");
     (Backend::Disk(disk, embedded), stores)

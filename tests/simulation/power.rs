@@ -105,7 +105,7 @@ pub(crate) struct Image {
 /// The disk that holds the log. Power can fail just before any operation that changes the disk. The
 /// state of the log and the database at that moment is then saved as an [`Image`].
 #[derive(Clone)]
-pub(crate) struct PowerDisk {
+pub(crate) struct CrashableDisk {
     inner: Arc<Inner>,
 }
 
@@ -123,13 +123,13 @@ struct Countdown {
     image: Option<Image>,
 }
 
-impl std::fmt::Debug for PowerDisk {
+impl std::fmt::Debug for CrashableDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("PowerDisk")
+        f.write_str("CrashableDisk")
     }
 }
 
-impl PowerDisk {
+impl CrashableDisk {
     pub(crate) fn new(
         disk: SimDisk,
         database: Arc<MemoryDatabase>,
@@ -137,7 +137,7 @@ impl PowerDisk {
         rng: Rng,
     ) -> Self {
         let countdown = Mutex::new(Countdown { rng, left: None, image: None });
-        PowerDisk { inner: Arc::new(Inner { disk, database, power, countdown }) }
+        CrashableDisk { inner: Arc::new(Inner { disk, database, power, countdown }) }
     }
 
     pub(crate) fn sim(&self) -> &SimDisk {
@@ -165,7 +165,7 @@ impl PowerDisk {
     }
 
     /// Simulates a power failure, unless one has already happened, and returns the saved state.
-    pub(crate) fn cut(&self) -> Image {
+    pub(crate) fn cut_power_and_take_image(&self) -> Image {
         let inner = &self.inner;
         let mut countdown = inner.countdown.lock();
         inner.take_image(&mut countdown);
@@ -197,7 +197,7 @@ impl Inner {
     }
 }
 
-impl Disk for PowerDisk {
+impl Disk for CrashableDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         self.sim().list()
     }
@@ -236,7 +236,7 @@ impl Disk for PowerDisk {
 #[derive(Debug)]
 struct PowerFile {
     file: Arc<dyn DiskFile>,
-    disk: PowerDisk,
+    disk: CrashableDisk,
 }
 
 impl DiskFile for PowerFile {

@@ -178,7 +178,7 @@ impl Publisher {
         let sim = Arc::clone(&self.sim);
         loop {
             let running = sim.phase() == Phase::Run;
-            let has_more = running && self.sent < sim.plan.messages;
+            let has_more = running && self.sent < sim.scenario.messages;
             if !has_more && self.pending.is_empty() {
                 return DisconnectMode::Done;
             }
@@ -190,7 +190,7 @@ impl Publisher {
                     Err(end) => return DisconnectMode::Lost(end),
                 },
                 () = sleep_until(next_at), if may_send => {
-                    if sim.plan.faults.unreliable_clients && self.rng.chance_per_mille(60) {
+                    if sim.scenario.faults.unreliable_clients && self.rng.chance_per_mille(60) {
                         return match self.rng.below(3) {
                             0 => DisconnectMode::Drop,
                             1 => DisconnectMode::KeepOpen,
@@ -198,12 +198,12 @@ impl Publisher {
                         };
                     }
                     for _ in 0..self.rng.between(1, 4) {
-                        if self.sent < sim.plan.messages && self.pending.len() < window {
+                        if self.sent < sim.scenario.messages && self.pending.len() < window {
                             self.publish(connection);
                         }
                     }
                     next_at = Instant::now() + self.rng.ms(0, 400);
-                    if sim.plan.faults.unreliable_clients && self.rng.chance_per_mille(20) {
+                    if sim.scenario.faults.unreliable_clients && self.rng.chance_per_mille(20) {
                         // The client neither reads nor writes for a while.
                         tokio::time::sleep(self.rng.ms(100, 3000)).await;
                     }
@@ -282,7 +282,9 @@ impl Publisher {
                 self.sim.history.lock().finish(key, Outcome::Acknowledged);
                 self.pending.remove(index);
             }
-            (AckKind::Puback | AckKind::Pubrec, 0x80..) if self.sim.plan.faults.storage_errors => {
+            (AckKind::Puback | AckKind::Pubrec, 0x80..)
+                if self.sim.scenario.faults.storage_errors =>
+            {
                 self.sim.history.lock().finish(key, Outcome::Refused);
                 self.pending.remove(index);
             }

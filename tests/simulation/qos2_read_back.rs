@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::ONE_AT_A_TIME;
 use crate::host::{Backend, Host, StoppedStorage};
-use crate::plan::Plan;
 use crate::rng::Rng;
+use crate::scenario::Scenario;
 use crate::wire::wire::{DUP, QOS_1, QOS_2};
 use crate::wire::{AckKind, Connect, Level, Packet, parse, wire};
 
@@ -89,11 +89,11 @@ fn a_displaced_connection_gets_no_pubrec() {
 /// `resumes`: whether the newer connection resumes the session or starts a new one.
 async fn publish_after_takeover(resumes: bool) {
     let mut rng = Rng::new(1);
-    let plan = Plan::cluster(&mut rng);
+    let scenario = Scenario::cluster(&mut rng);
     let cluster = Cluster::new(1);
     let (a, b) = (Host::new(1), Host::new(2));
-    let running_a = a.start(&plan, StoppedStorage::Cluster(cluster.clone()), &mut rng).await;
-    let _running_b = b.start(&plan, StoppedStorage::Cluster(cluster), &mut rng).await;
+    let running_a = a.start(&scenario, StoppedStorage::Cluster(cluster.clone()), &mut rng).await;
+    let _running_b = b.start(&scenario, StoppedStorage::Cluster(cluster), &mut rng).await;
     let Backend::Cluster(_, storage_a) = &running_a.backend else { panic!("not a cluster") };
 
     let mut subscriber = Client::connect(&b, &Connect::v5("subscriber")).await;
@@ -142,11 +142,11 @@ fn a_displaced_connection_gets_no_pubcomp() {
 async fn release_after_takeover() {
     const PUBREL_2: [u8; 4] = [0x62, 2, 0, 2];
     let mut rng = Rng::new(1);
-    let plan = Plan::cluster(&mut rng);
+    let scenario = Scenario::cluster(&mut rng);
     let cluster = Cluster::new(1);
     let (a, b) = (Host::new(1), Host::new(2));
-    let running_a = a.start(&plan, StoppedStorage::Cluster(cluster.clone()), &mut rng).await;
-    let _running_b = b.start(&plan, StoppedStorage::Cluster(cluster), &mut rng).await;
+    let running_a = a.start(&scenario, StoppedStorage::Cluster(cluster.clone()), &mut rng).await;
+    let _running_b = b.start(&scenario, StoppedStorage::Cluster(cluster), &mut rng).await;
     let Backend::Cluster(_, storage_a) = &running_a.backend else { panic!("not a cluster") };
 
     let persistent = Connect::v5("device").persistent();
@@ -178,13 +178,13 @@ fn only_an_unconfirmed_append_times_out() {
 async fn publish_while_the_reader_is_stopped() {
     const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
     let mut rng = Rng::new(1);
-    let mut plan = Plan::cluster(&mut rng);
-    plan.config.session.append_timeout = APPEND_TIMEOUT;
+    let mut scenario = Scenario::cluster(&mut rng);
+    scenario.config.session.append_timeout = APPEND_TIMEOUT;
     // With this limit, the session task stops reading from the socket after two messages. While it
     // waits, it checks the append timeout itself, in addition to the periodic background check.
-    plan.config.session.read_ahead_messages = 2;
+    scenario.config.session.read_ahead_messages = 2;
     let host = Host::new(1);
-    let running = host.start(&plan, StoppedStorage::Cluster(Cluster::new(1)), &mut rng).await;
+    let running = host.start(&scenario, StoppedStorage::Cluster(Cluster::new(1)), &mut rng).await;
     let Backend::Cluster(_, storage) = &running.backend else { panic!("not a cluster") };
     let block = |blocked: &'static [Traffic]| {
         storage.set_faults(LinkFaults { blocked, ..LinkFaults::default() });

@@ -17,9 +17,9 @@ use tokio::time::sleep;
 use crate::connection::Connection;
 use crate::history::{History, Key};
 use crate::host::{Host, StoppedStorage, empty_storage};
-use crate::plan::{MAX_PACKET_BYTES, Plan};
 use crate::publisher::Publisher;
 use crate::rng::Rng;
+use crate::scenario::{MAX_PACKET_BYTES, Scenario};
 use crate::subscriber::Subscriber;
 use crate::trace::Trace;
 use crate::will_client::{self, ExpectedWill};
@@ -47,7 +47,7 @@ const END_MAX_MS: u64 = 600_000;
 
 /// The shared state of a run.
 pub(crate) struct Simulation {
-    pub(crate) plan: Plan,
+    pub(crate) scenario: Scenario,
     pub(crate) trace: Trace,
     pub(crate) history: Mutex<History>,
     /// One for each node.
@@ -61,7 +61,7 @@ pub(crate) struct Simulation {
     pub(crate) wills: Mutex<Vec<(Key, ExpectedWill, u64)>>,
     /// The times at which a node stopped, restarted or was stalled, in milliseconds.
     pub(crate) outages: Mutex<Vec<u64>>,
-    /// In a single-node run, a notification makes the node crash or restart soon, if the plan
+    /// In a single-node run, a notification makes the node crash or restart soon, if the scenario
     /// allows it. Subscribers use it to test a crash during a change of their subscriptions.
     pub(crate) crash_soon: Notify,
     phase: AtomicU8,
@@ -119,18 +119,18 @@ impl Simulation {
         }
     }
 
-    /// Makes a node of a cluster stall, if the plan allows storage errors. Returns whether the
+    /// Makes a node of a cluster stall, if the scenario allows storage errors. Returns whether the
     /// stall was requested.
     pub(crate) fn stall(&self, node: &str) -> bool {
-        let is_allowed = self.plan.nodes > 1 && self.plan.faults.storage_errors;
+        let is_allowed = self.scenario.nodes > 1 && self.scenario.faults.storage_errors;
         let host = self.hosts.iter().find(|host| is_allowed && &*host.name == node);
         host.inspect(|host| host.stall_now.notify_waiters()).is_some()
     }
 
-    /// Whether the plan has faults that can make a node close the connection of a well-behaved
+    /// Whether the scenario has faults that can make a node close the connection of a well-behaved
     /// client.
     pub(crate) fn may_fail(&self) -> bool {
-        self.plan.faults.crashes || self.plan.faults.storage_errors
+        self.scenario.faults.crashes || self.scenario.faults.storage_errors
     }
 
     pub(crate) fn subscriber_ready(&self) {
@@ -207,16 +207,16 @@ fn dropped_copies() -> u64 {
 async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), String> {
     clock::follow_tokio();
     let mut rng = Rng::new(seed);
-    let plan = match kind {
-        Kind::SingleNode => Plan::new(&mut rng),
-        Kind::Cluster => Plan::cluster(&mut rng),
+    let scenario = match kind {
+        Kind::SingleNode => Scenario::new(&mut rng),
+        Kind::Cluster => Scenario::cluster(&mut rng),
     };
     let (panics, dropped) = (metrics::TASK_PANICS.get(), dropped_copies());
     let sim = Arc::new(Simulation {
-        hosts: (1..=plan.nodes).map(Host::new).collect(),
+        hosts: (1..=scenario.nodes).map(Host::new).collect(),
         trace: Trace::new(print),
-        history: Mutex::new(History::new(&plan)),
-        plan,
+        history: Mutex::new(History::new(&scenario)),
+        scenario,
         non_persistent: Mutex::default(),
         cluster: OnceLock::new(),
         wills: Mutex::default(),
@@ -227,7 +227,7 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
         ready: AtomicU32::new(0),
         done: AtomicU32::new(0),
     });
-    let Plan { storage_kind, faults, .. } = sim.plan;
+    let Scenario { storage_kind, faults, .. } = sim.scenario;
     sim.trace.note("sim", format_args!("seed {seed}: {storage_kind:?}, {faults:?}"));
     spawn_all(&sim, &mut rng);
     let ended = run_phases(&sim).await;
@@ -248,9 +248,9 @@ async fn simulate(kind: Kind, seed: u64, print: bool) -> Result<(u64, u64), Stri
 }
 
 fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
-    let plan = &sim.plan;
+    let scenario = &sim.scenario;
     let mut host_rng = rng.fork();
-    let stopped_storage = empty_storage(plan, &mut host_rng);
+    let stopped_storage = empty_storage(scenario, &mut host_rng);
     if let StoppedStorage::Cluster(cluster) = &stopped_storage {
         if sim.trace.is_printed() {
             let sim = Arc::downgrade(sim);
@@ -264,7 +264,7 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
         let failovers =
             cluster_faults::run_redis_failovers(Arc::clone(sim), cluster.clone(), host_rng.fork());
         task::spawn("redis failovers", failovers);
-        for number in 0..plan.nodes {
+        for number in 0..scenario.nodes {
             let run =
                 cluster_faults::run_node(Arc::clone(sim), number, cluster.clone(), host_rng.fork());
             task::spawn("host", run);
@@ -272,27 +272,27 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
     } else {
         task::spawn("host", fault_injection::run_host(Arc::clone(sim), stopped_storage, host_rng));
     }
-    for number in 0..plan.persistent_subscribers {
+    for number in 0..scenario.persistent_subscribers {
         let subscriber = Subscriber::new(sim, format!("k{number}"), true, rng.fork());
         task::spawn("persistent subscriber", subscriber.run());
     }
-    for number in 0..plan.non_persistent_subscribers {
+    for number in 0..scenario.non_persistent_subscribers {
         let subscriber = Subscriber::new(sim, format!("q{number}"), false, rng.fork());
         task::spawn("non-persistent subscriber", subscriber.run());
     }
-    for number in 0..plan.members + plan.non_persistent_members {
-        let persistent = number < plan.members;
+    for number in 0..scenario.members + scenario.non_persistent_members {
+        let persistent = number < scenario.members;
         let member = Subscriber::member(sim, number, persistent, rng.fork());
         task::spawn("member", member.run());
     }
     task::spawn("will subscriber", Subscriber::for_wills(sim, rng.fork()).run());
-    for number in 0..plan.publishers {
+    for number in 0..scenario.publishers {
         task::spawn("publisher", Publisher::new(sim, number, rng.fork()).run());
     }
-    for number in 0..plan.will_clients {
+    for number in 0..scenario.will_clients {
         task::spawn("will client", will_client::run(Arc::clone(sim), number, rng.fork()));
     }
-    if plan.nodes > 1 && plan.faults.storage_errors {
+    if scenario.nodes > 1 && scenario.faults.storage_errors {
         task::spawn("one-shot clients", one_shot_clients::run(Arc::clone(sim), rng.fork()));
     }
     task::spawn("probe", probe(Arc::clone(sim)));
@@ -300,15 +300,15 @@ fn spawn_all(sim: &Arc<Simulation>, rng: &mut Rng) {
 
 /// Starts the phases one after the other. Returns `false` if a check has failed.
 async fn run_phases(sim: &Simulation) -> bool {
-    let members = sim.plan.members + sim.plan.non_persistent_members;
+    let members = sim.scenario.members + sim.scenario.non_persistent_members;
     // The additional subscriber is the one that receives all Wills.
     let subscribers =
-        sim.plan.persistent_subscribers + sim.plan.non_persistent_subscribers + members + 1;
+        sim.scenario.persistent_subscribers + sim.scenario.non_persistent_subscribers + members + 1;
     let mut run_until = RUN_MAX_MS;
     loop {
         sleep(Duration::from_millis(100)).await;
         let now_ms = sim.trace.now_ms();
-        let done = sim.done.load(Ordering::Relaxed) == sim.plan.publishers;
+        let done = sim.done.load(Ordering::Relaxed) == sim.scenario.publishers;
         match sim.phase() {
             Phase::Setup if sim.ready.load(Ordering::Relaxed) >= subscribers => {
                 run_until = now_ms + RUN_MAX_MS;
@@ -334,12 +334,12 @@ async fn run_phases(sim: &Simulation) -> bool {
 
 /// INV-6: checks how much data is buffered for each connection.
 async fn probe(sim: Arc<Simulation>) {
-    let bound = sim.plan.high_bytes + MAX_PACKET_BYTES + CONTROL_PACKET_BYTES;
-    let subscribers = (0..sim.plan.persistent_subscribers).map(|n| format!("k{n}"));
+    let bound = sim.scenario.high_bytes + MAX_PACKET_BYTES + CONTROL_PACKET_BYTES;
+    let subscribers = (0..sim.scenario.persistent_subscribers).map(|n| format!("k{n}"));
     let subscribers =
-        subscribers.chain((0..sim.plan.non_persistent_subscribers).map(|n| format!("q{n}")));
+        subscribers.chain((0..sim.scenario.non_persistent_subscribers).map(|n| format!("q{n}")));
     let names: Vec<String> =
-        subscribers.chain((0..sim.plan.publishers).map(|n| format!("p{n}"))).collect();
+        subscribers.chain((0..sim.scenario.publishers).map(|n| format!("p{n}"))).collect();
     while sim.phase() < Phase::End {
         sleep(Duration::from_millis(20) * sim.hosts.len() as u32).await;
         let running: Vec<_> = sim.hosts.iter().filter_map(Host::session_handles).collect();

@@ -81,9 +81,9 @@ impl Subscriber {
             [&["s/#"], &["s/+", "r/+"], &["s/0", "s/1"], &["s/#", "s/1", "r/#"], &["r/1", "s/2"]];
         let filters = *rng.pick(&filter_sets);
         let filters = filters.iter().map(|filter| (*filter, rng.below(3) as u8)).collect();
-        let is_unreliable = sim.plan.faults.unreliable_clients;
+        let is_unreliable = sim.scenario.faults.unreliable_clients;
         let ack_delay_ms = *rng.pick(&[0, 20, 200, 800]);
-        let v3 = usize::from(sim.plan.config.delivery.v3_receive_maximum);
+        let v3 = usize::from(sim.scenario.config.delivery.v3_receive_maximum);
         let receive_maximum = if level.is_v5() { rng.between(1, 12) as usize } else { v3 };
         Subscriber {
             sim: Arc::clone(sim),
@@ -200,8 +200,11 @@ impl Subscriber {
             if !self.persistent {
                 sim.history.lock().end_session(self.session);
             }
-            let max_offline_ms =
-                if sim.phase() == Phase::Run { sim.plan.max_client_pause_ms * 3 / 2 } else { 1 };
+            let max_offline_ms = if sim.phase() == Phase::Run {
+                sim.scenario.max_client_pause_ms * 3 / 2
+            } else {
+                1
+            };
             sleep(self.rng.ms(1, max_offline_ms)).await;
         }
     }
@@ -274,7 +277,7 @@ impl Subscriber {
     }
 
     fn random_pause(&mut self) -> Duration {
-        self.rng.ms(50, self.sim.plan.max_client_pause_ms)
+        self.rng.ms(50, self.sim.scenario.max_client_pause_ms)
     }
 
     /// Sends the queued bytes, and handles incoming packets for the given time.
@@ -318,7 +321,7 @@ impl Subscriber {
                 }
                 // With a take-over, the session ends while the group is still assigning messages to
                 // it.
-                if self.sim.plan.nodes == 1 && self.rng.chance_per_mille(500) {
+                if self.sim.scenario.nodes == 1 && self.rng.chance_per_mille(500) {
                     return Some(DisconnectMode::TakeOver);
                 }
                 return Some(DisconnectMode::Drop);
@@ -397,7 +400,7 @@ impl Subscriber {
         };
         self.sim.trace.note(&self.name, format_args!("acknowledged: {codes:02x?}"));
         if codes.iter().any(|code| *code >= 0x80) {
-            if !self.sim.plan.faults.storage_errors {
+            if !self.sim.scenario.faults.storage_errors {
                 self.report_violation("a subscription was refused");
             }
             self.retry_at = Instant::now() + self.rng.ms(10, 500);

@@ -43,7 +43,7 @@ pub(crate) async fn run(sim: Arc<Simulation>, number: u32, mut rng: Rng) {
         let key = (publisher, connection);
         sim.history.lock().publish(key, &topic, 2, false);
         sim.history.lock().attempt(key);
-        let accepted = if sim.plan.nodes == 1 {
+        let accepted = if sim.scenario.nodes == 1 {
             Some(open(&sim, &name, &connect, &mut rng).await)
         } else {
             let buffer_bytes = rng.between(256, 16_384) as usize;

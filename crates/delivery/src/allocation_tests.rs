@@ -52,7 +52,7 @@ async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
             index: 0,
             delivery: Delivery { qos: QoS::AtMostOnce, retain: false },
             subscription_ids: &[],
-            charged: true,
+            quota_charged: true,
             group: None,
         };
         let mut tokens = TokenReservation::UNLIMITED;

@@ -91,7 +91,7 @@ impl Outbox {
             && let Some(cursor) = state.queue.as_deref_mut()
         {
             // `queues.ack` below also tells storage how far the queue has been sent (`sent_below`).
-            cursor.position_reported();
+            cursor.send_position_reported();
         }
         let queue = state
             .queue

@@ -172,7 +172,7 @@ impl WriteState {
                 index: next.message.index(),
                 delivery: next.delivery,
                 subscription_ids: &next.subscription_ids,
-                charged: true,
+                quota_charged: true,
                 group: next.group,
             };
             // A message from a group's backlog was stored durably, so it must not time out here.

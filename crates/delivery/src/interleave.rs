@@ -136,7 +136,7 @@ fn dispatch(outbox: &Outbox, dispatcher: usize) {
             // The client recognizes the dispatcher by the RETAIN flag.
             delivery: Delivery { qos, retain: dispatcher == 1 },
             subscription_ids: &[],
-            charged: true,
+            quota_charged: true,
             group: None,
         };
         let mut limits = SendLimits { subscriber: None, tokens: &mut tokens };

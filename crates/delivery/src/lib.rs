@@ -92,7 +92,7 @@ pub struct Outgoing<'a> {
     pub delivery: Delivery,
     pub subscription_ids: &'a [u32],
     /// The throughput quota has already been charged for this copy.
-    pub charged: bool,
+    pub quota_charged: bool,
     /// Set if the copy belongs to a shared group and is not stored in a durable queue.
     pub group: Option<GroupCopy>,
 }

@@ -184,7 +184,7 @@ impl Outbox {
         let has_work = state.has_work() && !state.writing;
         // The writer task also runs the timer that ends a pause in queue delivery (see `pause`).
         // Such a pause may just have begun.
-        let wake_writer = has_work || (has_space && state.next_pause_check().is_some());
+        let wake_writer = has_work || (has_space && state.next_resume_check().is_some());
         state.update_metrics();
         let wake_waiters = has_space && std::mem::take(&mut state.has_waiters);
         if wake_writer {

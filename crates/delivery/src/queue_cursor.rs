@@ -145,14 +145,14 @@ impl QueueCursor {
     }
 
     /// Call this when reporting [`Self::sent_below`] to storage.
-    pub(super) fn position_reported(&mut self) {
+    pub(super) fn send_position_reported(&mut self) {
         self.first_unreported = None;
     }
 
     /// Whether the send position must be reported to storage now. Once `limit` newer messages
     /// follow a message, the queue drops it unless it was reported as sent. Reporting after
     /// `limit / 2` messages leaves time for the report to arrive.
-    pub(super) fn must_report_position(&self, limit: u64) -> bool {
+    pub(super) fn must_report_send_position(&self, limit: u64) -> bool {
         self.first_unreported.is_some_and(|seq| self.end_seq.saturating_sub(seq.get()) >= limit / 2)
     }
 
@@ -319,16 +319,16 @@ mod tests {
     #[test]
     fn the_send_position_is_reported_at_half_the_limit() {
         let mut cursor = cursor(vec![], 101, 1);
-        assert!(!cursor.must_report_position(10), "nothing was sent");
+        assert!(!cursor.must_report_send_position(10), "nothing was sent");
         cursor.advance_past(100);
         cursor.extended_to(104);
         cursor.advance_past(101);
-        assert!(!cursor.must_report_position(10));
+        assert!(!cursor.must_report_send_position(10));
         cursor.extended_to(105);
-        assert!(cursor.must_report_position(10));
-        cursor.position_reported();
+        assert!(cursor.must_report_send_position(10));
+        cursor.send_position_reported();
         cursor.extended_to(200);
-        assert!(!cursor.must_report_position(10), "nothing was sent since the report");
+        assert!(!cursor.must_report_send_position(10), "nothing was sent since the report");
     }
 
     #[test]

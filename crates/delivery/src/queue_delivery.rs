@@ -55,7 +55,7 @@ impl Outbox {
             }
             self.send_if_possible(&mut state, seq, entry);
         }
-        self.report_position_if_due(&mut state);
+        self.report_send_position_if_due(&mut state);
         // Reserve packet IDs for later messages.
         let reservation = state.reserve_ids();
         self.flush(state);
@@ -95,7 +95,7 @@ impl Outbox {
         {
             cursor.extended_to(end);
         }
-        self.report_position_if_due(&mut state);
+        self.report_send_position_if_due(&mut state);
         // Reserve packet IDs first, because the writer task does not read the queue without them.
         let reservation = state.reserve_ids();
         self.flush(state);
@@ -105,11 +105,11 @@ impl Outbox {
     /// Tells storage which messages were sent, so that the queue limit does not drop them (DEV-5).
     /// This is rarely needed, because every call to [`DurableQueues::ack`] reports the same. The
     /// state stays locked, so that this report cannot follow the final one in [`Self::close`].
-    fn report_position_if_due(&self, state: &mut WriteState) {
+    fn report_send_position_if_due(&self, state: &mut WriteState) {
         let Some(cursor) = state.queue.as_deref_mut() else { return };
         let limit = self.queues.message_limit(&cursor.queue);
-        if limit.is_some_and(|limit| cursor.must_report_position(limit)) {
-            cursor.position_reported();
+        if limit.is_some_and(|limit| cursor.must_report_send_position(limit)) {
+            cursor.send_position_reported();
             self.queues.mark_sent(&cursor.queue, cursor.incarnation, cursor.sent_below());
         }
     }
@@ -149,7 +149,7 @@ impl Outbox {
         self.send_delayed_if_possible(&mut state);
         // When a connection becomes writable again, delivery from the queue stays paused for a
         // while, so that the client can catch up (DEV-3).
-        state.check_pause();
+        state.check_whether_to_resume();
         let is_read_due = state.is_read_due();
         let out = if is_read_due && !state.should_postpone_read(&self.config) {
             None
@@ -168,7 +168,7 @@ impl Outbox {
             return WriterAction::Close;
         }
         if !state.should_read_queue() {
-            let next_check = state.next_pause_check();
+            let next_check = state.next_resume_check();
             let reading = state.queue.as_deref().is_some_and(|cursor| cursor.reading);
             state.writer_stopped = next_check.is_none() && !reading && state.socket.is_some();
             return if state.writer_stopped {
@@ -197,8 +197,9 @@ impl Outbox {
     pub(super) fn bytes_written(&self, released: Released) {
         let mut state = self.state.lock();
         let writable_again = state.bytes_released(released.memory);
-        // On a slow link, writing one buffer can take longer than the interval between two checks.
-        state.check_pause();
+        // A paused session checks periodically whether delivery can resume (DEV-3). Check here too,
+        // because on a slow link, writing one buffer can take longer than that period.
+        state.check_whether_to_resume();
         let drained = state.watermark.buffered() == 0;
         metrics::SENT_BYTES.add(released.sent as u64);
         if writable_again || drained {
@@ -248,7 +249,7 @@ impl Outbox {
                 cursor.reached_end(page.next_seq);
             }
         }
-        self.report_position_if_due(&mut state);
+        self.report_send_position_if_due(&mut state);
         let reservation = state.reserve_ids();
         state.update_metrics();
         drop(state);
@@ -285,7 +286,7 @@ impl Outbox {
             index: message.message.index(),
             delivery: message.delivery,
             subscription_ids: &message.subscription_ids,
-            charged: true,
+            quota_charged: true,
             group: None,
         };
         // A QoS 2 message that may have been sent before is sent again even if it has expired. The
@@ -315,7 +316,7 @@ fn outgoing(entry: &QueueEntry) -> Outgoing<'_> {
         index: entry.message.index(),
         delivery: entry.delivery,
         subscription_ids: &entry.subscription_ids,
-        charged: true,
+        quota_charged: true,
         group: None,
     }
 }

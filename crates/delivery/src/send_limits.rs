@@ -29,7 +29,7 @@ impl SendLimits<'_> {
                 return false;
             }
         }
-        if copy.charged || self.tokens.spend() {
+        if copy.quota_charged || self.tokens.spend() {
             return true;
         }
         metrics::LIMITED_TOTAL.inc();

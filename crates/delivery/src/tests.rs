@@ -155,7 +155,7 @@ impl Fixture {
             index,
             delivery: Delivery { qos, retain: false },
             subscription_ids: &[],
-            charged: false,
+            quota_charged: false,
             group: None,
         };
         let mut tokens = TokenReservation::UNLIMITED;
@@ -454,7 +454,7 @@ async fn the_byte_limits_of_unacknowledged_and_delayed_messages_count_the_client
             index: 0,
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: &[],
-            charged: false,
+            quota_charged: false,
             group: Some(GroupCopy { source, from_backlog: false }),
         };
         let mut tokens = TokenReservation::UNLIMITED;
@@ -493,7 +493,7 @@ async fn unacknowledged_group_messages_have_a_byte_limit() {
             index: 0,
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: &[],
-            charged: false,
+            quota_charged: false,
             group,
         };
         let mut tokens = TokenReservation::UNLIMITED;
@@ -547,7 +547,7 @@ async fn two_replays_send_the_same_retained_message() {
         index: 0,
         delivery,
         subscription_ids: &[],
-        charged: false,
+        quota_charged: false,
         group: None,
     };
     let (replay, other) =
@@ -576,7 +576,7 @@ async fn a_replay_sends_a_topic_whose_live_message_was_dropped() {
             index: 0,
             delivery: Delivery { qos, retain },
             subscription_ids: &[],
-            charged: false,
+            quota_charged: false,
             group: None,
         };
         let mut tokens = TokenReservation::UNLIMITED;
@@ -693,7 +693,7 @@ async fn a_replay_continues_when_all_delayed_messages_have_expired() {
         index,
         delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
         subscription_ids: &[],
-        charged: false,
+        quota_charged: false,
         group: None,
     };
     let mut tokens = TokenReservation::UNLIMITED;

@@ -165,12 +165,12 @@ impl WriteState {
     }
 
     /// When to check again whether a paused session can resume.
-    pub(super) fn next_pause_check(&self) -> Option<Instant> {
+    pub(super) fn next_resume_check(&self) -> Option<Instant> {
         self.queue.as_deref()?.pause.next_check()
     }
 
-    pub(super) fn check_pause(&mut self) {
-        if self.next_pause_check().is_some()
+    pub(super) fn check_whether_to_resume(&mut self) {
+        if self.next_resume_check().is_some()
             && let Some(cursor) = &mut self.queue
         {
             let writable = self.watermark.is_writable();

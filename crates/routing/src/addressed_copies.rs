@@ -259,7 +259,7 @@ impl Dispatcher {
                 index: entry.message.index(),
                 delivery: entry.delivery,
                 subscription_ids: &entry.subscription_ids,
-                charged: true,
+                quota_charged: true,
                 group: group_source(entry).map(|source| GroupCopy { source, from_backlog }),
             });
             let mut tokens = TokenReservation::UNLIMITED;

@@ -440,7 +440,7 @@ pub(super) fn outgoing<'a>(batch: &'a LogBatch, copy: &'a MessageCopy) -> Outgoi
         subscription_ids: copy.subscription_ids(),
         // A copy for a shared group was already charged to the throughput quota when the message
         // was published (see `fan_out`).
-        charged: copy.group.is_some(),
+        quota_charged: copy.group.is_some(),
         group: copy.group.map(|group| GroupCopy { source: source(group), from_backlog: false }),
     }
 }

@@ -122,13 +122,13 @@ impl DurableQueues for SlowQueues {
     }
 }
 
-fn client(name: &str) -> QueueKey {
+fn device_queue(name: &str) -> QueueKey {
     QueueKey::Device(ClientId::new(name))
 }
 
 /// A write of the message at this log offset to a client's queue.
 fn copy(queue: &str, offset: u64) -> QueueWrite {
-    copy_for(client(queue), offset, 1)
+    copy_for(device_queue(queue), offset, 1)
 }
 
 fn copy_for(queue: QueueKey, offset: u64, incarnation: u64) -> QueueWrite {
@@ -160,7 +160,7 @@ fn large_write(queue: &QueueKey, offsets: impl IntoIterator<Item = u64>) -> Queu
 async fn writer(memory: &Memory) -> (Arc<QueueWriter>, Dispatcher, Arc<SlowQueues>) {
     let stores = memory.stores();
     for name in ["a", "b", "c"] {
-        stores.queues.open(&client(name), 1).await.unwrap();
+        stores.queues.open(&device_queue(name), 1).await.unwrap();
     }
     let slow = Arc::new(SlowQueues {
         queues: Arc::clone(&stores.queues),
@@ -199,7 +199,7 @@ async fn messages_are_batched_while_a_write_is_in_progress() {
     dispatcher.progress.wait_stored(10).await;
     assert_eq!(*slow.writes.lock(), [2, 16]);
     assert_eq!(writer.age(), Duration::ZERO);
-    let page = slow.read(&client("b"), 1, 0, 99, 1 << 20).await.unwrap();
+    let page = slow.read(&device_queue("b"), 1, 0, 99, 1 << 20).await.unwrap();
     assert_eq!(page.messages.len(), 9);
 }
 
@@ -210,7 +210,7 @@ async fn a_large_write_is_stored_in_parts() {
     let memory = Memory::new(MemoryConfig::default());
     let (writer, dispatcher, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
-    let queue = client("b");
+    let queue = device_queue("b");
     // The second round is a replay, which must add nothing.
     for _ in 0..2 {
         writer.push(&dispatcher, vec![large_write(&queue, 1..=10)]).await;
@@ -227,8 +227,8 @@ async fn copies_of_one_message_stay_in_one_part() {
     let memory = Memory::new(MemoryConfig::default());
     let (writer, dispatcher, slow) = writer(&memory).await;
     slow.permits[1].add_permits(99);
-    writer.push(&dispatcher, vec![large_write(&client("b"), [1, 2, 3, 4, 4, 5])]).await;
-    writer.wait_stored(&client("b")).await;
+    writer.push(&dispatcher, vec![large_write(&device_queue("b"), [1, 2, 3, 4, 4, 5])]).await;
+    writer.wait_stored(&device_queue("b")).await;
     assert_eq!(*slow.writes.lock(), [5, 1]);
 }
 
@@ -258,14 +258,14 @@ async fn a_slow_shard_delays_only_its_own_queues() {
     writer.push(&dispatcher, vec![copy("a", 1), copy("b", 1)]).await;
     writer.mark_routed(&dispatcher.progress, 2);
     slow.permits[1].add_permits(1);
-    writer.wait_stored(&client("b")).await;
-    writer.wait_stored(&client("c")).await;
-    assert_eq!(slow.queues.depth(&client("b")), 1);
+    writer.wait_stored(&device_queue("b")).await;
+    writer.wait_stored(&device_queue("c")).await;
+    assert_eq!(slow.queues.depth(&device_queue("b")), 1);
     let waited =
-        tokio::time::timeout(Duration::from_secs(5), writer.wait_stored(&client("a"))).await;
+        tokio::time::timeout(Duration::from_secs(5), writer.wait_stored(&device_queue("a"))).await;
     assert!(waited.is_err() && dispatcher.progress.stored_offset() == 0);
     slow.permits[0].add_permits(1);
-    writer.wait_stored(&client("a")).await;
+    writer.wait_stored(&device_queue("a")).await;
     dispatcher.progress.wait_stored(2).await;
 }
 
@@ -278,12 +278,12 @@ async fn a_failed_removal_does_not_repeat_the_append() {
     slow.queues.append(vec![copy("a", 1).append]).await.unwrap();
     slow.permits[1].add_permits(2);
     slow.next_removal_fails.store(true, Ordering::Relaxed);
-    let from = Arc::new(SourceQueue { queue: client("a"), incarnation: 1, epoch: None });
+    let from = Arc::new(SourceQueue { queue: device_queue("a"), incarnation: 1, epoch: None });
     let moved = QueueWrite { removals: vec![(from, vec![1])], ..copy("b", 2) };
     writer.push(&dispatcher, vec![moved]).await;
-    writer.wait_stored(&client("b")).await;
+    writer.wait_stored(&device_queue("b")).await;
     assert_eq!(*slow.writes.lock(), [1]);
-    assert_eq!(slow.depth(&client("a")), 0);
+    assert_eq!(slow.depth(&device_queue("a")), 0);
 }
 
 /// SHR-15: removals from one queue are combined, because a log record often moves only one message,
@@ -294,7 +294,7 @@ async fn moves_out_of_one_queue_share_one_removal() {
     let (writer, dispatcher, slow) = writer(&memory).await;
     slow.queues.append((1..=50).map(|offset| copy("a", offset).append).collect()).await.unwrap();
     slow.permits[1].add_permits(99);
-    let from = Arc::new(SourceQueue { queue: client("a"), incarnation: 1, epoch: None });
+    let from = Arc::new(SourceQueue { queue: device_queue("a"), incarnation: 1, epoch: None });
     let moved = |seq: u64| {
         let to = if seq <= 25 { "b" } else { "c" };
         QueueWrite { removals: vec![(Arc::clone(&from), vec![seq])], ..copy(to, 100 + seq) }
@@ -302,7 +302,7 @@ async fn moves_out_of_one_queue_share_one_removal() {
     writer.push(&dispatcher, (1..=50).map(moved).collect()).await;
     let_tasks_run().await;
     assert_eq!(*slow.removals.lock(), [50]);
-    assert_eq!(["a", "b", "c"].map(|name| slow.depth(&client(name))), [0, 25, 25]);
+    assert_eq!(["a", "b", "c"].map(|name| slow.depth(&device_queue(name))), [0, 25, 25]);
 }
 
 /// SHR-15: a group's backlog does not count as empty while a message for it is still being written.

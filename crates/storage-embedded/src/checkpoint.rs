@@ -31,7 +31,7 @@ use super::queue::Queue;
 use super::queue_meta::{ChunkChanges, Evict, Expiry};
 use super::queues::Queues;
 use super::records::{
-    CHECKPOINT_KEY, Checkpoint, chunk_list_key, chunk_list_record, entry_key, has_short_list,
+    CHECKPOINT_KEY, Checkpoint, chunk_key, chunk_list_key, chunk_list_record, has_short_list,
     queue_record, read_queue,
 };
 use super::retention::RetentionProgress;
@@ -430,10 +430,10 @@ impl Checkpointer {
         drop(shard);
         self.queues.apply_delta(&key, delta);
         for (first, record) in chunks {
-            changes.put(Space::Entries, entry_key(number, first), record);
+            changes.put(Space::Entries, chunk_key(number, first), record);
         }
         for chunk in &deleted {
-            changes.delete(Space::Entries, entry_key(number, chunk.first));
+            changes.delete(Space::Entries, chunk_key(number, chunk.first));
         }
         if let Some(record) = list_record {
             changes.put(Space::Entries, chunk_list_key(number), record);
@@ -470,8 +470,8 @@ impl Checkpointer {
 
     fn delete_queue(&self, key: &QueueKey, number: u64) -> Result<(), StorageError> {
         let mut changes = WriteBatch::default();
-        let to = entry_key(number + 1, 0);
-        self.database.scan(Space::Entries, &entry_key(number, 0), &to, &mut |entry, _| {
+        let to = chunk_key(number + 1, 0);
+        self.database.scan(Space::Entries, &chunk_key(number, 0), &to, &mut |entry, _| {
             changes.delete(Space::Entries, entry.to_vec());
             Ok(true)
         })?;

@@ -11,7 +11,7 @@ use sluice_storage::{Batch, MessageRef, QueuedMessage, StorageError};
 use sluice_storage_io::{Database, Space};
 
 use super::chunks::{ChunkEntry, MessageLocation, PageSources, visit_chunk};
-use super::records::{entry_key, entry_seq};
+use super::records::{chunk_first_seq, chunk_key};
 use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};
 
@@ -266,9 +266,9 @@ pub(super) fn visit_stored_chunks(
     damage: &mut Vec<String>,
     visit: &mut dyn FnMut(u64, ChunkEntry) -> Result<bool, StorageError>,
 ) -> Result<(), StorageError> {
-    let (from, to) = (entry_key(queue_number, first_key), entry_key(queue_number, last_key + 1));
+    let (from, to) = (chunk_key(queue_number, first_key), chunk_key(queue_number, last_key + 1));
     database.scan(Space::Entries, &from, &to, &mut |key, record| {
-        let first = entry_seq(key)?;
+        let first = chunk_first_seq(key)?;
         match visit_chunk(first, record, &mut *visit) {
             Err(StorageError::Damaged(description)) => {
                 damage.push(format!("queue {queue_number}, from message {first}: {description}"));

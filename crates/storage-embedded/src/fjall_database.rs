@@ -368,7 +368,7 @@ mod tests {
     use std::sync::Arc;
 
     use sluice_storage::Durability;
-    use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client};
+    use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue};
     use sluice_storage_testing::simulated::SimDisk;
 
     use super::*;
@@ -419,7 +419,7 @@ mod tests {
         let disk = SimDisk::new(5);
         let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings);
         let (embedded, stores) = opened.expect("opens");
-        let queue = client("c");
+        let queue = device_queue("c");
         let record = || database.get(Space::Queues, &key_bytes(&queue));
         let fail_a_write = || {
             assert!(database.write(|_| Err(fjall::Error::Poisoned)).is_err());

@@ -347,22 +347,22 @@ pub(super) fn read_rows(body: &Bytes) -> Result<Vec<Row>, StorageError> {
 mod tests {
     use super::*;
 
-    fn client() -> QueueKey {
+    fn device_queue() -> QueueKey {
         QueueKey::Device(ClientId::new("c/ü"))
     }
 
     #[test]
     fn metadata_is_decoded_as_it_was_encoded() {
         let seqs = [1, 5, u64::MAX];
-        let read = read_pubrec_frame(&pubrec_frame(&client(), 7, &seqs)).expect("reads");
-        assert_eq!(read, (client(), 7, seqs.to_vec()));
+        let read = read_pubrec_frame(&pubrec_frame(&device_queue(), 7, &seqs)).expect("reads");
+        assert_eq!(read, (device_queue(), 7, seqs.to_vec()));
         let range = PacketIdRange { first_seq: 9, first_id: PacketId::MAX, count: 64 };
-        let read = read_id_range_frame(&id_range_frame(&client(), 8, &range)).expect("reads");
-        assert_eq!(read, (client(), 8, range));
+        let read = read_id_range_frame(&id_range_frame(&device_queue(), 8, &range)).expect("reads");
+        assert_eq!(read, (device_queue(), 8, range));
         let delivery = Delivery { qos: QoS::ExactlyOnce, retain: true };
         let position = Position { partition: 0, offset: 1 << 40 };
         let ids = Arc::from([1, 268_435_455]);
-        let source = |epoch| Arc::new(SourceQueue { queue: client(), incarnation: 4, epoch });
+        let source = |epoch| Arc::new(SourceQueue { queue: device_queue(), incarnation: 4, epoch });
         let moved_from = |from: &Arc<SourceQueue>, seq| {
             CopyOrigin::Moved(MovedFrom { from: Arc::clone(from), seq, group: 9 })
         };
@@ -394,13 +394,16 @@ mod tests {
     /// STO-14: the error for an unknown version names the version.
     #[test]
     fn the_error_names_an_unsupported_version() {
-        let mut metadata = queue_frame(&client(), 7).to_vec();
+        let mut metadata = queue_frame(&device_queue(), 7).to_vec();
         metadata[0] = 9;
         let refused = read_queue_frame(&metadata).expect_err("refused").to_string();
         assert!(refused.contains("queue frame: unsupported version 9"), "{refused}");
         // Truncated metadata is an error, too.
         for len in 0..metadata.len() {
-            assert!(read_queue_frame(&queue_frame(&client(), 7)[..len]).is_err(), "cut at {len}");
+            assert!(
+                read_queue_frame(&queue_frame(&device_queue(), 7)[..len]).is_err(),
+                "cut at {len}"
+            );
         }
     }
 }

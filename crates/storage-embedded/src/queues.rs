@@ -141,8 +141,8 @@ impl Queues {
 
     fn memory_pressure(&self) -> MemoryPressure {
         match self.hot_bytes() {
-            bytes if bytes > 2 * self.settings.max_hot_bytes => MemoryPressure::Critical,
-            bytes if bytes > self.settings.max_hot_bytes => MemoryPressure::High,
+            bytes if bytes > 2 * self.settings.max_queue_memory_bytes => MemoryPressure::Critical,
+            bytes if bytes > self.settings.max_queue_memory_bytes => MemoryPressure::High,
             _ => MemoryPressure::Low,
         }
     }
@@ -155,7 +155,7 @@ impl Queues {
     /// Whether so many chunks are waiting that the next checkpoint must start early.
     pub(super) fn has_too_many_unstored_chunks(&self) -> bool {
         u64::try_from(self.unstored_chunk_bytes.load(Ordering::Relaxed)).unwrap_or(0)
-            > self.settings.max_hot_bytes
+            > self.settings.max_queue_memory_bytes
     }
 
     /// Applies `delta` to the memory counters and to the metrics of dropped messages.
@@ -693,7 +693,7 @@ mod tests {
 
     use sluice_mqtt::{Delivery, QoS};
     use sluice_storage::{MessageRef, Position, QueueEntry, SourceId};
-    use sluice_storage_testing::contract::{batch_of, client};
+    use sluice_storage_testing::contract::{batch_of, device_queue};
 
     use super::*;
     use crate::format::queue_frame;
@@ -703,7 +703,7 @@ mod tests {
     #[test]
     fn older_frames_have_no_effect() {
         let queues = Queues::new(EmbeddedSettings::default());
-        let (key, first, second) = (client("c"), 1, 2);
+        let (key, first, second) = (device_queue("c"), 1, 2);
         let frames = [
             (10, FrameKind::QueueOpen, first),
             (15, FrameKind::QueueRemove, first),

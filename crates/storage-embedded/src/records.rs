@@ -93,6 +93,8 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
     out.put_u64_le(meta.sent_below);
     out.push(u8::from(meta.sent_below_exact));
     out.put_u64_le(RESERVED);
+    // The log location (`SourceId`) of the last message that was added from each log partition.
+    // The queue uses it to skip duplicates during a replay.
     out.put_u32_le(meta.last_sources.len() as u32);
     for last in &meta.last_sources {
         out.put_u64_le(last.incarnation);
@@ -118,6 +120,8 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
         }
         false => out.push(SEPARATE_LIST),
     }
+    // Each extent is a range of consecutive messages: the sequence number after its last message,
+    // and the total size of its messages. The queue uses extents to enforce its size limit.
     for (end, bytes) in meta.extents.iter() {
         out.put_u64_le(end);
         out.put_u64_le(bytes);
@@ -210,7 +214,7 @@ fn read_chunks(
 
 /// The key of a separate list of chunks. It uses the sequence number 0, which no entry has.
 pub(super) fn chunk_list_key(number: u64) -> Vec<u8> {
-    entry_key(number, 0)
+    chunk_key(number, 0)
 }
 
 pub(super) fn chunk_list_record(chunks: &VecDeque<Chunk>) -> Vec<u8> {
@@ -223,18 +227,18 @@ pub(super) fn read_chunk_list(bytes: &[u8]) -> Result<VecDeque<Chunk>, StorageEr
     read_chunks(&mut open_record("list of queue chunks", bytes)?, usize::MAX)
 }
 
-// === entries ===
+// === chunk keys ===
 
 /// The key of the chunk that starts at `seq` in the queue with this `number`. It is big endian, so
 /// that the chunks of a queue sort by sequence number.
-pub(super) fn entry_key(number: u64, seq: u64) -> Vec<u8> {
+pub(super) fn chunk_key(number: u64, seq: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(16);
     key.put_u64(number);
     key.put_u64(seq);
     key
 }
 
-pub(super) fn entry_seq(key: &[u8]) -> Result<u64, StorageError> {
+pub(super) fn chunk_first_seq(key: &[u8]) -> Result<u64, StorageError> {
     let seq = key.get(8..16).and_then(|seq| seq.try_into().ok()).map(u64::from_be_bytes);
     seq.ok_or_else(|| StorageError::Damaged("queue entry: the key is too short".into()))
 }

@@ -40,7 +40,7 @@ pub struct EmbeddedSettings {
     /// Size limit for queued messages in memory. Above it, messages are evicted early. Above twice
     /// the limit, new messages are not kept in memory. The same limit applies separately to the
     /// encoded queue entries that are not in the database yet: above it, a checkpoint starts early.
-    pub max_hot_bytes: u64,
+    pub max_queue_memory_bytes: u64,
     /// Size limit for table rows that no checkpoint has stored yet. Above it, further durable rows
     /// are rejected (`NotStored`) until a checkpoint succeeds.
     pub max_unsaved_row_bytes: u64,
@@ -73,7 +73,7 @@ impl Default for EmbeddedSettings {
             application_ttl: Some(Duration::from_secs(SECONDS_PER_WEEK)),
             shared_bytes: Some(1000 << 20),
             shared_ttl: Some(Duration::from_secs(SECONDS_PER_WEEK)),
-            max_hot_bytes: 64 << 20,
+            max_queue_memory_bytes: 64 << 20,
             max_unsaved_row_bytes: 256 << 20,
             max_log_bytes: 1 << 30,
             cache_bytes: 4 << 20,

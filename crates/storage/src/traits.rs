@@ -51,7 +51,8 @@ pub struct Position {
     pub offset: u64,
 }
 
-/// Identifies a message by its location in the log. A replayed message has the same ID as before.
+/// Identifies a message by its location in the log. That message is the *source* of the queue
+/// entries that are created from it. A replayed message has the same ID as before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SourceId {
     /// Identifies the log. Deleting and recreating the log changes its incarnation.

@@ -105,8 +105,8 @@ async fn store_claim(
             return Err(ClaimError::Unavailable);
         }
 
-        // If the claim ends a session, its unacknowledged messages must go back to their shared
-        // groups first, because a crash after the claim would lose them.
+        // If the claim does not resume the session, the session's unacknowledged messages must go
+        // back to their shared groups first, because a crash after the claim would lose them.
         if let Some(row) = &current
             && !claim.would_resume(row)
             && store.must_return_messages(locked.session().as_ref(), row)

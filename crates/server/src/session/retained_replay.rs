@@ -230,7 +230,7 @@ impl ReplayTask {
                 index: message.index(),
                 delivery: *delivery,
                 subscription_ids,
-                charged: true,
+                quota_charged: true,
                 group: None,
             });
             let sent = request.sender.offer(outgoing);

@@ -28,9 +28,10 @@ pub(super) struct RedisKeys {
     /// A byte for the kind of the queue, followed by the ID or its digest. Scripts compare this
     /// with the value stored in the queue.
     pub(super) identity: Vec<u8>,
-    /// The queue, if `identity` only contains the digest of its ID. The ID is reference-counted
-    /// rather than copied, because it can be 64 KiB long and every `RecentWrite` holds its keys.
-    long_key: Option<QueueKey>,
+    /// Provides the full ID (client ID or group name) if `identity` only contains its digest. A
+    /// `QueueKey` shares the ID instead of copying it. This saves memory, because an ID can be
+    /// 64 KiB long and every `RecentWrite` holds a `RedisKeys`.
+    queue_with_long_id: Option<QueueKey>,
 }
 
 /// One of the keys of a queue; `lua/core.lua` describes their values.
@@ -71,7 +72,7 @@ impl RedisKeys {
         hash.update([short_kind]);
         hash.update(id);
         let digest: [u8; 32] = hash.finalize().into();
-        let (identity, long_key) = if id.len() <= MAX_INLINE_ID_BYTES {
+        let (identity, queue_with_long_id) = if id.len() <= MAX_INLINE_ID_BYTES {
             ([&[short_kind], id].concat(), None)
         } else {
             ([&[long_kind], &digest[..]].concat(), Some(queue.clone()))
@@ -86,12 +87,12 @@ impl RedisKeys {
         stem.push(b'{');
         stem.extend_from_slice(&digits);
         stem.push(b'}');
-        Self { tag, slot, stem, identity, long_key }
+        Self { tag, slot, stem, identity, queue_with_long_id }
     }
 
     /// The ID, if `identity` only contains its digest.
     pub(super) fn long_id(&self) -> Option<&[u8]> {
-        self.long_key.as_ref().map(|queue| queue.name().as_bytes())
+        self.queue_with_long_id.as_ref().map(|queue| queue.name().as_bytes())
     }
 
     /// Whether the queue is the backlog of a shared group of DEVICE clients.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{self, Write};
 
-use sluice_storage_testing::contract::{client, text};
+use sluice_storage_testing::contract::{device_queue, text};
 use tempfile::TempDir;
 
 use super::harness::{Harness, numbers, settings};
@@ -46,7 +46,7 @@ async fn restore_and_read(bytes: &[u8]) -> Vec<(u64, String)> {
     let backup = BackupReader::open(bytes).expect("is a backup");
     backup.restore(folder.path(), false, &mut |_| {}).expect("restores");
     let (embedded, stores) = Embedded::open(folder.path(), settings()).expect("opens");
-    let read = stores.queues.read(&client("c"), 1, 0, 1000, 1 << 20);
+    let read = stores.queues.read(&device_queue("c"), 1, 0, 1000, 1 << 20);
     let page = read.await.expect("reads");
     drop(embedded);
     page.messages.iter().map(|entry| (entry.seq, text(&entry.message))).collect()

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{Durability, LogBatch, QueueAppend, Row, StorageError, Stores, Table};
 use sluice_storage_io::{Database, Rows, Space, Visit, WriteBatch};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
+use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue, text};
 use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use super::harness::{Harness, entries, settings};
@@ -114,7 +114,7 @@ impl Node {
         let mut messages: Vec<(u64, String)> = Vec::new();
         loop {
             let after = messages.last().map_or(0, |last| last.0);
-            let read = self.stores.queues.read(&client("c"), 1, after, 99, 9999);
+            let read = self.stores.queues.read(&device_queue("c"), 1, after, 99, 9999);
             let page = read.await.expect("reads").messages;
             if page.is_empty() {
                 return messages;
@@ -125,7 +125,7 @@ impl Node {
 }
 
 fn queue_append(batch: &LogBatch) -> QueueAppend {
-    QueueAppend { queue: client("c"), incarnation: 1, entries: entries(batch) }
+    QueueAppend { queue: device_queue("c"), incarnation: 1, entries: entries(batch) }
 }
 
 /// DEV-8: during a checkpoint, the dispatcher appends a message to a queue, and then commits a log
@@ -134,7 +134,7 @@ fn queue_append(batch: &LogBatch) -> QueueAppend {
 #[tokio::test]
 async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     let node = open(SimDisk::new(3), Arc::default());
-    node.stores.queues.open(&client("c"), 1).await.expect("opens");
+    node.stores.queues.open(&device_queue("c"), 1).await.expect("opens");
     let (_, mut consumer) = node.stores.log.consumer(0);
     node.publish(&["1"]).await;
     let mut first = consumer.next().await.expect("reads");
@@ -168,7 +168,7 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
 async fn a_queue_opened_during_a_checkpoint_is_kept() {
     let node = open(SimDisk::new(4), Arc::default());
     let old_incarnation = 7;
-    node.stores.queues.open(&client("c"), old_incarnation).await.expect("opens");
+    node.stores.queues.open(&device_queue("c"), old_incarnation).await.expect("opens");
     // The checkpoint writes this row before the queues. That write triggers the hook.
     let rows = vec![Row { table: Table::Settings, key: "k".into(), value: None }];
     let outcomes = Arc::new(AppendOutcomes::default());
@@ -183,7 +183,7 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     }
     // Right after the checkpoint has written the table rows, the hook opens the queue for a new
     // incarnation and adds an entry, as the log and the dispatcher would.
-    let metadata = queue_frame(&client("c"), 1);
+    let metadata = queue_frame(&device_queue("c"), 1);
     let frame = Frame {
         kind: FrameKind::QueueOpen,
         metadata: metadata.clone(),
@@ -220,7 +220,7 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
 #[tokio::test]
 async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     let node = open(SimDisk::new(5), Arc::default());
-    node.stores.queues.open(&client("c"), 1).await.expect("opens");
+    node.stores.queues.open(&device_queue("c"), 1).await.expect("opens");
     // With this many entries, the list of chunks has its own record.
     node.publish(&vec!["old"; 6000]).await;
     let (_, mut consumer) = node.stores.log.consumer(0);
@@ -235,7 +235,7 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     node.publish(&["not routed"]).await;
 
     let kind = FrameKind::QueueOpen;
-    let metadata = queue_frame(&client("c"), 2);
+    let metadata = queue_frame(&device_queue("c"), 2);
     let frame = Frame { kind, metadata: metadata.clone(), body: Bytes::new(), decoded: None };
     let checkpointer = Arc::clone(&node.embedded.checkpointer);
     let offset = checkpointer.wal.end();
@@ -251,7 +251,7 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     drop(consumer);
 
     let node = node.crash();
-    let page = node.stores.queues.read(&client("c"), 2, 0, 99, 9999).await;
+    let page = node.stores.queues.read(&device_queue("c"), 2, 0, 99, 9999).await;
     assert!(page.expect("the new queue exists").messages.is_empty());
 }
 
@@ -308,7 +308,7 @@ async fn a_replayed_pubrec_does_not_affect_a_later_queue() {
 #[tokio::test]
 async fn no_checkpoint_follows_one_that_panicked() {
     let node = open(SimDisk::new(3), Arc::default());
-    node.stores.queues.open(&client("c"), 1).await.expect("opens");
+    node.stores.queues.open(&device_queue("c"), 1).await.expect("opens");
     let hook: Hook = Box::new(|| panic!("on purpose"));
     *node.database.hook.lock() = Some((Space::Queues, hook));
     assert!(catch_unwind(AssertUnwindSafe(|| node.embedded.checkpoint())).is_err());

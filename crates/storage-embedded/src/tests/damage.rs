@@ -8,11 +8,11 @@ use std::time::Duration;
 use sluice_mqtt::ClientId;
 use sluice_storage::{AppendOutcome, Durability, PacketIdRange, QueueKey, Row, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client};
+use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
 use super::harness::{Harness, numbers, settings};
-use crate::records::{CHECKPOINT_KEY, entry_key};
+use crate::records::{CHECKPOINT_KEY, chunk_key};
 use crate::{Embedded, EmbeddedSettings};
 
 /// The number of bytes before the first frame of a segment file.
@@ -27,7 +27,7 @@ async fn create_folder(path: &Path) {
     let callback = Arc::<AppendOutcomes>::clone(&outcomes);
     stores.log.append(batch_of("p", &["one"], None), Durability::Durable, callback, 1);
     outcomes.stored(1).await;
-    stores.queues.open(&client("c"), 1).await.expect("opens");
+    stores.queues.open(&device_queue("c"), 1).await.expect("opens");
     embedded.stop().expect("stops");
 }
 
@@ -423,7 +423,7 @@ async fn a_damaged_chunk_blocks_neither_checkpoints_nor_its_queue() {
     let checkpointer = Arc::clone(&engine.embedded.checkpointer);
     let number = checkpointer.queues.shard(&engine.queue).queues[&engine.queue].meta.number;
     let mut changes = WriteBatch::default();
-    changes.put(Space::Entries, entry_key(number, 1), vec![9]);
+    changes.put(Space::Entries, chunk_key(number, 1), vec![9]);
     engine.database.commit(changes).expect("commits");
     let first = checkpointer.wal.first();
     fill_log(&mut engine).await;
@@ -509,7 +509,7 @@ async fn fill_log(engine: &mut Harness) {
     for _ in 0..200 {
         engine.publish(&[&filler]).await;
     }
-    let queue = std::mem::replace(&mut engine.queue, client("has no queue"));
+    let queue = std::mem::replace(&mut engine.queue, device_queue("has no queue"));
     engine.route().await;
     engine.queue = queue;
 }

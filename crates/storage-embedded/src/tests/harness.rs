@@ -9,11 +9,11 @@ use sluice_storage::{
     QueueEntry, QueueKey, SourceId, Stores,
 };
 use sluice_storage_io::{Database, Space};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
+use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue, text};
 use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use crate::chunks::visit_chunk;
-use crate::records::entry_seq;
+use crate::records::chunk_first_seq;
 use crate::{Embedded, EmbeddedSettings};
 
 pub(super) struct Harness {
@@ -54,7 +54,7 @@ impl Harness {
         let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings.clone());
         let (embedded, stores) = opened.expect("opens");
         let (_, consumer) = stores.log.consumer(0);
-        let (outcomes, queue, last_append_id) = (Arc::default(), client("c"), 0);
+        let (outcomes, queue, last_append_id) = (Arc::default(), device_queue("c"), 0);
         Self {
             disk,
             database,
@@ -139,7 +139,7 @@ impl Harness {
     /// The sequence numbers of all entries in the database.
     pub(super) fn stored_entries(&self) -> Vec<u64> {
         let mut seqs = Vec::new();
-        let mut visit = |key: &[u8], record: &[u8]| match entry_seq(key)? {
+        let mut visit = |key: &[u8], record: &[u8]| match chunk_first_seq(key)? {
             // Entries are stored in records called chunks. Record 0 only lists a queue's chunks.
             0 => Ok(true),
             first => visit_chunk(first, record, &mut |seq, _| {

@@ -109,7 +109,7 @@ async fn a_queue_shrinks_its_buffer_after_a_burst() {
 #[tokio::test]
 async fn appends_never_wait_for_a_checkpoint() {
     let mut settings = settings();
-    settings.max_hot_bytes = 5_000;
+    settings.max_queue_memory_bytes = 5_000;
     let mut engine = Harness::new(settings);
     engine.open_queue().await;
     engine.checkpoint();

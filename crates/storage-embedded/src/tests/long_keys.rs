@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_storage::{Durability, Row, Stores, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
-use sluice_storage_testing::contract::{AppendOutcomes, client};
+use sluice_storage_testing::contract::{AppendOutcomes, device_queue};
 use tempfile::TempDir;
 
 use super::harness::settings;
@@ -33,7 +33,7 @@ fn subscriptions(stores: &Stores) -> Vec<(usize, Vec<u8>)> {
 #[tokio::test]
 async fn long_keys_survive_a_restart_and_a_restore() {
     let folder = TempDir::new().expect("a folder");
-    let queue = client(&"c".repeat(65_535));
+    let queue = device_queue(&"c".repeat(65_535));
     let expected = LENGTHS.map(|len| (len, len.to_string().into_bytes()));
     let rows = expected.iter().map(|(len, value)| Row {
         table: Table::Subscriptions,

@@ -18,14 +18,14 @@ use sluice_storage::{
     Durability, LogConsumer, QueueAppend, QueueEntry, QueueKey, QueuedMessage, StorageError, Stores,
 };
 use sluice_storage_io::{Database, Rows, Space, Visit, WriteBatch};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, client, text};
+use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue, text};
 use sluice_storage_testing::simulated::{MemoryDatabase, Random, SimDisk};
 
 use super::harness::{entries, settings};
 use crate::Embedded;
 use crate::checkpoint::CheckpointKind;
 use crate::durable_queues::log_range;
-use crate::records::{chunk_list_key, entry_key, read_chunk_list, read_queue};
+use crate::records::{chunk_key, chunk_list_key, read_chunk_list, read_queue};
 
 const SEEDS: u64 = 5;
 const CHECKPOINTS: u64 = 36;
@@ -115,7 +115,7 @@ impl Node {
             settings.sync_every = Duration::from_secs(3600);
         }
         if random.below(3) == 0 {
-            settings.max_hot_bytes = 64 << 10;
+            settings.max_queue_memory_bytes = 64 << 10;
         }
         let database = Arc::new(PausingDatabase(database));
         let opened = Embedded::simulated(disk.disk(), Arc::clone(&database), settings);
@@ -149,7 +149,7 @@ impl Node {
                 Some(chunks) => chunks,
                 None => read_chunk_list(&list.expect("the list of chunks exists"))?,
             };
-            listed.extend(chunks.iter().map(|chunk| entry_key(meta.number, chunk.first)));
+            listed.extend(chunks.iter().map(|chunk| chunk_key(meta.number, chunk.first)));
             Ok(true)
         });
         scanned.expect("scans");
@@ -261,7 +261,7 @@ impl Scenario {
         let mut random = Random(seed);
         let node = Node::open(SimDisk::new(seed), MemoryDatabase::default(), &mut random);
         let keys = [
-            client("device"),
+            device_queue("device"),
             QueueKey::Application(ClientId::new("application")),
             QueueKey::ApplicationGroup(Arc::from("$share/group/t")),
         ];

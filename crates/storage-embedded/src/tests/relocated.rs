@@ -6,7 +6,7 @@ use std::time::Duration;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{QueueAppend, QueueKey, QueuePointer, RetentionLimits};
 use sluice_storage_io::{Database, Space};
-use sluice_storage_testing::contract::{client, text};
+use sluice_storage_testing::contract::{device_queue, text};
 
 use super::harness::{Harness, entries, numbers, settings};
 use crate::durable_queues::log_range;
@@ -15,7 +15,7 @@ const QUEUES: usize = 50;
 const MESSAGES: u64 = 60;
 
 fn queues() -> Vec<QueueKey> {
-    (0..QUEUES).map(|number| client(&format!("client-{number}"))).collect()
+    (0..QUEUES).map(|number| device_queue(&format!("client-{number}"))).collect()
 }
 
 /// Adds all messages of the log to these queues, and commits.

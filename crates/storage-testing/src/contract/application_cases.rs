@@ -7,7 +7,7 @@ use std::sync::Arc;
 use sluice_mqtt::ClientId;
 use sluice_storage::{Appended, QueueKey, StorageError};
 
-use super::harness::{client, id_range};
+use super::harness::{device_queue, id_range};
 use super::{Factory, Harness, Options};
 
 /// A name that needs escaping in Kafka and Redis.
@@ -48,7 +48,7 @@ pub async fn application_queues_are_read_in_order(factory: &dyn Factory) {
     }
     let other = harness.stores.queues.read(&queue_keys()[0], 8, 0, 9, 9999).await;
     assert!(matches!(other, Err(StorageError::Fenced)), "the queue has another incarnation");
-    assert_eq!(harness.stores.queues.depth(&client(NAME)), 0);
+    assert_eq!(harness.stores.queues.depth(&device_queue(NAME)), 0);
 }
 
 /// APP-2, SHR-4: after a clean restart and after a crash, a queue contains only the unacknowledged

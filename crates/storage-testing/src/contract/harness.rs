@@ -93,7 +93,7 @@ impl RecordedRows {
 }
 
 /// The key of a DEVICE client's queue.
-pub fn client(name: &str) -> QueueKey {
+pub fn device_queue(name: &str) -> QueueKey {
     QueueKey::Device(ClientId::new(name))
 }
 

@@ -8,7 +8,7 @@ use sluice_storage::{
     SourceQueue, Table,
 };
 
-use super::harness::{QOS1, batch_of, client, messages, row, text};
+use super::harness::{QOS1, batch_of, device_queue, messages, row, text};
 use super::{Factory, Harness};
 
 /// How long to wait before concluding that nothing arrives.
@@ -138,7 +138,7 @@ pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
     let before = harness.append(&["before"], Durability::Durable);
     let append_id = harness.next_append_id();
     let batch = batch_of("node", &["a", "b"], Some(9));
-    let (to, callback) = (client("c"), harness.callback());
+    let (to, callback) = (device_queue("c"), harness.callback());
     harness.stores.log.append_addressed(to, 5, batch, Arc::clone(&copies), callback, append_id);
     harness.outcomes.stored(append_id).await;
     harness.outcomes.stored(before).await;
@@ -151,7 +151,7 @@ pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
         let LogItem::Addressed { to, incarnation, batch, copies: found } = &items[1].1 else {
             panic!("round {round}: {:?} is not an addressed copy", items[1].1);
         };
-        assert_eq!((to, *incarnation, found), (&client("c"), 5, &copies));
+        assert_eq!((to, *incarnation, found), (&device_queue("c"), 5, &copies));
         let payloads: Vec<&[u8]> = batch.views().map(|view| view.payload).collect();
         assert_eq!(payloads, [b"a", b"b"]);
         harness.crash().await;
@@ -174,7 +174,7 @@ pub async fn group_decisions_after_the_commit_are_returned(factory: &dyn Factory
             origin: CopyOrigin::Decided(decision),
         }];
         let (append_id, batch) = (harness.next_append_id(), batch_of("publisher", &["copy"], None));
-        let (to, callback) = (client("c"), harness.callback());
+        let (to, callback) = (device_queue("c"), harness.callback());
         harness.stores.log.append_addressed(to, 5, batch, Arc::from(copies), callback, append_id);
         stored_decisions.push((harness.outcomes.stored(append_id).await, decision));
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use sluice_storage::{Appended, QueueAppend, QueueEntry, QueueKey, StorageError};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
-use super::harness::{RECEIVED_AT_MS, client, entries_of, id_range, text};
+use super::harness::{RECEIVED_AT_MS, device_queue, entries_of, id_range, text};
 use super::{Factory, Harness, Options};
 
 /// Opens the queue with incarnation 1, publishes the texts, and appends them to the queue.
@@ -32,7 +32,7 @@ fn seqs(queue: &[(u64, String)]) -> Vec<u64> {
 /// immediately.
 pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let (queue, group) = (client("c"), QueueKey::DeviceGroup(Arc::from("g")));
+    let (queue, group) = (device_queue("c"), QueueKey::DeviceGroup(Arc::from("g")));
     let state = harness.open(&queue, 1).await;
     assert_eq!((state.incarnation, state.next_seq, state.id_ranges.len()), (1, 1, 0));
     assert!(state.sent_below <= 1, "nothing was sent");
@@ -47,7 +47,7 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
         incarnation: 1,
         entries: entries.clone(),
     };
-    let appends = vec![append_to(&queue), append_to(&client("nobody")), append_to(&group)];
+    let appends = vec![append_to(&queue), append_to(&device_queue("nobody")), append_to(&group)];
     let results = harness.stores.queues.append(appends).await.expect("the append succeeds");
     let expected = [
         Appended::Added { first_seq: 3, skipped: 0 },
@@ -64,7 +64,8 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
     assert_eq!((stored.delivery, stored.has_pubrec), (original.delivery, false));
     assert_eq!(stored.subscription_ids, original.subscription_ids);
     assert_eq!(harness.queue(&group, 1).await, [(1, "c".to_owned())]);
-    let depths = [&queue, &group, &client("nobody")].map(|key| harness.stores.queues.depth(key));
+    let depths =
+        [&queue, &group, &device_queue("nobody")].map(|key| harness.stores.queues.depth(key));
     assert_eq!(depths, [3, 1, 0]);
 }
 
@@ -72,7 +73,7 @@ pub async fn entries_are_read_in_the_order_of_their_sequence_numbers(factory: &d
 /// new entries with old ones.
 pub async fn each_message_is_added_once(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     let entries = fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     let repeated = harness.enqueue(&queue, 1, entries.clone()).await;
     assert_eq!(repeated, Appended::Added { first_seq: 4, skipped: 3 });
@@ -90,7 +91,7 @@ pub async fn each_message_is_added_once(factory: &dyn Factory) {
 
 pub async fn pages_respect_their_limits(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     let large = "x".repeat(1000);
     fill_queue(&mut harness, &queue, &[&large, &large, "y"]).await;
     let page = harness.page(&queue, 1, 1, 1).await;
@@ -106,7 +107,7 @@ pub async fn pages_respect_their_limits(factory: &dyn Factory) {
 
 pub async fn messages_can_be_acknowledged_in_any_order(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c", "d", "e"]).await;
     harness.stores.queues.ack(&queue, 1, &[4, 2], 5);
     assert_eq!(seqs(&harness.queue(&queue, 1).await), [1, 3, 5]);
@@ -119,12 +120,12 @@ pub async fn messages_can_be_acknowledged_in_any_order(factory: &dyn Factory) {
 
 pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     let entries = fill_queue(&mut harness, &queue, &["a", "b"]).await;
     harness.publish(&["c"]).await;
     let fresh = entries_of(&harness.next().await);
     assert_eq!(harness.enqueue(&queue, 2, fresh).await, Appended::NoQueue);
-    assert_eq!(harness.enqueue(&client("d"), 1, entries).await, Appended::NoQueue);
+    assert_eq!(harness.enqueue(&device_queue("d"), 1, entries).await, Appended::NoQueue);
     harness.stores.queues.ack(&queue, 2, &[1], 9);
     harness.stores.queues.remove(&queue, 2);
     harness.mark_received(&queue, 2, &[1]).await;
@@ -146,7 +147,7 @@ pub async fn calls_with_another_incarnation_have_no_effect(factory: &dyn Factory
 /// DEV-8: a clean start empties the queue, and its messages are counted as `Session ended`.
 pub async fn a_new_incarnation_empties_the_queue(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     fill_queue(&mut harness, &queue, &["a", "b"]).await;
     let before = dropped_so_far(DropReason::SessionEnded, Direction::Outbound);
     let state = harness.open(&queue, 2).await;
@@ -166,7 +167,7 @@ pub async fn a_new_incarnation_empties_the_queue(factory: &dyn Factory) {
 /// DEV-8: after the session has ended, a queue with the same name is empty.
 pub async fn a_removed_queue_is_empty(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     fill_queue(&mut harness, &queue, &["a"]).await;
     let before = dropped_so_far(DropReason::SessionEnded, Direction::Outbound);
     harness.stores.queues.remove(&queue, 1);
@@ -181,7 +182,7 @@ pub async fn a_removed_queue_is_empty(factory: &dyn Factory) {
 pub async fn the_oldest_messages_are_dropped_above_the_limit(factory: &dyn Factory) {
     let options = Options { queue_limit: 3, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     let before = dropped_so_far(DropReason::QueueLimitExceeded, Direction::Outbound);
     fill_queue(&mut harness, &queue, &["a", "b", "c", "d", "e"]).await;
     assert!(dropped_so_far(DropReason::QueueLimitExceeded, Direction::Outbound) >= before + 2);
@@ -196,7 +197,7 @@ pub async fn the_oldest_messages_are_dropped_above_the_limit(factory: &dyn Facto
 /// any order.
 pub async fn the_summary_reports_size_and_age(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     let queues = Arc::clone(&harness.stores.queues);
     assert!(queues.summary(&queue, 1).await.is_err(), "there is no queue");
     let mut entries = fill_queue(&mut harness, &queue, &["a", "b"]).await;
@@ -225,7 +226,7 @@ pub async fn the_summary_reports_size_and_age(factory: &dyn Factory) {
 pub async fn messages_with_a_pubrec_are_never_dropped(factory: &dyn Factory) {
     let options = Options { queue_limit: 3, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     harness.mark_received(&queue, 1, &[1]).await;
     harness.publish(&["d", "e"]).await;
@@ -238,7 +239,7 @@ pub async fn messages_with_a_pubrec_are_never_dropped(factory: &dyn Factory) {
 pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
     let options = Options { queue_limit: 3, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     harness.reserve(&queue, 1, id_range(1, 1, 9)).await;
     // The connection has sent entries 1 to 3. The client acknowledges 2, and the connection ends.
@@ -265,7 +266,7 @@ pub async fn messages_that_were_sent_are_never_dropped(factory: &dyn Factory) {
 pub async fn messages_marked_as_sent_are_never_dropped(factory: &dyn Factory) {
     let options = Options { queue_limit: 2, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     assert_eq!(harness.stores.queues.message_limit(&queue), Some(2));
     fill_queue(&mut harness, &queue, &["a", "b"]).await;
     harness.reserve(&queue, 1, id_range(1, 1, 9)).await;
@@ -283,7 +284,7 @@ pub async fn messages_marked_as_sent_are_never_dropped(factory: &dyn Factory) {
 /// MQTT-4.3.3-6: after a PUBREC, `has_pubrec` is set until the message is acknowledged.
 pub async fn a_pubrec_marks_its_message_as_received(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c"]).await;
     harness.mark_received(&queue, 1, &[2, 99]).await;
     let page = harness.page(&queue, 1, 0, 9).await;
@@ -297,7 +298,7 @@ pub async fn a_pubrec_marks_its_message_as_received(factory: &dyn Factory) {
 /// unacknowledged message, or a sequence number that has not been used yet.
 pub async fn packet_id_ranges_are_kept_until_acknowledged(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c", "d"]).await;
     harness.reserve(&queue, 1, id_range(1, 65_535, 2)).await;
     harness.reserve(&queue, 1, id_range(3, 2, 4)).await;
@@ -318,7 +319,7 @@ pub async fn packet_id_ranges_are_kept_until_acknowledged(factory: &dyn Factory)
 /// from there on are not marked as duplicates, even if they have reserved packet IDs.
 pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     fill_queue(&mut harness, &queue, &["a", "b", "c", "d"]).await;
     harness.reserve(&queue, 1, id_range(1, 1, 4)).await;
     harness.stores.queues.ack(&queue, 1, &[1], 3);
@@ -330,7 +331,7 @@ pub async fn unsent_messages_are_not_marked_as_duplicates(factory: &dyn Factory)
 /// entries that were moved to another queue, and does not change `sent_below`.
 pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     harness.open(&queue, 1).await;
     harness.publish(&["a", "b", "c", "d", "e"]).await;
     let mut entries: Vec<QueueEntry> = Vec::new();
@@ -365,7 +366,7 @@ pub async fn moved_messages_leave_their_queue(factory: &dyn Factory) {
 pub async fn messages_without_an_expiry_get_the_configured_one(factory: &dyn Factory) {
     let options = Options { queue_ttl_ms: 5_000, ..Options::default() };
     let mut harness = Harness::with(factory, options).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     harness.open(&queue, 1).await;
     harness.publish(&["a", "b"]).await;
     let mut entries = entries_of(&harness.next().await);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sluice_storage::{PacketIdRange, QueueKey};
 
-use super::harness::{client, id_range, text};
+use super::harness::{device_queue, id_range, text};
 use super::{Factory, Harness, Options};
 
 const STEPS: u32 = 120;
@@ -154,7 +154,7 @@ pub async fn queues_survive_random_crashes(factory: &dyn Factory) {
         let mut harness = Harness::with(factory, options).await;
         // Spread the seed over 64 bits. With a small seed, the first numbers are not random enough.
         let mut rng = Xorshift(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        let (mut model, queue) = (Model::default(), client("c"));
+        let (mut model, queue) = (Model::default(), device_queue("c"));
         harness.open(&queue, 1).await;
         for number in 0..STEPS {
             step(&mut harness, &queue, &mut model, &mut rng).await;

@@ -5,7 +5,7 @@
 
 use sluice_storage::Durability;
 
-use super::harness::{client, entry, id_range, messages, text};
+use super::harness::{device_queue, entry, id_range, messages, text};
 use super::{Factory, Harness};
 
 /// After a crash, the recovered position and state come from the same commit, though not
@@ -44,7 +44,7 @@ pub async fn commit_and_state_match_after_a_crash(factory: &dyn Factory) {
 /// replay adds the missing messages with the same sequence numbers.
 pub async fn the_replay_restores_a_queue_lost_in_a_crash(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     harness.open(&queue, 1).await;
     let mut expected = Vec::new();
     for n in 0..60_u64 {
@@ -71,7 +71,7 @@ pub async fn the_replay_restores_a_queue_lost_in_a_crash(factory: &dyn Factory) 
 /// have completed, even if the message itself must be restored by the replay.
 pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     harness.open(&queue, 1).await;
     harness.publish(&["a", "b", "c"]).await;
     harness.route(&queue, 1).await;
@@ -102,7 +102,7 @@ pub async fn pubrecs_and_packet_ids_survive_a_crash(factory: &dyn Factory) {
 /// A clean restart keeps acknowledgements, `sent_below` and the commit.
 pub async fn acknowledgements_survive_a_clean_restart(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     harness.open(&queue, 1).await;
     harness.publish(&["a", "b", "c", "d"]).await;
     harness.route(&queue, 1).await;
@@ -123,7 +123,7 @@ pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
     factory: &dyn Factory,
 ) {
     let mut harness = Harness::new(factory).await;
-    let queue = client("c");
+    let queue = device_queue("c");
     harness.open(&queue, 1).await;
     harness.publish(&["a", "b", "c"]).await;
     harness.route(&queue, 1).await;
@@ -143,7 +143,7 @@ pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
 /// does not add the messages of the previous incarnation to the new one.
 pub async fn opened_and_removed_queues_survive_crashes(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
-    let (kept, removed) = (client("kept"), client("gone"));
+    let (kept, removed) = (device_queue("kept"), device_queue("gone"));
     harness.open(&kept, 1).await;
     harness.open(&removed, 1).await;
     harness.publish(&["for the first"]).await;

@@ -159,13 +159,17 @@ mod tests {
                 format!("{}{}.{incarnation}", prefixes.clients, client_topic_part(queue.name()))
             }
         };
-        let client = |id: &str| QueueKey::Application(ClientId::new(id));
+        let application_queue = |id: &str| QueueKey::Application(ClientId::new(id));
         let group = |filter: &str| QueueKey::ApplicationGroup(Arc::from(filter));
-        let owners = [(client("a"), Some(5)), (client("ü"), Some(6)), (group("$share/g/t"), None)];
+        let owners = [
+            (application_queue("a"), Some(5)),
+            (application_queue("ü"), Some(6)),
+            (group("$share/g/t"), None),
+        ];
         let orphans = [
-            topic(&client("a"), 4),
-            topic(&client("b"), 5),
-            topic(&client("ü"), 7),
+            topic(&application_queue("a"), 4),
+            topic(&application_queue("b"), 5),
+            topic(&application_queue("ü"), 7),
             topic(&group("$share/h/t"), 5),
         ];
         let others = [

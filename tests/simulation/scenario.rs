@@ -29,7 +29,7 @@ pub(crate) struct FaultKinds {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub(crate) struct Scenario {
     pub(crate) storage_kind: StorageKind,
     pub(crate) nodes: usize,
     pub(crate) faults: FaultKinds,
@@ -57,30 +57,31 @@ pub(crate) struct Plan {
 /// The maximum size of a packet that a client may send.
 pub(crate) const MAX_PACKET_BYTES: usize = 8192;
 
-impl Plan {
-    /// The plan of a cluster with three to five nodes.
-    pub(crate) fn cluster(rng: &mut Rng) -> Plan {
+impl Scenario {
+    /// The scenario of a cluster with three to five nodes.
+    pub(crate) fn cluster(rng: &mut Rng) -> Scenario {
         let nodes = *rng.pick(&[3, 3, 3, 4, 5]);
-        let mut plan = Plan { storage_kind: StorageKind::Cluster, nodes, ..Plan::new(rng) };
-        if plan.faults.unreliable_clients {
+        let mut scenario =
+            Scenario { storage_kind: StorageKind::Cluster, nodes, ..Scenario::new(rng) };
+        if scenario.faults.unreliable_clients {
             // Most bugs in a cluster need several faults at once.
-            plan.faults.storage_errors |= rng.chance_per_mille(600);
+            scenario.faults.storage_errors |= rng.chance_per_mille(600);
         }
-        if plan.faults.storage_errors {
-            plan.has_redis_failovers = rng.chance_per_mille(650);
+        if scenario.faults.storage_errors {
+            scenario.has_redis_failovers = rng.chance_per_mille(650);
             // With this short timeout, a stalled node refuses a CONNECT long before it is declared
             // failed.
-            plan.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
+            scenario.config.session.claim_timeout = Duration::from_secs(*rng.pick(&[1, 2, 5]));
         }
-        if plan.non_persistent_members > 0 && rng.chance_per_mille(500) {
+        if scenario.non_persistent_members > 0 && rng.chance_per_mille(500) {
             // With just one persistent member, the non-persistent member is often the only one that
             // is connected.
-            plan.members = 1;
+            scenario.members = 1;
         }
-        plan
+        scenario
     }
 
-    pub(crate) fn new(rng: &mut Rng) -> Plan {
+    pub(crate) fn new(rng: &mut Rng) -> Scenario {
         let storage_kind = *rng.pick(&[StorageKind::Disk, StorageKind::Memory]);
         let (unreliable_clients, crashes, storage_errors) = *rng.pick(&[
             (false, false, false),
@@ -91,7 +92,7 @@ impl Plan {
             (true, true, true),
         ]);
         let high_bytes = rng.between(4, 24) as usize * 1024;
-        Plan {
+        Scenario {
             storage_kind,
             nodes: 1,
             faults: FaultKinds { unreliable_clients, crashes, storage_errors },
