@@ -78,16 +78,16 @@ fn the_packet_size_includes_topic_and_properties() {
     let topic = "t".repeat(60);
     client.subscribe_with(&[(topic.as_bytes(), 1)], &prop::subscription_id(300));
     let mut publisher = publisher(&broker);
-    for length in 0..60 {
+    // The packet has 70 bytes besides the payload, and a new alias adds 3. Once the second message
+    // has set the alias, the packet has no topic, and only 13 such bytes.
+    for length in [31, 27, 88, 87] {
         publisher.publish(&topic, "x".repeat(length), 1);
     }
-    publisher.publish(&topic, "x", 1);
-    let received = client.drain_at_least(1, QUIET);
-    let largest = received.iter().map(|publish| publish.payload.len()).max().unwrap();
-    // With an alias, the packet has no topic, and 13 bytes besides the payload.
-    assert!((50..60).contains(&largest), "{largest}");
+    let received = client.drain_at_least(2, QUIET);
+    let lengths: Vec<_> = received.iter().map(|publish| publish.payload.len()).collect();
+    assert_eq!(lengths, [27, 87]);
     assert!(received.iter().all(|publish| publish.properties.subscription_ids() == [300]));
-    broker.await_dropped("Packet too large", 61 - received.len());
+    broker.await_dropped("Packet too large", 2);
 }
 
 /// PRP-1: the broker leaves out a new topic alias if the message fits only without it.
