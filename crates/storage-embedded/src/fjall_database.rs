@@ -324,7 +324,16 @@ impl Database for FjallDatabase {
 
     fn delete_below(&self, space: Space, end: &[u8]) -> Result<(), StorageError> {
         // This deletes only whole files. Remaining keys are deleted individually later.
-        self.write(|open| Ok(open.space(space).tree.drop_range(..end)?))
+        self.write(|open| {
+            let keyspace = open.space(space);
+            let bytes_before = keyspace.disk_space();
+            keyspace.tree.drop_range(..end)?;
+            if keyspace.disk_space() < bytes_before {
+                // fjall frees the files only when a later write is flushed. Flush the next one.
+                open.unflushed.store(FLUSH_BYTES, Ordering::Relaxed);
+            }
+            Ok(())
+        })
     }
 
     fn bytes(&self, space: Space) -> u64 {
@@ -402,6 +411,33 @@ mod tests {
         };
         database.scan(Space::Entries, b"1", b"3", &mut visit).expect("scans");
         assert_eq!(found, [b"one".to_vec(), b"two".to_vec()]);
+    }
+
+    #[test]
+    fn deleted_files_are_freed_without_much_further_data() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let database = FjallDatabase::open(folder.path(), 1 << 20).expect("opens");
+        let mut changes = WriteBatch::default();
+        changes.put(Space::Relocated, b"1".to_vec(), b"message".to_vec());
+        database.commit(changes).expect("commits");
+        let files = database.with_open(|open| {
+            // The first write always starts a flush.
+            while !open.is_flushed() {
+                std::thread::yield_now();
+            }
+            Ok(open.space(Space::Relocated).path().join("tables"))
+        });
+        let files = files.expect("flushes");
+        let count = || std::fs::read_dir(&files).expect("the folder exists").count();
+        assert_eq!(count(), 1);
+        database.delete_below(Space::Relocated, b"2").expect("deletes");
+        put(&database, b"1", b"one");
+        // A background thread may be using the file.
+        let is_freed = (0..1000).any(|_| {
+            std::thread::sleep(Duration::from_millis(10));
+            count() == 0
+        });
+        assert!(is_freed);
     }
 
     /// After a failed write, the next checkpoint reopens the database, even if it starts with a
