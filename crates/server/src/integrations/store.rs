@@ -164,6 +164,9 @@ struct IntegrationRows {
 pub(super) struct Store {
     tables: Arc<dyn TableStore>,
     state: Mutex<IntegrationRows>,
+    /// Held while dead letters are added. Otherwise, parallel requests would delete the same old
+    /// letters, and together exceed the limits.
+    adding: tokio::sync::Mutex<()>,
     /// Notifies when an integration is saved or deleted, but not when its dead letters change.
     pub(super) changed: watch::Sender<()>,
 }
@@ -186,7 +189,8 @@ impl Store {
     /// Loads the table, and follows its changes.
     pub(super) fn load(tables: Arc<dyn TableStore>) -> Result<Arc<Self>, StorageError> {
         let state = Mutex::default();
-        let store = Arc::new(Self { tables, state, changed: watch::Sender::default() });
+        let adding = tokio::sync::Mutex::default();
+        let store = Arc::new(Self { tables, state, adding, changed: watch::Sender::default() });
         let mut loaded = Ok(());
         store.tables.load(Table::Integrations, &mut |position, key, value| {
             if let Err(error) = store.apply_row(position, key, Some(value)) {
@@ -339,6 +343,7 @@ impl Store {
         id: &str,
         new: &[DeadLetter],
     ) -> Result<(), StorageError> {
+        let _guard = self.adding.lock().await;
         let existing = self.dead_letters(id);
         let new: Vec<DeadLetter> =
             new.iter().map(|new| new.with_unique_number(&existing)).collect();
@@ -405,7 +410,7 @@ mod tests {
     use sluice_mqtt::{ClientId, QoS};
     use sluice_storage::{AppendCallback, BatchBuilder, MessageKind, MessageView, Publisher};
     use sluice_storage_testing::contract::{batch_of, text};
-    use sluice_storage_testing::{Memory, MemoryConfig};
+    use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
     use super::*;
 
@@ -455,6 +460,21 @@ mod tests {
             assert_eq!(store.dead_letter_count("known"), 2);
             assert_eq!(store.dead_letter_count("deleted"), 0);
         }
+    }
+
+    /// INV-5
+    #[tokio::test(start_paused = true)]
+    async fn parallel_rejections_do_not_exceed_the_limit() {
+        let storage = Memory::new(MemoryConfig::default());
+        storage.set_faults(Faults { delay: Duration::from_millis(100), ..Faults::default() });
+        let store = Store::load(storage.stores().tables).expect("valid rows");
+        let [first, second] = [1..700, 700..1400].map(|seqs| Vec::from_iter(seqs.map(dead_letter)));
+        tokio::try_join!(
+            store.add_dead_letters("id", &first),
+            store.add_dead_letters("id", &second)
+        )
+        .expect("they are stored");
+        assert_eq!(store.dead_letter_count("id"), MAX_DEAD_LETTERS);
     }
 
     /// A letter for a message with this payload, rejected later than those of [`dead_letter`].
