@@ -56,6 +56,27 @@ async fn a_node_takes_over_from_a_node_that_left_while_it_was_starting() {
     assert!(has_session(&b, "c").await);
 }
 
+/// A claim can time out on an overloaded node, so changing an integration must not need one.
+#[tokio::test(start_paused = true)]
+async fn an_integration_is_claimed_only_if_it_comes_from_another_process() {
+    let open = async |node: &Node| {
+        sleep(QUIET_PERIOD).await;
+        node.sessions.open_integration("1").await.expect("opens").publisher.epoch
+    };
+    let cluster = Cluster::new(1);
+    let (a, a_storage) = load(&cluster, "a").await;
+    let (b, b_storage) = load(&cluster, "b").await;
+    let first = open(&a).await;
+    assert_eq!(open(&a).await, first);
+    let mut epochs = vec![first, open(&b).await, open(&a).await];
+    b_storage.stop().await;
+    a_storage.stop().await;
+    let (restarted, _storage) = load(&cluster, "a").await;
+    let _tasks = restarted.sessions.start();
+    epochs.push(open(&restarted).await);
+    assert!(epochs.is_sorted_by(|earlier, later| earlier < later), "{epochs:?}");
+}
+
 /// Records the key sizes of the subscription rows in each write.
 struct SubscriptionWrites {
     tables: Arc<dyn TableStore>,

@@ -154,6 +154,14 @@ impl Directory {
         self.peers.owns(client_id.as_str(), &row.node, row.epoch)
     }
 
+    /// Whether this process wrote the session's latest claim, and that claim has this epoch.
+    pub(super) fn holds_claim(&self, client_id: &ClientId, epoch: u64) -> bool {
+        let (node, members) = (self.peers.node(), self.peers.members());
+        let this_run = members.get(node).filter(|member| member.run == self.peers.run());
+        this_run.is_some_and(|member| member.left_at.is_none() && member.joined <= epoch)
+            && self.get(client_id).is_some_and(|row| row.epoch == epoch && *row.node == **node)
+    }
+
     /// Call this before a claim is stored. If the returned guard is dropped before the claim's
     /// result is taken, the claim is abandoned: `ownership::finish_abandoned` handles it, even if
     /// it is only stored afterwards.

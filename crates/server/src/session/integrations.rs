@@ -90,9 +90,12 @@ impl Sessions {
     ) -> Result<IntegrationQueue, StorageError> {
         let client_id = integration_client(id);
         let mut locked = self.context.registry.lock(&client_id).await;
-        // A single node cannot lose a session to another node, so it claims the session only once.
-        let is_cluster = self.context.is_cluster();
-        if is_cluster || locked.session().is_none() {
+        // Reuse a claim that is still valid, because a new one can time out under high load.
+        let is_claimed = locked.session().as_ref().is_some_and(|session| {
+            let directory = self.context.directory.as_ref();
+            directory.is_none_or(|directory| directory.holds_claim(&client_id, session.epoch))
+        });
+        if !is_claimed {
             let node = &self.context.node.0;
             let offline_since_ms = Some(clock::wall_ms());
             let clean_start = false;
@@ -102,7 +105,7 @@ impl Sessions {
                     .with_application(true)
                     .claiming(clean_start);
             // A cluster stores client details with each claim. For an integration, they are empty.
-            row.client = is_cluster.then(Box::default);
+            row.client = self.context.is_cluster().then(Box::default);
             ownership::claim_offline(&self.context, &client_id, &mut locked, row)
                 .await
                 .map_err(|_| unavailable())?;
