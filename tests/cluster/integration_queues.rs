@@ -149,7 +149,44 @@ async fn another_node_resumes_inside_a_pack_with_the_same_sequence_numbers() {
     assert_eq!(all(&*rewound.queues, &queue()).await, [&before[..2600], &after].concat());
 }
 
-/// INT-4: each pack is written by a node that has not seen the previous one.
+/// INT-1, APP-3: duplicates count towards the size limit, so they would push out unsent messages.
+#[tokio::test]
+async fn a_node_skips_most_messages_that_another_node_has_stored() {
+    let Some(cluster) = Cluster::start().await else { return };
+    let payload = |number: u64| format!("{number:10000}");
+    for queue in [queue(), QueueKey::Application(ClientId::new("backend"))] {
+        let append = async |node: &Node, numbers: Range<u64>| {
+            let entries = numbers.flat_map(|n| copy(&queue, n, &payload(n)).entries).collect();
+            let append = QueueAppend { queue: queue.clone(), incarnation: 1, entries };
+            node.queues.append(vec![append]).await.unwrap();
+        };
+        let (owner, other) = (cluster.node(), cluster.node());
+        owner.queues.open_with_epoch(&queue, 1, 1).await.unwrap();
+        append(&owner, 0..1000).await;
+        // The other node overtakes the owner in small steps. Then the owner catches up in one.
+        for first in (0..2000).step_by(20) {
+            append(&other, first..first + 20).await;
+        }
+        append(&owner, 1000..2010).await;
+        let stored = owner.queues.depth(&queue);
+        assert!((2010..2600).contains(&stored), "{queue} has {stored} messages");
+        assert!(texts(&*owner.queues, &queue).await.into_iter().eq((0..2010).map(payload)));
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_does_not_run_an_integration_appends_only_missing_messages() {
+    let Some(cluster) = Cluster::start().await else { return };
+    let (owner, other) = (cluster.owner(1).await, cluster.node());
+    owner.append(0..10).await;
+    other.append(0..5).await;
+    owner.append(10..20).await;
+    other.append(5..30).await;
+    assert_eq!(owner.lag_and_lost().await, (30, 0));
+    assert_eq!(texts(&*owner.queues, &queue()).await, numbers(0..30));
+}
+
+/// INT-4: each pack is written by a node that has not counted the previous one.
 #[tokio::test]
 async fn lag_and_drops_are_exact_if_several_nodes_append() {
     let Some(cluster) = Cluster::start().await else { return };

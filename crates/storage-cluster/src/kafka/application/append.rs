@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sluice_storage::{Appended, QueueAppend, QueueEntry, QueueKey, StorageError};
+use tokio::time::Instant;
 
 use super::consumer_pool::LogBounds;
 use super::delivery_state::DeliveryState;
@@ -26,9 +27,15 @@ const FLUSH_END_TIMEOUT: Duration = Duration::from_millis(5);
 struct PartialAppend<'a> {
     append: &'a QueueAppend,
     log: Arc<ApplicationLog>,
-    /// The number of entries that were given to the producer.
+    /// The number of entries that were given to the producer, or skipped as duplicates.
     enqueued: usize,
     result: &'a mut Appended,
+}
+
+impl PartialAppend<'_> {
+    fn has_unsent(&self) -> bool {
+        self.enqueued < self.append.entries.len()
+    }
 }
 
 enum BatchResult {
@@ -147,7 +154,18 @@ impl Inner {
         self: &Arc<Self>,
         mut appends: Vec<PartialAppend<'_>>,
     ) -> Result<(), StorageError> {
-        while !appends.is_empty() {
+        loop {
+            let started = Instant::now();
+            for pending in &mut appends {
+                let unsent = &pending.append.entries[pending.enqueued..];
+                pending.enqueued +=
+                    pending.log.count_duplicates(&self.context.consumers, unsent, started).await;
+                *pending.result = all_skipped(pending.append, &pending.log);
+            }
+            appends.retain(PartialAppend::has_unsent);
+            if appends.is_empty() {
+                return Ok(());
+            }
             let batches: Vec<_> = appends.iter_mut().map(|next| self.enqueue_batch(next)).collect();
             let flush = self.producer.flush();
             for (pending, (entries, delivery)) in appends.iter_mut().zip(batches) {
@@ -158,12 +176,8 @@ impl Inner {
             }
             // A flush that is still running would send the first records of the next round early.
             drop(tokio::time::timeout(FLUSH_END_TIMEOUT, flush).await);
-            appends.retain(|pending| {
-                pending.enqueued < pending.append.entries.len()
-                    && *pending.result != Appended::NoQueue
-            });
+            appends.retain(|pending| pending.has_unsent() && *pending.result != Appended::NoQueue);
         }
-        Ok(())
     }
 
     /// Enqueues as many of the unsent entries as fit into one Kafka batch, and returns them.
@@ -215,7 +229,7 @@ impl Inner {
         };
         match result {
             AppendResult::Stored { last_record } => {
-                log.appended(&self.context.consumers, last_record, entries.len()).await;
+                log.appended(&self.context.consumers, last_record, entries).await;
                 Ok(BatchResult::Done)
             }
             AppendResult::NoTopic => self.forget_if_deleted(log).await,
@@ -264,14 +278,15 @@ impl Inner {
         log: &Arc<ApplicationLog>,
     ) -> Result<BatchResult, StorageError> {
         for entry in entries {
-            let (record, _) = self.encode_batch(log, std::slice::from_ref(entry));
+            let single = std::slice::from_ref(entry);
+            let (record, _) = self.encode_batch(log, single);
             let mut rejections = 0;
             loop {
                 let delivery = self.producer.enqueue(&log.topic, &record);
                 self.producer.flush();
                 match self.producer.result(&delivery).await {
                     AppendResult::Stored { last_record } => {
-                        log.appended(&self.context.consumers, last_record, 1).await;
+                        log.appended(&self.context.consumers, last_record, single).await;
                         break;
                     }
                     AppendResult::NoTopic => return self.forget_if_deleted(log).await,

@@ -167,6 +167,11 @@ impl ConsumerPool {
         }
     }
 
+    /// The number of the last record that was appended, or 0 if there is none. Blocks.
+    pub(super) fn newest_record(&self, topic: &str) -> Result<u64, StorageError> {
+        Ok(watermarks(self.control.client(), topic, 0, METADATA_TIMEOUT)?.1)
+    }
+
     /// Reads the existing records with these numbers, and applies `extract` to each. Stops early at
     /// a record that is damaged or was just removed. Blocks.
     pub(super) fn look_up<T>(

@@ -350,7 +350,7 @@ impl DeliveryState {
 
 /// Whether a record is new rather than a duplicate. `last` is the source of the last new record.
 /// Positions from different incarnations of the publish log cannot be compared.
-fn is_new_record(source: SourceId, last: Option<SourceId>) -> bool {
+pub(super) fn is_new_record(source: SourceId, last: Option<SourceId>) -> bool {
     last.is_none_or(|last| last.incarnation != source.incarnation || last < source)
 }
 

@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use super::consumer_pool::{ConsumerPool, LogStream, NextRecord};
 use super::counts::MessageCounts;
 use super::delivery_state::DeliveryState;
+use super::duplicates::OtherWriters;
 use super::numbering::Numbering;
 use crate::redis::{DeliveryStateStore, SessionRef};
 
@@ -87,6 +88,7 @@ pub(super) struct ApplicationLog {
     pub(super) state: Mutex<DeliveryState>,
     /// Used only for an integration. To hold both locks, take `state` first.
     pub(super) counts: Mutex<MessageCounts>,
+    pub(super) other_writers: Mutex<OtherWriters>,
     pending_save: Mutex<PendingSave>,
     /// Starts the next save at once.
     save_now: Notify,
@@ -136,6 +138,7 @@ impl ApplicationLog {
             epoch: AtomicU64::new(0),
             end: AtomicU64::new(1),
             state: Mutex::new(DeliveryState::new()),
+            other_writers: Mutex::default(),
             pending_save: Mutex::default(),
             save_now: Notify::new(),
             save_done: Notify::new(),

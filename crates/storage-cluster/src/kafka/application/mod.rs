@@ -16,6 +16,7 @@ mod append;
 mod consumer_pool;
 mod counts;
 mod delivery_state;
+mod duplicates;
 mod export;
 mod log;
 #[cfg(test)]

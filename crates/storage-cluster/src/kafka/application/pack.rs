@@ -159,6 +159,10 @@ impl Record {
         Ok(Self { number, stored_bytes, mark, messages })
     }
 
+    pub(super) fn last_source(&self) -> Option<SourceId> {
+        self.messages.last().map(|(source, _)| *source)
+    }
+
     pub(super) fn summary(&self) -> RecordSummary {
         RecordSummary { number: self.number, messages: self.messages.len(), mark: self.mark }
     }

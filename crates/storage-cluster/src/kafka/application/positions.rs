@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use sluice_storage::StorageError;
+use sluice_storage::{QueueEntry, StorageError};
 
 use super::consumer_pool::{ConsumerPool, LogBounds};
 use super::counts::Mark;
@@ -98,14 +98,20 @@ impl ApplicationLog {
         Ok(())
     }
 
-    /// Advances the end of the log past a record that this node has appended. For an integration,
-    /// the record is a pack with this many `messages`.
+    /// Advances the end of the log past `record`, the last one in which this node has stored
+    /// `entries`. For an integration, it is a pack with all of them.
     pub(super) async fn appended(
         self: &Arc<Self>,
         consumers: &Arc<ConsumerPool>,
         record: u64,
-        messages: usize,
+        entries: &[QueueEntry],
     ) {
+        let messages = entries.len();
+        let first_record = match self.numbering {
+            Numbering::Consecutive => (record + 1).saturating_sub(messages as u64),
+            Numbering::Packed => record,
+        };
+        self.other_writers.lock().appended(first_record..=record, entries);
         if self.numbering == Numbering::Packed {
             let known = self.counts.lock().get(record);
             let end = match known {
