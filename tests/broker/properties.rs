@@ -79,7 +79,7 @@ fn the_packet_size_includes_topic_and_properties() {
     client.subscribe_with(&[(topic.as_bytes(), 1)], &prop::subscription_id(300));
     let mut publisher = publisher(&broker);
     // The packet has 70 bytes besides the payload, and a new alias adds 3. Once the second message
-    // has set the alias, the packet has no topic, and only 13 such bytes.
+    // has set the alias, later packets omit the topic, and have only 13 bytes besides the payload.
     for length in [31, 27, 88, 87] {
         publisher.publish(&topic, "x".repeat(length), 1);
     }

@@ -279,8 +279,8 @@ fn check(expression: &IdedExpr, depth: usize) -> Result<(), String> {
     }
 }
 
-/// Rewrites `has(x.f)` as `type(x) == map && has(x.f)`. In CEL, `has` fails unless `x` is an object,
-/// but a payload can be of any type.
+/// Rewrites `has(x.f)` as `type(x) == map && has(x.f)`. In CEL, `has` fails unless `x` is an
+/// object, but a payload can be of any type.
 fn guard_has(expression: &mut IdedExpr) {
     let id = expression.id;
     let call = |name: &str, args| IdedExpr {
@@ -288,7 +288,8 @@ fn guard_has(expression: &mut IdedExpr) {
         expr: Expr::Call(CallExpr { func_name: name.into(), target: None, args }),
     };
     match &mut expression.expr {
-        // `x` itself is not rewritten, because each level would double the size of the expression.
+        // A `has` inside `x` is not rewritten. The rewrite copies `x`, so each level of nesting
+        // would double the size of the expression.
         Expr::Select(select) if select.test => {
             let operand_type = call("type", vec![*select.operand.clone()]);
             let map = IdedExpr { id, expr: Expr::Ident("map".into()) };

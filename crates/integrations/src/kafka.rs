@@ -174,7 +174,7 @@ struct DeliveryContext {
 }
 
 impl DeliveryContext {
-    /// Adds the cause to a timeout, if it is known.
+    /// Returns the error message. For a timeout, it names the connection failure, if there is one.
     fn describe(&self, error: &KafkaError) -> String {
         match (error.rdkafka_error_code(), &*self.connect_error.lock()) {
             (Some(RDKafkaErrorCode::MessageTimedOut), Some(cause)) => {

@@ -334,7 +334,7 @@ impl Dispatcher {
         undelivered
     }
 
-    /// Counts a copy as dropped. The statistics name its publisher, because the recipient is gone.
+    /// Counts a copy as dropped. The recipient is gone, so the drop is attributed to the publisher.
     fn count_without_recipient(&self, batch: &LogBatch, copy: &MessageCopy) {
         let (position, publishes) = source_of(batch, copy);
         if !self.is_replay(position) {

@@ -329,7 +329,8 @@ impl Database for FjallDatabase {
             let bytes_before = keyspace.disk_space();
             keyspace.tree.drop_range(..end)?;
             if keyspace.disk_space() < bytes_before {
-                // fjall frees the files only when a later write is flushed. Flush the next one.
+                // fjall frees the files only when a later write is flushed, so make the next write
+                // start a flush.
                 open.unflushed.store(FLUSH_BYTES, Ordering::Relaxed);
             }
             Ok(())

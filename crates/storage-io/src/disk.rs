@@ -33,7 +33,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn sync(&self) -> io::Result<()>;
     /// The length of the file.
     fn bytes(&self) -> io::Result<u64>;
-    /// Writing only part of a block of this size may have to read the block from the disk first.
+    /// The block size. To write only part of a block, the kernel may have to read the block first.
     fn block_bytes(&self) -> u64 {
         1
     }

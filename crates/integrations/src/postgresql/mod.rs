@@ -212,7 +212,7 @@ impl PostgresqlTarget {
         }
     }
 
-    /// Finds definitions that would make the table refuse every row.
+    /// Finds columns and constraints that would make the table refuse every row.
     async fn check_table(&self) -> Vec<FieldError> {
         let columns: Vec<_> = self.format.field_names().collect();
         let target = json!({ "table": quote_table(&self.table), "columns": columns });

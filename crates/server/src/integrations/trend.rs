@@ -14,8 +14,8 @@ const WINDOW_MS: u64 = 60_000;
 const RECENT_MS: u64 = 4000;
 /// Samples that are closer together than this yield no meaningful rate.
 const MIN_PERIOD_MS: u64 = 1000;
-/// Storage deletes many messages at once, so a full backlog can be as small as this share of its
-/// limit.
+/// Storage deletes many messages at once, so a full backlog can be as small as this percentage of
+/// its limit.
 const FULL_PERCENT: u64 = 90;
 
 /// The backlog at one point in time.

@@ -266,7 +266,7 @@ impl Writer {
         Ok(())
     }
 
-    /// A write that reaches a new block of the file fills that block with zeros. Otherwise, the
+    /// If the write ends in a new block, fills the rest of that block with zeros. Otherwise, the
     /// kernel would first read the block from the disk, unless it is still in the page cache.
     fn write_staged(&mut self) -> Result<(), WriteFailed> {
         let ActiveSegment { header, file, .. } = &self.active;

@@ -8,7 +8,8 @@
 //! All nodes append the same messages in the same order. So a node can read any record of another
 //! node, and skip all messages up to that one. It does so in two cases:
 //!
-//! * It finds a gap in the numbers of its own records, and reads the last record of the gap.
+//! * It finds a *gap* in the numbers of its own records, so another writer has appended in between.
+//!   It reads the last record of the gap.
 //! * It is about to append for an integration that it does not run, and reads the newest record.
 
 use std::ops::RangeInclusive;
@@ -23,8 +24,8 @@ use super::consumer_pool::ConsumerPool;
 use super::delivery_state::is_new_record;
 use super::log::{ApplicationLog, blocking};
 
-/// In the log of an APPLICATION client, a node reads the record of a gap only after it has appended
-/// this many bytes. Reading is slow, and a restarted node finds a gap in every log.
+/// In the log of an APPLICATION client, a node appends this many bytes after a gap before it reads
+/// the gap's last record. Reading is slow, and a restarted node finds a gap in every log.
 const MIN_BYTES_BEFORE_READ: usize = 2 << 20;
 /// How long an append may wait for the node that runs an integration to store the same messages.
 const MAX_WAIT: Duration = Duration::from_millis(500);

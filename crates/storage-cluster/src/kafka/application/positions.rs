@@ -98,8 +98,8 @@ impl ApplicationLog {
         Ok(())
     }
 
-    /// Advances the end of the log past `record`, the last one in which this node has stored
-    /// `entries`. For an integration, it is a pack with all of them.
+    /// Advances the end of the log after this node has appended `entries`. `record` is the number
+    /// of the last appended record. For an integration, that record is a pack with all the entries.
     pub(super) async fn appended(
         self: &Arc<Self>,
         consumers: &Arc<ConsumerPool>,
