@@ -68,12 +68,19 @@ fn evaluate<'b, 'v>(arguments: Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, Ex
     Ok(CowVal::Owned(result?.try_into()?))
 }
 
-/// If one operand is a floating-point number and the other an integer, converts the integer.
+/// If one operand is a floating-point number and the other an integer, converts the integer. Of a
+/// signed and an unsigned integer, converts the unsigned one, unless it is too large.
 fn to_common_type(left: Value, right: Value) -> (Value, Value) {
     let has_float = matches!(left, Value::Float(_)) || matches!(right, Value::Float(_));
+    let has_signed = matches!(left, Value::Int(_)) || matches!(right, Value::Int(_));
+    let needs_unsigned = [&left, &right]
+        .into_iter()
+        .any(|value| matches!(value, Value::UInt(integer) if i64::try_from(*integer).is_err()));
     let convert = |value| match value {
         Value::Int(integer) if has_float => Value::Float(integer as f64),
         Value::UInt(integer) if has_float => Value::Float(integer as f64),
+        Value::Int(integer @ 0..) if needs_unsigned => Value::UInt(integer as u64),
+        Value::UInt(integer) if has_signed && !needs_unsigned => Value::Int(integer as i64),
         other => other,
     };
     (convert(left), convert(right))

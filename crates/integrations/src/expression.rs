@@ -238,7 +238,7 @@ fn compile(text: &str) -> Result<IdedExpr, String> {
         })?;
         check(program.expression(), 0)?;
         let mut expression = program.expression().clone();
-        rewrite(&mut expression);
+        rewrite(&mut expression, false);
         Ok(expression)
     };
     thread::scope(|scope| {
@@ -288,32 +288,34 @@ fn check(expression: &IdedExpr, depth: usize) -> Result<(), String> {
 
 /// Rewrites `has(x.f)` as `type(x) == map && has(x.f)`. In CEL, `has` fails unless `x` is an
 /// object, but a payload can be of any type. Also replaces the [`arithmetic`] operators.
-fn rewrite(expression: &mut IdedExpr) {
+fn rewrite(expression: &mut IdedExpr, is_inside_has: bool) {
+    let rewrite_part = |part: &mut IdedExpr| rewrite(part, is_inside_has);
     let id = expression.id;
     let call = |name: &str, args| IdedExpr {
         id,
         expr: Expr::Call(CallExpr { func_name: name.into(), target: None, args }),
     };
     match &mut expression.expr {
-        // `x` itself is not rewritten. The rewrite copies `x`, so each nested `has` would
-        // double the size of the expression.
-        Expr::Select(select) if select.test => {
+        // A nested `has` stays as it is. The rewrite copies `x`, so each level would double the
+        // size of the expression.
+        Expr::Select(select) if select.test && !is_inside_has => {
+            rewrite(&mut select.operand, true);
             let operand_type = call("type", vec![*select.operand.clone()]);
             let map = IdedExpr { id, expr: Expr::Ident("map".into()) };
             let is_object = call(operators::EQUALS, vec![operand_type, map]);
             *expression = call(operators::LOGICAL_AND, vec![is_object, expression.clone()]);
         }
-        Expr::Select(select) => rewrite(&mut select.operand),
+        Expr::Select(select) => rewrite_part(&mut select.operand),
         Expr::Call(call) => {
-            call.args.iter_mut().chain(call.target.as_deref_mut()).for_each(rewrite);
+            call.args.iter_mut().chain(call.target.as_deref_mut()).for_each(rewrite_part);
             arithmetic::replace_operator(call);
         }
-        Expr::List(list) => list.elements.iter_mut().for_each(rewrite),
+        Expr::List(list) => list.elements.iter_mut().for_each(rewrite_part),
         Expr::Map(map) => {
             for entry in &mut map.entries {
                 if let EntryExpr::MapEntry(entry) = &mut entry.expr {
-                    rewrite(&mut entry.key);
-                    rewrite(&mut entry.value);
+                    rewrite_part(&mut entry.key);
+                    rewrite_part(&mut entry.value);
                 }
             }
         }
@@ -546,7 +548,8 @@ mod tests {
 
     #[test]
     fn arithmetic_can_mix_integers_and_floating_point_numbers() {
-        let payload = r#"{"t": 21.5, "count": 7, "ns": 1800000000000000001}"#;
+        let payload = r#"{"t": 21.5, "count": 7, "ns": 1800000000000000001,
+            "serial": 18446744073709551615}"#;
         let message = Message { payload: payload.into(), ..Message::default() };
         let value = |text: &str| {
             Expression::parse(text).expect("it is valid").value(&ExpressionContext::new(&message))
@@ -558,6 +561,9 @@ mod tests {
             ("qos + size('ab') + 1u", 3.into()),
             ("int(payload.count) / 2", 3.into()),
             ("payload.ns + 1", 1_800_000_000_000_000_002_i64.into()),
+            ("payload.serial % 10", 5.into()),
+            ("1u - 3", (-2).into()),
+            ("has([payload][int(payload.count - 7)].t)", true.into()),
             ("payload.missing + 1", Value::Null),
             ("'a' + string(b'b' + b'c') + (['d'] + ['e'])[1]", "abce".into()),
         ] {
