@@ -171,10 +171,7 @@ impl QueueWriter {
     }
 
     fn buffer_limit(&self) -> usize {
-        match self.unavailable_shards.load(Ordering::Relaxed) {
-            0 => NORMAL_BUFFER_BYTES,
-            _ => QUEUE_WRITER_BYTES,
-        }
+        if self.has_unavailable_shard() { QUEUE_WRITER_BYTES } else { NORMAL_BUFFER_BYTES }
     }
 
     /// Waits until all messages accepted so far for this queue are stored. Cancel safe: yes.
@@ -202,8 +199,11 @@ impl QueueWriter {
     /// Like [`Self::age`], but zero while a shard is unavailable. A high lag pauses publishers,
     /// but during an outage they should be able to continue until the buffer is full.
     pub fn lag(&self) -> Duration {
-        let is_unavailable = self.unavailable_shards.load(Ordering::Relaxed) > 0;
-        if is_unavailable { Duration::ZERO } else { self.age() }
+        if self.has_unavailable_shard() { Duration::ZERO } else { self.age() }
+    }
+
+    pub fn has_unavailable_shard(&self) -> bool {
+        self.unavailable_shards.load(Ordering::Relaxed) > 0
     }
 
     /// Writes the pending messages of one shard, then returns.

@@ -32,9 +32,11 @@ struct LoadState {
     is_overloaded: bool,
     /// How often this node has become overloaded.
     overloads: u64,
-    /// Whether this node has reached the end of the log since it started. Until then, it requests
-    /// no pause, because its backlog comes from replaying the log.
+    /// Whether this node has reached the end of the log since it started, and since its queues
+    /// were last unavailable. Until then, it requests no pause, because publishers are not the
+    /// cause of its backlog.
     has_caught_up: bool,
+    queues_are_unavailable: bool,
     /// When the request of each other node expires. The key is the node's run.
     requests: HashMap<u64, Instant>,
 }
@@ -60,6 +62,15 @@ impl Backpressure {
         self.pause_changed.notified().await;
     }
 
+    /// Records whether this node's writes to the durable queues are failing.
+    pub fn set_queues_unavailable(&self, are_unavailable: bool) {
+        let mut state = self.state.lock();
+        state.queues_are_unavailable = are_unavailable;
+        if are_unavailable && std::mem::take(&mut state.has_caught_up) {
+            self.overload_changed.notify_one();
+        }
+    }
+
     // === called by the storage engine ===
 
     /// Call this whenever the backlog changes.
@@ -78,10 +89,10 @@ impl Backpressure {
         }
     }
 
-    /// Marks this node as caught up, unless it is overloaded.
+    /// Marks this node as caught up, unless it is overloaded or its queues are unavailable.
     pub fn reached_end_of_log(&self) {
         let mut state = self.state.lock();
-        if !state.is_overloaded {
+        if !state.is_overloaded && !state.queues_are_unavailable {
             state.has_caught_up = true;
         }
     }
@@ -158,6 +169,23 @@ mod tests {
         node.set_backlog(100_000, 0);
         node.reached_end_of_log();
         assert_eq!(pauses(&node), (true, false));
+    }
+
+    #[test]
+    fn an_outage_of_the_queues_pauses_only_the_publishers_of_this_node() {
+        let node = Backpressure::default();
+        node.reached_end_of_log();
+        node.set_queues_unavailable(true);
+        node.reached_end_of_log();
+        node.set_backlog(100_000, 0);
+        assert_eq!(pauses(&node), (true, false));
+        node.set_queues_unavailable(false);
+        assert_eq!(pauses(&node), (true, false));
+
+        node.set_backlog(0, 0);
+        node.reached_end_of_log();
+        node.set_backlog(100_000, 0);
+        assert_eq!(pauses(&node), (true, true));
     }
 
     #[tokio::test(start_paused = true)]

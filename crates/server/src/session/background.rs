@@ -217,6 +217,9 @@ async fn monitor_log(context: Arc<Context>) {
             }
             context.set_lagging(is_lagging);
         }
+        if let Some(backpressure) = backpressure {
+            backpressure.set_queues_unavailable(context.queue_writer.has_unavailable_shard());
+        }
         let is_overloaded = backpressure.is_some_and(|state| state.should_pause_publishers());
         if is_overloaded && OVERLOAD_THROTTLE.ready().is_some() {
             tracing::info!("slowing publishers down: a node cannot route messages fast enough");
