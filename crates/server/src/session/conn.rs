@@ -370,12 +370,10 @@ impl Conn {
                 >= self.read_requests.load(Ordering::SeqCst)
     }
 
-    /// Resuming restarts the keep-alive timer, because no packet could arrive during the pause.
-    pub(super) fn set_read_paused(&self, paused: bool) {
-        self.read_paused.store(paused, Ordering::Relaxed);
-        if !paused {
-            self.packet_received();
-        }
+    /// Marks the connection as paused, which suspends its keep-alive timer (IN-5).
+    pub(super) fn pause_reading(&self) -> ReadPause<'_> {
+        self.read_paused.store(true, Ordering::Relaxed);
+        ReadPause(self)
     }
 
     /// Returns the number of QoS 1 and 2 messages that the client has not acknowledged, or `None`
@@ -386,7 +384,7 @@ impl Conn {
     }
 
     pub(super) fn is_read_paused(&self) -> bool {
-        self.read_paused.load(Ordering::Relaxed)
+        self.read_paused.load(Ordering::Acquire)
     }
 
     /// Sets the time at which the oldest unconfirmed append began.
@@ -407,6 +405,19 @@ impl Conn {
         self.keep_alive_s > 0
             && !self.is_read_paused()
             && self.silence_ms() > self.keep_alive_s() * 1500
+    }
+}
+
+/// Ends the pause of a connection when it is dropped.
+#[must_use]
+pub(super) struct ReadPause<'a>(&'a Conn);
+
+impl Drop for ReadPause<'_> {
+    fn drop(&mut self) {
+        // No packet could arrive during the pause. Restart the keep-alive timer first, or a
+        // concurrent check could find it expired.
+        self.0.packet_received();
+        self.0.read_paused.store(false, Ordering::Release);
     }
 }
 

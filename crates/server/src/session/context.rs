@@ -29,7 +29,7 @@ use super::config::Config;
 use super::conn::Conn;
 use super::directory::Directory;
 use super::large_packets::LargePackets;
-use super::overload::{Overload, PublishAllowance};
+use super::overload::{BatchPermit, Overload, PublishAllowance};
 use super::readiness::Rejections;
 use super::registry::{Registry, Session};
 use super::replays::replay_permits;
@@ -159,7 +159,7 @@ impl Context {
             replay_permits: replay_permits(),
             last_epoch: AtomicU64::new(0),
             lagging: AtomicBool::new(false),
-            overload: Overload::default(),
+            overload: Overload::new(),
             may_resume: Notify::new(),
             rejections: Rejections::default(),
             connections: TaskTracker::new(),
@@ -348,6 +348,15 @@ impl Context {
     /// during an [`Overload`].
     pub(super) async fn wait_to_resume_publisher(&self, allowance: PublishAllowance) {
         self.wait_while(|| self.is_lagging() || allowance.must_pause(&self.overload)).await;
+    }
+
+    /// Waits until a heavy publisher may append a large batch. During an overload, the publisher
+    /// holds its permit until the period ends, so each period admits only a few batches.
+    pub(super) async fn wait_for_batch_permit(&self, weight: u32) -> BatchPermit {
+        let permit = self.overload.acquire(weight).await;
+        let period = self.overload.period();
+        self.wait_while(|| self.overload.is_active_in(period)).await;
+        permit
     }
 
     async fn wait_while(&self, is_paused: impl Fn() -> bool) {

@@ -89,13 +89,13 @@ impl LargePackets {
         read: &mut (impl AsyncRead + Unpin),
         packet_len: usize,
     ) -> Result<PacketMemory, EndReason> {
-        conn.set_read_paused(true);
+        let pause = conn.pause_reading();
         let memory = tokio::select! {
             biased;
             end = conn.ended() => return Err(end),
             memory = self.take(packet_len) => memory,
         };
-        conn.set_read_paused(false);
+        drop(pause);
         let check_interval = Duration::from_millis(LARGE_PACKET_PERIOD_MS);
         let min_bytes_if_others_wait =
             LARGE_PACKET_MIN_BYTES_PER_PERIOD.max(packet_len / LARGE_PACKET_MAX_PERIODS);

@@ -2,11 +2,17 @@
 //!
 //! A pause also delays a client's pings and acknowledgements, so only *heavy publishers* are
 //! paused: clients that have exceeded a small allowance in the current *period*.
+//!
+//! An overload shows only after the messages are stored, and by then a thousand heavy publishers
+//! could have appended several batches each. So their large batches also need a [`BatchPermit`].
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sluice_storage::BatchBuilder;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// A period ends after this time, or when an overload ends. Paused clients then get a new
@@ -20,14 +26,35 @@ const BYTES_PER_MESSAGE: usize = 16 << 10;
 /// subscriber could make it miss messages.
 const MAX_ALLOWANCE: i32 = 1000;
 
-#[derive(Default)]
+/// The total *weight* of the batches that can have a permit at once. The weight of a batch is its
+/// size in bytes, but at least [`MIN_MESSAGE_WEIGHT`] per message.
+const TOTAL_WEIGHT: usize = 4 << 20;
+const MIN_MESSAGE_WEIGHT: usize = 256;
+/// Lighter batches need no permit, so a moderate publisher does not wait behind the fastest ones.
+const MIN_BATCH_WEIGHT: usize = 4 << 10;
+/// Heavier batches count as this much, so that several can be on their way to the log at once.
+const MAX_BATCH_WEIGHT: usize = TOTAL_WEIGHT / 4;
+
+/// Allows a heavy publisher to append a large batch. It is held until the append completes.
+pub(super) type BatchPermit = OwnedSemaphorePermit;
+
 pub(super) struct Overload {
     is_active: AtomicBool,
     period: AtomicU32,
     period_end: Mutex<Option<Instant>>,
+    available_weight: Arc<Semaphore>,
 }
 
 impl Overload {
+    pub(super) fn new() -> Self {
+        Self {
+            is_active: AtomicBool::new(false),
+            period: AtomicU32::new(0),
+            period_end: Mutex::new(None),
+            available_weight: Arc::new(Semaphore::new(TOTAL_WEIGHT)),
+        }
+    }
+
     /// Call this regularly. Returns whether a new period has begun.
     pub(super) fn update(&self, is_active: bool) -> bool {
         let was_active = self.is_active.swap(is_active, Ordering::Relaxed);
@@ -49,12 +76,26 @@ impl Overload {
         starts_new_period
     }
 
-    fn period(&self) -> u32 {
+    /// Returns a permit if one is available, and no node is overloaded.
+    pub(super) fn try_acquire(&self, weight: u32) -> Option<BatchPermit> {
+        if self.is_active.load(Ordering::Relaxed) {
+            return None;
+        }
+        Arc::clone(&self.available_weight).try_acquire_many_owned(weight).ok()
+    }
+
+    /// Waits for a permit. Publishers get permits in the order in which they ask.
+    pub(super) async fn acquire(&self, weight: u32) -> BatchPermit {
+        let permit = Arc::clone(&self.available_weight).acquire_many_owned(weight).await;
+        permit.expect("the semaphore is never closed")
+    }
+
+    pub(super) fn period(&self) -> u32 {
         self.period.load(Ordering::Relaxed)
     }
 
     /// Whether a node is overloaded, and `period` has not ended.
-    fn is_active_in(&self, period: u32) -> bool {
+    pub(super) fn is_active_in(&self, period: u32) -> bool {
         self.is_active.load(Ordering::Relaxed) && self.period() == period
     }
 }
@@ -86,6 +127,12 @@ impl PublishAllowance {
             *self = Self { period, remaining: self.remaining.max(MIN_ALLOWANCE) };
         }
         self.remaining = self.remaining.saturating_add(messages).min(MAX_ALLOWANCE);
+    }
+
+    /// Returns the weight of the client's batch, if the batch needs a [`BatchPermit`].
+    pub(super) fn weight_to_acquire(&self, batch: &BatchBuilder) -> Option<u32> {
+        let weight = batch.bytes().max(batch.len() * MIN_MESSAGE_WEIGHT).min(MAX_BATCH_WEIGHT);
+        (self.remaining < 0 && weight >= MIN_BATCH_WEIGHT).then_some(weight as u32)
     }
 
     pub(super) fn must_pause(&self, overload: &Overload) -> bool {

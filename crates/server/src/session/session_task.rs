@@ -334,8 +334,8 @@ impl SessionTask {
         acknowledged.map_err(|WrongAck| WRONG_ACK)
     }
 
-    /// Appends the batch, if there is one and memory is available for it. Returns `None` if the
-    /// next read can follow at once.
+    /// Appends the batch, if there is one and it need not wait. Returns `None` if the next read
+    /// can follow at once.
     fn append_before_next_read(&mut self) -> Option<Box<DecodeStop>> {
         let is_flushed = self.inbound.as_deref_mut().map_or(Ok(true), Inbound::try_flush);
         match is_flushed {
@@ -509,15 +509,9 @@ impl SessionTask {
 
     /// Waits until reading may continue. Meanwhile the keep-alive timer is paused (IN-5).
     async fn pause_reading(&mut self) -> Result<(), EndReason> {
-        self.conn.set_read_paused(true);
-        let paused = CountGuard::new(&metrics::PAUSED_READERS);
-        let result = self.wait_for_capacity().await;
-        drop(paused);
-        self.conn.set_read_paused(false);
-        result
-    }
-
-    async fn wait_for_capacity(&mut self) -> Result<(), EndReason> {
+        let conn = Arc::clone(&self.conn);
+        let _pause = conn.pause_reading();
+        let _counted = CountGuard::new(&metrics::PAUSED_READERS);
         let append_timeout = self.context.config.append_timeout;
         loop {
             // Evaluate each condition once, and use the result both to decide whether to wait and

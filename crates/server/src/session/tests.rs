@@ -12,6 +12,7 @@ use sluice_security::{self as security, Security};
 use sluice_storage::{
     AddressedCopy, CopyOrigin, NodeId, PublishLog, QueueKey, Stores, pending_append,
 };
+use sluice_storage_testing::cluster::Cluster;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::{ListenerKind, task};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -642,6 +643,50 @@ async fn an_overload_pauses_only_heavy_publishers_and_only_for_one_period() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     node.sessions.context.update_overload(true);
     heavy.expect(PINGRESP).await;
+}
+
+/// IN-8: if every paused publisher could append a batch, a thousand of them would fill the buffer
+/// between the log and the dispatcher.
+#[tokio::test(start_paused = true)]
+async fn heavy_publishers_take_turns_during_an_overload() {
+    let cluster = Cluster::new(1);
+    let storage = cluster.start("a").await;
+    let unused = Memory::new(MemoryConfig::default());
+    let node = Node::with_stores(unused, &storage.stores(), config(256 << 20), Duration::ZERO);
+    let mut light = node.connect(5, b'0').await;
+    node.sessions.context.update_overload(true);
+    let mut waiting = Vec::new();
+    for id in b'a'..=b'l' {
+        let mut client = node.connect(5, id).await;
+        waiting.push(task::spawn("publisher", async move {
+            client.publish(false, 1, &vec![b'm'; 1_000_000]).await;
+            client.expect(PUBREC).await;
+        }));
+    }
+    for expected in [0, 4, 8, 12] {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert_eq!(waiting.iter().filter(|client| client.is_finished()).count(), expected);
+        light.publish(false, 1, &[b'm'; 10_000]).await;
+        light.complete_exchange(1).await;
+        node.sessions.context.update_overload(true);
+    }
+}
+
+/// IN-5
+#[tokio::test(start_paused = true)]
+async fn the_keep_alive_timer_stops_while_a_message_waits_for_memory() {
+    const BUDGET_BYTES: usize = 1024;
+    const KEEP_ALIVE_S: u8 = 2;
+    let node = Node::new(BUDGET_BYTES);
+    let _tasks = node.sessions.start();
+    let connect = [0, 4, b'M', b'Q', b'T', b'T', 4, 0, 0, KEEP_ALIVE_S, 0, 1, b'p'];
+    let mut client = node.connect_with(4, &connect).await;
+    let budget = &node.sessions.context.budget;
+    budget.take(BUDGET_BYTES).await;
+    client.publish(false, 7, b"m").await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    budget.release(BUDGET_BYTES);
+    client.complete_exchange(7).await;
 }
 
 /// IN-5, INV-10: while reading from a client is paused, the client still receives acknowledgements

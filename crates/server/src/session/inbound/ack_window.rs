@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use crate::session::budget::Budget;
 use crate::session::conn::{Conn, EndReason};
 use crate::session::context::Context;
+use crate::session::overload::BatchPermit;
 
 /// If the list of pending appends has not grown beyond this, the publisher is probably idle most of
 /// the time, so the list is freed whenever it is empty.
@@ -113,6 +114,7 @@ pub(super) struct Append {
     pub(super) retained: Vec<MessageRef>,
     /// The amount charged to the quota for the batch.
     pub(super) charge: Charge,
+    pub(super) permit: Option<BatchPermit>,
 }
 
 impl AckWindow {
@@ -299,6 +301,7 @@ impl AppendCallback for AckWindow {
             pending.failed = Some(AppendOutcome::InDoubt);
         }
         self.budget.release(append.bytes);
+        append.permit = None;
         tracing::trace!(
             step = 7, client = %self.conn.client_id, append_id, ?outcome, "append completed"
         );

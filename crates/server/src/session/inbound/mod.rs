@@ -20,12 +20,12 @@ use sluice_storage::{
     AppendCallback, Batch, BatchBuilder, Durability, MessageKind, MessageRef, MessageView,
     Publisher, Row, retained_row,
 };
-use sluice_telemetry::{Direction, DropReason, clock, metrics};
+use sluice_telemetry::{CountGuard, Direction, DropReason, clock, metrics};
 
 use super::conn::{Conn, EndReason};
 use super::context::Context;
 use super::inbound_state::ExchangeState;
-use super::overload::PublishAllowance;
+use super::overload::{BatchPermit, PublishAllowance};
 use ack_window::{AckWindow, Acks, Append, PendingTotals, release_retained};
 use ownership_check::OwnershipCheck;
 
@@ -133,6 +133,7 @@ struct CurrentRead {
     exchanges: usize,
     /// The amount charged to the quota for the batch.
     charge: Charge,
+    permit: Option<BatchPermit>,
 }
 
 impl Inbound {
@@ -319,14 +320,12 @@ impl Inbound {
     /// limited by the quota's timeout, and meanwhile the keep alive does not expire (IN-5). Cancel
     /// safe: yes.
     pub(super) async fn wait_for_quota(&mut self) -> Result<(), EndReason> {
-        self.conn.set_read_paused(true);
-        let end = tokio::select! {
+        let _pause = self.conn.pause_reading();
+        tokio::select! {
             biased;
-            end = self.conn.ended() => Some(end),
-            () = self.limiter.wait_for_quota(&self.context.limits) => None,
-        };
-        self.conn.set_read_paused(false);
-        end.map_or(Ok(()), Err)
+            end = self.conn.ended() => Err(end),
+            () = self.limiter.wait_for_quota(&self.context.limits) => Ok(()),
+        }
     }
 
     fn refund(&self, charge: Charge) {
@@ -499,10 +498,14 @@ impl Inbound {
         current.has_qos2 = true;
     }
 
-    /// Appends the batch of this read to the log. Returns `false` and keeps the batch if it does
-    /// not fit into the node's memory budget for messages awaiting storage. Fails if a newer
-    /// connection owns the session.
+    /// Appends the batch of this read to the log. Returns `false` and keeps the batch if it must
+    /// wait for a [`BatchPermit`], or does not fit into the node's memory budget for messages
+    /// awaiting storage. Fails if a newer connection owns the session.
     pub(super) fn try_flush(&mut self) -> Result<bool, EndReason> {
+        if let Some(weight) = self.weight_to_acquire() {
+            let Some(permit) = self.context.overload.try_acquire(weight) else { return Ok(false) };
+            self.current().permit = Some(permit);
+        }
         let bytes = self.batch().map(BatchBuilder::bytes);
         let has_memory = bytes.is_none_or(|bytes| self.context.budget.try_take(bytes));
         if has_memory {
@@ -511,14 +514,29 @@ impl Inbound {
         Ok(has_memory)
     }
 
-    /// Appends the batch, and waits for memory if necessary. Cancel safe: yes, the batch is kept.
+    /// Appends the batch, and waits first if necessary. Cancel safe: yes, the batch is kept.
     pub(super) async fn flush(&mut self) -> Result<(), EndReason> {
-        if !self.try_flush()? {
-            let bytes = self.batch().map_or(0, BatchBuilder::bytes);
-            self.context.budget.take(bytes).await;
-            self.append(bytes)?;
+        if self.try_flush()? {
+            return Ok(());
         }
-        Ok(())
+        let conn = Arc::clone(&self.conn);
+        let _pause = conn.pause_reading();
+        let _counted = CountGuard::new(&metrics::PAUSED_READERS);
+        if let Some(weight) = self.weight_to_acquire() {
+            self.current().permit = Some(self.context.wait_for_batch_permit(weight).await);
+        }
+        let bytes = self.batch().map_or(0, BatchBuilder::bytes);
+        self.context.budget.take(bytes).await;
+        self.append(bytes)
+    }
+
+    /// Returns the weight of the batch, if the batch needs a [`BatchPermit`] and has none yet.
+    fn weight_to_acquire(&self) -> Option<u32> {
+        let current = self.current.as_ref()?;
+        if !self.context.is_cluster() || current.permit.is_some() {
+            return None;
+        }
+        self.allowance.weight_to_acquire(current.batch.as_ref()?)
     }
 
     /// Appends the batch, for which `bytes` were taken from the budget. Fails if a newer connection
@@ -599,6 +617,7 @@ impl Inbound {
             pending_outcomes: if has_separate_rows { 2 } else { 1 },
             retained: messages_at(batch, retained).collect(),
             charge: current.charge,
+            permit: current.permit,
         });
         let client = &self.publisher.client_id;
         let messages = batch.len();
