@@ -37,7 +37,7 @@ pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
         outgoing: config.delivery.outgoing_rate.as_ref().map(RateTable::new),
         throughput,
         device_queues,
-        replayed_below: stores.log.end(PARTITION).offset,
+        log_end_at_startup: stores.log.end(PARTITION).offset,
     }
 }
 

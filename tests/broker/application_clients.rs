@@ -56,7 +56,7 @@ fn publish_numbers(publisher: &mut Client, topic: &str, numbers: std::ops::Range
         };
         let packets: Vec<u8> = chunk.iter().zip(&ids).flat_map(packet).collect();
         publisher.send(&packets);
-        publisher.acknowledged_all(AckKind::Puback, ids);
+        publisher.expect_acks(AckKind::Puback, ids);
     }
 }
 

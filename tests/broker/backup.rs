@@ -77,7 +77,7 @@ fn publish_batch(publisher: &mut Client, session: usize, from: usize) {
         packets.extend(wire::publish(Level::V5, QOS_1, topic, id as u16, &[], payload));
     }
     publisher.send(&packets);
-    publisher.acknowledged_all(AckKind::Puback, 1..=BATCH_SIZE as u16);
+    publisher.expect_acks(AckKind::Puback, 1..=BATCH_SIZE as u16);
 }
 
 /// Receives the messages of a session up to the one with the payload `end`. They must be complete

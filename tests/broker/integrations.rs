@@ -122,7 +122,7 @@ fn integrations_lose_nothing_in_crashes() {
             ids.push(id);
         }
         publisher.send(&packets);
-        publisher.acknowledged_all(AckKind::Puback, ids);
+        publisher.expect_acks(AckKind::Puback, ids);
     }
     assert!(service.is_some());
     let expected: BTreeSet<usize> = (0..ROUNDS * MESSAGES).collect();
@@ -822,7 +822,7 @@ fn a_long_backlog_arrives_after_a_crash() {
             expected.extend((topic == "a").then(|| number.to_string()));
         }
         publisher.send(&packets);
-        publisher.acknowledged_all(AckKind::Puback, ids);
+        publisher.expect_acks(AckKind::Puback, ids);
     }
     Operator::login(&broker).post(&format!("{path}/resume"), &json!({})).ok();
     broker.eventually("all messages have arrived", |_| received.0.lock().len() >= expected.len());

@@ -17,7 +17,7 @@ fn publish_many(client: &mut Client, topic: &str, from: usize, messages: usize, 
         let frame = |n| wire::publish(client.level, QOS_1, topic, id(n), &[], &payload);
         let frames: Vec<u8> = chunk.iter().flat_map(frame).collect();
         client.send(&frames);
-        client.acknowledged_all(AckKind::Puback, chunk.iter().map(id));
+        client.expect_acks(AckKind::Puback, chunk.iter().map(id));
     }
 }
 

@@ -92,7 +92,7 @@ fn many_publishers_on_one_topic_keep_their_order() {
                     publisher.send(&publish(index));
                 }
                 let ids = 1..=PER_PUBLISHER as u16;
-                publisher.acknowledged_all(AckKind::Puback, ids);
+                publisher.expect_acks(AckKind::Puback, ids);
             });
         }
         let mut next = [0; PUBLISHERS];
@@ -259,7 +259,7 @@ fn many_publishers_get_their_acknowledgements_in_order() {
             publisher.send(&wire::publish(Level::V311, QOS_1, "many", id, &[], "x"));
         }
         broker.resume();
-        publishers[0].acknowledged_all(AckKind::Puback, [id]);
+        publishers[0].expect_acks(AckKind::Puback, [id]);
     }
     for publisher in &mut publishers[1..] {
         for expected in 1..=ROUNDS {

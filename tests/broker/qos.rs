@@ -161,7 +161,7 @@ fn completed_deliveries_stay_completed_after_a_kill() {
         let packets = if qos == 1 { packets } else { qos2_packets(MESSAGES) };
         publisher.send(&packets);
         let kind = if qos == 1 { AckKind::Puback } else { AckKind::Pubrec };
-        publisher.acknowledged_all(kind, 1..=MESSAGES as u16);
+        publisher.expect_acks(kind, 1..=MESSAGES as u16);
 
         let mut sub = Client::connect(&broker, &connect);
         let mut done: Vec<String> =
@@ -317,7 +317,7 @@ fn completed_exchanges_release_their_state() {
     let round = |clients: &mut Vec<Client>| {
         for client in clients.iter_mut() {
             client.send(&qos2_v5_packets(WINDOW));
-            client.acknowledged_all(AckKind::Pubrec, 1..=WINDOW);
+            client.expect_acks(AckKind::Pubrec, 1..=WINDOW);
             let releases: Vec<u8> = (1..=WINDOW).flat_map(|id| wire::ack(6, id)).collect();
             client.send(&releases);
             for id in 1..=WINDOW {

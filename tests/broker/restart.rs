@@ -181,7 +181,7 @@ fn repeated_kills_do_not_fill_the_queue_of_a_client_that_acknowledges() {
             wire::publish(Level::V5, QOS_1, "t", *id, &[], number.to_string())
         };
         publisher.send(&(next..).zip(&ids).flat_map(packet).collect::<Vec<u8>>());
-        publisher.acknowledged_all(AckKind::Puback, ids);
+        publisher.expect_acks(AckKind::Puback, ids);
         while next < round * PER_ROUND {
             let number: usize = client.recv_and_ack().payload().parse().unwrap();
             assert!(number <= next, "got {number} instead of {next}");

@@ -308,7 +308,7 @@ fn a_wildcard_returns_every_retained_message() {
             let topic = format!("many/{id}/{round}");
             publisher.send(&wire::publish(Level::V5, QOS_1 | RETAIN, topic, id, &[], "value"));
         }
-        publisher.acknowledged_all(AckKind::Puback, 1..=100);
+        publisher.expect_acks(AckKind::Puback, 1..=100);
     }
     broker.eventually("all messages are retained", |broker| {
         broker.metric("retainedMessages") == Some(TOPICS as f64)
@@ -491,7 +491,7 @@ fn retain_many(publisher: &mut Client, groups: usize, per_group: usize, payload:
             let topic = format!("many/{}/{number}", number % groups);
             publisher.send(&wire::publish(Level::V5, QOS_1 | RETAIN, topic, id, &[], payload));
         }
-        publisher.acknowledged_all(AckKind::Puback, 1..=chunk.len() as u16);
+        publisher.expect_acks(AckKind::Puback, 1..=chunk.len() as u16);
     }
 }
 

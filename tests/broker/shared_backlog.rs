@@ -44,7 +44,7 @@ pub(crate) fn publish(
             })
             .collect();
         if qos == 1 {
-            publisher.acknowledged_all(AckKind::Puback, ids);
+            publisher.expect_acks(AckKind::Puback, ids);
             continue;
         }
         for id in ids {

@@ -233,7 +233,7 @@ fn a_session_that_ends_with_an_empty_queue_loses_nothing() {
         } else {
             ending.send(&wire::frame(0xE0, &[&[0, 5][..], &prop::session_expiry(0)].concat()));
         }
-        publisher.acknowledged_all(AckKind::Puback, ids);
+        publisher.expect_acks(AckKind::Puback, ids);
         received.collect(&mut staying, (round + 1) * PER_ROUND);
     }
 }

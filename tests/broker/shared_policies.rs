@@ -320,7 +320,7 @@ fn a_stalled_application_member_stays_in_its_group_or_leaves() {
         for ids in own_ids.chunks(100) {
             let packet = |id: &u16| wire::publish(Level::V5, QOS_1, "own", *id, &[], [b'x'; 1024]);
             publisher.send(&ids.iter().flat_map(packet).collect::<Vec<u8>>());
-            publisher.acknowledged_all(AckKind::Puback, ids.iter().copied());
+            publisher.expect_acks(AckKind::Puback, ids.iter().copied());
         }
         broker.eventually("the slow member has a backlog", |_| {
             let session = operator.get("/api/client-session?clientId=slow").ok();

@@ -71,7 +71,7 @@ impl Round<'_> {
                 wire::publish(Level::V5, QOS_1, format!("s/{index}"), 1 + n, &[], payload)
             };
             client.send(&(0..burst).flat_map(frame).collect::<Vec<u8>>());
-            client.acknowledged_all(AckKind::Puback, 1..=burst);
+            client.expect_acks(AckKind::Puback, 1..=burst);
             number += usize::from(burst);
             std::thread::sleep(Duration::from_millis(random.below(8) as u64));
         }

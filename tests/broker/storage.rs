@@ -108,7 +108,7 @@ fn queued_messages_keep_every_field_after_a_kill() {
                 payload(id),
             ));
         }
-        publisher.acknowledged_all(AckKind::Puback, ids);
+        publisher.expect_acks(AckKind::Puback, ids);
     }
     broker.kill_and_restart();
     let mut sub = Client::connect(&broker, &connect);
@@ -165,7 +165,7 @@ fn acknowledged_messages_survive_kills_while_publishing() {
             }
             let kind = if qos == 1 { AckKind::Puback } else { AckKind::Pubrec };
             let until = (first + 150).min(MESSAGES);
-            publisher.acknowledged_all(kind, first..=until);
+            publisher.expect_acks(kind, first..=until);
             first = until + 1;
             if first <= MESSAGES {
                 broker.kill_and_restart();

@@ -178,7 +178,7 @@ fn publish(publisher: &mut Client, topic: &str, numbers: Range<usize>) {
     for chunk in Vec::from_iter(numbers).chunks(100) {
         let packet = |(id, n)| wire::publish(Level::V5, QOS_1, topic, id, &[], format!("{n:0100}"));
         publisher.send(&Vec::from_iter((1..).zip(chunk).flat_map(packet)));
-        publisher.acknowledged_all(AckKind::Puback, 1..=chunk.len() as u16);
+        publisher.expect_acks(AckKind::Puback, 1..=chunk.len() as u16);
     }
 }
 

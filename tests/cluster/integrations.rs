@@ -91,7 +91,7 @@ fn an_integration_survives_the_failure_of_its_node() {
             ids.push(id);
         }
         publisher.send(&packets);
-        publisher.acknowledged_all(AckKind::Puback, ids);
+        publisher.expect_acks(AckKind::Puback, ids);
     }
     let expected: BTreeSet<String> = (0..4 * MESSAGES).map(|number| number.to_string()).collect();
     nodes[1].eventually("all messages have arrived", |_| {

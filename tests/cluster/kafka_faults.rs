@@ -132,7 +132,7 @@ fn a_hanging_kafka_causes_no_busy_loop() {
     services.control("cont", "kafka1");
     assert!(used < TICKS_PER_SECOND, "{used} ticks in two seconds");
     for client in &mut clients {
-        client.acknowledged_all(AckKind::Puback, 1..4);
+        client.expect_acks(AckKind::Puback, 1..4);
     }
 }
 
@@ -287,7 +287,7 @@ fn a_message_that_one_topic_rejects_is_dropped_for_that_client() {
     };
     let packets: Vec<u8> = ids.iter().enumerate().flat_map(packet).collect();
     publisher.send(&packets);
-    publisher.acknowledged_all(AckKind::Puback, ids);
+    publisher.expect_acks(AckKind::Puback, ids);
     for number in 0..30 {
         assert_eq!(other.recv_and_ack().payload(), payload(number));
     }

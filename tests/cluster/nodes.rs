@@ -329,7 +329,7 @@ fn many_clients_can_subscribe_to_wildcards_at_once() {
             wire::publish(Level::V5, QOS_1, topic, k + 1, &[], payload)
         };
         publisher.send(&(0..5).flat_map(publish).collect::<Vec<u8>>());
-        publisher.acknowledged_all(AckKind::Puback, 1..=5);
+        publisher.expect_acks(AckKind::Puback, 1..=5);
     }
     for client in &mut clients {
         assert_eq!(payloads(client, 5), numbers(0..5));

@@ -103,7 +103,7 @@ fn send_every_kind_of_input(mut broker: Broker) {
     assert_eq!(packet(1, &payload).len(), 64);
     let mut burst = connect("burst");
     burst.send(&(1..=100).flat_map(|id| packet(id, &payload)).collect::<Vec<_>>());
-    burst.acknowledged_all(AckKind::Puback, 1..=100);
+    burst.expect_acks(AckKind::Puback, 1..=100);
     (0..100).for_each(|_| assert_eq!(subscriber.recv_and_ack().payload(), payload));
 
     let mut pings = connect("pings");

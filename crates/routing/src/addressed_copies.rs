@@ -1,4 +1,5 @@
 //! Processes the copies in the log that are addressed to one queue (see `addressed_append`).
+//! The module `decisions` explains the terms *decision*, *move* and *return*.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -153,7 +153,7 @@ impl Dispatcher {
     ) -> QueueAdmission {
         let Some(quota) = &self.limits.device_queues else { return QueueAdmission::default() };
         let first_offset = batch.items[range.clone()].first().map(|(position, _)| position.offset);
-        if first_offset.is_none_or(|offset| offset < self.limits.replayed_below) {
+        if first_offset.is_none_or(|offset| offset < self.limits.log_end_at_startup) {
             return QueueAdmission::default();
         }
         // One entry for each copy that needs a token: the `item` and `index` of its message.

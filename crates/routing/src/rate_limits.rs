@@ -19,7 +19,7 @@ pub struct RateLimits {
     /// The end of the log at startup. The `device_queues` limit does not apply to messages below
     /// this offset: an earlier run may have admitted their copies, and the replay must not refuse
     /// them.
-    pub replayed_below: u64,
+    pub log_end_at_startup: u64,
 }
 
 impl RateLimits {

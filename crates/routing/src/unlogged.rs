@@ -43,9 +43,9 @@ impl Dispatcher {
                     .session_handles
                     .by_id(subscriber.key)
                     .and_then(|handle| handle.snapshot().outbox);
-                // Check permissions before offering the message. Otherwise, the outbox would count
-                // forbidden messages as dropped, and would send the connect and disconnect events
-                // of other clients to anonymous clients.
+                // Check permissions before offering the message. The outbox's own check would count
+                // forbidden messages as dropped. It also skips anonymous clients, which must not
+                // receive connect and disconnect events.
                 if outbox.is_some_and(|outbox| outbox.may_receive(message.topic)) {
                     let options = &subscriber.entry.options;
                     let copy = MessageCopy::new((ONLY_ITEM, index), &message, options);

@@ -365,8 +365,10 @@ pub trait TableObserver: Send + Sync {
     /// Called instead of `apply` for a retained message that may reach the log after a newer one
     /// from the same client: any message in a cluster, and a Will on embedded storage. Normally
     /// applies the row and returns `true`. Returns `false` if a later connection of that client has
-    /// published the topic's current retained message; the engine must then not store the row. A
-    /// row without a value is always applied, so a deletion that may be late must come from
+    /// published the topic's current retained message; the engine must then not store the row.
+    ///
+    /// A row without a value does not name its publisher, so it is always applied. To have a
+    /// deletion checked as well, create its row with
     /// [`retained_row_with_publisher`](crate::retained_row_with_publisher).
     fn accept(&self, position: Position, row: &Row) -> bool {
         self.apply(position, row);

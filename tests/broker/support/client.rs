@@ -207,7 +207,7 @@ impl Client {
 
     /// Waits for successful acknowledgements of all these IDs, in any order.
     #[track_caller]
-    pub(crate) fn acknowledged_all(&mut self, kind: AckKind, ids: impl IntoIterator<Item = u16>) {
+    pub(crate) fn expect_acks(&mut self, kind: AckKind, ids: impl IntoIterator<Item = u16>) {
         for id in ids {
             let code = self.acknowledged(kind, id);
             assert!(code < 0x80, "{kind:?} {id} with code {code:#x}");

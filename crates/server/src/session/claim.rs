@@ -121,8 +121,8 @@ fn take_over(
         && old.owner.is_some()
         && old.owner == row.owner
     {
-        // A session from another node has no permissions. Check its Will against those of the new
-        // connection, which has the same identity.
+        // This node does not know the permissions of a session from another node. Check its Will
+        // against those of the new connection, which has the same identity (`owner`).
         old.grant.clone_from(&request.grant);
     }
     let incarnation = row.incarnation;

@@ -23,7 +23,8 @@ pub(super) fn decode(
     Ok(disconnect)
 }
 
-/// Checks the reason code and its sender against the table in section 3.14.2.1.
+/// Checks the reason code and its sender against the table in section 3.14.2.1. A server may also
+/// send 0x8C (Bad authentication method), which only section 2.4 lists for DISCONNECT.
 fn reason(byte: u8, from: Peer) -> Result<ReasonCode> {
     let not_allowed =
         DecodeError::malformed("reason code is not allowed in DISCONNECT (section 3.14.2.1)");
