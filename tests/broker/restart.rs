@@ -29,14 +29,14 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
     publisher.publish("b", "qos 2", 2);
     // A QoS 2 exchange that is not complete before the crash.
     let id = publisher.fresh_id();
-    let open = wire::publish(Level::V5, QOS_2, "b/open", id, &[], "once");
-    publisher.send(&open);
+    let incomplete = wire::publish(Level::V5, QOS_2, "b/incomplete", id, &[], "once");
+    publisher.send(&incomplete);
     assert_eq!(publisher.acknowledged(AckKind::Pubrec, id), 0);
     broker.kill_and_restart();
 
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher").persistent());
     assert!(publisher.session_present);
-    let mut resent = open;
+    let mut resent = incomplete;
     resent[0] |= 8;
     publisher.send(&resent);
     assert_eq!(publisher.acknowledged(AckKind::Pubrec, id), 0);
@@ -116,7 +116,7 @@ fn kills_while_publishing_lose_nothing() {
         // These messages are not acknowledged, and may or may not be stored.
         for number in 0..5 {
             let id = publisher.fresh_id();
-            let payload = format!("{round}/open {number}");
+            let payload = format!("{round}/unacked {number}");
             publisher.send(&wire::publish(Level::V5, QOS_1, "t", id, &[], &payload));
         }
         broker.kill_and_restart();
@@ -127,7 +127,7 @@ fn kills_while_publishing_lose_nothing() {
     while let Some(publish) = client.recv_and_ack_within(SECOND) {
         received.push(publish.payload());
     }
-    received.retain(|payload| !payload.contains("open"));
+    received.retain(|payload| !payload.contains("unacked"));
     assert_eq!(received, acked, "every acknowledged message once, in order");
 }
 

@@ -98,7 +98,7 @@ fn a_suspended_table_writer_does_not_overwrite_newer_rows() {
 }
 
 /// Every CONNECT writes a session row, so new rows may never stop arriving. The table writer
-/// must still write its own commits, or no node could delete log records or old rows.
+/// must still commit its dispatcher's position, or no node could delete log records or old rows.
 #[test]
 fn the_table_writer_commits_while_clients_keep_connecting() {
     let Some(prefix) = services().map(|services| services.prefix()) else { return };

@@ -1,4 +1,4 @@
-//! Simulated power failures, even in the middle of a disk operation.
+//! Simulated power failures, which can happen between any two changes to the disk.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -168,8 +168,8 @@ impl CrashableDisk {
     pub(crate) fn cut_power_and_take_image(&self) -> Image {
         let inner = &self.inner;
         let mut countdown = inner.countdown.lock();
-        inner.take_image(&mut countdown);
-        countdown.image.take().expect("the image was taken when the power was lost")
+        inner.cut_power_and_save_image(&mut countdown);
+        countdown.image.take().expect("the image was saved when the power was lost")
     }
 
     fn tick(&self) {
@@ -177,7 +177,7 @@ impl CrashableDisk {
         match countdown.left {
             Some(0) => {
                 countdown.left = None;
-                self.inner.take_image(&mut countdown);
+                self.inner.cut_power_and_save_image(&mut countdown);
             }
             Some(left) => countdown.left = Some(left - 1),
             None => {}
@@ -186,7 +186,7 @@ impl CrashableDisk {
 }
 
 impl Inner {
-    fn take_image(&self, countdown: &mut Countdown) {
+    fn cut_power_and_save_image(&self, countdown: &mut Countdown) {
         if self.power.is_lost() {
             return;
         }
@@ -205,12 +205,12 @@ impl Disk for CrashableDisk {
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         self.tick();
         let file = self.sim().create(name, bytes)?;
-        Ok(Arc::new(PowerFile { file, disk: self.clone() }))
+        Ok(Arc::new(CrashableFile { file, disk: self.clone() }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.sim().open(name)?;
-        Ok(Arc::new(PowerFile { file, disk: self.clone() }))
+        Ok(Arc::new(CrashableFile { file, disk: self.clone() }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -234,12 +234,12 @@ impl Disk for CrashableDisk {
 }
 
 #[derive(Debug)]
-struct PowerFile {
+struct CrashableFile {
     file: Arc<dyn DiskFile>,
     disk: CrashableDisk,
 }
 
-impl DiskFile for PowerFile {
+impl DiskFile for CrashableFile {
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> io::Result<usize> {
         self.disk.tick();
         self.file.write_at(parts, offset)

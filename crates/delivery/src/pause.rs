@@ -164,8 +164,8 @@ mod tests {
         assert!(pause.allows_sending());
     }
 
-    /// DEV-2: a connection that is non-writable when the pause ends is congested again. Becoming
-    /// non-writable earlier does not restart the checks.
+    /// DEV-2: a connection that is non-writable when its last message in flight is acknowledged
+    /// returns to `Congested`. Becoming non-writable while draining does not restart the checks.
     #[test]
     fn a_connection_that_is_not_writable_stays_congested() {
         let now = Instant::now();

@@ -28,7 +28,7 @@ const LARGE_PAYLOAD_BYTES: usize = 16 * 1024;
 /// An `f64` represents all integers up to this one exactly.
 const MAX_EXACT_INTEGER: u64 = 1 << 53;
 
-/// The CEL standard library, and the [`arithmetic`] function.
+/// The CEL standard library, and the function that replaces `+ - * / %` (see [`arithmetic`]).
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut environment = Env::stdlib().with_optional_support(false);
     arithmetic::declare(&mut environment);
@@ -216,7 +216,9 @@ impl Expression {
             match cel_context.resolve(program) {
                 Ok(value) => from_cel(&value).map_err(EvaluationError::Other),
                 Err(ExecutionError::NoSuchKey(_)) => Err(EvaluationError::MissingField),
-                // Selects a field of a value that has none, as in `payload.a.b` with `{"a": null}`.
+                // The expression reads a field of a value that is not an object, as `payload.a.b`
+                // does for `{"a": null}`. This counts as a missing field only if the payload is an
+                // object or an array, so that malformed JSON still causes an error.
                 Err(ExecutionError::NoSuchOverload(error))
                     if error.function() == "_._"
                         && matches!(context.payload(), Value::Object(_) | Value::Array(_)) =>
@@ -287,7 +289,8 @@ fn check(expression: &IdedExpr, depth: usize) -> Result<(), String> {
 }
 
 /// Rewrites `has(x.f)` as `type(x) == map && has(x.f)`. In CEL, `has` fails unless `x` is an
-/// object, but a payload can be of any type. Also replaces the [`arithmetic`] operators.
+/// object, but a payload can be of any type. Also replaces `+ - * / %` with calls to a function
+/// that accepts mixed numeric types (see [`arithmetic`]).
 fn rewrite(expression: &mut IdedExpr, is_inside_has: bool) {
     let rewrite_part = |part: &mut IdedExpr| rewrite(part, is_inside_has);
     let id = expression.id;

@@ -44,8 +44,8 @@ impl Dispatcher {
                     .by_id(subscriber.key)
                     .and_then(|handle| handle.snapshot().outbox);
                 // Check permissions before offering the message. The outbox's own check would count
-                // forbidden messages as dropped. It also skips anonymous clients, which must not
-                // receive connect and disconnect events.
+                // forbidden messages as dropped. It would also let anonymous clients receive
+                // connect and disconnect events, which they must not see.
                 if outbox.is_some_and(|outbox| outbox.may_receive(message.topic)) {
                     let options = &subscriber.entry.options;
                     let copy = MessageCopy::new((ONLY_ITEM, index), &message, options);

@@ -131,9 +131,9 @@ impl Tables {
     /// Passes the rows of retained messages from one log frame to their observer. If the observer
     /// rejects one as a late Will, all of them are discarded.
     ///
-    /// If a Will can be late, its frame must contain only the one or two rows from
-    /// [`sluice_storage::retained_rows_for_put`]. `sluice import` writes many messages in one
-    /// frame, but none of them is a Will.
+    /// A Will that can be late must therefore not share its frame with other messages. (The Will
+    /// itself can have two rows: see [`sluice_storage::retained_rows_for_put`].) `sluice import`
+    /// writes many messages in one frame, but none of them is a Will.
     pub(super) fn notify_retained(&self, offset: u64, rows: &[Row]) {
         if !rows.iter().all(|row| self.notify_observer(offset, row)) {
             rows.iter().for_each(|row| self.forget_row(offset, row));

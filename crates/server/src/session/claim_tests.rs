@@ -130,7 +130,8 @@ async fn a_client_that_is_blocked_during_its_handshake_is_disconnected() {
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-/// An anonymous client has no grant, but a block applies to the user name in its CONNECT.
+/// An anonymous client has no authenticated identity (`Grant`), but it can still be blocked by the
+/// user name in its CONNECT.
 #[tokio::test(start_paused = true)]
 async fn blocking_a_user_name_disconnects_an_anonymous_client_that_sent_it() {
     let node = Node::new(1 << 20);

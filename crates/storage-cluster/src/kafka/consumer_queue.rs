@@ -47,9 +47,9 @@ enum ConsumerEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NewBatch {
     Never,
-    /// Only if the current batch contains addressed copies ([`LogItem::Addressed`]). These may move
-    /// messages out of a session's queue, and must be checked against the connection that owned the
-    /// session at their position in the log.
+    /// Only if the current batch contains addressed copies ([`LogItem::Addressed`]). These may
+    /// return messages from a session's queue to their shared group, and must be checked against
+    /// the connection that owned the session at their position in the log.
     AfterAddressedCopies,
     Always,
 }

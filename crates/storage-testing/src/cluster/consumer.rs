@@ -29,9 +29,9 @@ enum UnroutedEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BatchBoundary {
     Never,
-    /// Only if the batch contains addressed copies (`LogItem::Addressed`). Such a copy may move a
-    /// message out of a session's queue. The dispatcher must therefore know which connection owned
-    /// the session at the copy's position in the log.
+    /// Only if the batch contains addressed copies (`LogItem::Addressed`). Such a copy may return
+    /// a message from a session's queue to its shared group. The dispatcher must therefore know
+    /// which connection owned the session at the copy's position in the log.
     AfterAddressedCopies,
     Always,
 }

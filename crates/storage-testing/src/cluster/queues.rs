@@ -158,9 +158,9 @@ impl NodeQueues {
                 // The replayed write can be lost again.
                 *written_at = now;
             }
-            // After a take-over, this node may have appended duplicates of entries that it had
-            // already removed. The old master skipped them, but the new one may store them, so
-            // repeat the removals.
+            // After taking over a session, this node may have removed entries, and then repeated
+            // the append that had added them. The old master skipped them as duplicates, but the
+            // new one may store them, so repeat the removals.
             for UnreplicatedWrite { write, .. } in &*recent {
                 if matches!(write.change, QueueChange::RemoveEntries(_)) {
                     self.execute_write(write);

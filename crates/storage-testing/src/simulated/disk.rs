@@ -264,8 +264,9 @@ impl SimDisk {
         Arc::new(self.clone())
     }
 
-    /// The disk after a power failure at this moment. It is a new disk without faults. The original
-    /// keeps working, so a running engine does not affect the new disk.
+    /// The disk after a power failure at this moment. It is a new disk on which no operation fails,
+    /// except the reads set with [`Self::fail_reads`]. A running engine keeps using the original,
+    /// and does not affect the new disk.
     #[must_use]
     pub fn crash(&self) -> SimDisk {
         self.state.lock().crash()
