@@ -314,14 +314,16 @@ impl TokenVerifier {
         let configured = configured.map(|(_, key)| key);
         let from_set = set.iter().filter(|key| key.matches(header)).map(|key| &key.key);
         let validation = self.validation(header.alg);
-        let mut last_error = format!("no key for algorithm {:?}", header.alg);
+        let mut reason = None;
         for key in configured.chain(from_set).take(MAX_KEYS_TRIED) {
             match decode::<Map<String, Value>>(token, key, &validation) {
                 Ok(decoded) => return Ok(decoded.claims),
-                Err(error) => last_error = error.to_string(),
+                // An earlier key may have verified the signature, and found an invalid claim.
+                Err(error) if reason.is_some() && *error.kind() == ErrorKind::InvalidSignature => {}
+                Err(error) => reason = Some(error.to_string()),
             }
         }
-        Err(last_error)
+        Err(reason.unwrap_or_else(|| format!("no key for algorithm {:?}", header.alg)))
     }
 
     fn validation(&self, algorithm: Algorithm) -> Validation {
@@ -390,6 +392,19 @@ mod tests {
 
     fn in_seconds(seconds: i64) -> i64 {
         (clock::wall_ms() / 1000) as i64 + seconds
+    }
+
+    #[test]
+    fn an_expired_token_is_reported_as_expired_whichever_key_signed_it() {
+        let other_secret = SECRET.to_uppercase();
+        let other = JwtConfig { secret: Some(other_secret.as_str().into()), ..Default::default() };
+        let mut verifier = verifier(JwtConfig::default());
+        verifier.keys.extend(TokenVerifier::new(other).expect("the key is valid").keys);
+        for secret in [SECRET, &other_secret] {
+            let token = token(secret, Algorithm::HS256, &json!({"exp": in_seconds(-10)}));
+            let error = verifier.verify(&[], &token, "c", None).expect_err("it has expired");
+            assert!(error.to_lowercase().contains("expired"), "{error}");
+        }
     }
 
     #[test]
