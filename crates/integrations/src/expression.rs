@@ -96,6 +96,10 @@ impl<'a> ExpressionContext<'a> {
         })
     }
 
+    fn payload_has_fields(&self) -> bool {
+        matches!(self.payload(), Value::Object(_) | Value::Array(_))
+    }
+
     fn cel_variable(&self, name: &str) -> cel::Value {
         match name {
             "payload" => self.cel_payload.get_or_init(|| to_cel(self.payload())).clone(),
@@ -196,6 +200,13 @@ impl Expression {
     /// Returns whether the message satisfies this condition. A condition is false if it evaluates
     /// to `null`, for example because it needs a field that is missing.
     pub(crate) fn is_true(&self, context: &ExpressionContext<'_>) -> Result<bool, String> {
+        if let Expression::Path { variable, steps } = self
+            && variable == "payload"
+            && !steps.is_empty()
+            && !context.payload_has_fields()
+        {
+            return Err("the payload is not a JSON object or array".into());
+        }
         match self.value(context)? {
             Value::Bool(value) => Ok(value),
             Value::Null => Ok(false),
@@ -220,8 +231,7 @@ impl Expression {
                 // does for `{"a": null}`. This counts as a missing field only if the payload is an
                 // object or an array, so that malformed JSON still causes an error.
                 Err(ExecutionError::NoSuchOverload(error))
-                    if error.function() == "_._"
-                        && matches!(context.payload(), Value::Object(_) | Value::Array(_)) =>
+                    if error.function() == "_._" && context.payload_has_fields() =>
                 {
                     Err(EvaluationError::MissingField)
                 }
@@ -543,10 +553,12 @@ mod tests {
 
     /// Otherwise, a condition would skip the message, and leave no dead letter to inspect.
     #[test]
-    fn comparing_a_field_of_truncated_json_fails() {
+    fn a_condition_on_a_field_of_truncated_json_fails() {
         let message = Message { payload: r#"{"t": 2"#.into(), ..Message::default() };
-        let condition = Expression::parse("payload.t > 1.0").expect("it is valid");
-        assert!(condition.is_true(&ExpressionContext::new(&message)).is_err());
+        for text in ["payload.t > 1.0", "payload.alarm"] {
+            let condition = Expression::parse(text).expect("it is valid");
+            assert!(condition.is_true(&ExpressionContext::new(&message)).is_err(), "{text}");
+        }
     }
 
     #[test]
