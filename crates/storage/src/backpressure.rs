@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_of_the_queues_pauses_only_the_publishers_of_this_node() {
+    fn a_node_requests_no_pause_while_its_queue_writes_fail() {
         let node = Backpressure::default();
         node.reached_end_of_log();
         node.set_queues_unavailable(true);

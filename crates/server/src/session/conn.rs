@@ -149,7 +149,7 @@ pub(super) struct Conn {
     completed_read_requests: AtomicU32,
     /// The reason that was passed to [`Self::end`]. Only the first reason is kept.
     end_reason: Mutex<Option<Box<EndReason>>>,
-    /// Notified when `completed_read_requests` or `end_reason` changes.
+    /// Notified when `read_requests`, `completed_read_requests` or `end_reason` changes.
     changed: Notify,
     /// Wakes the session task while it waits for the socket. Waiting for `changed` instead would
     /// make every idle connection larger.
@@ -281,8 +281,20 @@ impl Conn {
     /// complete.
     pub(super) fn request_read(&self) -> u32 {
         let request = self.read_requests.fetch_add(1, Ordering::SeqCst) + 1;
+        self.changed.notify_waiters();
         self.wake_reader();
         request
+    }
+
+    /// Waits until a newer connection has called [`Self::request_read`], and that request is not
+    /// complete. Cancel safe: yes.
+    pub(super) async fn read_requested(&self) {
+        self.wait_for(|| self.has_pending_read_request().then_some(())).await;
+    }
+
+    fn has_pending_read_request(&self) -> bool {
+        self.completed_read_requests.load(Ordering::SeqCst)
+            < self.read_requests.load(Ordering::SeqCst)
     }
 
     /// Waits until the request is complete. Cancel safe: yes.
@@ -366,12 +378,11 @@ impl Conn {
         let can_be_polled = log_is_polling && !self.is_polling_prevented.load(Ordering::Relaxed);
         (can_be_polled || !self.is_active.load(Ordering::Relaxed))
             && !self.is_ended()
-            && self.completed_read_requests.load(Ordering::SeqCst)
-                >= self.read_requests.load(Ordering::SeqCst)
+            && !self.has_pending_read_request()
     }
 
     /// Marks the connection as paused, which suspends its keep-alive timer (IN-5).
-    pub(super) fn pause_reading(&self) -> ReadPause<'_> {
+    pub(super) fn mark_paused(&self) -> ReadPause<'_> {
         self.read_paused.store(true, Ordering::Relaxed);
         ReadPause(self)
     }

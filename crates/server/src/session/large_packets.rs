@@ -89,7 +89,7 @@ impl LargePackets {
         read: &mut (impl AsyncRead + Unpin),
         packet_len: usize,
     ) -> Result<PacketMemory, EndReason> {
-        let pause = conn.pause_reading();
+        let pause = conn.mark_paused();
         let memory = tokio::select! {
             biased;
             end = conn.ended() => return Err(end),

@@ -4,7 +4,8 @@
 //! paused: clients that have exceeded a small allowance in the current *period*.
 //!
 //! An overload shows only after the messages are stored, and by then a thousand heavy publishers
-//! could have appended several batches each. So their large batches also need a [`BatchPermit`].
+//! could have appended several batches each. So a heavy publisher that sends one large batch after
+//! another also needs a [`BatchPermit`] for each.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -25,15 +26,23 @@ const BYTES_PER_MESSAGE: usize = 16 << 10;
 /// Each PUBACK or PUBREC allows one more message, up to this total, because pausing a busy
 /// subscriber could make it miss messages.
 const MAX_ALLOWANCE: i32 = 1000;
+/// Lets a connection that is being taken over handle the packets that it has already received.
+const FINAL_ALLOWANCE: i32 = 100;
 
 /// The total *weight* of the batches that can have a permit at once. The weight of a batch is its
 /// size in bytes, but at least [`MIN_MESSAGE_WEIGHT`] per message.
 const TOTAL_WEIGHT: usize = 4 << 20;
-const MIN_MESSAGE_WEIGHT: usize = 256;
+const MIN_MESSAGE_WEIGHT: usize = 128;
 /// Lighter batches need no permit, so a moderate publisher does not wait behind the fastest ones.
-const MIN_BATCH_WEIGHT: usize = 4 << 10;
+const LARGE_BATCH_WEIGHT: usize = 4 << 10;
 /// Heavier batches count as this much, so that several can be on their way to the log at once.
 const MAX_BATCH_WEIGHT: usize = TOTAL_WEIGHT / 4;
+
+/// A large batch needs a permit only during the *cooldown* that follows the client's previous large
+/// batch. The cooldown is proportional to the weight of that batch.
+const COOLDOWN_PER_KIB: Duration = Duration::from_millis(125);
+/// Longer than [`PERIOD`], so that a cooldown can outlast a pause.
+const MAX_COOLDOWN: Duration = Duration::from_millis(2500);
 
 /// Allows a heavy publisher to append a large batch. It is held until the append completes.
 pub(super) type BatchPermit = OwnedSemaphorePermit;
@@ -106,11 +115,14 @@ impl Overload {
 pub(super) struct PublishAllowance {
     period: u32,
     remaining: i32,
+    cooldown_end: Option<Instant>,
+    /// Whether the connection has been granted [`FINAL_ALLOWANCE`].
+    pub(super) is_final: bool,
 }
 
 impl PublishAllowance {
     pub(super) fn new() -> Self {
-        Self { period: 0, remaining: MIN_ALLOWANCE }
+        Self { period: 0, remaining: MIN_ALLOWANCE, cooldown_end: None, is_final: false }
     }
 
     pub(super) fn count_publish(&mut self, overload: &Overload, payload_bytes: usize) {
@@ -121,21 +133,42 @@ impl PublishAllowance {
         self.add(overload, 1);
     }
 
+    /// Starts a cooldown if the appended batch is large.
+    pub(super) fn count_batch(&mut self, batch: &BatchBuilder) {
+        if let Some(weight) = weight_if_large(batch) {
+            let cooldown = (COOLDOWN_PER_KIB * (weight / 1024)).min(MAX_COOLDOWN);
+            self.cooldown_end = Some(Instant::now() + cooldown);
+        }
+    }
+
+    /// Ends the client's pause, because a take-over is about to close its connection. Call this at
+    /// most once, or a client could avoid pauses by repeating a CONNECT that is refused.
+    pub(super) fn grant_final(&mut self) {
+        self.is_final = true;
+        self.remaining = self.remaining.max(FINAL_ALLOWANCE);
+    }
+
     fn add(&mut self, overload: &Overload, messages: i32) {
         let period = overload.period();
         if period != self.period {
-            *self = Self { period, remaining: self.remaining.max(MIN_ALLOWANCE) };
+            self.period = period;
+            self.remaining = self.remaining.max(MIN_ALLOWANCE);
         }
         self.remaining = self.remaining.saturating_add(messages).min(MAX_ALLOWANCE);
     }
 
     /// Returns the weight of the client's batch, if the batch needs a [`BatchPermit`].
-    pub(super) fn weight_to_acquire(&self, batch: &BatchBuilder) -> Option<u32> {
-        let weight = batch.bytes().max(batch.len() * MIN_MESSAGE_WEIGHT).min(MAX_BATCH_WEIGHT);
-        (self.remaining < 0 && weight >= MIN_BATCH_WEIGHT).then_some(weight as u32)
+    pub(super) fn required_permit_weight(&self, batch: &BatchBuilder) -> Option<u32> {
+        let weight = weight_if_large(batch)?;
+        (self.remaining < 0 && Instant::now() < self.cooldown_end?).then_some(weight)
     }
 
     pub(super) fn must_pause(&self, overload: &Overload) -> bool {
         self.remaining < 0 && overload.is_active_in(self.period)
     }
+}
+
+fn weight_if_large(batch: &BatchBuilder) -> Option<u32> {
+    let weight = batch.bytes().max(batch.len() * MIN_MESSAGE_WEIGHT).min(MAX_BATCH_WEIGHT);
+    (weight >= LARGE_BATCH_WEIGHT).then_some(weight as u32)
 }

@@ -510,7 +510,7 @@ impl SessionTask {
     /// Waits until reading may continue. Meanwhile the keep-alive timer is paused (IN-5).
     async fn pause_reading(&mut self) -> Result<(), EndReason> {
         let conn = Arc::clone(&self.conn);
-        let _pause = conn.pause_reading();
+        let _pause = conn.mark_paused();
         let _counted = CountGuard::new(&metrics::PAUSED_READERS);
         let append_timeout = self.context.config.append_timeout;
         loop {
@@ -530,6 +530,9 @@ impl SessionTask {
                 end = self.conn.ended() => return Err(end),
                 () = window.progress(), if read_ahead_is_full => {}
                 () = self.context.wait_to_resume_publisher(allowance), if waits_for_routing => {}
+                () = conn.read_requested(), if waits_for_routing && !allowance.is_final => {
+                    self.inbound().allowance.grant_final();
+                }
                 () = self.conn.outbox.drained_to(self.outbox_limit()), if outbox_is_full => {}
                 () = tokio::time::sleep(append_timeout), if read_ahead_is_full => {
                     // IN-7: it is unknown whether the pending messages will be stored.

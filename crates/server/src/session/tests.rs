@@ -12,7 +12,7 @@ use sluice_security::{self as security, Security};
 use sluice_storage::{
     AddressedCopy, CopyOrigin, NodeId, PublishLog, QueueKey, Stores, pending_append,
 };
-use sluice_storage_testing::cluster::Cluster;
+use sluice_storage_testing::cluster::{Cluster, ClusterNode};
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::{ListenerKind, task};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
@@ -27,6 +27,7 @@ use crate::system_topics::SystemTopics;
 // The first bytes of packets.
 const CONNECT: u8 = 0x10;
 const CONNACK: u8 = 0x20;
+const PUBLISH_QOS0: u8 = 0x30;
 const PUBLISH_QOS1: u8 = 0x32;
 const PUBLISH_QOS2: u8 = 0x34;
 const PUBACK: u8 = 0x40;
@@ -645,30 +646,67 @@ async fn an_overload_pauses_only_heavy_publishers_and_only_for_one_period() {
     heavy.expect(PINGRESP).await;
 }
 
+async fn cluster_node(cluster: &Cluster) -> (Node, ClusterNode) {
+    let storage = cluster.start("a").await;
+    let unused = Memory::new(MemoryConfig::default());
+    (Node::with_stores(unused, &storage.stores(), config(256 << 20), Duration::ZERO), storage)
+}
+
 /// IN-8: if every paused publisher could append a batch, a thousand of them would fill the buffer
 /// between the log and the dispatcher.
 #[tokio::test(start_paused = true)]
 async fn heavy_publishers_take_turns_during_an_overload() {
     let cluster = Cluster::new(1);
-    let storage = cluster.start("a").await;
-    let unused = Memory::new(MemoryConfig::default());
-    let node = Node::with_stores(unused, &storage.stores(), config(256 << 20), Duration::ZERO);
-    let mut light = node.connect(5, b'0').await;
-    node.sessions.context.update_overload(true);
-    let mut waiting = Vec::new();
+    let (node, _storage) = cluster_node(&cluster).await;
+    let payload = vec![b'm'; 1_000_000];
+    let mut clients = Vec::new();
     for id in b'a'..=b'l' {
         let mut client = node.connect(5, id).await;
-        waiting.push(task::spawn("publisher", async move {
-            client.publish(false, 1, &vec![b'm'; 1_000_000]).await;
-            client.expect(PUBREC).await;
-        }));
+        client.publish(false, 1, &payload).await;
+        client.expect(PUBREC).await;
+        clients.push(client);
     }
+    // Begin a new period, so that the clients are not paused before their second message.
+    node.sessions.context.update_overload(false);
+    node.sessions.context.update_overload(true);
+    let mut waiting = Vec::new();
+    for mut client in clients {
+        client.publish(false, 2, &payload).await;
+        waiting.push(task::spawn("publisher", async move { client.expect(PUBREC).await }));
+    }
+    // A single large message does not wait behind the others.
+    let mut occasional = node.connect(5, b'o').await;
+    occasional.publish(false, 1, &payload).await;
+    occasional.expect(PUBREC).await;
     for expected in [0, 4, 8, 12] {
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(waiting.iter().filter(|client| client.is_finished()).count(), expected);
-        light.publish(false, 1, &[b'm'; 10_000]).await;
-        light.complete_exchange(1).await;
         node.sessions.context.update_overload(true);
+    }
+}
+
+/// IN-8: a take-over waits only briefly for the old connection, and then discards its messages.
+#[tokio::test(start_paused = true)]
+async fn a_paused_heavy_publisher_loses_no_message_when_it_reconnects() {
+    let qos0_message = |size, last| [vec![0, 1, b't', 0], vec![last; size]].concat();
+    // A large second message waits for a permit. A small one is appended before the pause.
+    for size in [10_000, 1] {
+        let cluster = Cluster::new(1);
+        let (node, _storage) = cluster_node(&cluster).await;
+        let mut subscriber = node.connect(5, b's').await;
+        subscriber.subscribe().await;
+        let mut old = node.connect(5, b'p').await;
+        old.send(PUBLISH_QOS0, &qos0_message(200_000, 1)).await;
+        subscriber.expect(PUBLISH_QOS0).await;
+        node.sessions.context.update_overload(true);
+        old.send(PUBLISH_QOS0, &qos0_message(size, 2)).await;
+        old.expect_silence().await;
+        old.send(PUBLISH_QOS0, &qos0_message(1, 3)).await;
+        old.send(DISCONNECT, &[]).await;
+        let _new = node.connect(5, b'p').await;
+        for last in [2, 3] {
+            assert_eq!(subscriber.expect(PUBLISH_QOS0).await.last(), Some(&last));
+        }
     }
 }
 

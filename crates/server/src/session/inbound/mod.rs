@@ -320,7 +320,7 @@ impl Inbound {
     /// limited by the quota's timeout, and meanwhile the keep alive does not expire (IN-5). Cancel
     /// safe: yes.
     pub(super) async fn wait_for_quota(&mut self) -> Result<(), EndReason> {
-        let _pause = self.conn.pause_reading();
+        let _pause = self.conn.mark_paused();
         tokio::select! {
             biased;
             end = self.conn.ended() => Err(end),
@@ -502,7 +502,7 @@ impl Inbound {
     /// wait for a [`BatchPermit`], or does not fit into the node's memory budget for messages
     /// awaiting storage. Fails if a newer connection owns the session.
     pub(super) fn try_flush(&mut self) -> Result<bool, EndReason> {
-        if let Some(weight) = self.weight_to_acquire() {
+        if let Some(weight) = self.required_permit_weight() {
             let Some(permit) = self.context.overload.try_acquire(weight) else { return Ok(false) };
             self.current().permit = Some(permit);
         }
@@ -520,10 +520,18 @@ impl Inbound {
             return Ok(());
         }
         let conn = Arc::clone(&self.conn);
-        let _pause = conn.pause_reading();
+        let _pause = conn.mark_paused();
         let _counted = CountGuard::new(&metrics::PAUSED_READERS);
-        if let Some(weight) = self.weight_to_acquire() {
-            self.current().permit = Some(self.context.wait_for_batch_permit(weight).await);
+        if let Some(weight) = self.required_permit_weight() {
+            tokio::select! {
+                biased;
+                permit = self.context.wait_for_batch_permit(weight) => {
+                    self.current().permit = Some(permit);
+                }
+                () = conn.read_requested(), if !self.allowance.is_final => {
+                    self.allowance.grant_final();
+                }
+            }
         }
         let bytes = self.batch().map_or(0, BatchBuilder::bytes);
         self.context.budget.take(bytes).await;
@@ -531,12 +539,12 @@ impl Inbound {
     }
 
     /// Returns the weight of the batch, if the batch needs a [`BatchPermit`] and has none yet.
-    fn weight_to_acquire(&self) -> Option<u32> {
+    fn required_permit_weight(&self) -> Option<u32> {
         let current = self.current.as_ref()?;
         if !self.context.is_cluster() || current.permit.is_some() {
             return None;
         }
-        self.allowance.weight_to_acquire(current.batch.as_ref()?)
+        self.allowance.required_permit_weight(current.batch.as_ref()?)
     }
 
     /// Appends the batch, for which `bytes` were taken from the budget. Fails if a newer connection
@@ -563,7 +571,8 @@ impl Inbound {
     }
 
     /// Submits the batch to the log, without waiting for the outcome. `bytes` is its size.
-    fn append_batch(&self, batch: BatchBuilder, mut current: CurrentRead, bytes: usize) {
+    fn append_batch(&mut self, batch: BatchBuilder, mut current: CurrentRead, bytes: usize) {
+        self.allowance.count_batch(&batch);
         let batch = batch.finish();
         metrics::PUBLISHED_TOTAL.add(current.publishes);
         self.update_qos2_exchanges(&current.staged);
