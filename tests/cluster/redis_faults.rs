@@ -1,4 +1,7 @@
-//! Redis is unavailable, hangs, or has lost its scripts.
+//! Tests queues while Redis is unavailable, hangs, refuses writes, evicts keys or has lost its
+//! scripts. Also tests fencing, ACLs, TLS, unusual client IDs and large reads.
+//!
+//! The key pattern `*}l` finds a queue's list, whose key is `<prefix>{<hash tag>}l`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -235,7 +235,8 @@ impl GroupBacklogs {
 
     /// Records that the backlog is empty, except for the messages up to `last_denied_seq`, which no
     /// connected member is allowed to receive. Does nothing and returns `false` if the backlog has
-    /// changed since the snapshot `seen`, or if the denied messages must be retried.
+    /// changed since the snapshot `seen`, or if the denied messages must be retried. A backlog that
+    /// no longer exists counts as empty.
     pub(super) fn mark_empty(&self, seen: &BacklogSnapshot, last_denied_seq: u64) -> bool {
         let mut backlogs = self.backlogs.lock();
         let Some(backlog) = backlogs.get_mut(&seen.filter) else { return true };

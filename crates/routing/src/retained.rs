@@ -49,7 +49,7 @@ struct Entry<V> {
 pub struct Retained<V> {
     by_key: BTreeMap<Arc<str>, Entry<V>>,
     /// The expiry time and key of each value that expires, earliest first. [`Self::next_expired`]
-    /// removes the entries that it returns.
+    /// removes entries from this set, but leaves their values in `by_key`.
     expiries: BTreeSet<(u64, Arc<str>)>,
     bytes: u64,
 }

@@ -293,6 +293,8 @@ fn recover(
             let position = Position { partition: 0, offset };
             decided.extend(copies.iter().filter_map(|copy| Some((position, copy.decision()?))));
         }
+        // The checkpoint covers the frames below `applied`. Subscriptions and retained messages are
+        // saved only up to `committed`, so `replay` checks each row itself.
         if offset < applied && kind != FrameKind::Rows {
             return Ok(());
         }

@@ -22,6 +22,7 @@ pub(super) enum WillRetry {
     NotNeeded,
     /// The last attempt has failed.
     Needed,
-    /// A take-over has already appended the Will again. The task waits for these appends.
+    /// A take-over has already appended the Will again. The task waits for these appends: one for
+    /// the message and, if it is retained, possibly another for its table row.
     Appended(Vec<PendingAppend>),
 }

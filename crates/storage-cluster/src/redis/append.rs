@@ -195,7 +195,7 @@ impl Appender {
                             // the entries that were skipped as duplicates, and then stores them
                             // too. So the replay must start at their sequence numbers, which
                             // directly precede `first_seq`. If all entries were duplicates, their
-                            // sequence numbers are unknown.
+                            // sequence numbers are unknown, so `repeated` records their count.
                             let all_skipped = skipped == append.request.entries.len();
                             let (next_seq, repeated) = match all_skipped {
                                 true => (first_seq, skipped as u64),

@@ -118,7 +118,7 @@ async fn appends_never_wait_for_a_checkpoint() {
         engine.publish(&[&n.to_string()]).await;
         let routed = tokio::time::timeout(Duration::from_secs(20), engine.route()).await;
         routed.expect("appends must not wait for a checkpoint");
-        // The last append may exceed the limit.
+        // New messages stay in memory up to twice the limit. The last append may exceed that.
         assert!(engine.embedded.checkpointer.queues.hot_bytes() <= 2 * 5_000 + 500);
     }
     assert_eq!(engine.read().await, numbers(1..401));

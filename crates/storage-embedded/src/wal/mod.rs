@@ -174,7 +174,8 @@ impl Wal {
         self.inner.queue.push(Submission { frame, durability, data_crc, reply });
     }
 
-    /// Lets the log poll `source` while messages arrive steadily. Later calls have no effect.
+    /// Sets a source of appends, such as the sockets of a listener. Under steady load, the log
+    /// polls it just before each write (docs/decisions/031). Only the first call has an effect.
     pub fn set_source(&self, source: Weak<dyn AppendSource>) {
         self.inner.queue.source.get_or_init(|| source);
     }

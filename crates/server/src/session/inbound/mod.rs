@@ -77,9 +77,9 @@ pub(super) struct Inbound {
     /// resumed sessions in a cluster, because another node may still store a PUBLISH with the same
     /// ID from an earlier connection.
     prepends_pubrel: bool,
-    /// How many more times a rejected QoS 2 retransmission may store a PUBREL, which frees an ID
-    /// that a late first copy has taken. The number is limited, because any client can set DUP, and
-    /// rate limits do not apply.
+    /// How many more PUBRELs this connection may store for rejected QoS 2 retransmissions. Such a
+    /// PUBREL frees the packet ID, in case another node has stored the original PUBLISH. The number
+    /// is limited, because any client can set DUP, and rate limits do not apply to these PUBRELs.
     releases_left: u16,
     /// The packet IDs whose QoS 2 message has been repeated on this connection, and was not skipped
     /// as a duplicate. Allocated on first use.
@@ -538,7 +538,8 @@ impl Inbound {
         self.append(bytes)
     }
 
-    /// Returns the weight of the batch, if the batch needs a [`BatchPermit`] and has none yet.
+    /// If the batch needs a [`BatchPermit`] and has none yet, returns its *weight*: the number of
+    /// bytes that the permit must cover.
     fn required_permit_weight(&self) -> Option<u32> {
         let current = self.current.as_ref()?;
         if !self.context.is_cluster() || current.permit.is_some() {
