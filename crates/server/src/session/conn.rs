@@ -288,7 +288,7 @@ impl Conn {
 
     /// Waits until a newer connection has called [`Self::request_read`], and that request is not
     /// complete. Cancel safe: yes.
-    pub(super) async fn read_requested(&self) {
+    pub(super) async fn takeover_requested(&self) {
         self.wait_for(|| self.has_pending_read_request().then_some(())).await;
     }
 

@@ -26,8 +26,9 @@ const BYTES_PER_MESSAGE: usize = 16 << 10;
 /// Each PUBACK or PUBREC allows one more message, up to this total, because pausing a busy
 /// subscriber could make it miss messages.
 const MAX_ALLOWANCE: i32 = 1000;
-/// Lets a connection that is being taken over handle the packets that it has already received.
-const FINAL_ALLOWANCE: i32 = 100;
+/// Added to a paused connection's allowance when its client reconnects to this node, so that a
+/// short burst and a DISCONNECT can still be read.
+const TAKEOVER_ALLOWANCE: i32 = 100;
 
 /// The total *weight* of the batches that can have a permit at once. The weight of a batch is its
 /// size in bytes, but at least [`MIN_MESSAGE_WEIGHT`] per message.
@@ -39,9 +40,9 @@ const LARGE_BATCH_WEIGHT: usize = 4 << 10;
 const MAX_BATCH_WEIGHT: usize = TOTAL_WEIGHT / 4;
 
 /// A large batch needs a permit only during the *cooldown* that follows the client's previous large
-/// batch. The cooldown is proportional to the weight of that batch.
+/// batch. The cooldown grows with the weight of the previous batch, up to [`MAX_COOLDOWN`].
 const COOLDOWN_PER_KIB: Duration = Duration::from_millis(125);
-/// Longer than [`PERIOD`], so that a cooldown can outlast a pause.
+/// Longer than [`PERIOD`], so that the fastest publishers still need a permit after a pause.
 const MAX_COOLDOWN: Duration = Duration::from_millis(2500);
 
 /// Allows a heavy publisher to append a large batch. It is held until the append completes.
@@ -109,20 +110,21 @@ impl Overload {
     }
 }
 
-/// How many more messages a client may publish in the current period. Unused allowance carries over
-/// to the next period, but a deficit does not.
+/// How many more messages a client may publish in the current period, and when its cooldown ends.
+/// Unused allowance carries over to the next period, but a deficit does not.
 #[derive(Clone, Copy)]
 pub(super) struct PublishAllowance {
     period: u32,
     remaining: i32,
     cooldown_end: Option<Instant>,
-    /// Whether the connection has been granted [`FINAL_ALLOWANCE`].
-    pub(super) is_final: bool,
+    /// [`TAKEOVER_ALLOWANCE`] is added only once, or a client could avoid pauses by repeating a
+    /// CONNECT that is refused.
+    can_extend: bool,
 }
 
 impl PublishAllowance {
     pub(super) fn new() -> Self {
-        Self { period: 0, remaining: MIN_ALLOWANCE, cooldown_end: None, is_final: false }
+        Self { period: 0, remaining: MIN_ALLOWANCE, cooldown_end: None, can_extend: true }
     }
 
     pub(super) fn count_publish(&mut self, overload: &Overload, payload_bytes: usize) {
@@ -133,19 +135,25 @@ impl PublishAllowance {
         self.add(overload, 1);
     }
 
-    /// Starts a cooldown if the appended batch is large.
-    pub(super) fn count_batch(&mut self, batch: &BatchBuilder) {
+    pub(super) fn start_cooldown_if_large(&mut self, batch: &BatchBuilder) {
         if let Some(weight) = weight_if_large(batch) {
             let cooldown = (COOLDOWN_PER_KIB * (weight / 1024)).min(MAX_COOLDOWN);
             self.cooldown_end = Some(Instant::now() + cooldown);
         }
     }
 
-    /// Ends the client's pause, because a take-over is about to close its connection. Call this at
-    /// most once, or a client could avoid pauses by repeating a CONNECT that is refused.
-    pub(super) fn grant_final(&mut self) {
-        self.is_final = true;
-        self.remaining = self.remaining.max(FINAL_ALLOWANCE);
+    pub(super) fn end_cooldown(&mut self) {
+        self.cooldown_end = None;
+    }
+
+    pub(super) fn can_extend(&self) -> bool {
+        self.can_extend
+    }
+
+    pub(super) fn extend_for_takeover(&mut self) {
+        if std::mem::take(&mut self.can_extend) {
+            self.remaining += TAKEOVER_ALLOWANCE;
+        }
     }
 
     fn add(&mut self, overload: &Overload, messages: i32) {
@@ -160,7 +168,8 @@ impl PublishAllowance {
     /// Returns the weight of the client's batch, if the batch needs a [`BatchPermit`].
     pub(super) fn required_permit_weight(&self, batch: &BatchBuilder) -> Option<u32> {
         let weight = weight_if_large(batch)?;
-        (self.remaining < 0 && Instant::now() < self.cooldown_end?).then_some(weight)
+        let is_in_cooldown = self.cooldown_end.is_some_and(|end| Instant::now() < end);
+        (self.remaining < 0 && is_in_cooldown).then_some(weight)
     }
 
     pub(super) fn must_pause(&self, overload: &Overload) -> bool {

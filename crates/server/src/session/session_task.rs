@@ -350,6 +350,11 @@ impl SessionTask {
     async fn handle_decode_stop(&mut self, stop: DecodeStop) -> Result<(), EndReason> {
         self.buffer.shrink();
         if let Some(inbound) = &mut self.inbound {
+            if matches!(stop, DecodeStop::End(_)) {
+                // Do not wait for a permit. If the client reconnected to another node meanwhile,
+                // the batch would be discarded, and the Will would be published.
+                inbound.allowance.end_cooldown();
+            }
             tokio::select! {
                 biased;
                 flushed = inbound.flush() => flushed?,
@@ -530,8 +535,8 @@ impl SessionTask {
                 end = self.conn.ended() => return Err(end),
                 () = window.progress(), if read_ahead_is_full => {}
                 () = self.context.wait_to_resume_publisher(allowance), if waits_for_routing => {}
-                () = conn.read_requested(), if waits_for_routing && !allowance.is_final => {
-                    self.inbound().allowance.grant_final();
+                () = conn.takeover_requested(), if waits_for_routing && allowance.can_extend() => {
+                    self.inbound().allowance.extend_for_takeover();
                 }
                 () = self.conn.outbox.drained_to(self.outbox_limit()), if outbox_is_full => {}
                 () = tokio::time::sleep(append_timeout), if read_ahead_is_full => {

@@ -685,29 +685,82 @@ async fn heavy_publishers_take_turns_during_an_overload() {
     }
 }
 
-/// IN-8: a take-over waits only briefly for the old connection, and then discards its messages.
+/// The body of an MQTT 5 PUBLISH on topic `t`. Its payload consists of `size` copies of `byte`.
+fn qos0_message(size: usize, byte: u8) -> Vec<u8> {
+    [vec![0, 1, b't', 0], vec![byte; size]].concat()
+}
+
+/// Connects a subscriber and the heavy publisher `p`, and then begins an overload.
+async fn overload_with_heavy_publisher(node: &Node, large_messages: usize) -> (Client, Client) {
+    let mut subscriber = node.connect(5, b's').await;
+    subscriber.subscribe().await;
+    let mut publisher = node.connect(5, b'p').await;
+    for _ in 0..large_messages {
+        publisher.send(PUBLISH_QOS0, &qos0_message(200_000, 1)).await;
+        subscriber.expect(PUBLISH_QOS0).await;
+    }
+    node.sessions.context.update_overload(true);
+    (subscriber, publisher)
+}
+
+/// IN-8
 #[tokio::test(start_paused = true)]
-async fn a_paused_heavy_publisher_loses_no_message_when_it_reconnects() {
-    let qos0_message = |size, last| [vec![0, 1, b't', 0], vec![last; size]].concat();
+async fn a_takeover_lets_a_paused_publisher_finish_its_last_messages() {
     // A large second message waits for a permit. A small one is appended before the pause.
     for size in [10_000, 1] {
         let cluster = Cluster::new(1);
         let (node, _storage) = cluster_node(&cluster).await;
-        let mut subscriber = node.connect(5, b's').await;
-        subscriber.subscribe().await;
-        let mut old = node.connect(5, b'p').await;
-        old.send(PUBLISH_QOS0, &qos0_message(200_000, 1)).await;
-        subscriber.expect(PUBLISH_QOS0).await;
-        node.sessions.context.update_overload(true);
+        let (mut subscriber, mut old) = overload_with_heavy_publisher(&node, 1).await;
         old.send(PUBLISH_QOS0, &qos0_message(size, 2)).await;
         old.expect_silence().await;
         old.send(PUBLISH_QOS0, &qos0_message(1, 3)).await;
         old.send(DISCONNECT, &[]).await;
         let _new = node.connect(5, b'p').await;
-        for last in [2, 3] {
-            assert_eq!(subscriber.expect(PUBLISH_QOS0).await.last(), Some(&last));
+        for byte in [2, 3] {
+            assert_eq!(subscriber.expect(PUBLISH_QOS0).await.last(), Some(&byte));
         }
     }
+}
+
+/// IN-8: otherwise, a client could avoid every pause by reconnecting.
+#[tokio::test(start_paused = true)]
+async fn a_takeover_does_not_resume_a_publisher_that_is_far_above_its_allowance() {
+    let cluster = Cluster::new(1);
+    let (node, _storage) = cluster_node(&cluster).await;
+    let (_subscriber, mut old) = overload_with_heavy_publisher(&node, 10).await;
+    old.send(PUBLISH_QOS0, &qos0_message(1, 2)).await;
+    old.expect_silence().await;
+    old.send(PINGREQ, &[]).await;
+    let _new = node.connect(5, b'p').await;
+    old.expect(DISCONNECT).await;
+}
+
+/// IN-8
+#[tokio::test(start_paused = true)]
+async fn the_batch_before_a_disconnect_needs_no_permit() {
+    let cluster = Cluster::new(1);
+    let (node, _storage) = cluster_node(&cluster).await;
+    let (mut subscriber, mut publisher) = overload_with_heavy_publisher(&node, 1).await;
+    publisher.send(PUBLISH_QOS0, &qos0_message(10_000, 2)).await;
+    publisher.send(DISCONNECT, &[]).await;
+    subscriber.expect(PUBLISH_QOS0).await;
+}
+
+/// Aliases for a long topic make the session task yield, and then decode the same packet again.
+#[tokio::test(start_paused = true)]
+async fn a_message_that_is_decoded_twice_uses_the_allowance_once() {
+    let node = Node::with(Config { topic_alias_max: 1, ..config(1 << 20) });
+    let mut client = node.connect(5, b'c').await;
+    node.sessions.context.update_overload(true);
+    let alias_property = [3, 0x23, 0, 1];
+    let long_topic = [&60_000_u16.to_be_bytes()[..], &vec![b't'; 60_000]].concat();
+    for id in 1..=10 {
+        let topic = if id == 1 { &long_topic[..] } else { &[0, 0] };
+        client.send(PUBLISH_QOS1, &[topic, &[0, id], &alias_property].concat()).await;
+        client.expect(PUBACK).await;
+    }
+    client.send(PINGREQ, &[]).await;
+    client.expect(PINGRESP).await;
 }
 
 /// IN-5

@@ -78,7 +78,7 @@ impl Appender {
                 return Ok(replies);
             }
         }
-        Err(unavailable("Redis Cluster is moving slots or failing over"))
+        Err(unavailable("Redis is moving slots, failing over, or repeatedly losing its scripts"))
     }
 
     fn group_by_shard<'a>(

@@ -177,7 +177,14 @@ impl Inbound {
     /// Adds a PUBLISH to the batch, rejects it, or acknowledges it as a duplicate.
     pub(super) fn publish(&mut self, publish: &Publish<'_>) -> Result<PublishResult, DecodeError> {
         self.has_published = true;
-        self.allowance.count_publish(&self.context.overload, publish.payload.len());
+        let result = self.check_and_add(publish)?;
+        if result == PublishResult::Done {
+            self.allowance.count_publish(&self.context.overload, publish.payload.len());
+        }
+        Ok(result)
+    }
+
+    fn check_and_add(&mut self, publish: &Publish<'_>) -> Result<PublishResult, DecodeError> {
         let resolved = self.resolve_alias(publish)?;
         if let Some(topic) = &resolved {
             // A short alias can stand for a long topic, so the size of a read does not limit the
@@ -528,8 +535,9 @@ impl Inbound {
                 permit = self.context.wait_for_batch_permit(weight) => {
                     self.current().permit = Some(permit);
                 }
-                () = conn.read_requested(), if !self.allowance.is_final => {
-                    self.allowance.grant_final();
+                // The take-over would discard the batch, so append it without a permit.
+                () = conn.takeover_requested(), if self.allowance.can_extend() => {
+                    self.allowance.extend_for_takeover();
                 }
             }
         }
@@ -573,7 +581,7 @@ impl Inbound {
 
     /// Submits the batch to the log, without waiting for the outcome. `bytes` is its size.
     fn append_batch(&mut self, batch: BatchBuilder, mut current: CurrentRead, bytes: usize) {
-        self.allowance.count_batch(&batch);
+        self.allowance.start_cooldown_if_large(&batch);
         let batch = batch.finish();
         metrics::PUBLISHED_TOTAL.add(current.publishes);
         self.update_qos2_exchanges(&current.staged);
