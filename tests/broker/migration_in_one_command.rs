@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::certificate_authority::{Authority, Certificate};
 use crate::migration::{ACL, NOBODY, create_users, office, pump, valid_user, write_config};
 use crate::mosquitto::Mosquitto;
-use crate::support::wire::QOS_0;
+use crate::support::wire::{QOS_0, QOS_1, RETAIN};
 use crate::support::{Client, Connect, Level, free_port, wire};
 use crate::third_party_clients::{skipped, text};
 
@@ -151,7 +151,7 @@ fn clients_continue_on_the_same_ports_after_one_command() {
         assert_eq!(client.subscribe(filter, 1), 1);
         client.disconnect();
     }
-    publisher.publish_with("plant/state", "queued", 1 << 1 | 1, &[]);
+    publisher.publish_with("plant/state", "queued", QOS_1 | RETAIN, &[]);
     mosquitto.stop();
 
     let working_dir = TempDir::with_prefix("with space").unwrap();

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::nodes::{nodes, nodes_with, payloads};
-use crate::support::wire::{DUP, QOS_0, QOS_2};
+use crate::support::wire::{DUP, QOS_0, QOS_1, QOS_2, RETAIN};
 use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Random, Will, prop, wire};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -233,7 +233,7 @@ fn retained_messages_are_the_same_on_every_node() {
     fresh.subscribe("t", 1);
     publisher.publish("t", "only live", 1);
     assert_eq!(fresh.recv_and_ack().payload(), "only live");
-    publisher.publish_with("short", "soon gone", 1 << 1 | 1, &prop::message_expiry(1));
+    publisher.publish_with("short", "soon gone", QOS_1 | RETAIN, &prop::message_expiry(1));
     nodes[1].eventually("the retained message expires on the other node", |node| {
         let mut new = client(node, "new");
         new.subscribe("short", 1);

@@ -58,7 +58,7 @@ async fn an_overloaded_node_pauses_the_publishers_of_other_nodes() {
     let [slow, other] = nodes.each_ref().map(Kafka::peers);
     let is_paused = || other.backpressure.should_pause_publishers();
     // A node requests a pause only once it has caught up with the log, so this may take two tries.
-    wait_until("the other node pauses", async || {
+    wait_until("the other node to pause", async || {
         slow.backpressure.set_backlog(0, 0);
         tokio::time::sleep(settings.heartbeat_interval).await;
         slow.backpressure.set_backlog(100_000, 0);
@@ -66,5 +66,5 @@ async fn an_overloaded_node_pauses_the_publishers_of_other_nodes() {
         is_paused()
     })
     .await;
-    wait_until("the request expires although the overload lasts", async || !is_paused()).await;
+    wait_until("the request to expire during the overload", async || !is_paused()).await;
 }

@@ -110,7 +110,7 @@ struct Template {
 
 impl Template {
     fn new(topic: &str) -> Template {
-        let bytes = packets::publish(Level::V5, 2, topic, 1, &[], [b'.'; PAYLOAD]);
+        let bytes = packets::publish(Level::V5, packets::QOS_1, topic, 1, &[], [b'.'; PAYLOAD]);
         let id_at = bytes.len() - PAYLOAD - 3;
         Template { bytes, id_at }
     }
@@ -130,7 +130,8 @@ fn topic(pair: usize) -> String {
 
 pub(crate) struct Publisher {
     shared: Arc<Shared>,
-    number: usize,
+    /// The index of the publisher-subscriber pair that this client belongs to.
+    pair: usize,
     template: Template,
     /// Packet ID and number of each unacknowledged message, oldest first.
     in_flight: VecDeque<(u16, u32)>,
@@ -139,11 +140,11 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    pub(crate) fn new(shared: &Arc<Shared>, number: usize) -> Publisher {
+    pub(crate) fn new(shared: &Arc<Shared>, pair: usize) -> Publisher {
         Publisher {
             shared: Arc::clone(shared),
-            number,
-            template: Template::new(&topic(number)),
+            pair,
+            template: Template::new(&topic(pair)),
             in_flight: VecDeque::new(),
             last_id: 0,
             out: Vec::new(),
@@ -151,8 +152,8 @@ impl Publisher {
     }
 
     pub(crate) async fn run(mut self) {
-        let connect = Connect::v5(format!("publisher-{}", self.number)).keep_alive(60);
-        let mut failover = Failover::new(&self.shared, &connect, self.number, self.number);
+        let connect = Connect::v5(format!("publisher-{}", self.pair)).keep_alive(60);
+        let mut failover = Failover::new(&self.shared, &connect, self.pair, self.pair);
         while let Some(mut connection) = failover.connect(READ_BUFFER).await {
             self.shared.connected();
             let result = self.serve(&mut connection, &failover).await;
@@ -205,7 +206,7 @@ impl Publisher {
             self.shared.message_skipped();
             return Ok(());
         }
-        let number = self.shared.histories[self.number].lock().send(self.shared.now());
+        let number = self.shared.histories[self.pair].lock().send(self.shared.now());
         self.out.clear();
         self.append(number);
         connection.write(&self.out).await
@@ -215,7 +216,7 @@ impl Publisher {
     async fn resend(&mut self, connection: &mut Connection) -> io::Result<()> {
         self.out.clear();
         for (_, number) in std::mem::take(&mut self.in_flight) {
-            self.shared.histories[self.number].lock().resend(number);
+            self.shared.histories[self.pair].lock().resend(number);
             self.append(number);
         }
         connection.write(&self.out).await
@@ -223,7 +224,7 @@ impl Publisher {
 
     fn append(&mut self, number: u32) {
         self.last_id = self.last_id % u16::MAX + 1;
-        self.template.append(&mut self.out, self.last_id, self.number, number);
+        self.template.append(&mut self.out, self.last_id, self.pair, number);
         self.in_flight.push_back((self.last_id, number));
     }
 
@@ -236,14 +237,15 @@ impl Publisher {
         let Some((_, number)) = self.in_flight.remove(index) else { return };
         // A reason of 0x80 or more: the node rejected the message, and need not deliver it.
         if body.get(2).is_none_or(|reason| *reason < 0x80) {
-            self.shared.histories[self.number].lock().ack(number);
+            self.shared.histories[self.pair].lock().ack(number);
         }
     }
 }
 
 pub(crate) struct Subscriber {
     shared: Arc<Shared>,
-    number: usize,
+    /// The index of the publisher-subscriber pair that this client belongs to.
+    pair: usize,
     filter: String,
     subscribed: bool,
     /// When this client last came back online. Latency is not recorded for messages sent before
@@ -254,14 +256,14 @@ pub(crate) struct Subscriber {
 }
 
 impl Subscriber {
-    pub(crate) fn new(shared: &Arc<Shared>, number: usize, in_group: bool) -> Subscriber {
+    pub(crate) fn new(shared: &Arc<Shared>, pair: usize, in_group: bool) -> Subscriber {
         let prefix = if in_group { "$share/group/" } else { "" };
-        let filter = format!("{prefix}{}", topic(number));
+        let filter = format!("{prefix}{}", topic(pair));
         let (acks, latencies) = (Vec::new(), Vec::new());
         let (subscribed, online_since) = (false, 0);
         Subscriber {
             shared: Arc::clone(shared),
-            number,
+            pair,
             filter,
             subscribed,
             online_since,
@@ -271,18 +273,17 @@ impl Subscriber {
     }
 
     pub(crate) async fn run(mut self) {
-        let connect = Connect::v5(format!("subscriber-{}", self.number)).keep_alive(60);
+        let connect = Connect::v5(format!("subscriber-{}", self.pair)).keep_alive(60);
         let connect = connect.resume().expiry(3600);
         // Connect to a different node than the publisher, so that each message passes from one node
         // to another.
-        let mut failover =
-            Failover::new(&self.shared, &connect, self.number + 1, PAIRS + self.number);
+        let mut failover = Failover::new(&self.shared, &connect, self.pair + 1, PAIRS + self.pair);
         while let Some(mut connection) = failover.connect(READ_BUFFER).await {
             let result = self.serve(&mut connection, &failover).await;
-            if self.shared.subscriber_nodes[self.number].swap(NODES, Ordering::Relaxed) < NODES {
+            if self.shared.subscriber_nodes[self.pair].swap(NODES, Ordering::Relaxed) < NODES {
                 self.shared.disconnected();
             }
-            while self.shared.is_offline(self.number) && !self.shared.is_over() {
+            while self.shared.is_offline(self.pair) && !self.shared.is_over() {
                 sleep(Duration::from_millis(50)).await;
                 self.online_since = self.shared.now();
             }
@@ -300,12 +301,12 @@ impl Subscriber {
             subscribe(connection, &self.filter).await?;
             self.subscribed = true;
         }
-        self.shared.subscriber_nodes[self.number].store(failover.node, Ordering::Relaxed);
+        self.shared.subscriber_nodes[self.pair].store(failover.node, Ordering::Relaxed);
         self.shared.connected();
         let mut keep_alive = KeepAlive::new();
         let mut timer = interval(Duration::from_millis(500));
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while !failover.must_reconnect() && !self.shared.is_offline(self.number) {
+        while !failover.must_reconnect() && !self.shared.is_offline(self.pair) {
             tokio::select! {
                 read = connection.fill() => {
                     read?;
@@ -323,7 +324,7 @@ impl Subscriber {
         self.acks.clear();
         self.latencies.clear();
         let now = self.shared.now();
-        let mut history = self.shared.histories[self.number].lock();
+        let mut history = self.shared.histories[self.pair].lock();
         connection.packets(|first, body| {
             if first >> 4 != PUBLISH {
                 return;
@@ -331,14 +332,14 @@ impl Subscriber {
             let (id, payload) = parse_publish(first, body);
             let word =
                 |offset: usize| u32::from_be_bytes(payload[offset..offset + 4].try_into().unwrap());
-            assert_eq!(word(0) as usize, self.number, "a message from another topic");
+            assert_eq!(word(0) as usize, self.pair, "a message from another topic");
             let latency = history.receive(word(4), first & 8 != 0, now);
             self.latencies.extend(latency.filter(|latency| now - latency >= self.online_since));
             self.acks.extend_from_slice(&[PUBACK << 4, 2]);
             self.acks.extend_from_slice(&id.to_be_bytes());
         });
         drop(history);
-        self.shared.record(now, self.number, &self.latencies);
+        self.shared.record(now, self.pair, &self.latencies);
     }
 }
 

@@ -272,7 +272,7 @@ pub trait PublishLog: Send + Sync {
         None
     }
 
-    /// Offers the log a source to poll. The log may ignore it, and uses at most one.
+    /// Offers the log an [`AppendSource`] to poll. The log may ignore it, and uses at most one.
     fn set_source(&self, _source: Weak<dyn AppendSource>) {}
 }
 

@@ -35,9 +35,9 @@ pub(super) fn token(random: &mut Random) -> String {
 }
 
 /// A TLS configuration with a self-signed client certificate.
-pub(super) fn client(trusted: &str) -> Arc<ClientConfig> {
+pub(super) fn client(server_cert_pem: &str) -> Arc<ClientConfig> {
     let generated = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
-    let builder = tls_config_builder(trusted);
+    let builder = tls_config_builder(server_cert_pem);
     Arc::new(builder.with_client_auth_cert(vec![generated.cert.der().clone()], key).unwrap())
 }

@@ -163,7 +163,7 @@ impl Client {
     /// Publishes a retained message at QoS 1.
     #[track_caller]
     pub(crate) fn retain(&mut self, topic: impl AsRef<[u8]>, payload: impl AsRef<[u8]>) -> u8 {
-        self.publish_with(topic, payload, 1 << 1 | 1, &[])
+        self.publish_with(topic, payload, wire::QOS_1 | wire::RETAIN, &[])
     }
 
     /// Like `publish`, with properties. `flags` are as in the fixed header: 1 is RETAIN, 2 is

@@ -351,7 +351,7 @@ impl Context {
     }
 
     /// Waits until a heavy publisher may append a large batch. During an overload, the publisher
-    /// holds its permit until the period ends, so each period admits only a few batches.
+    /// takes a permit and then waits for the period to end, so each permit is used once per period.
     pub(super) async fn wait_for_batch_permit(&self, weight: u32) -> BatchPermit {
         let permit = self.overload.acquire(weight).await;
         let period = self.overload.period();

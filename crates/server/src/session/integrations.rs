@@ -52,8 +52,8 @@ impl Sessions {
         &self.context.queues
     }
 
-    /// Waits while the dispatcher lags behind the log. Ignores the pauses of an overloaded
-    /// cluster, because a bridge's other broker may drop messages meanwhile. Cancel safe: yes.
+    /// Waits while the dispatcher lags behind the log. Does not wait for a cluster overload to end,
+    /// because a remote broker may drop messages while its bridge is paused. Cancel safe: yes.
     pub(crate) async fn wait_for_routing(&self) {
         self.context.wait_for_routing().await;
     }

@@ -3,9 +3,9 @@
 //! A pause also delays a client's pings and acknowledgements, so only *heavy publishers* are
 //! paused: clients that have exceeded a small allowance in the current *period*.
 //!
-//! An overload shows only after the messages are stored, and by then a thousand heavy publishers
-//! could have appended several batches each. So a heavy publisher that sends one large batch after
-//! another also needs a [`BatchPermit`] for each.
+//! A node notices an overload only after the messages are stored, and by then a thousand heavy
+//! publishers could have appended several batches each. So a heavy publisher that sends one large
+//! batch after another needs a [`BatchPermit`] for each, even while no node is overloaded.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -111,7 +111,7 @@ impl Overload {
 }
 
 /// How many more messages a client may publish in the current period, and when its cooldown ends.
-/// Unused allowance carries over to the next period, but a deficit does not.
+/// Each new period raises `remaining` to [`MIN_ALLOWANCE`] if it is lower.
 #[derive(Clone, Copy)]
 pub(super) struct PublishAllowance {
     period: u32,
