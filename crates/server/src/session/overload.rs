@@ -34,7 +34,7 @@ const TAKEOVER_ALLOWANCE: i32 = 100;
 /// size in bytes, but at least [`MIN_MESSAGE_WEIGHT`] per message.
 const TOTAL_WEIGHT: usize = 4 << 20;
 const MIN_MESSAGE_WEIGHT: usize = 128;
-/// Lighter batches need no permit, so a moderate publisher does not wait behind the fastest ones.
+/// A batch of at least this weight is *large*. Lighter batches never need a permit.
 const LARGE_BATCH_WEIGHT: usize = 4 << 10;
 /// Heavier batches count as this much, so that several can be on their way to the log at once.
 const MAX_BATCH_WEIGHT: usize = TOTAL_WEIGHT / 4;
@@ -117,8 +117,8 @@ pub(super) struct PublishAllowance {
     period: u32,
     remaining: i32,
     cooldown_end: Option<Instant>,
-    /// [`TAKEOVER_ALLOWANCE`] is added only once, or a client could avoid pauses by repeating a
-    /// CONNECT that is refused.
+    /// [`TAKEOVER_ALLOWANCE`] is added only once. Otherwise, a client could avoid pauses by
+    /// repeating a CONNECT that is refused.
     can_extend: bool,
 }
 

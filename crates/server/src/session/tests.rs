@@ -646,6 +646,7 @@ async fn an_overload_pauses_only_heavy_publishers_and_only_for_one_period() {
     heavy.expect(PINGRESP).await;
 }
 
+/// Unlike [`Node::in_cluster`], this node has enough inbound memory for many large messages.
 async fn cluster_node(cluster: &Cluster) -> (Node, ClusterNode) {
     let storage = cluster.start("a").await;
     let unused = Memory::new(MemoryConfig::default());
