@@ -40,7 +40,7 @@ struct GroupCommitCounter(Arc<AtomicU64>);
 impl Applier for GroupCommitCounter {
     fn apply(&mut self, _offset: u64, _frame: &Frame) {}
 
-    fn group_applied(&mut self, _end: u64) {
+    fn frames_applied(&mut self, _end: u64) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }

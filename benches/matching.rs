@@ -143,7 +143,7 @@ fn lookup_times(label: &str, index: &Index, count: usize) {
     }
     print_times(label, &times);
     println!(
-        "    {small_lookups} of {count} lookups matched <= 20; mean {:.1}, most {max_matched}",
+        "    {small_lookups} of {count} lookups matched <= 20; mean {:.1}, max {max_matched}",
         found as f64 / count as f64
     );
 }
@@ -162,13 +162,13 @@ fn report_index(label: &str, filter: impl Fn(usize) -> String) {
         index.subscribe(&filter, n as u32, entry());
         record(&mut times, call_start.elapsed());
     }
-    println!("subscribe, filling                           {:>10.0} /s", rate(COUNT, start));
+    println!("subscribe (building the index)               {:>10.0} /s", rate(COUNT, start));
     let mean_bytes = (resident_bytes() - before) / COUNT as f64;
     println!(
         "memory per subscription                      {mean_bytes:>10.0} bytes ({} nodes)",
         index.nodes()
     );
-    print_times("one subscribe while filling", &times);
+    print_times("subscribe latency (building the index)", &times);
     lookup_times("lookup", &index, 300_000);
     let start = Instant::now();
     for _ in 0..COUNT {
@@ -185,9 +185,9 @@ fn report_index(label: &str, filter: impl Fn(usize) -> String) {
     for n in 0..COUNT {
         index.unsubscribe(&parse_filter(&filter(n)), &(n as u32)).expect("subscribed");
     }
-    println!("unsubscribe, emptying                        {:>10.0} /s", rate(COUNT, start));
+    println!("unsubscribe (emptying the index)             {:>10.0} /s", rate(COUNT, start));
     println!(
-        "left afterwards                              {:>10.1} MB ({} nodes)",
+        "memory still resident after removal          {:>10.1} MB ({} nodes)",
         (resident_bytes() - before) / 1e6,
         index.nodes()
     );
@@ -269,7 +269,7 @@ fn report_retained() {
     let before = resident_bytes();
     let start = Instant::now();
     let mut store = retained(COUNT);
-    println!("set, filling                                 {:>10.0} /s", rate(COUNT, start));
+    println!("set (new topics)                             {:>10.0} /s", rate(COUNT, start));
     println!(
         "memory per topic                             {:>10.0} bytes",
         (resident_bytes() - before) / COUNT as f64
@@ -293,7 +293,7 @@ fn report_retained() {
     );
     drop(store);
     println!(
-        "left afterwards                              {:>10.1} MB",
+        "memory still resident after removal          {:>10.1} MB",
         (resident_bytes() - before) / 1e6
     );
 }

@@ -164,7 +164,7 @@ fn consumer(criterion: &mut Criterion) {
     let (embedded, stores) = runtime.block_on(async { open(&folder) });
     let (_, mut consumer) = stores.log.consumer(0);
     let batch = batch(8);
-    let warm = batch_of("publisher", &["warm"], None);
+    let first_batch = batch_of("publisher", &["first"], None);
     let mut append_id = 0;
     const BATCHES: u64 = 2000;
     let mut group = criterion.benchmark_group("store_state");
@@ -173,8 +173,8 @@ fn consumer(criterion: &mut Criterion) {
         bench.iter(|| {
             runtime.block_on(async {
                 let outcomes = Arc::new(AppendOutcomes::default());
-                let first = Arc::<AppendOutcomes>::clone(&outcomes);
-                stores.log.append(Arc::clone(&warm), Durability::Durable, first, 0);
+                let callback = Arc::<AppendOutcomes>::clone(&outcomes);
+                stores.log.append(Arc::clone(&first_batch), Durability::Durable, callback, 0);
                 for _ in 0..BATCHES {
                     append_id += 1;
                     let callback = Arc::<AppendOutcomes>::clone(&outcomes);

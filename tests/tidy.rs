@@ -69,7 +69,7 @@ fn pure_modules_use_neither_tokio_nor_a_clock() {
 }
 
 #[test]
-fn no_code_is_unfinished_ignored_or_unbounded() {
+fn no_code_uses_forbidden_constructs() {
     assert_none(check_all(&rust_files(&CODE), text::forbidden));
 }
 

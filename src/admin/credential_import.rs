@@ -92,9 +92,10 @@ struct ImportResult {
 
 /// Creates or changes credentials of type MQTT_BASIC. The name identifies a credential, and
 /// defaults to a combination of the user name and the client ID. If several lines have the same
-/// name, the last one wins. Empty fields do not change existing values, except that an empty list
-/// of regular expressions removes the existing ones: all topics are then allowed, unless the
-/// credential has `rules`. If a line is invalid, nothing is imported.
+/// name, the last one wins. Empty fields do not change existing values, except in the columns
+/// `PUB_AUTH_RULE_PATTERNS` and `SUB_AUTH_RULE_PATTERNS`. There, an empty field removes the list of
+/// regular expressions, which allows all topics unless the credential has `rules`. If a line is
+/// invalid, nothing is imported.
 ///
 /// Each password takes 20 to 30 ms to hash, so send at most 100 plain-text passwords in one
 /// request. `sluice ctl credentials import` splits large files.

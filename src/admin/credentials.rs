@@ -250,8 +250,8 @@ fn credentials_id(key: &CredentialKey) -> String {
 
 /// Creates or changes a credential. If the password is omitted, it stays the same; an empty one
 /// removes the password of an MQTT_BASIC credential. A SCRAM credential needs the password again if
-/// its user name or algorithm changes. A new name and new rules apply to connected clients at once.
-/// Any other change disconnects them.
+/// its user name or algorithm changes. Changes to the credential's `name` or topic rules apply at
+/// once, and its clients stay connected. Any other change disconnects them.
 #[utoipa::path(post, path = "/api/mqtt/client/credentials", tag = "credentials",
     request_body = CredentialBody,
     responses((status = 200, body = CredentialView), (status = 400, body = ErrorBody),

@@ -53,7 +53,7 @@ impl ClusterBackups {
     /// another backup is running on this node.
     pub fn start(self) -> Option<impl FnOnce(&mut dyn Write) -> Result<(), BackupError>> {
         // Collects the messages that members of shared groups return to their groups from now on.
-        let returned = self.export.collect_returned()?;
+        let returned = self.export.start_collecting_returns()?;
         let redis_master_changes = self.export.redis_master_changes();
         Some(move |out: &mut dyn Write| {
             let mut out = ClusterBackupWriter::start(out)?;

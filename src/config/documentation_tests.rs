@@ -18,7 +18,7 @@ the tables, the variable is below the key.
 const RULES: &str = r#"
 A file needs only the keys that you change. In a file, `"${NAME:value}"` stands for the environment
 variable `NAME`, or for `value` if it is not set. A literal value in your file takes precedence over
-the environment variable. Sluice also replaces `${…}` in the values of environment variables. In
+the setting's own variable. Sluice also replaces `${…}` in the values of environment variables. In
 both places, write `$${` for a literal `${`, for example in a password. A key without a value is
 empty; remove the key to get its default.
 

@@ -276,7 +276,7 @@ fn all_keys_of_a_section_can_be_commented_out() {
 /// Below `stats` and `logging`, Sluice ignores the keys that only TBMQ has. It must still check the
 /// keys that it supports.
 #[test]
-fn a_setting_without_a_value_is_empty_in_every_section() {
+fn a_missing_value_is_reported_even_in_sections_with_ignored_keys() {
     for key in ["server.port", "stats.enabled", "logging.format"] {
         let expected = format!("{key} = \"\"");
         assert_error(&format!("{key}:\n"), &[], &[expected.as_str()]);

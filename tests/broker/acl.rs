@@ -172,10 +172,10 @@ fn denied_publishes_are_rejected_and_not_stored() {
     let repeated = wire::publish(Level::V5, QOS_2 | DUP, "denied", 9, &[], "m");
     for packet in [first, repeated] {
         client.send(&packet);
-        assert_eq!(client.acknowledged(AckKind::Pubrec, 9), 0x87);
+        assert_eq!(client.wait_for_ack(AckKind::Pubrec, 9), 0x87);
     }
     client.send(&wire::publish(Level::V5, QOS_1, "ok", 9, &[], "m"));
-    assert_eq!(client.acknowledged(AckKind::Puback, 9), 0);
+    assert_eq!(client.wait_for_ack(AckKind::Puback, 9), 0);
     for qos in [1, 2] {
         let mut v3_client = Client::connect(&broker, &as_u(Level::V311, "v311"));
         v3_client.send(&wire::publish(Level::V311, qos << 1, "denied", 1, &[], "m"));

@@ -208,12 +208,12 @@ fn qos_2_exchanges_continue_after_a_crash() {
     publish_numbers(&mut publisher, "t", 0..3, 2);
     let sent: Vec<Publish> = (0..3).map(|_| client.expect_publish()).collect();
     client.send(&wire::ack(5, sent[1].id));
-    assert_eq!(client.acknowledged(AckKind::Pubrel, sent[1].id), 0);
+    assert_eq!(client.wait_for_ack(AckKind::Pubrel, sent[1].id), 0);
     broker.kill_and_restart();
     let mut client = Client::connect(&broker, &app("a"));
     let first = client.expect_publish();
     assert_eq!((first.payload(), first.id, first.dup), ("0".into(), sent[0].id, true));
-    assert_eq!(client.acknowledged(AckKind::Pubrel, sent[1].id), 0);
+    assert_eq!(client.wait_for_ack(AckKind::Pubrel, sent[1].id), 0);
     client.send(&wire::ack(7, sent[1].id));
     let third = client.expect_publish();
     assert_eq!((third.payload(), third.id, third.dup), ("2".into(), sent[2].id, true));

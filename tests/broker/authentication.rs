@@ -295,6 +295,7 @@ fn providers_can_be_selected_while_the_broker_runs() {
     let select = |types: Value| {
         operator.request("PUT", PROVIDERS, Some(&json!({ "enabled": types }).to_string()))
     };
+    // SCRAM is listed last. Clients request it by name, so it is not part of the provider order.
     select(json!(["SCRAM", "JWT", "MQTT_BASIC"])).ok();
     assert_eq!(enabled(&operator), ["JWT", "MQTT_BASIC", "SCRAM"]);
     // The HTTP provider cannot be enabled, because no URL is configured for it.

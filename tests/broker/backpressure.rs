@@ -159,7 +159,7 @@ fn paused_connections_are_always_read_again() {
                 let packet = |id| wire::publish(Level::V311, QOS_1, "t", id, &[], "m");
                 client.send(&(1..=MESSAGES).flat_map(packet).collect::<Vec<_>>());
                 for id in 1..=MESSAGES {
-                    assert_eq!(client.acknowledged(AckKind::Puback, id), 0);
+                    assert_eq!(client.wait_for_ack(AckKind::Puback, id), 0);
                 }
             });
         }
@@ -367,7 +367,7 @@ fn a_full_queue_drops_its_oldest_messages() {
     assert_eq!(first.each_ref().map(|publish| publish.payload()), ["0", "1"]);
     client.send(&wire::ack(4, first[0].id));
     client.send(&wire::ack(5, first[1].id));
-    assert_eq!(client.acknowledged(AckKind::Pubrel, first[1].id), 0);
+    assert_eq!(client.wait_for_ack(AckKind::Pubrel, first[1].id), 0);
     client.send(&wire::ack(7, first[1].id));
     for expected in 10..20 {
         assert_eq!(client.recv_and_ack().payload(), expected.to_string());

@@ -150,7 +150,7 @@ fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
     let other = Broker::start();
     let mut crashed = Client::connect(&other, &Connect::v5("bridge").persistent());
     crashed.send(&wire::publish(Level::V5, QOS_2, "old", 1, &[], "old"));
-    crashed.acknowledged(AckKind::Pubrec, 1);
+    crashed.wait_for_ack(AckKind::Pubrec, 1);
     drop(crashed);
     let mut remote = Client::connect(&other, &Connect::v5("remote"));
     remote.subscribe("new", 2);

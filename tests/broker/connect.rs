@@ -16,8 +16,9 @@ fn expect_rejected(broker: &Broker, level: Level, bytes: &[u8], codes: &[u8]) {
 }
 
 /// CON-1, MQTT-3.1.3-8 (3.1.1): an empty client ID with clean session 0 is rejected with code 2.
+/// In MQTT 3.1, it is always rejected.
 #[test]
-fn v3_clients_without_an_id_need_a_clean_session() {
+fn an_empty_v3_client_id_requires_v311_and_a_clean_session() {
     let broker = Broker::start();
     let mut client = Client::open(&broker, Level::V311);
     client.send(&Connect::v311("").resume().bytes());

@@ -52,7 +52,7 @@ fn publish_fast_padded(broker: &Broker, count: usize, length: usize) {
         };
         client.send(&ids.clone().flat_map(packet).collect::<Vec<_>>());
         for id in ids {
-            client.acknowledged(AckKind::Puback, id);
+            client.wait_for_ack(AckKind::Puback, id);
         }
     }
 }
@@ -191,23 +191,23 @@ fn exceeding_the_receive_maximum_closes_the_connection() {
     let qos2 = |id| wire::publish(Level::V5, QOS_2, "t", id, &[], "m");
     for id in 1..=5 {
         client.send(&qos2(id));
-        assert_eq!(client.acknowledged(AckKind::Pubrec, id), 0);
+        assert_eq!(client.wait_for_ack(AckKind::Pubrec, id), 0);
     }
     // A repeated PUBLISH does not count again, and a repeated PUBREL does not free more credit.
     client.send(&qos2(3));
-    assert_eq!(client.acknowledged(AckKind::Pubrec, 3), 0);
+    assert_eq!(client.wait_for_ack(AckKind::Pubrec, 3), 0);
     client.send(&[wire::ack(6, 3), wire::ack(6, 3)].concat());
-    assert_eq!(client.acknowledged(AckKind::Pubcomp, 3), 0);
-    assert!([0, 0x92].contains(&client.acknowledged(AckKind::Pubcomp, 3)));
+    assert_eq!(client.wait_for_ack(AckKind::Pubcomp, 3), 0);
+    assert!([0, 0x92].contains(&client.wait_for_ack(AckKind::Pubcomp, 3)));
     client.send(&qos2(6));
-    assert_eq!(client.acknowledged(AckKind::Pubrec, 6), 0);
+    assert_eq!(client.wait_for_ack(AckKind::Pubrec, 6), 0);
     client.send(&qos2(7));
     client.expect_disconnect(&[0x93]);
     let mut v3_client = Client::connect(&broker, &Connect::v311("v3"));
     for id in 1..=20 {
         v3_client.send(&wire::publish(Level::V311, QOS_2, "t", id, &[], "m"));
     }
-    assert_eq!(v3_client.acknowledged(AckKind::Pubrec, 20), 0, "MQTT 3 has no such limit");
+    assert_eq!(v3_client.wait_for_ack(AckKind::Pubrec, 20), 0, "MQTT 3 has no such limit");
 }
 
 /// RM-3: QoS 2 exchanges that were opened on an earlier connection still use credit.
@@ -219,7 +219,7 @@ fn open_exchanges_of_a_resumed_session_count_towards_the_receive_maximum() {
     let mut client = Client::connect(&broker, &connect);
     for id in 1..=2 {
         client.send(&qos2(id));
-        assert_eq!(client.acknowledged(AckKind::Pubrec, id), 0);
+        assert_eq!(client.wait_for_ack(AckKind::Pubrec, id), 0);
     }
     let mut resumed = Client::connect(&broker, &connect);
     resumed.send(&qos2(3));
@@ -294,7 +294,7 @@ fn a_resumed_session_reuses_no_packet_id_in_flight() {
         payloads.insert(received.id, received.payload());
         if number < 5 {
             client.send(&wire::ack(5, received.id));
-            assert_eq!(client.acknowledged(AckKind::Pubrel, received.id), 0);
+            assert_eq!(client.wait_for_ack(AckKind::Pubrel, received.id), 0);
             released.insert(received.id);
         }
     }
@@ -362,7 +362,7 @@ fn control_packets_and_qos_0_are_sent_without_credit() {
             publisher.publish("qos-0", "m", 0);
             assert_eq!(client.recv_and_ack().payload(), "m");
             client.send(&wire::ack(5, received.id));
-            assert_eq!(client.acknowledged(AckKind::Pubrel, received.id), 0);
+            assert_eq!(client.wait_for_ack(AckKind::Pubrel, received.id), 0);
             client.expect_silence(Duration::from_millis(50));
             client.send(&wire::ack(7, received.id));
         }
@@ -379,7 +379,7 @@ fn messages_are_not_resent_on_an_open_connection() {
     publisher.publish("t", "2", 2);
     let two = [client.expect_publish(), client.expect_publish()];
     client.send(&wire::ack(5, two[1].id));
-    assert_eq!(client.acknowledged(AckKind::Pubrel, two[1].id), 0);
+    assert_eq!(client.wait_for_ack(AckKind::Pubrel, two[1].id), 0);
     client.expect_silence(Duration::from_secs(3));
 }
 

@@ -28,7 +28,7 @@ fn connections_work_after_a_long_silence() {
     publisher.publish("t", "after the silence", 2);
     assert_eq!(subscriber.recv_and_ack().payload(), "after the silence");
     halfway.send(&packet[5..]);
-    halfway.acknowledged(AckKind::Puback, 7);
+    halfway.wait_for_ack(AckKind::Puback, 7);
     assert_eq!(subscriber.recv_and_ack().payload(), "in two parts");
     lost.reset();
     assert_eq!(subscriber.recv_and_ack().payload(), "lost");
@@ -50,7 +50,7 @@ fn many_connections_wake_up_at_once() {
     }
     broker.resume();
     for client in &mut clients {
-        client.acknowledged(AckKind::Puback, 1);
+        client.wait_for_ack(AckKind::Puback, 1);
     }
 }
 

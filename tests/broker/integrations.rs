@@ -870,7 +870,8 @@ fn the_status_says_when_the_age_limit_will_be_reached() {
     }
 }
 
-/// INT-4: a restart keeps the growth rate of the backlog. New topic filters reset it.
+/// INT-4: the estimate of the backlog's growth rate survives a restart of the integration. Changing
+/// the topic filters resets the estimate.
 #[test]
 fn the_time_until_loss_survives_a_restart_of_the_integration() {
     const DAY_MS: u64 = 86_400_000;
@@ -896,7 +897,7 @@ fn the_time_until_loss_survives_a_restart_of_the_integration() {
     draft["enabled"] = json!(false);
     draft["configuration"]["topicFilters"] = json!(["other"]);
     operator.post("/api/integration?check=false", &draft).ok();
-    broker.eventually("only the age limit is ahead", |_| !expects_loss());
+    broker.eventually("no loss is expected within a day", |_| !expects_loss());
 }
 
 /// INT-4: a target that works, but too slowly, lets the backlog grow towards the size limit. The
@@ -1071,7 +1072,9 @@ fn two_integrations_cannot_have_the_same_client_id_or_folder() {
     }
 }
 
-/// Sluice cannot tell whether two addresses belong to the same broker.
+/// A bridge receives on a separate connection, its *receiver*, which appends `-receiver` to the
+/// client ID. That ID must be unique even among bridges to different addresses, because Sluice
+/// cannot tell whether two addresses belong to the same broker.
 #[test]
 fn no_other_bridge_can_use_the_client_id_of_a_receiver() {
     let broker = operator::start().start();

@@ -123,7 +123,7 @@ fn everything_is_imported_from_mosquitto() {
     publisher.publish("plant/a", "received", 2);
     let received = client.expect_publish().id;
     client.send(&wire::ack(5, received));
-    assert_eq!(client.acknowledged(AckKind::Pubrel, received), 0);
+    assert_eq!(client.wait_for_ack(AckKind::Pubrel, received), 0);
     publisher.publish("plant/a", "sent", 1);
     let sent = client.expect_publish().id;
     client.reset();
@@ -142,7 +142,7 @@ fn everything_is_imported_from_mosquitto() {
     // A QoS 2 exchange that the publisher has not completed.
     let open = wire::publish(Level::V5, QOS_2, "plant/d", 999, &[], "once");
     publisher.send(&open);
-    assert_eq!(publisher.acknowledged(AckKind::Pubrec, 999), 0);
+    assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 999), 0);
     publisher.disconnect();
     mosquitto.stop();
 
@@ -174,7 +174,7 @@ fn everything_is_imported_from_mosquitto() {
     let mut publisher = Client::connect(&broker, &pump(Connect::v5("publisher").persistent()));
     assert!(publisher.session_present);
     publisher.send(&wire::ack(6, 999));
-    assert_eq!(publisher.acknowledged(AckKind::Pubcomp, 999), 0);
+    assert_eq!(publisher.wait_for_ack(AckKind::Pubcomp, 999), 0);
 
     let mut client = Client::connect(&broker, &screen);
     assert!(client.session_present);
@@ -210,6 +210,7 @@ fn everything_is_imported_from_mosquitto() {
 
 fn check_settings(report: &str) {
     let (settings, notes) = settings_and_notes(report);
+    // The queue limit is `max_queued_messages` plus Mosquitto's default of 20 in-flight messages.
     assert!(settings.contains(".limit: 5020\n"), "{settings}");
     assert!(settings.contains(".ttl: 1209600\n"), "{settings}");
     assert!(notes.contains("retain_available: Sluice has no such setting"), "{notes}");

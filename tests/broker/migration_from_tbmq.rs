@@ -299,8 +299,9 @@ fn rules_that_look_like_filters_allow_no_more_than_in_tbmq() {
     assert_eq!(["cmd/#", "a//b", "a/x/b"].map(|filter| client.subscribe(filter, 1)), [1, 1, 0x87]);
 }
 
-/// A subscribe rule such as `v1\.0/#` spells out a topic filter, so the import report has no note
-/// about it. As a publish rule, it is a regular expression that matches no topic.
+/// Sluice reads the subscribe rule `v1\.0/#` as the topic filter `v1.0/#`, so the import report
+/// need not warn that the rule allows a subscription but not its messages. As a publish rule, it is
+/// a regular expression that matches no topic.
 #[test]
 fn a_filter_with_an_escaped_dot_needs_no_note_and_allows_no_publishing() {
     let mut broker = Start::new().env("SECURITY_MQTT_BASIC_ENABLED", true).start();

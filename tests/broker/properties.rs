@@ -173,7 +173,7 @@ fn oversized_packets_are_refused_before_they_are_read() {
     for client in &mut oversized {
         client.expect_disconnect(&[0x95]);
     }
-    // The length is one byte above the limit.
+    // The Remaining Length is 65,537, so the packet is just above the limit.
     client.send(&[0x30, 0x81, 0x80, 0x04]);
     client.expect_disconnect(&[0x95]);
     let mut v3_client = Client::connect(&broker, &Connect::v311("old"));

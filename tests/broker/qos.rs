@@ -15,7 +15,7 @@ fn publish_qos2(client: &mut Client, flags: u8, id: u16, text: &str) {
 
 fn release(client: &mut Client, id: u16) -> u8 {
     client.send(&wire::ack(6, id));
-    client.acknowledged(AckKind::Pubcomp, id)
+    client.wait_for_ack(AckKind::Pubcomp, id)
 }
 
 /// Subscribes to all topics at QoS 2.
@@ -46,21 +46,21 @@ fn a_repeated_qos2_publish_is_answered_each_time_and_delivered_once() {
         let mut publisher = Client::connect(&broker, &connect);
         publish_qos2(&mut publisher, 0, 1, "once");
         for _ in 0..5 {
-            assert_eq!(publisher.acknowledged(AckKind::Pubrec, 1), 0);
+            assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 1), 0);
             publish_qos2(&mut publisher, DUP, 1, "once");
         }
-        assert_eq!(publisher.acknowledged(AckKind::Pubrec, 1), 0);
+        assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 1), 0);
         publisher.reset();
         let mut publisher = Client::connect(&broker, &connect);
         publish_qos2(&mut publisher, DUP, 1, "once");
-        assert_eq!(publisher.acknowledged(AckKind::Pubrec, 1), 0);
+        assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 1), 0);
         assert_receives(&mut sub, &["once"]);
 
         broker.kill_and_restart();
         let mut publisher = Client::connect(&broker, &connect);
         assert!(publisher.session_present, "{level:?}");
         publish_qos2(&mut publisher, DUP, 1, "once");
-        assert_eq!(publisher.acknowledged(AckKind::Pubrec, 1), 0);
+        assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 1), 0);
         assert_eq!(release(&mut publisher, 1), 0);
         publisher.publish("t", "next", 2);
         let mut sub = Client::connect(&broker, &Connect::new(level, "sub").persistent());
@@ -82,10 +82,10 @@ fn a_dup_of_an_unknown_id_is_a_new_message() {
         let mut sub = subscriber(&broker, level);
         let mut publisher = Client::connect(&broker, &Connect::new(level, "pub"));
         publish_qos2(&mut publisher, DUP, 9, "two");
-        assert_eq!(publisher.acknowledged(AckKind::Pubrec, 9), 0);
+        assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 9), 0);
         assert_eq!(release(&mut publisher, 9), 0);
         publisher.send(&wire::publish(level, QOS_1 | DUP, "t", 10, &[], "one"));
-        publisher.acknowledged(AckKind::Puback, 10);
+        publisher.wait_for_ack(AckKind::Puback, 10);
         for expected in ["two", "one"] {
             let received = sub.recv_and_ack();
             assert_eq!((received.payload().as_str(), received.dup), (expected, false));
@@ -105,7 +105,7 @@ fn every_pubrel_is_answered() {
         let connect = Connect::new(level, "pub").persistent();
         let mut publisher = Client::connect(&broker, &connect);
         publish_qos2(&mut publisher, 0, 7, "released");
-        assert_eq!(publisher.acknowledged(AckKind::Pubrec, 7), 0);
+        assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 7), 0);
         publisher.reset();
         let mut publisher = Client::connect(&broker, &connect);
         assert!(publisher.session_present);
@@ -131,7 +131,7 @@ fn a_resumed_publish_gets_one_pubrec() {
         publisher.reset();
         let mut publisher = Client::connect(&broker, &connect);
         publish_qos2(&mut publisher, DUP, 5, "resumed");
-        assert_eq!(publisher.acknowledged(AckKind::Pubrec, 5), 0);
+        assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 5), 0);
         publisher.ping();
         publisher.expect_silence(Duration::from_millis(100));
         assert_eq!(release(&mut publisher, 5), 0);
@@ -214,15 +214,15 @@ fn expiry_does_not_end_a_started_exchange() {
     publisher.publish_with("t", "short lived", QOS_2, &expiry);
     let started = sub.expect_publish();
     sub.send(&wire::ack(5, started.id));
-    assert_eq!(sub.acknowledged(AckKind::Pubrel, started.id), 0);
+    assert_eq!(sub.wait_for_ack(AckKind::Pubrel, started.id), 0);
     publisher.send(&wire::publish(Level::V5, QOS_2, "u", 77, &expiry, "not released yet"));
-    assert_eq!(publisher.acknowledged(AckKind::Pubrec, 77), 0);
+    assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 77), 0);
     let waiting = sub.expect_publish();
     sub.reset();
     std::thread::sleep(Duration::from_millis(1600));
     assert_eq!(release(&mut publisher, 77), 0, "PUBCOMP after the expiry");
     let mut sub = Client::connect(&broker, &connect);
-    assert_eq!(sub.acknowledged(AckKind::Pubrel, started.id), 0, "PUBREL is repeated");
+    assert_eq!(sub.wait_for_ack(AckKind::Pubrel, started.id), 0, "PUBREL is repeated");
     sub.send(&wire::ack(7, started.id));
     let resent = sub.recv_and_ack();
     assert_eq!(
@@ -289,12 +289,12 @@ fn acknowledgements_carry_success_codes_only() {
 /// QOS-12, MQTT-3.3.4-7: if a client repeats one PUBLISH endlessly and reads no responses, the
 /// broker stops reading from it, and memory stays bounded.
 #[test]
-fn endless_repeats_of_one_id_use_no_memory() {
+fn endless_repeats_of_one_id_use_bounded_memory() {
     let broker = Broker::start();
     let mut repeating =
         Client::open_with_small_buffer(&broker, Level::V5).handshake(&Connect::v5("repeating"));
     publish_qos2(&mut repeating, 0, 1, "again and again");
-    assert_eq!(repeating.acknowledged(AckKind::Pubrec, 1), 0);
+    assert_eq!(repeating.wait_for_ack(AckKind::Pubrec, 1), 0);
     let before = broker.rss_kib();
     let repeat = wire::publish(Level::V5, QOS_2 | DUP, "t", 1, &[], "again and again");
     let sent = repeating.send_until_stuck(&repeat.repeat(1000), 1000, Duration::from_secs(2));
@@ -321,7 +321,7 @@ fn completed_exchanges_release_their_state() {
             let releases: Vec<u8> = (1..=WINDOW).flat_map(|id| wire::ack(6, id)).collect();
             client.send(&releases);
             for id in 1..=WINDOW {
-                assert_eq!(client.acknowledged(AckKind::Pubcomp, id), 0);
+                assert_eq!(client.wait_for_ack(AckKind::Pubcomp, id), 0);
             }
         }
     };
@@ -333,7 +333,7 @@ fn completed_exchanges_release_their_state() {
     // Every packet ID is free: otherwise this would be a repeated message, and not delivered.
     let mut sub = subscriber(&broker, Level::V5);
     publish_qos2(&mut clients[0], 0, 1, "a new message");
-    assert_eq!(clients[0].acknowledged(AckKind::Pubrec, 1), 0);
+    assert_eq!(clients[0].wait_for_ack(AckKind::Pubrec, 1), 0);
     match sub.recv() {
         Packet::Publish(publish) => assert_eq!(publish.payload(), "a new message"),
         other => panic!("unexpected {other:?}"),

@@ -195,13 +195,13 @@ fn resent_messages_are_not_rejected_by_the_quota() {
     let mut publisher = Client::connect(&broker, &connect);
     for _ in 0..5 {
         publisher.send(&wire::publish(Level::V5, QOS_2 | DUP, "t/x", 1, &[], "a"));
-        assert_eq!(publisher.acknowledged(AckKind::Pubrec, 1) & 0x80, 0);
+        assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, 1) & 0x80, 0);
     }
     assert_eq!(publish(&mut publisher, "t/y", 2), [0, 0x97]);
     publisher.reset();
     let mut publisher = Client::connect(&broker, &connect.resume());
     publisher.send(&wire::publish(Level::V5, QOS_1 | DUP, "t/x", 9, &[], "b"));
-    assert_eq!(publisher.acknowledged(AckKind::Puback, 9) & 0x80, 0);
+    assert_eq!(publisher.wait_for_ack(AckKind::Puback, 9) & 0x80, 0);
     assert_eq!(publish(&mut publisher, "t/y", 1), [0x97]);
 }
 

@@ -35,7 +35,7 @@ fn publish_burst(client: &mut Client, qos: u8) -> Vec<u8> {
     let kind = if qos == 1 { AckKind::Puback } else { AckKind::Pubrec };
     match qos {
         0 => Vec::new(),
-        _ => (1..=BURST).map(|n| client.acknowledged(kind, n)).collect(),
+        _ => (1..=BURST).map(|n| client.wait_for_ack(kind, n)).collect(),
     }
 }
 
@@ -135,20 +135,20 @@ fn resent_messages_are_not_limited() {
     let connect = Connect::v5("p").persistent();
     let mut client = Client::connect(&broker, &connect);
     client.send(&wire::publish(Level::V5, QOS_2, "t/x", 1, &[], "a"));
-    assert_eq!(client.acknowledged(AckKind::Pubrec, 1) & 0x80, 0);
+    assert_eq!(client.wait_for_ack(AckKind::Pubrec, 1) & 0x80, 0);
     client.send(&wire::publish(Level::V5, QOS_1, "t/x", 2, &[], "b"));
-    assert_eq!(client.acknowledged(AckKind::Puback, 2) & 0x80, 0);
+    assert_eq!(client.wait_for_ack(AckKind::Puback, 2) & 0x80, 0);
     client.send(&wire::publish(Level::V5, QOS_2 | DUP, "t/x", 1, &[], "a"));
-    assert_eq!(client.acknowledged(AckKind::Pubrec, 1) & 0x80, 0, "repeated");
+    assert_eq!(client.wait_for_ack(AckKind::Pubrec, 1) & 0x80, 0, "repeated");
     client.reset();
     let mut client = Client::connect(&broker, &connect.resume());
     client.send(&wire::publish(Level::V5, QOS_1 | DUP, "t/x", 2, &[], "b"));
-    assert_eq!(client.acknowledged(AckKind::Puback, 2) & 0x80, 0, "resent");
+    assert_eq!(client.wait_for_ack(AckKind::Puback, 2) & 0x80, 0, "resent");
     client.send(&wire::publish(Level::V5, QOS_1, "t/x", 3, &[], "c"));
-    assert_eq!(client.acknowledged(AckKind::Puback, 3), 0x97, "new");
+    assert_eq!(client.wait_for_ack(AckKind::Puback, 3), 0x97, "new");
     client.send(&wire::publish(Level::V5, QOS_1 | DUP, "t/x", 4, &[], "d"));
     assert_eq!(
-        client.acknowledged(AckKind::Puback, 4),
+        client.wait_for_ack(AckKind::Puback, 4),
         0x97,
         "DUP exempts a message from the limit only until the first new message"
     );

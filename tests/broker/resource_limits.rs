@@ -19,7 +19,7 @@ fn the_number_of_retained_messages_is_limited() {
         .flat_map(|id| wire::publish(Level::V5, QOS_1 | RETAIN, format!("t/{id}"), id, &[], "m"))
         .collect();
     publisher.send(&burst);
-    let codes: Vec<u8> = (1..=6).map(|id| publisher.acknowledged(AckKind::Puback, id)).collect();
+    let codes: Vec<u8> = (1..=6).map(|id| publisher.wait_for_ack(AckKind::Puback, id)).collect();
     assert_eq!(codes, [0, 0, 0, 0x97, 0x97, 0x97]);
     assert_eq!(publisher.retain("t/1", "replaced"), 0);
     assert_eq!(publisher.retain("t/9", "m"), 0x97);
@@ -155,7 +155,7 @@ fn the_memory_of_sessions_and_subscriptions_is_limited() {
         .env("MQTT_SESSIONS_MAX_BYTES", 100_000)
         .allow_log("mqtt.sessions-max-bytes is reached")
         .start();
-    // Each of these subscriptions counts as slightly more than 20 000 bytes.
+    // A filter is stored twice, so each subscription counts as slightly more than 20 000 bytes.
     let long_filter = |n: usize| format!("{n}/{}", "x".repeat(10_000));
     let mut subscriber = Client::connect(&broker, &Connect::v5("subscriber").persistent());
     assert_eq!(

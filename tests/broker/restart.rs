@@ -31,7 +31,7 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
     let id = publisher.fresh_id();
     let incomplete = wire::publish(Level::V5, QOS_2, "b/incomplete", id, &[], "once");
     publisher.send(&incomplete);
-    assert_eq!(publisher.acknowledged(AckKind::Pubrec, id), 0);
+    assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, id), 0);
     broker.kill_and_restart();
 
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher").persistent());
@@ -39,9 +39,9 @@ fn a_kill_loses_nothing_that_was_acknowledged() {
     let mut resent = incomplete;
     resent[0] |= 8;
     publisher.send(&resent);
-    assert_eq!(publisher.acknowledged(AckKind::Pubrec, id), 0);
+    assert_eq!(publisher.wait_for_ack(AckKind::Pubrec, id), 0);
     publisher.send(&wire::ack(6, id));
-    assert_eq!(publisher.acknowledged(AckKind::Pubcomp, id), 0);
+    assert_eq!(publisher.wait_for_ack(AckKind::Pubcomp, id), 0);
     for connect in &connects {
         let mut client = Client::connect(&broker, connect);
         assert!(client.session_present);

@@ -674,11 +674,11 @@ fn retained_messages_survive_a_kill() {
         if number % 500 == 499 {
             for id in 1..=500 {
                 if id % 2 == 0 {
-                    publisher.acknowledged(AckKind::Pubrec, id);
+                    publisher.wait_for_ack(AckKind::Pubrec, id);
                     publisher.send(&wire::ack(6, id));
-                    publisher.acknowledged(AckKind::Pubcomp, id);
+                    publisher.wait_for_ack(AckKind::Pubcomp, id);
                 } else {
-                    publisher.acknowledged(AckKind::Puback, id);
+                    publisher.wait_for_ack(AckKind::Puback, id);
                 }
             }
         }

@@ -29,7 +29,7 @@ fn every_server_packet_is_well_formed() {
         assert_eq!(codes, if v5 { vec![0x00, 0x11] } else { vec![] });
         client.ping();
         client.send(&wire::ack(6, 999));
-        let code = client.acknowledged(AckKind::Pubcomp, 999);
+        let code = client.wait_for_ack(AckKind::Pubcomp, 999);
         assert_eq!(code, if v5 { 0x92 } else { 0 }, "PUBREL of an unknown id");
         let _newer = Client::connect(&broker, &Connect::new(level, format!("client-{level:?}")));
         client.expect_disconnect(&[0x8E]);

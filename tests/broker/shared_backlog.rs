@@ -48,9 +48,9 @@ pub(crate) fn publish(
             continue;
         }
         for id in ids {
-            publisher.acknowledged(AckKind::Pubrec, id);
+            publisher.wait_for_ack(AckKind::Pubrec, id);
             publisher.send(&wire::ack(6, id));
-            publisher.acknowledged(AckKind::Pubcomp, id);
+            publisher.wait_for_ack(AckKind::Pubcomp, id);
         }
     }
 }
@@ -328,7 +328,7 @@ fn an_ended_session_returns_its_messages_except_sent_qos_2() {
         let sent: Vec<Publish> = (0..6).map(|_| a.expect_publish()).collect();
         let exchange = sent.iter().find(|publish| publish.qos == 2).unwrap();
         a.send(&wire::ack(5, exchange.id));
-        a.acknowledged(AckKind::Pubrel, exchange.id);
+        a.wait_for_ack(AckKind::Pubrel, exchange.id);
         let mut members = vec![Client::connect(&broker, &member("b"))];
         members[0].subscribe("$share/g/+", 2);
         match end {
@@ -367,13 +367,13 @@ fn a_started_qos_2_exchange_stays_with_its_member() {
     publish(&mut publisher, "t", 2, 0..2);
     let (first, second) = (a.expect_publish(), a.expect_publish());
     a.send(&wire::ack(5, first.id));
-    a.acknowledged(AckKind::Pubrel, first.id);
+    a.wait_for_ack(AckKind::Pubrel, first.id);
     let mut b = Client::connect(&broker, &member("b"));
     b.subscribe("$share/g/t", 2);
     a.reset();
     b.expect_silence(QUIET);
     let mut a = Client::connect(&broker, &member("a"));
-    a.acknowledged(AckKind::Pubrel, first.id);
+    a.wait_for_ack(AckKind::Pubrel, first.id);
     a.send(&wire::ack(7, first.id));
     let resent = a.recv_and_ack();
     assert!(resent.dup && resent.id == second.id && resent.payload() == "1");

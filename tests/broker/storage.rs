@@ -172,7 +172,7 @@ fn acknowledged_messages_survive_kills_while_publishing() {
             } else if qos == 2 {
                 for id in 1..=MESSAGES {
                     publisher.send(&wire::ack(6, id));
-                    publisher.acknowledged(AckKind::Pubcomp, id);
+                    publisher.wait_for_ack(AckKind::Pubcomp, id);
                 }
             }
         }

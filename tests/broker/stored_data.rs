@@ -103,7 +103,7 @@ fn fill(broker: &Broker) {
     // The QoS 2 exchange of this publisher is not complete either.
     let mut publisher = Client::connect(broker, &user("device-publisher").user("device"));
     publisher.send(&wire::publish(Level::V5, QOS_2, "plant/rpm", 9, &[], "3"));
-    publisher.acknowledged(AckKind::Pubrec, 9);
+    publisher.wait_for_ack(AckKind::Pubrec, 9);
     // Once this message arrives, all earlier ones have been routed.
     publisher.subscribe("marker", 1);
     publisher.publish("marker", "last", 1);
@@ -129,9 +129,9 @@ fn check(broker: &Broker) {
     let mut publisher = Client::connect(broker, &user("device-publisher").user("device"));
     assert!(publisher.session_present);
     publisher.send(&wire::publish(Level::V5, QOS_2 | DUP, "plant/rpm", 9, &[], "3"));
-    publisher.acknowledged(AckKind::Pubrec, 9);
+    publisher.wait_for_ack(AckKind::Pubrec, 9);
     publisher.send(&wire::ack(6, 9));
-    publisher.acknowledged(AckKind::Pubcomp, 9);
+    publisher.wait_for_ack(AckKind::Pubcomp, 9);
     publisher.publish("plant/rpm", "end", 1);
 
     for (connect, first) in [(user("device"), 1), (user("application"), 0)] {

@@ -97,12 +97,12 @@ fn a_second_subscribe_replaces_the_identifier() {
 /// and after it has reconnected. A SUBSCRIBE without No Local clears the option.
 #[test]
 fn no_local_compares_client_ids() {
-    const NO_LOCAL: u8 = 4 | 1;
+    const NO_LOCAL_QOS_1: u8 = 4 | 1;
     let broker = Broker::start();
     let persistent = Connect::v5("c").persistent();
     let mut other = Client::connect(&broker, &Connect::v5("other"));
     let mut client = Client::connect(&broker, &persistent);
-    client.subscribe("t", NO_LOCAL);
+    client.subscribe("t", NO_LOCAL_QOS_1);
     for round in ["first", "resumed"] {
         client.publish("t", "own", 1);
         other.publish("t", round, 1);
@@ -360,7 +360,7 @@ fn a_suback_carries_the_identifier_of_its_subscribe() {
     }
     client.send(&bytes);
     for id in [65_535, 1, 300] {
-        assert!(client.acknowledged(AckKind::Puback, id) < 0x80);
+        assert!(client.wait_for_ack(AckKind::Puback, id) < 0x80);
         let is_expected =
             |packet: &Packet| matches!(packet, Packet::Suback { id: other, .. } if *other == id);
         client.wait_for(is_expected);

@@ -281,7 +281,7 @@ fn the_last_message_before_a_takeover_is_delivered() {
         let next = Client::connect(&broker, &connect);
         drop(std::mem::replace(&mut client, next));
         assert_eq!(client.recv_and_ack().payload(), payload);
-        assert_eq!(publisher.acknowledged(AckKind::Puback, id), 0);
+        assert_eq!(publisher.wait_for_ack(AckKind::Puback, id), 0);
         // Make sure that the broker has read the PUBACK, or the next round would get this message
         // again.
         client.ping();

@@ -74,11 +74,11 @@ fn an_application_client_continues_on_another_node() {
         let sent: Vec<Publish> = (0..10).map(|_| old.expect_publish()).collect();
         assert_eq!(sent[9].payload(), (next + 9).to_string(), "round {round}");
         old.send(&wire::ack(5, sent[1].id));
-        assert_eq!(old.acknowledged(AckKind::Pubrel, sent[1].id), 0);
+        assert_eq!(old.wait_for_ack(AckKind::Pubrel, sent[1].id), 0);
         let mut new = Client::connect(&nodes[(round + 1) % 2], &app());
         assert!(new.session_present, "round {round}");
         old.expect_disconnect(&[0x8E]);
-        assert_eq!(new.acknowledged(AckKind::Pubrel, sent[1].id), 0);
+        assert_eq!(new.wait_for_ack(AckKind::Pubrel, sent[1].id), 0);
         new.send(&wire::ack(7, sent[1].id));
         for (index, earlier) in sent.iter().enumerate().filter(|(index, _)| *index != 1) {
             let resent = new.expect_publish();
@@ -88,7 +88,7 @@ fn an_application_client_continues_on_another_node() {
                 1 => new.send(&wire::ack(4, resent.id)),
                 _ => {
                     new.send(&wire::ack(5, resent.id));
-                    assert_eq!(new.acknowledged(AckKind::Pubrel, resent.id), 0);
+                    assert_eq!(new.wait_for_ack(AckKind::Pubrel, resent.id), 0);
                     new.send(&wire::ack(7, resent.id));
                 }
             }

@@ -207,7 +207,7 @@ fn open_exchanges(node: &Broker, publisher: &mut Client, id: &str) -> [u16; 2] {
     client.recv_and_ack();
     let ids = [client.expect_publish().id, client.expect_publish().id];
     client.send(&wire::ack(5, ids[0]));
-    client.acknowledged(AckKind::Pubrel, ids[0]);
+    client.wait_for_ack(AckKind::Pubrel, ids[0]);
     client.disconnect();
     ids
 }
@@ -325,7 +325,7 @@ fn a_restored_cluster_delivers_all_queued_messages() {
     });
     for (id, [received, sent]) in exchanges {
         let mut client = session(&nodes[1], id);
-        client.acknowledged(AckKind::Pubrel, received);
+        client.wait_for_ack(AckKind::Pubrel, received);
         let resent = client.recv_and_ack();
         assert_eq!((&*resent.payload(), resent.id, resent.dup), ("sent", sent, true), "{id}");
     }
@@ -399,7 +399,8 @@ fn a_backup_fails_if_redis_restarts() {
     check(&backup.wait_with_output().unwrap(), false, "Redis has restarted");
 }
 
-/// A restore or import cannot read past a damaged record, so its own appends would never complete.
+/// A restore or import waits until it has read its own table rows back from the log. It cannot read
+/// past a damaged record, so it must fail instead of waiting forever.
 #[test]
 fn a_restore_fails_if_the_log_is_damaged() {
     let Some((services, cluster)) = services().zip(Cluster::new()) else { return };

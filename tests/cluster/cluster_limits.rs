@@ -288,7 +288,7 @@ fn overload(node: &Broker, rate: u64, end: Instant) -> (u64, u64) {
         let publish = |id| wire::publish(Level::V5, QOS_1, "nobody", id, &[], "m");
         client.send(&(1..=BATCH_SIZE).flat_map(publish).collect::<Vec<u8>>());
         for id in 1..=BATCH_SIZE {
-            match client.acknowledged(AckKind::Puback, id) {
+            match client.wait_for_ack(AckKind::Puback, id) {
                 0x97 => refused += 1,
                 code => {
                     assert_eq!(code & 0x80, 0, "{code:#x}");

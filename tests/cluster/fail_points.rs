@@ -78,7 +78,8 @@ fn nodes_crash_before_or_after_a_commit() {
     crash_at(&[FAIL_POINTS[1], FAIL_POINTS[4], FAIL_POINTS[5]]);
 }
 
-/// The nodes crash before a subscriber's acknowledgement is stored in its queue.
+/// One node crashes before a subscriber's acknowledgement is stored in its queue. The other crashes
+/// before it acknowledges a PUBLISH.
 #[test]
 fn nodes_crash_before_they_store_an_acknowledgement() {
     crash_at(&[FAIL_POINTS[6], FAIL_POINTS[1]]);

@@ -205,7 +205,8 @@ struct Run {
 
 impl Run {
     fn start(seed: u64, faulty_services: Option<FaultyServices>) -> Option<Run> {
-        // Failing nodes cause warnings, but no errors or panics.
+        // Failing nodes cause warnings. The only expected error comes from a suspended node, when
+        // it finds that the cluster has excluded it.
         let allowed = ["WARN", "excluded this node"];
         // More messages than the default queue limit can arrive while a subscriber waits for a
         // suspended node.

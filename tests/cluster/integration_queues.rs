@@ -186,7 +186,7 @@ async fn a_node_that_does_not_run_an_integration_appends_only_missing_messages()
     assert_eq!(texts(&*owner.queues, &queue()).await, numbers(0..30));
 }
 
-/// INT-4: each pack is written by a node that has not counted the previous one.
+/// INT-4: the nodes take turns, so each writes its pack without knowing of the previous pack.
 #[tokio::test]
 async fn lag_and_drops_are_exact_if_several_nodes_append() {
     let Some(cluster) = Cluster::start().await else { return };

@@ -104,7 +104,7 @@ fn no_message_is_acknowledged_while_kafka_hangs() {
     assert_eq!(received, ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"]);
 }
 
-/// INV-5: librdkafka polls its socket in a busy loop if a record is due to be sent but has to wait
+/// STO-7: librdkafka polls its socket in a busy loop if a record is due to be sent but has to wait
 /// for requests in flight. Sluice must not let that happen.
 #[test]
 fn a_hanging_kafka_causes_no_busy_loop() {

@@ -259,7 +259,7 @@ fn qos2_exchanges_continue_on_another_node() {
     // been acknowledged.
     for publish in &first[..3] {
         subscriber.send(&wire::ack(5, publish.id));
-        subscriber.acknowledged(AckKind::Pubrel, publish.id);
+        subscriber.wait_for_ack(AckKind::Pubrel, publish.id);
     }
     subscriber.send(&wire::ack(7, first[0].id));
     subscriber.ping();
@@ -281,17 +281,17 @@ fn qos2_exchanges_continue_on_another_node() {
     assert_eq!(resent, expected);
 
     publisher.send(&wire::publish(Level::V5, QOS_2, "t", 50, &[], "cut off"));
-    publisher.acknowledged(AckKind::Pubrec, 50);
+    publisher.wait_for_ack(AckKind::Pubrec, 50);
     publisher.reset();
     let mut publisher = Client::connect(&nodes[0], &sender);
     publisher.send(&wire::ack(6, 50));
-    assert_eq!(publisher.acknowledged(AckKind::Pubcomp, 50), 0);
+    assert_eq!(publisher.wait_for_ack(AckKind::Pubcomp, 50), 0);
     publisher.send(&wire::ack(6, 51));
-    assert_eq!(publisher.acknowledged(AckKind::Pubcomp, 51), 0x92, "an unused packet ID");
+    assert_eq!(publisher.wait_for_ack(AckKind::Pubcomp, 51), 0x92, "an unused packet ID");
     publisher.send(&wire::publish(Level::V5, QOS_2 | DUP, "t", 52, &[], "its first copy was lost"));
-    publisher.acknowledged(AckKind::Pubrec, 52);
+    publisher.wait_for_ack(AckKind::Pubrec, 52);
     publisher.send(&wire::ack(6, 52));
-    publisher.acknowledged(AckKind::Pubcomp, 52);
+    publisher.wait_for_ack(AckKind::Pubcomp, 52);
     let rest = [subscriber.expect_publish(), subscriber.expect_publish()];
     assert_eq!(rest.map(|message| message.payload()), ["cut off", "its first copy was lost"]);
 }

@@ -1,4 +1,5 @@
-//! Several nodes behave like one broker (CLU, and TKO, SES, WIL, RET, QOS, SHR on several nodes).
+//! Several nodes behave like one broker: session take-over, Wills, retained messages, QoS and
+//! shared subscriptions work across nodes. IDs such as CLU-1 refer to `docs/requirements.md`.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -174,7 +175,7 @@ fn a_repeated_qos2_publish_is_delivered_once() {
     let connect = Connect::v5("publisher").persistent();
     let publish = |client: &mut Client, dup: u8, id: u16, payload: &str| {
         client.send(&wire::publish(client.level, QOS_2 | dup << 3, "t", id, &[], payload));
-        assert_eq!(client.acknowledged(AckKind::Pubrec, id), 0);
+        assert_eq!(client.wait_for_ack(AckKind::Pubrec, id), 0);
     };
     let mut publisher = Client::connect(&nodes[0], &connect);
     publish(&mut publisher, 0, 1, "one");
@@ -186,7 +187,7 @@ fn a_repeated_qos2_publish_is_delivered_once() {
     publish(&mut publisher, 1, 2, "two");
     for id in [1, 2] {
         publisher.send(&wire::ack(6, id));
-        assert_eq!(publisher.acknowledged(AckKind::Pubcomp, id), 0);
+        assert_eq!(publisher.wait_for_ack(AckKind::Pubcomp, id), 0);
     }
     publish(&mut publisher, 0, 1, "three");
     assert_eq!(payloads(&mut subscriber, 3), ["one", "two", "three"]);

@@ -10,8 +10,9 @@ use crate::services::services;
 use crate::support::wire::QOS_1;
 use crate::support::{Client, Connect, Level, Start, wire};
 
-/// IN-8: a CONNECT completes only when the node has read its claim from the log, so publishers must
-/// pause before the node's buffer is full. The test suspends Redis to stall routing.
+/// IN-8: a CONNECT completes only when the node has read its claim from the log. A node stops
+/// reading the log when its buffer of unrouted messages is full, so publishers must pause before
+/// that happens. The test suspends Redis to stall routing.
 #[test]
 fn clients_can_connect_while_routing_is_behind() {
     if services().is_none() {
@@ -66,5 +67,6 @@ async fn an_overloaded_node_pauses_the_publishers_of_other_nodes() {
         is_paused()
     })
     .await;
-    wait_until("the request to expire during the overload", async || !is_paused()).await;
+    // A pause request expires even if the node that made it is still overloaded.
+    wait_until("the pause request to expire", async || !is_paused()).await;
 }

@@ -104,7 +104,7 @@ fn check_node_without_kafka(block: impl Fn(&Partition), unblock: impl Fn(&Partit
     let mut publisher_b = Client::connect(&partition.a, &publisher);
     assert!(publisher_b.session_present);
     publisher_b.send(&wire::publish(publisher_b.level, QOS_1 | DUP, "t", 7, &[], "2"));
-    assert_eq!(publisher_b.acknowledged(AckKind::Puback, 7) & 0x80, 0);
+    assert_eq!(publisher_b.wait_for_ack(AckKind::Puback, 7) & 0x80, 0);
     let mut received = vec![next_new(&mut new)];
     publisher_a.publish("t", "4", 1);
     while received.last().is_some_and(|last| last != "4") {
@@ -201,9 +201,9 @@ fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     let publish = |flags, id, payload| wire::publish(Level::V5, flags, "t", id, &[], payload);
     let exchange = |client: &mut Client, flags, payload| {
         client.send(&publish(flags, 7, payload));
-        client.acknowledged(AckKind::Pubrec, 7);
+        client.wait_for_ack(AckKind::Pubrec, 7);
         client.send(&wire::ack(6, 7));
-        client.acknowledged(AckKind::Pubcomp, 7);
+        client.wait_for_ack(AckKind::Pubcomp, 7);
     };
     let publisher = Connect::v5("publisher").persistent();
     let without_resend = Connect::v5("without_resend").persistent();
@@ -212,7 +212,7 @@ fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     partition.kafka.block();
     let retained = wire::publish(Level::V5, QOS_1 | RETAIN, "kept", 9, &[], "old");
     old.send(&wire::concat(&[&retained, &publish(4, 7, "once"), &publish(2, 8, "late")]));
-    old_other.send(&publish(4, 7, "forgotten"));
+    old_other.send(&publish(4, 7, "not resent"));
     let mut new = Client::connect(&partition.a, &publisher);
     let mut new_other = Client::connect(&partition.a, &without_resend);
     assert!(new.session_present && new_other.session_present);
@@ -224,7 +224,7 @@ fn late_publishes_neither_duplicate_qos_2_nor_replace_retained_messages() {
     // delivered, because QoS 1 allows duplicates.
     let mut late = payloads(&mut watcher, 2);
     late.sort();
-    assert_eq!(late, ["forgotten", "late"]);
+    assert_eq!(late, ["late", "not resent"]);
     exchange(&mut new, 4, "next");
     exchange(&mut new_other, 4, "another");
     assert_eq!(payloads(&mut watcher, 2), ["next", "another"]);

@@ -13,8 +13,9 @@ use crate::support::{Broker, Client, Connect, Start};
 /// How long the broker admits messages while Redis is unavailable.
 const GRACE: Duration = Duration::from_secs(30);
 
-/// Disables token leasing, so each PUBLISH takes one token from Redis.
-fn start(windows: &str) -> Start {
+/// Options for a broker with a quota, given as `messages:seconds`. Token leasing is disabled, so
+/// each PUBLISH takes one token from Redis.
+fn quota_options(windows: &str) -> Start {
     Start::new()
         .default_timeouts()
         .env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true)
@@ -25,7 +26,7 @@ fn start(windows: &str) -> Start {
 }
 
 fn start_with_redis(redis: u16) -> Broker {
-    start("100000:1").env("REDIS_HOST", "127.0.0.1").env("REDIS_PORT", redis).start()
+    quota_options("100000:1").env("REDIS_HOST", "127.0.0.1").env("REDIS_PORT", redis).start()
 }
 
 fn degraded_messages(broker: &Broker) -> f64 {
@@ -149,12 +150,12 @@ fn the_quota_survives_a_redis_failover() {
     let mut master = RedisServer::start();
     let replica = RedisServer::replica_of(&master);
     let sentinel = Sentinel::of(&master);
-    let start = start(&format!("{BUDGET}:86400"))
+    let options = quota_options(&format!("{BUDGET}:86400"))
         .env("REDIS_CONNECTION_TYPE", "sentinel")
         .env("REDIS_MASTER", "queues")
         .env("REDIS_SENTINELS", format!("127.0.0.1:{}", sentinel.port()))
         .allow_log("throughput quota exceeded");
-    let broker = start.start();
+    let broker = options.start();
     let mut client = Client::connect(&broker, &Connect::v5("p"));
     let mut admitted = (0..BUDGET / 2).filter(|_| admits(&mut client)).count();
     assert_eq!(admitted, BUDGET / 2);

@@ -81,7 +81,7 @@ impl Factory for OnRedis {
 }
 
 suite! { OnRedis;
-    messages_sent_before_a_crash_are_duplicates_after_a_clean_restart
+    messages_sent_before_a_crash_still_get_dup_after_a_second_restart
     a_new_incarnation_empties_the_queue
     the_replay_restores_a_queue_lost_in_a_crash
     each_message_is_added_once

@@ -180,7 +180,7 @@ async fn an_acknowledgement_waits_until_the_acl_allows_all_its_writes() {
 }
 
 /// Redis does not undo the writes of a failed script. So each retry of a failed append script would
-/// add the message again.
+/// add the message again. `append` therefore returns `Appended::NoQueue` instead of an error.
 #[tokio::test]
 async fn a_script_that_fails_after_a_write_is_not_repeated() {
     let server = RedisServer::start();

@@ -103,7 +103,8 @@ async fn repeated_writes_restore_the_sequence_numbers() {
     let records = records(std::slice::from_ref(&queue), 0, 10);
     append(&*first.queues(), &records).await;
     append(&*queues, &records).await;
-    // The dispatcher also sends appends without entries, to remove messages from other queues.
+    // An empty append must not affect the replay. The dispatcher sends one when a write only has to
+    // remove moved messages from their old queues.
     let empty = QueueAppend { queue: queue.clone(), incarnation: 1, entries: Vec::new() };
     queues.append(vec![empty]).await.unwrap();
     let before = all(&*queues, &queue).await;

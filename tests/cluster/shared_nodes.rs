@@ -51,8 +51,8 @@ fn a_backlog_is_distributed_to_members_on_every_node() {
     received.collect(&mut members, 2 * (BACKLOG + 200));
     received.assert_no_duplicates();
     received.assert_order();
-    for node in 0..3 {
-        assert!(received.count_of(node) > 0, "member {node} got nothing");
+    for index in 0..3 {
+        assert!(received.count_of(index) > 0, "member {index} got nothing");
     }
 }
 
@@ -71,7 +71,7 @@ fn unacknowledged_messages_go_to_members_on_other_nodes() {
         let sent: Vec<_> = (0..6).map(|_| a.expect_publish()).collect();
         let started = sent.iter().find(|publish| publish.qos == 2).unwrap();
         a.send(&wire::ack(5, started.id));
-        a.acknowledged(AckKind::Pubrel, started.id);
+        a.wait_for_ack(AckKind::Pubrel, started.id);
         let mut members = [Client::connect(&nodes[1], &member("b"))];
         members[0].subscribe("$share/g/+/x", 2);
         a.reset();
@@ -85,7 +85,7 @@ fn unacknowledged_messages_go_to_members_on_other_nodes() {
             received.assert_no_duplicates();
         } else {
             let mut a = Client::connect(&nodes[1], &member("a"));
-            a.acknowledged(AckKind::Pubrel, started.id);
+            a.wait_for_ack(AckKind::Pubrel, started.id);
             a.send(&wire::ack(7, started.id));
             for _ in 0..5 {
                 assert!(a.recv_and_ack().dup);

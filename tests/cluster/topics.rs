@@ -133,9 +133,9 @@ async fn log_records_are_deleted_when_no_node_needs_them() {
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         }
-        // A new node starts at the first record. Its startup fails once that record has been
-        // deleted. Each successful start delays the deletion for a while, which is why the attempts
-        // are spaced out.
+        // `late` has its own consumer name, so it finds no commit and starts at the first record.
+        // Its startup fails once that record has been deleted. Each successful start delays the
+        // deletion for a while, which is why the attempts are spaced out.
         let opened = open(&late).await;
         last = Instant::now();
         match opened {
@@ -173,7 +173,7 @@ async fn log_records_are_kept_for_a_node_that_joins_before_their_deletion() {
         ..settings.clone()
     };
     let other = open(&from_start("other")).await.unwrap();
-    // No event shows that a deletion was skipped.
+    // Sleep until the deletion is overdue, because a skipped deletion has no event to wait for.
     tokio::time::sleep(settings.log_retention + Duration::from_secs(1)).await;
     let third = open(&from_start("third")).await.expect("the first record still exists");
     drop(consumer);

@@ -66,6 +66,6 @@ COPY --chmod=755 <<'SH' /usr/local/bin/cargo
 #!/bin/sh
 set -e
 [ "$*" = "build --profile dist --locked --features kafka-tls,postgresql" ]
-[ ! -e target/dist/sluice ] || echo "the dependencies are compiled"
+[ ! -e target/dist/sluice ] || echo "reusing the compiled dependencies"
 install -D /usr/local/bin/prebuilt-sluice target/dist/sluice
 SH

@@ -26,7 +26,7 @@ pub(crate) fn image() {
         docker build --progress plain --tag changed $copy 2>&1
         docker image rm changed
         rm -r $copy");
-    assert!(output.contains("the dependencies are compiled"), "{output}");
+    assert!(output.contains("reusing the compiled dependencies"), "{output}");
 }
 
 /// OpenShift assigns an arbitrary user, and often a root file system that is read-only.

@@ -1,5 +1,6 @@
 //! Kills the broker under load, removes unsynced data, starts it again, and checks all acknowledged
-//! messages at the end.
+//! messages at the end. The *shim* (`lost_writes.c`) is a library that is preloaded into the broker
+//! to record its writes and syncs.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;

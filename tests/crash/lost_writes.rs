@@ -330,10 +330,10 @@ fn undo(path: &Path, changes: &[(u64, &Written)], loss: Loss, random: &mut Rando
         },
     };
     let file = OpenOptions::new().write(true).open(path).unwrap();
-    let mut states: HashMap<u64, u64> = HashMap::new();
+    let mut first_lost_by_sector: HashMap<u64, u64> = HashMap::new();
     for (position, written) in changes.iter().rev() {
         for sector in written.sectors() {
-            if *states.entry(sector).or_insert_with(&mut lost_from) > *position {
+            if *first_lost_by_sector.entry(sector).or_insert_with(&mut lost_from) > *position {
                 continue;
             }
             let from = written.at.max(sector * SECTOR);

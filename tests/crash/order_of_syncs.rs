@@ -53,13 +53,13 @@ fn the_log_is_synced_before_the_acknowledgement_is_sent() {
     disk.trace();
     let before = disk.syncs();
     publisher.send(&wire::publish(publisher.level, QOS_1, "t", 0x4142, &[], "the first message"));
-    publisher.acknowledged(AckKind::Puback, 0x4142);
+    publisher.wait_for_ack(AckKind::Puback, 0x4142);
     assert!(disk.syncs() > before, "the shim saw no fdatasync of the log");
     publisher.send(&wire::publish(publisher.level, QOS_2, "t", 0x4344, &[], "the second message"));
-    publisher.acknowledged(AckKind::Pubrec, 0x4344);
+    publisher.wait_for_ack(AckKind::Pubrec, 0x4344);
     let released = disk.journal().len();
     publisher.send(&wire::ack(6, 0x4344));
-    publisher.acknowledged(AckKind::Pubcomp, 0x4344);
+    publisher.wait_for_ack(AckKind::Pubcomp, 0x4344);
 
     let journal = disk.journal();
     assert_synced_before(&journal, b"the first message", &[0x40, 2, 0x41, 0x42]);

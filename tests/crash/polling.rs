@@ -13,7 +13,8 @@ use crate::support::{AckKind, Broker, Client, Connect, Level, Packet, Start, Wil
 /// After ten seconds of silence, a connection is woken anyway, which would hide a missed event.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// With a long group commit, the log polls even on a busy machine.
+/// The log thread polls the sockets only if syncs take less time than the group commit interval. A
+/// long interval ensures this even on a busy machine.
 fn start(start: Start) -> Option<Broker> {
     on_lossy_disk(start.env("STORAGE_EMBEDDED_GROUP_COMMIT_MS", 20)).map(Start::start)
 }
@@ -29,7 +30,7 @@ struct SteadyLoad {
 }
 
 impl SteadyLoad {
-    /// Returns once the log is polling.
+    /// Returns once the log thread is polling the sockets.
     fn start(broker: &Broker) -> Self {
         let connect = |number| Client::connect(broker, &Connect::v311(format!("steady-{number}")));
         let mut clients: Vec<Client> = (0..5).map(connect).collect();
@@ -46,7 +47,7 @@ impl SteadyLoad {
         });
         let load = Self { is_running, thread: Some(thread) };
         let before = polled_reads(broker);
-        broker.eventually("the log polls", |broker| polled_reads(broker) > before + 20.0);
+        broker.eventually("polling starts", |broker| polled_reads(broker) > before + 20.0);
         load
     }
 }
@@ -135,7 +136,7 @@ fn polling_ends_with_the_load() {
     let mut client = Client::connect(&broker, &Connect::v5("waits"));
     for _ in 0..2 {
         drop(SteadyLoad::start(&broker));
-        broker.eventually("the log no longer polls", |broker| {
+        broker.eventually("polling stops", |broker| {
             let before = polled_reads(broker);
             (0..5).for_each(|_| assert_eq!(client.publish("t", "", 1), 0));
             polled_reads(broker) == before
@@ -155,7 +156,7 @@ fn pings_are_answered_while_a_polling_log_waits_for_the_disk() {
     client.send(&wire::PINGREQ);
     assert!(matches!(client.recv_within(EVENT_TIMEOUT), Some(Packet::Pingresp)));
     disk.set_sync_delay_us(0);
-    client.acknowledged(AckKind::Puback, 1);
+    client.wait_for_ack(AckKind::Puback, 1);
 }
 
 #[test]

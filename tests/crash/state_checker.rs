@@ -30,7 +30,8 @@ pub(crate) struct StateChecker {
     /// The acknowledged state.
     retained: BTreeMap<usize, usize>,
     filters: BTreeSet<usize>,
-    /// Whether the subscription to `end` was acknowledged. A crash can interrupt the first attempt.
+    /// Whether the subscription to the topic `end` was acknowledged. A crash can interrupt the
+    /// first attempt. `check_filters` publishes to this topic to mark the end of its messages.
     has_end_filter: bool,
     /// The last change, if it was not acknowledged. It may or may not have been made.
     pending: Option<StateChange>,

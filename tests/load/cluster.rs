@@ -1,5 +1,5 @@
-//! The cluster under test: three nodes with their default settings, one Kafka, and one Redis with a
-//! journal (append-only file). Each of them can be killed, stopped, paused and restarted.
+//! The cluster under test: three nodes with their default settings, one Kafka, and one Redis with
+//! an append-only file (AOF). Each of them can be killed, stopped, paused and restarted.
 
 use std::fs::{self, OpenOptions};
 use std::io::{Read, Write};
@@ -69,7 +69,7 @@ impl Cluster {
         // Kafka accepts a restarted broker only after the session of its predecessor has expired,
         // which takes two minutes with the defaults of `tests/services`.
         let session = "broker.session.timeout.ms=6000";
-        // `truncate_redis_aof` needs timestamps in the journal.
+        // `truncate_redis_aof` needs timestamps in the AOF.
         let time = "aof-timestamp-enabled=yes";
         let options =
             ["--kafka-jvm", "default", "--kafka-property", session, "--redis-option", time];
@@ -236,12 +236,12 @@ impl Cluster {
 
     /// Deletes the data of a killed Redis.
     pub(crate) fn empty_redis(&self) {
-        fs::remove_dir_all(self.journal()).unwrap();
+        fs::remove_dir_all(self.aof_folder()).unwrap();
     }
 
-    /// Removes the last one to two seconds from the journal of a killed Redis, as a power cut does.
+    /// Removes the last one to two seconds from the AOF of a killed Redis, as a power cut does.
     pub(crate) fn truncate_redis_aof(&self) {
-        let manifest = self.journal().join("appendonly.aof.manifest");
+        let manifest = self.aof_folder().join("appendonly.aof.manifest");
         loop {
             let mut command = Command::new("redis-check-aof");
             command.arg("--truncate-to-timestamp").arg((self.redis_killed_at - 2).to_string());
@@ -250,19 +250,19 @@ impl Cluster {
             if output.status.success() {
                 return;
             }
-            // Redis was rewriting the journal, and began a new file after the point of the cut.
+            // Redis was rewriting the AOF, and began a new file after the point of the cut.
             // Only the last file can be truncated, so remove the newest one and try again.
             let report = String::from_utf8_lossy(&output.stdout);
             assert!(report.contains("it is not the last file"), "{report}");
             let files = fs::read_to_string(&manifest).unwrap();
             let (older, newest) = files.trim_end().rsplit_once('\n').unwrap();
             let newest = newest.split(' ').nth(1).unwrap();
-            fs::remove_file(self.journal().join(newest)).unwrap();
+            fs::remove_file(self.aof_folder().join(newest)).unwrap();
             fs::write(&manifest, format!("{older}\n")).unwrap();
         }
     }
 
-    fn journal(&self) -> PathBuf {
+    fn aof_folder(&self) -> PathBuf {
         self.services.folder().join("redis1/appendonlydir")
     }
 

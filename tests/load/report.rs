@@ -112,7 +112,7 @@ impl Report {
             (self.missing > 0, format!("the wildcard subscriber missed {} messages", self.missing)),
             (self.sessions_lost > 0, format!("{} sessions were lost", self.sessions_lost)),
             (self.recovery.is_none(), "latency did not return to normal".to_owned()),
-            (self.extra_clients_waiting, "the additional clients did not recover".to_owned()),
+            (self.extra_clients_waiting, "idle or wildcard clients did not recover".to_owned()),
             (self.disconnected > 0, format!("{} clients cannot connect", self.disconnected)),
             (
                 self.refused_after_recovery > 0,

@@ -46,7 +46,7 @@ pub(crate) struct Shared {
     refusals: Mutex<Vec<Refusal>>,
     /// Messages per second of all publishers together.
     rate: AtomicU32,
-    /// How many times all clients had to reconnect.
+    /// Counts the calls to `reconnect_all`. A client reconnects when this number changes.
     reconnects: AtomicU32,
     /// All clients connect to the node at this offset from their initial one.
     node_offset: AtomicUsize,

@@ -253,8 +253,8 @@ impl TestBed {
         report.start_timed_out |= Instant::now() >= deadline;
     }
 
-    /// Returns the time from the end of the fault until latency is back to normal and all clients
-    /// are being served.
+    /// Returns the time from the end of the fault until latency is back to normal and all nodes
+    /// accept clients. Also waits for the additional clients, but does not count that time.
     fn await_recovery(&mut self, end: Ticks, limit: Ticks, report: &mut Report) -> Option<Ticks> {
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {

@@ -102,9 +102,9 @@ async fn inject_fault(sim: &Simulation, running: &Running, rng: &mut Rng) {
                 1 => disk.sim().fail_syncs(rng.between(1, 3)),
                 2 => disk.sim().fail_write_after(rng.below(4000)),
                 3 => {
-                    disk.sim().limit(Some(0));
+                    disk.sim().limit_space(Some(0));
                     drop(timeout(duration, running.power.lost()).await);
-                    disk.sim().limit(None);
+                    disk.sim().limit_space(None);
                 }
                 4 => {
                     disk.database().fail(true);

@@ -168,11 +168,11 @@ impl Host {
         let Running { node, backend, power } = running;
         let stopped_storage = match backend {
             NodeStorage::Disk(disk, embedded) => {
-                let Image { disk: left, database } = disk.cut_power_and_take_image();
+                let Image { disk, database } = disk.cut_power_and_take_image();
                 // The engine still writes when it is dropped, but only to the old disk, not to the
                 // saved image.
                 drop(embedded);
-                StoppedStorage::Disk(left, Arc::new(database))
+                StoppedStorage::Disk(disk, Arc::new(database))
             }
             NodeStorage::Memory(memory) => {
                 power.cut();

@@ -160,7 +160,7 @@ impl CrashableDisk {
         self.sim().fail_writes(0);
         self.sim().fail_syncs(0);
         self.sim().fail_write_after(u64::MAX);
-        self.sim().limit(None);
+        self.sim().limit_space(None);
         self.database().fail(false);
     }
 

@@ -229,6 +229,8 @@ impl Subscriber {
         }
         self.had_session = true;
         self.exchanges.start_connection();
+        // If the client was unsubscribed from the group during its previous connection, the broker
+        // may have returned its unacknowledged messages to the group, and then won't resend them.
         if std::mem::replace(&mut self.was_outside_group, self.is_outside_group) {
             self.sim.history.lock().sessions[self.session].reconnects_after_exit += 1;
             self.exchanges.forget_returnable();

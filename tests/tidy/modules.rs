@@ -116,14 +116,14 @@ pub(crate) fn import_cycles(files: &[Source], folder: &str) -> Vec<String> {
 
 /// The first segment of an import path, or of each path in a group such as `{a, b::c}`.
 fn names(path: &str) -> Vec<&str> {
-    let name = |path: &'_ str| path.find(|c| !is_identifier_char(c)).unwrap_or(path.len());
-    let Some(group) = path.strip_prefix('{') else { return vec![&path[..name(path)]] };
+    let name_len = |path: &'_ str| path.find(|c| !is_identifier_char(c)).unwrap_or(path.len());
+    let Some(group) = path.strip_prefix('{') else { return vec![&path[..name_len(path)]] };
     let (mut found, mut depth, mut from) = (Vec::new(), 0, 0);
     for (offset, character) in group.char_indices() {
         match character {
             ',' | '}' if depth == 0 => {
                 let path = group[from..offset].trim_start();
-                found.push(&path[..name(path)]);
+                found.push(&path[..name_len(path)]);
                 from = offset + 1;
                 if character == '}' {
                     break;

@@ -79,7 +79,7 @@ pub(crate) fn machine_specific(path: &str, text: &str) -> Vec<String> {
     for (index, line) in text.lines().enumerate() {
         let location = format!("{path}:{}", index + 1);
         for (head, tail) in folders {
-            if absolute(line, &format!("{head}{tail}")) {
+            if contains_absolute_path(line, &format!("{head}{tail}")) {
                 errors.push(format!("{location}: a machine-specific path"));
             }
         }
@@ -93,7 +93,8 @@ pub(crate) fn machine_specific(path: &str, text: &str) -> Vec<String> {
         if path.ends_with("Cargo.lock") && source.is_some_and(|from| !from.starts_with(official)) {
             errors.push(format!("{location}: a crate that is not from crates.io"));
         }
-        errors.extend(line.split("://").skip(1).filter(|host| is_private(host)).map(|host| {
+        let hosts = line.split("://").skip(1);
+        errors.extend(hosts.filter(|host| is_machine_specific_host(host)).map(|host| {
             let host: String = host.chars().take(30).collect();
             format!("{location}: a machine-specific host or IP address: {host}")
         }));
@@ -101,7 +102,7 @@ pub(crate) fn machine_specific(path: &str, text: &str) -> Vec<String> {
     errors
 }
 
-fn absolute(line: &str, folder: &str) -> bool {
+fn contains_absolute_path(line: &str, folder: &str) -> bool {
     line.match_indices(folder).any(|(offset, _)| {
         let before = line[..offset].chars().next_back();
         !before.is_some_and(|c| {
@@ -112,12 +113,12 @@ fn absolute(line: &str, folder: &str) -> bool {
 
 /// Whether `rest`, the text after `://`, begins with a host name that has a private suffix, or with
 /// an IP address other than those of the local machine.
-fn is_private(rest: &str) -> bool {
+fn is_machine_specific_host(rest: &str) -> bool {
     let host: &str = rest.split(['/', ':', '"', '\'', '`', ' ', ')', '>']).next().unwrap_or(rest);
     let parts: Vec<&str> = host.split('.').collect();
-    let number = parts.len() == 4 && parts.iter().all(|part| part.parse::<u8>().is_ok());
+    let is_ipv4 = parts.len() == 4 && parts.iter().all(|part| part.parse::<u8>().is_ok());
     let private = ["internal", "local", "lan", "corp", "intranet"];
-    (number && !host.starts_with("127.") && host != "0.0.0.0")
+    (is_ipv4 && !host.starts_with("127.") && host != "0.0.0.0")
         || (parts.len() > 1 && private.iter().any(|suffix| parts.last() == Some(suffix)))
 }
 

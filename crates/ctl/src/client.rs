@@ -284,7 +284,8 @@ mod tests {
     }
 
     /// Without a timeout, `sluice backup` waits forever on a dead connection. But a healthy cluster
-    /// may be silent for three periods of one minute plus `redis.replica-lag-ms` (5 s).
+    /// sends nothing while the backup waits for all nodes to commit. It waits up to three times,
+    /// each for at most 65 s (one minute plus the default `redis.replica-lag-ms`).
     #[test]
     fn reads_time_out_later_than_the_waits_of_a_cluster_backup() {
         let timeout = agent(None).unwrap().config().timeout_per_read();

@@ -75,7 +75,7 @@ fn log_in(client: &mut Client, args: LoginArgs, output: &Output) -> Result<()> {
         None => read_password(&format!("Password for {} at {}", args.username, client.url()))?,
     };
     client.log_in(&args.username, &password)?;
-    output.done(&format!("logged in to {}", client.url()))
+    output.notice(&format!("logged in to {}", client.url()))
 }
 
 fn status(client: &mut Client, output: &Output) -> Result<()> {
@@ -138,13 +138,13 @@ fn nodes(client: &mut Client, command: NodesCommand, output: &Output) -> Result<
             let path = format!("/api/nodes/{}/drain?force={force}", escape(&node));
             client.post(&path, &json!({}))?;
             match no_wait {
-                true => output.done("draining"),
+                true => output.notice("draining"),
                 false => wait_until_drained(client, &node, output),
             }
         }
         NodesCommand::Resume { node } => {
             client.post(&format!("/api/nodes/{}/resume", escape(&node)), &json!({}))?;
-            output.done("resumed")
+            output.notice("resumed")
         }
     }
 }
@@ -158,10 +158,10 @@ fn wait_until_drained(client: &mut Client, name: &str, output: &Output) -> Resul
         let mut nodes = overview["nodes"].as_array().into_iter().flatten();
         let draining = nodes.find(|node| node["nodeId"] == name && node["draining"] == true);
         match draining.and_then(|node| node["connections"].as_u64()) {
-            Some(0) => return output.done("drained"),
+            Some(0) => return output.notice("drained"),
             Some(left) => {
                 if last_shown.replace(left) != Some(left) {
-                    output.done(&format!("clients left: {left}"))?;
+                    output.notice(&format!("clients left: {left}"))?;
                 }
                 polls_without_draining = 0;
             }
@@ -182,11 +182,11 @@ fn clients(client: &mut Client, command: ClientsCommand, output: &Output) -> Res
         }
         ClientsCommand::Disconnect { client_id } => {
             client.delete("/api/client-session/disconnect", &[("clientId", &client_id)])?;
-            output.done("disconnected")
+            output.notice("disconnected")
         }
         ClientsCommand::Remove { client_id } => {
             client.delete("/api/client-session/remove", &[("clientId", &client_id)])?;
-            output.done("session removed")
+            output.notice("session removed")
         }
     }
 }
@@ -244,7 +244,7 @@ fn list_all(
         match page["nextCursor"].as_str() {
             Some(next) => cursor = Some(next.to_owned()),
             None if has_printed_titles => return Ok(()),
-            None => return output.done("none found"),
+            None => return output.notice("none found"),
         }
     }
 }
@@ -404,7 +404,7 @@ fn retained(client: &mut Client, command: RetainedCommand, output: &Output) -> R
         }
         RetainedCommand::Delete { topic } => {
             client.delete("/api/retained-msg", &[("topicName", &topic)])?;
-            output.done("deleted")
+            output.notice("deleted")
         }
     }
 }
@@ -503,7 +503,7 @@ fn credentials(client: &mut Client, command: CredentialsCommand, output: &Output
         CredentialsCommand::Delete { name } => {
             let credential = client.get(PATH, &[("name", &name)])?;
             client.delete(&format!("{PATH}/{}", text(&credential["id"])), &[])?;
-            output.done("deleted")
+            output.notice("deleted")
         }
     }
 }

@@ -49,11 +49,11 @@ pub(crate) fn integrations(
         }
         IntegrationsCommand::Pause { name } => {
             post_action(client, &name, "/pause", &json!({}))?;
-            output.done("paused")
+            output.notice("paused")
         }
         IntegrationsCommand::Resume { name } => {
             post_action(client, &name, "/resume", &json!({}))?;
-            output.done("resumed")
+            output.notice("resumed")
         }
         IntegrationsCommand::Restart { name } => {
             let integration = find(client, &name)?;
@@ -61,17 +61,17 @@ pub(crate) fn integrations(
                 return Err(CtlError::Other(format!("{name} is paused: use `resume` instead")));
             }
             client.post(&path_of(&integration), &json!({}))?;
-            output.done("restarted")
+            output.notice("restarted")
         }
         IntegrationsCommand::Rewind { name, since_ms } => {
             post_action(client, &name, "/rewind", &json!({ "since": since_ms }))?;
-            output.done("rewound")
+            output.notice("rewound")
         }
         IntegrationsCommand::DeadLetters(args) => dead_letters(client, &args, output),
         IntegrationsCommand::Delete { name } => {
             let path = path_of(&find(client, &name)?);
             client.delete(&path, &[])?;
-            output.done("deleted")
+            output.notice("deleted")
         }
     }
 }
@@ -300,7 +300,7 @@ fn dead_letters(client: &mut Client, args: &DeadLettersArgs, output: &Output) ->
     }
     if args.delete {
         client.delete(&format!("{path}{query}"), &[])?;
-        return output.done("deleted");
+        return output.notice("deleted");
     }
     match letter {
         Some(letter) => output.value(&letter, |output| show_dead_letter(&letter, output)),

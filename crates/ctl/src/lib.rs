@@ -36,7 +36,8 @@ pub fn run(args: CtlArgs) -> ExitCode {
     let output = Output::new(args.json);
     let result = execute(args, &output);
     let Err(error) = result else { return ExitCode::SUCCESS };
-    // An error can quote the response of an integration's target.
+    // Escape control characters, because an error can contain untrusted text, for example from an
+    // integration's target.
     let lines: Vec<_> = error.to_string().lines().map(printable).collect();
     // Ignore a write error: the exit code still reports the failure.
     let _written = writeln!(std::io::stderr(), "sluice ctl: {}", lines.join("\n"));

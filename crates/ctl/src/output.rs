@@ -27,8 +27,8 @@ impl Output {
         Ok(writeln!(io::stdout(), "{}", printable(text))?)
     }
 
-    /// Prints a success message, except in JSON mode, where scripts rely on the exit code.
-    pub(crate) fn done(&self, text: &str) -> Result<(), CtlError> {
+    /// Prints a status message, except in JSON mode, where scripts rely on the exit code.
+    pub(crate) fn notice(&self, text: &str) -> Result<(), CtlError> {
         if self.json { Ok(()) } else { self.line(text) }
     }
 

@@ -29,11 +29,11 @@ pub(crate) fn blocks(client: &mut Client, command: BlocksCommand, output: &Outpu
             let body =
                 json!({ "type": block_type(&block), "value": block.value, "description": reason });
             client.post(PATH, &body)?;
-            output.done("blocked")
+            output.notice("blocked")
         }
         BlocksCommand::Delete(block) => {
             client.delete(PATH, &[("type", &block_type(&block)), ("value", &block.value)])?;
-            output.done("unblocked")
+            output.notice("unblocked")
         }
     }
 }
@@ -74,11 +74,11 @@ pub(crate) fn accounts(
             let role = role.to_uppercase();
             client
                 .post(PATH, &json!({ "username": username, "password": password, "role": role }))?;
-            output.done("saved")
+            output.notice("saved")
         }
         AccountsCommand::Delete { username } => {
             client.delete(&format!("{PATH}/{}", escape(&username)), &[])?;
-            output.done("deleted")
+            output.notice("deleted")
         }
     }
 }

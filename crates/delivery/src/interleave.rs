@@ -2,6 +2,9 @@
 //! dispatchers. Shuttle, a library for concurrency testing, chooses which thread continues
 //! whenever one takes the outbox's lock or uses the socket. This finds lost wake-ups, writer tasks
 //! that are not started, and bytes out of order.
+//!
+//! A node has only one dispatcher. The second one here represents any other task that sends
+//! messages to the same outbox, such as a retained replay.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};

@@ -32,7 +32,7 @@ impl SendLimits<'_> {
         if copy.quota_charged || self.tokens.spend() {
             return true;
         }
-        metrics::LIMITED_TOTAL.inc();
+        metrics::LIMITED_BY_QUOTA.inc();
         false
     }
 }

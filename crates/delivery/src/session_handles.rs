@@ -223,7 +223,7 @@ impl SessionHandles {
     }
 
     /// An exclusive upper bound for all handle IDs.
-    pub fn id_end(&self) -> usize {
+    pub fn id_upper_bound(&self) -> usize {
         self.inner.read().by_id.len()
     }
 

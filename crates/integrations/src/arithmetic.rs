@@ -68,8 +68,9 @@ fn evaluate<'b, 'v>(arguments: Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, Ex
     Ok(CowVal::Owned(result?.try_into()?))
 }
 
-/// If one operand is a floating-point number and the other an integer, converts the integer. Of a
-/// signed and an unsigned integer, converts the unsigned one, unless it is too large.
+/// If one operand is a floating-point number and the other an integer, converts the integer. If one
+/// is a signed and the other an unsigned integer, converts both to `i64` if they fit, or else to
+/// `u64` if they fit.
 fn to_common_type(left: Value, right: Value) -> (Value, Value) {
     let has_float = matches!(left, Value::Float(_)) || matches!(right, Value::Float(_));
     let has_signed = matches!(left, Value::Int(_)) || matches!(right, Value::Int(_));

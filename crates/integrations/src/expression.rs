@@ -551,7 +551,8 @@ mod tests {
         assert_eq!(condition.is_true(&ExpressionContext::new(&message)), Ok(false));
     }
 
-    /// Otherwise, a condition would skip the message, and leave no dead letter to inspect.
+    /// If the condition evaluated to false instead of failing, the integration would skip the
+    /// message and leave no dead letter to inspect.
     #[test]
     fn a_condition_on_a_field_of_truncated_json_fails() {
         let message = Message { payload: r#"{"t": 2"#.into(), ..Message::default() };

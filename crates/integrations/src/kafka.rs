@@ -520,9 +520,10 @@ fn configure_idempotence(
     linger_ms: u64,
 ) -> bool {
     if config.get("enable.idempotence").is_none() {
-        // Idempotence prevents duplicates and reordering when a request is retried. If only
-        // `otherProperties` sets `acks` to `all`, it may also contain properties that librdkafka
-        // rejects for an idempotent producer, such as a `max.in.flight` above 5.
+        // Idempotence prevents duplicates and reordering when a request is retried. It requires
+        // `acks=all`. Leave it off if `otherProperties` has raised `acks` to `all` from a lower
+        // setting, because librdkafka may reject the remaining properties for an idempotent
+        // producer, such as a `max.in.flight` above 5.
         let is_enabled = acks_setting_is_all && has_acks_all(config);
         config.set("enable.idempotence", is_enabled.to_string());
     }

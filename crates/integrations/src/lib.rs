@@ -158,8 +158,8 @@ pub fn open(
     open_with(kind, ConfigReader::new(configuration, &CALLER_SETTINGS), restrictions)
 }
 
-/// Like [`open`], but tolerates the mistakes that earlier builds accepted, so that an upgrade does
-/// not stop an integration that works.
+/// Like [`open`], but for settings that were loaded from storage. Skips the checks that earlier
+/// builds did not have, so that an upgrade does not stop a working integration.
 pub fn open_stored(
     kind: &str,
     configuration: &Value,

@@ -103,9 +103,9 @@ pub const DEFAULT_TOPIC_ALIASES: usize = 10;
 
 /// The largest configurable size of a DEVICE queue (DEV-5). A higher value aborts startup.
 pub const QUEUE_MESSAGES_MAX: usize = 100_000_000;
-/// Bytes in one log batch. A full batch is appended, and a new one starts.
+/// Bytes in one batch (one log record). A full batch is appended, and a new one starts.
 pub const BATCH_BYTES: usize = 256 * KB;
-/// Messages in one log batch. See [`BATCH_BYTES`].
+/// Messages in one batch (one log record). See [`BATCH_BYTES`].
 pub const BATCH_MESSAGES: usize = 1024;
 /// Bytes in one read from a socket.
 pub const READ_CHUNK_BYTES: usize = 64 * KB;

@@ -101,6 +101,7 @@ impl LoadReport {
         let per_second = |count: u64| count as f64 / args.secs as f64;
         let expected = expected_messages(run, &totals);
         let lost = expected.saturating_sub(totals.received);
+        // In the names of the counters, `window` means the measurement period, not `--window`.
         let accepted = if args.qos > 0 { totals.acked_window } else { totals.sent_window };
         let churn = args.pattern == Pattern::Churn;
         let delivered = if churn { totals.cycles_window } else { totals.received_window };

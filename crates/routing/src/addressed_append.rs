@@ -2,7 +2,7 @@
 //! the dispatcher does not match it against subscriptions.
 //!
 //! Shared subscriptions use such copies to record which member gets a message, and to move messages
-//! between queues. They also record which messages the rate limit for DEVICE queues
+//! between queues. Addressed copies also record which messages the rate limit for DEVICE queues
 //! (`mqtt.rate-limits.device-persisted-messages`) has refused, so that a replay of the log refuses
 //! the same ones.
 

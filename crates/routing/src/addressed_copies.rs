@@ -88,7 +88,7 @@ impl Dispatcher {
             for (index, copy) in copies.iter().enumerate() {
                 let message = MessageRef::new(Arc::clone(messages), index);
                 let is_valid = match &copy.origin {
-                    CopyOrigin::Retained => self.is_newest_retained(&message),
+                    CopyOrigin::RetainedOrImported => self.is_newest_retained(&message),
                     CopyOrigin::Decided(decision) => decisions.is_first(decision, *position),
                     CopyOrigin::Moved(moved_from) => {
                         self.may_move_from(&moved_from.from, *position)
@@ -107,7 +107,7 @@ impl Dispatcher {
                     self.record_return(&message, moved_from);
                     add_removal(&mut removals, moved_from);
                 }
-                live |= copy.origin != CopyOrigin::Retained;
+                live |= copy.origin != CopyOrigin::RetainedOrImported;
                 entries.push(QueueEntry {
                     source: SourceId {
                         incarnation: batch.incarnation,

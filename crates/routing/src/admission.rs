@@ -70,7 +70,7 @@ impl QueueAdmission {
             let (position, _) = source_of(batch, copy);
             let group = copy.group.unwrap_or(client);
             let decision = GroupDecision { position, index: copy.index, group };
-            if !copy.is_queued() {
+            if !copy.is_queueable() {
                 admitted.push(copy.clone());
             } else if decisions.is_decided(&decision) {
                 // Refused before a restart.
@@ -165,7 +165,7 @@ impl Dispatcher {
             }
             let SessionSnapshot { persistent, application, .. } = handle.snapshot();
             if persistent && !application {
-                let queued = recipient.copies.iter().filter(|copy| copy.is_queued());
+                let queued = recipient.copies.iter().filter(|copy| copy.is_queueable());
                 copies.extend(queued.map(|copy| (copy.item, copy.index)));
             }
         }
@@ -214,7 +214,7 @@ impl Dispatcher {
             let Some(handle) = handle else { continue };
             let persistent = handle.is_persistent();
             let is_charged =
-                |copy: &&MessageCopy| copy.group.is_none() && !(persistent && copy.is_queued());
+                |copy: &&MessageCopy| copy.group.is_none() && !(persistent && copy.is_queueable());
             copies += recipient.copies.iter().filter(is_charged).count() as u64;
         }
         quota.reserve_up_to(copies).await

@@ -256,6 +256,7 @@ impl ClusterRouting {
     /// Discards a copy that the session's node has refused because of a rate limit.
     pub(super) fn copy_refused(&self, client_id: &str, decision: &GroupDecision) {
         let client_id = ClientId::new(client_id);
+        // For a non-shared subscription, `group` holds the hash of the client ID.
         if decision.group != client_hash(&client_id) {
             // The refused copy was for a shared group, so this node has not kept it. A kept copy of
             // the same message belongs to another subscription, and must stay.

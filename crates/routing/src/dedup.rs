@@ -123,7 +123,7 @@ impl Deduplicator {
     }
 
     /// See [`RecentResumptions::record`].
-    pub(crate) fn record_resumption(&self, publisher: &Publisher) {
+    pub(crate) fn record_finished_exchange(&self, publisher: &Publisher) {
         self.inner.lock().resumptions.record(publisher);
     }
 

@@ -261,7 +261,7 @@ impl Dispatcher {
             // In a cluster, shared-group copies at QoS 1 and 2 go through the log, even if the
             // member has no durable queue.
             let is_stored = session.persistent || in_cluster && copy.group.is_some();
-            !copy.is_queued() || !is_stored
+            !copy.is_queueable() || !is_stored
         });
         let Some(outbox) = session.outbox else {
             if session.persistent {
@@ -607,7 +607,7 @@ impl Dispatcher {
     }
 
     fn queue_entries(&self, batch: &LogBatch, copies: &[MessageCopy]) -> Vec<QueueEntry> {
-        let queued = copies.iter().filter(|copy| copy.is_queued() && copy.group.is_none());
+        let queued = copies.iter().filter(|copy| copy.is_queueable() && copy.group.is_none());
         let mut entries = Vec::with_capacity(copies.len());
         entries.extend(queued.map(|copy| {
             let (position, publishes) = source_of(batch, copy);
@@ -666,7 +666,7 @@ impl Dispatcher {
             return Vec::new();
         }
         let is_remote = self.is_remote(handle);
-        let needs_log = |copy: &&MessageCopy| is_remote || copy.is_queued();
+        let needs_log = |copy: &&MessageCopy| is_remote || copy.is_queueable();
         let copies: Vec<&MessageCopy> =
             copies.iter().filter(|copy| copy.group.is_some()).filter(needs_log).collect();
         // A member of several groups gets a copy for each, so the copies can outgrow the original
@@ -713,7 +713,7 @@ fn has_distinct_sessions(writes: &[QueueWrite]) -> bool {
 
 /// Whether all these copies reach the client through its durable queue.
 fn all_are_queued(session: &SessionSnapshot, copies: &[MessageCopy]) -> bool {
-    session.persistent && copies.iter().all(MessageCopy::is_queued)
+    session.persistent && copies.iter().all(MessageCopy::is_queueable)
 }
 
 fn queue_of(handle: &SessionHandle, session: &SessionSnapshot) -> QueueKey {

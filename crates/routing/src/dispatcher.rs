@@ -3,7 +3,8 @@
 //!
 //! A *copy* is one message for one recipient. The dispatcher reads the log in batches of
 //! consecutive records ([`LogBatch`]). Each record is an *item*, and contains a [`Batch`] of
-//! messages from one publisher.
+//! messages from one publisher. A *pick* assigns a message of a shared group to one of the
+//! group's members or to its backlog.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -140,7 +141,7 @@ impl Dispatcher {
                 self.progress.set_pending_pick_bytes(cluster.pending_pick_bytes());
             }
             self.commit(&mut *consumer, end, &state.decisions, commits.as_mut());
-            self.group_state.held.lock().begin_requested();
+            self.group_state.held.lock().begin_next_hold();
         }
     }
 
@@ -283,7 +284,7 @@ impl Dispatcher {
         matches: &mut MatchedCopies,
         decisions: &Decisions,
     ) -> u64 {
-        matches.clear(self.session_handles.id_end());
+        matches.clear(self.session_handles.id_upper_bound());
         self.add_matches(batch, range, matches, decisions)
     }
 
@@ -372,7 +373,7 @@ impl Dispatcher {
         if let Some(handle) = self.session_handles.by_client(publisher.client_id.as_str()) {
             handle.set_finished_epoch(publisher.epoch);
         }
-        self.dedup.record_resumption(publisher);
+        self.dedup.record_finished_exchange(publisher);
     }
 
     /// Whether another node delivers messages to this session.

@@ -65,7 +65,7 @@ fn append_addressed(stores: &Stores, queue: &QueueKey, payload: &str) {
     let copies = Arc::from([AddressedCopy {
         delivery,
         subscription_ids: Arc::from([]),
-        origin: CopyOrigin::Retained,
+        origin: CopyOrigin::RetainedOrImported,
     }]);
     let (to, callback) = (queue.clone(), Arc::new(IgnoreOutcome));
     stores.log.append_addressed(to, 1, batch(payload), copies, callback, 0);
@@ -176,7 +176,7 @@ async fn only_the_log_decides_whether_an_expired_retained_copy_is_queued() {
     let copies = Arc::from([AddressedCopy {
         delivery: Delivery { qos: QoS::AtLeastOnce, retain: true },
         subscription_ids: Arc::from([]),
-        origin: CopyOrigin::Retained,
+        origin: CopyOrigin::RetainedOrImported,
     }]);
     let to = QueueKey::Device(ClientId::new("c"));
     let mut log = log_batch("replaced");
@@ -220,7 +220,7 @@ async fn the_picks_of_a_batch_are_appended_together() {
     let (end, progress) = (stores.log.end(0), Arc::clone(&dispatcher.progress));
     let task = dispatcher.start(stores.log.consumer(0).1, Vec::new());
     let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
-    routed.await.expect("the appends are concurrent: in sequence, they would take 5 s");
+    routed.await.expect("the appends are concurrent: 500 in sequence, averaging 10 ms, take 5 s");
     assert!(stores.log.end(0).offset >= end.offset + 500, "every pick is in the log");
     task.abort();
 }
@@ -257,7 +257,7 @@ async fn the_returns_of_a_batch_are_appended_together() {
     let (end, progress) = (stores.log.end(0), Arc::clone(&dispatcher.progress));
     let task = dispatcher.start(stores.log.consumer(0).1, Vec::new());
     let routed = tokio::time::timeout(Duration::from_secs(1), progress.wait_routed(end.offset));
-    routed.await.expect("the appends are concurrent: in sequence, they would take 5 s");
+    routed.await.expect("the appends are concurrent: 500 in sequence, averaging 10 ms, take 5 s");
     assert!(stores.log.end(0).offset >= end.offset + 500, "every return is in the log");
     task.abort();
 }
@@ -397,7 +397,7 @@ async fn a_group_skips_a_member_that_reserves_its_buffer_for_its_queue() {
     let (mut matches, decisions) = (MatchedCopies::default(), Decisions::default());
     for (payload_bytes, expected) in [(high / 2 + 1, 0), (1, 1)] {
         let log = log_batch(&"x".repeat(payload_bytes));
-        matches.clear(dispatcher.session_handles.id_end());
+        matches.clear(dispatcher.session_handles.id_upper_bound());
         for _ in 0..2 {
             dispatcher.add_matches(&log, 0..1, &mut matches, &decisions);
         }
@@ -561,7 +561,7 @@ async fn copies_of_a_large_message_for_two_groups_get_separate_records() {
     let message = batch(&"m".repeat(sluice_limits::BATCH_BYTES));
     let options = SubscriptionOptions::v3(QoS::AtLeastOnce);
     let mut matches = MatchedCopies::default();
-    matches.clear(dispatcher.session_handles.id_end());
+    matches.clear(dispatcher.session_handles.id_upper_bound());
     for group in [1, 2] {
         let copy = MessageCopy::new((0, 0), &message.view(0), &options);
         matches.add(member.id(), copy.for_group(group));

@@ -23,7 +23,7 @@ const APPENDING: u64 = u64::MAX;
 /// without members is removed.
 #[derive(Debug, Default)]
 pub struct GroupBacklogs {
-    /// Keyed by the group's topic filter.
+    /// Keyed by the group's complete filter, including `$share/<group>/`.
     backlogs: Mutex<BTreeMap<Arc<str>, BacklogState>>,
     /// The number of backlogs that may contain messages. It is usually 0, and then no lock is
     /// needed.

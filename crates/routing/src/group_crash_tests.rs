@@ -155,8 +155,9 @@ async fn a_message_returned_before_the_commit_is_not_returned_again() {
     assert_eq!(node.backlog_after_crash().await, 1);
 }
 
-/// The member gets the message from another member's queue, and returns it. After the crash, the
-/// dispatcher reads that move again, and finds that the member's session has ended.
+/// A message is moved from another member's queue to [`MEMBER`], which returns it. After the crash,
+/// the dispatcher replays the log record of the move, and finds that the recipient's session has
+/// ended.
 #[tokio::test(start_paused = true)]
 async fn a_replayed_move_does_not_return_a_message_again() {
     let mut node = Node::new();

@@ -865,7 +865,7 @@ impl MovePlan {
         copies
             .filter_map(|(_, copy)| match &copy.origin {
                 CopyOrigin::Moved(moved_from) => Some(moved_from.seq),
-                CopyOrigin::Retained | CopyOrigin::Decided(_) => None,
+                CopyOrigin::RetainedOrImported | CopyOrigin::Decided(_) => None,
             })
             .collect()
     }
@@ -931,7 +931,11 @@ mod tests {
         let to = Destination::backlog(QueueKey::DeviceGroup("$share/g/t".into()));
         let mut plan = MovePlan::default();
         for _ in 0..6 {
-            plan.add(to.clone(), &message, dispatcher.backlog_copy(&message, CopyOrigin::Retained));
+            plan.add(
+                to.clone(),
+                &message,
+                dispatcher.backlog_copy(&message, CopyOrigin::RetainedOrImported),
+            );
         }
         assert_eq!(plan.into_appends().len(), 3);
     }

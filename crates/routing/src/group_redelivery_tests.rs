@@ -105,7 +105,8 @@ async fn returning_messages_finishes_while_new_ones_keep_arriving() {
     append(1).await.expect("the message is stored");
     let publish = async {
         for offset in 2..100 {
-            // `return_messages` takes this fair lock per page, so a message follows each read.
+            // `return_messages` takes this lock after reading each page. The lock is fair, so the
+            // two loops alternate, and a new message arrives before the next page is read.
             let _planned = dispatcher.group_state.planned_moves.write().await;
             tokio::task::yield_now().await;
             append(offset).await.expect("the message is stored");

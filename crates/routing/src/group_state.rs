@@ -36,6 +36,7 @@ pub struct GroupState {
     pub(super) member_pacing: MemberPacing,
     pub(super) denied_topics: DeniedTopics,
     pub(super) unacknowledged_without_queue: UnacknowledgedWithoutQueue,
-    /// The total of all [`GroupReservation`](super::GroupReservation)s on this node.
+    /// The bytes that SUBSCRIBEs in progress on this node have reserved for the topic filters of
+    /// new groups. See [`GroupReservation`](super::GroupReservation).
     pub(super) reserved_filter_bytes: AtomicUsize,
 }

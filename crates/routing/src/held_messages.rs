@@ -32,6 +32,8 @@ pub(super) struct HeldMessages {
     groups: Filters,
     /// When the current hold began.
     since: Option<Instant>,
+    /// The held messages. A [`GroupDecision`] only identifies a message and its group here; no
+    /// member has been chosen yet.
     in_log_order: Vec<(GroupDecision, Arc<Batch>)>,
     /// The memory of all batches that the current hold has kept.
     bytes: usize,
@@ -48,7 +50,7 @@ impl HeldMessages {
 
     /// Begins the next hold, unless one is in progress. Holds do not overlap, so that the
     /// dispatcher can commit between them.
-    pub(super) fn begin_requested(&mut self) {
+    pub(super) fn begin_next_hold(&mut self) {
         if self.groups.is_empty() && !self.requested.is_empty() {
             self.groups = std::mem::take(&mut self.requested);
             self.since = Some(Instant::now());
@@ -105,7 +107,7 @@ mod tests {
     fn holding(filters: &[&str]) -> HeldMessages {
         let mut held = HeldMessages::default();
         filters.iter().for_each(|filter| held.request(&Arc::from(*filter)));
-        held.begin_requested();
+        held.begin_next_hold();
         held
     }
 
@@ -147,10 +149,10 @@ mod tests {
     async fn the_next_hold_waits_for_the_current_one() {
         let (mut held, message) = (holding(&["first"]), batch("m"));
         held.request(&Arc::from("second"));
-        held.begin_requested();
+        held.begin_next_hold();
         assert!(!held.try_hold(decision("second"), &message));
         held.release(|_| false);
-        held.begin_requested();
+        held.begin_next_hold();
         assert!(held.try_hold(decision("second"), &message));
     }
 }

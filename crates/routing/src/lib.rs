@@ -2,7 +2,7 @@
 //!
 //! Sessions add and remove subscriptions, and the dispatcher matches batches from the log against
 //! them. This crate also chooses the next member of a shared group and finds the retained messages
-//! for a new subscription. It never waits for a slow client. The index structures use neither Tokio
+//! for a new subscription. It never waits for a slow client. The module `trie` uses neither Tokio
 //! nor a clock (INV-8).
 //!
 //! Start with `dispatcher`, then read `matching` and `deliver`. These terms are used throughout:

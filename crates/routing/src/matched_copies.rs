@@ -1,5 +1,6 @@
 //! The message copies for one batch, grouped by recipient so that each queue and each outbox is
-//! accessed only once per batch.
+//! accessed only once per batch. Here, *batch* means a `LogBatch`: the log records that the
+//! dispatcher reads together, possibly from many publishers.
 
 use std::sync::Arc;
 
@@ -122,13 +123,13 @@ impl MessageCopy {
     }
 
     /// Whether the copy must be stored in a queue, provided that the recipient has one.
-    pub(super) fn is_queued(&self) -> bool {
+    pub(super) fn is_queueable(&self) -> bool {
         self.delivery.qos != QoS::AtMostOnce
     }
 
     /// Whether another member of the group must get the message if the recipient cannot.
     pub(super) fn must_redeliver(&self) -> bool {
-        self.is_queued() && self.group.is_some()
+        self.is_queueable() && self.group.is_some()
     }
 
     /// A session with several matching subscriptions gets one copy, with the highest QoS and all
@@ -167,8 +168,8 @@ impl SubscriptionIds {
 }
 
 impl MatchedCopies {
-    /// Prepares for the next batch. Reserves space for handle IDs below `id_end`.
-    pub(super) fn clear(&mut self, id_end: usize) {
+    /// Prepares for the next batch. Reserves space for handle IDs below `id_upper_bound`.
+    pub(super) fn clear(&mut self, id_upper_bound: usize) {
         for recipient in &mut self.recipients[..self.used] {
             self.by_handle[recipient.handle_id.0 as usize] = 0;
             recipient.copies.clear();
@@ -178,8 +179,8 @@ impl MatchedCopies {
         self.copy_count = 0;
         self.backlogged.clear();
         self.last_session_number = last_session_number();
-        if self.by_handle.len() < id_end {
-            self.by_handle.resize(id_end, 0);
+        if self.by_handle.len() < id_upper_bound {
+            self.by_handle.resize(id_upper_bound, 0);
         }
     }
 

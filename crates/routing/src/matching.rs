@@ -228,7 +228,7 @@ impl Dispatcher {
         matches: &mut MatchedCopies,
         decisions: &Decisions,
     ) -> LogBatch {
-        matches.clear(self.session_handles.id_end());
+        matches.clear(self.session_handles.id_upper_bound());
         let subscriptions = self.subscriptions.read();
         let mut items: Vec<(Position, LogItem)> = Vec::new();
         for (decision, batch) in messages {
@@ -386,6 +386,6 @@ impl Dispatcher {
 fn gained_members_since(group: &Group<HandleId, SubscriptionEntry>, position: Position) -> bool {
     let joined_before = |member: &GroupMember| member.entry.since < position.offset;
     let had_members =
-        group.ended_members_since < position.offset || group.members().any(joined_before);
+        group.former_member_joined_at < position.offset || group.members().any(joined_before);
     had_members && !group.members().all(joined_before)
 }

@@ -49,7 +49,7 @@ impl Dispatcher {
             *state = MatchingState { last_duration: started.elapsed(), buffers: Vec::new() };
             return messages;
         }
-        matches.clear(self.session_handles.id_end());
+        matches.clear(self.session_handles.id_upper_bound());
         let parts =
             range.clone().step_by(part_len).map(|start| start..range.end.min(start + part_len));
         let start_job = |part| {

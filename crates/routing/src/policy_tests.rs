@@ -30,8 +30,8 @@ impl TestGroup {
         Self { groups, states: states.to_vec(), loads }
     }
 
-    /// Returns the member picked for a message with this key, and `true` if the message goes to
-    /// that member rather than to the backlog.
+    /// Returns the member picked for a message with this key, and `true`. If the message goes to
+    /// the backlog instead, returns an unavailable member that has a queue, and `false`.
     fn pick(&self, policy: Policy, eligible: Eligible, key: &str) -> Option<(usize, bool)> {
         let group = self.groups.get(self.groups.find(NAME)?)?;
         let hash = |member: &Member| rendezvous(&member.key.to_string(), key);
@@ -180,7 +180,9 @@ proptest! {
                         MemberState::Congested { .. } => {
                             prop_assert!(!skip_congested && policy != Policy::Sticky);
                         }
-                        MemberState::Offline { .. } => prop_assert!(false, "picked an offline member"),
+                        MemberState::Offline { .. } => {
+                            prop_assert!(false, "picked an offline member");
+                        }
                     }
                 }
                 Some((member, false)) => {
@@ -190,7 +192,9 @@ proptest! {
                         MemberState::Offline { can_queue } => {
                             prop_assert!(can_queue && !any_connected_queue);
                         }
-                        MemberState::Available => prop_assert!(false, "an available member was not used"),
+                        MemberState::Available => {
+                            prop_assert!(false, "an available member was not used");
+                        }
                     }
                 }
                 None => prop_assert!(!any_available && !any_connected_queue && !any_offline_queue),

@@ -425,7 +425,7 @@ mod tests {
             (MessageKind::Will, "q", 1, "", false),
         ] {
             let (callback, _pending) = pending_append();
-            stores.log.append_retaining(
+            stores.log.append_and_retain(
                 batch(kind, client, epoch, "t", payload),
                 &[0],
                 callback,

@@ -136,8 +136,8 @@ impl<'a, K, E> BestMember<'a, K, E> {
 pub enum Pick<'a, K, E> {
     /// A connected member.
     Deliver(&'a Subscriber<K, E>),
-    /// No member is available, but this member has a queue, so the message can wait in the group's
-    /// backlog.
+    /// No member is available, but at least one has a queue, so the message can wait in the group's
+    /// backlog. The dispatcher ignores which member was picked.
     Backlog(&'a Subscriber<K, E>),
     Nobody,
 }
@@ -155,7 +155,7 @@ pub struct Group<K, E> {
     /// `u64::MAX` if there is no such member. These members are removed at once, even if the
     /// dispatcher has yet to route earlier messages. This offset tells the dispatcher whether the
     /// group had members when those messages were stored.
-    pub(super) ended_members_since: u64,
+    pub(super) former_member_joined_at: u64,
     /// Where the next pick starts. Atomic, because matching holds only a read lock. If two tasks
     /// pick the same member at the same time, the distribution is slightly uneven, but no message
     /// is lost.
@@ -167,7 +167,7 @@ impl<K: Copy + Eq + Hash, E> Group<K, E> {
         Self {
             filter_hash: xxh3_64(filter.as_str().as_bytes()),
             filter,
-            ended_members_since: u64::MAX,
+            former_member_joined_at: u64::MAX,
             members: Vec::new(),
             indexes: HashMap::default(),
             next: AtomicUsize::new(0),

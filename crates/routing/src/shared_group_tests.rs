@@ -77,9 +77,9 @@ fn nobody_is_picked_if_no_member_is_available_or_persistent() {
     }
 }
 
-/// SHR-3, SHR-19: if no member is available, `pick` returns the persistent members in turn,
-/// connected ones first. The dispatcher then stores the message in the group's backlog, not in that
-/// member's queue.
+/// SHR-3, SHR-19: if no member is available, `pick` returns the connected persistent members in
+/// turn, or the offline ones if none is connected. The dispatcher ignores which member was picked,
+/// and stores the message in the group's backlog.
 #[test]
 fn a_persistent_member_is_picked_if_none_is_available() {
     let mut group = TestGroup::new(&[

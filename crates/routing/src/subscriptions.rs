@@ -47,7 +47,7 @@ pub struct Subscriptions {
     pub(super) session_handles: Arc<SessionHandles>,
     shared: Arc<SharedSubscriptions>,
     state: RwLock<SubscriptionState>,
-    /// See [`Self::version`].
+    /// Increases whenever the recipients of a message may have changed, to invalidate caches.
     pub(super) version: AtomicU64,
 }
 
@@ -266,6 +266,7 @@ impl Subscriptions {
         let resolve = move |_: Position, before: Option<&[u8]>, row: Row| {
             this.resolve(before, row).map(|row| ResolvedRow { row, claimant: None })
         };
+        // `resolve` needs `before` only at startup, when storage passes it regardless of this flag.
         Resolver { resolve: Arc::new(resolve), needs_previous: false }
     }
 
@@ -344,7 +345,7 @@ impl Subscriptions {
             if let Some(entry) = index.unsubscribe(filter, &handle)
                 && let Some(group) = index.group_mut(filter)
             {
-                group.ended_members_since = group.ended_members_since.min(entry.since);
+                group.former_member_joined_at = group.former_member_joined_at.min(entry.since);
             }
         }
         state.update_metrics();

@@ -35,7 +35,7 @@ impl Dispatcher {
 
     fn match_unlogged(&self, messages: &Batch) -> MatchedCopies {
         let mut matches = MatchedCopies::default();
-        matches.clear(self.session_handles.id_end());
+        matches.clear(self.session_handles.id_upper_bound());
         let subscriptions = self.subscriptions.read();
         for (index, message) in messages.views().enumerate() {
             let mut add = |subscriber: &Subscriber<HandleId, SubscriptionEntry>| {

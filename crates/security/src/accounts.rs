@@ -218,6 +218,8 @@ impl Accounts {
         token: &str,
         expected: TokenKind,
     ) -> Option<Arc<Account>> {
+        // Parsing a token that contains `serde_json`'s reserved object key could overflow the
+        // stack.
         if raw_value_key::is_in_token(token) {
             return None;
         }

@@ -4,7 +4,8 @@
 //! Each entry stands for a key and everything below it, except the keys that Sluice itself defines
 //! (for example, below `redis`). `*` matches any one segment of a key.
 
-/// Options that Sluice does not support yet, although it may have the feature that they configure.
+/// Options that Sluice does not support yet. In some cases, Sluice has the feature, but these keys
+/// do not configure it.
 const NOT_SUPPORTED_YET: &[&str] = &[
     "analysis",
     "device.connectivity",

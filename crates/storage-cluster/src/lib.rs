@@ -1,5 +1,5 @@
-//! The storage engine of a cluster: the log and the tables are in Apache Kafka, queues and token
-//! buckets in Redis.
+//! The storage engine of a cluster. Apache Kafka holds the log, the tables, and the queues of
+//! APPLICATION clients and integrations. Redis holds the other queues and the token buckets.
 //!
 //! Without the `engine` feature, this crate contains only the settings. Every build can therefore
 //! check the configuration of a cluster, but only those with the engine compile librdkafka.

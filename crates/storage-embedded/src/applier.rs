@@ -119,14 +119,14 @@ impl Applier for FrameApplier {
         }
     }
 
-    fn group_applied(&mut self, end: u64) {
+    fn frames_applied(&mut self, end: u64) {
         self.applied.store(end, Ordering::Release);
         if self.tables.dirty_bytes() > EARLY_CHECKPOINT_BYTES {
             self.checkpoint_trigger.request_now();
         }
     }
 
-    fn group_completed(&mut self, end: u64) {
+    fn appends_completed(&mut self, end: u64) {
         self.consumer_buffer.push(&mut self.new_items, end);
     }
 }

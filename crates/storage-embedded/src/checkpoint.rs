@@ -178,7 +178,7 @@ pub(super) struct CheckpointProgress {
 
 const PANIC_PROBLEM: &str = "a checkpoint has crashed; restart the node";
 
-/// Reports a panic as a problem of the storage, so that the health check fails.
+/// Reports a panic as a storage problem, so that the health check fails.
 struct ReportPanic<'a>(&'a Mutex<Option<String>>);
 
 impl Drop for ReportPanic<'_> {

@@ -15,9 +15,9 @@ use super::records::{chunk_first_seq, chunk_key};
 use super::relocated::read_relocated;
 use super::wal::{FrameKind, Wal};
 
-/// Messages up to this size are not copied if together they are a large part of their batch. An
-/// outbox copies such small payloads itself, so a slow client cannot keep the batch in memory.
-const MAX_SHARED_BYTES: usize = 1024;
+/// An outbox copies payloads up to this size into its buffer. It holds a reference to larger ones,
+/// which keeps their whole batch in memory until they are written to the socket.
+const SMALL_MESSAGE_BYTES: usize = 1024;
 
 /// If a log frame has at least this size, sessions that read it concurrently share one copy.
 const SHARED_FRAME_BYTES: usize = 64 << 10;
@@ -227,8 +227,10 @@ fn size(message: &MessageRef) -> usize {
     message.batch().message_bytes(message.index())
 }
 
-/// Copies messages out of their common batch if they are only a small part of it (see
-/// [`Batch::is_much_larger_than`] and [`MAX_SHARED_BYTES`]).
+/// Copies messages out of their common batch if they would keep a much larger batch in memory (see
+/// [`Batch::is_much_larger_than`]). For a message larger than [`SMALL_MESSAGE_BYTES`], this
+/// compares the batch with that message alone, because a slow client's outbox may hold only that
+/// one. For smaller messages, it compares the batch with the total size of `messages`.
 fn detach_if_small(messages: &mut [QueuedMessage]) {
     let Some(first) = messages.first() else { return };
     if first.message.batch().len() == 1 {
@@ -237,7 +239,7 @@ fn detach_if_small(messages: &mut [QueuedMessage]) {
     let total_bytes: usize = messages.iter().map(|queued| size(&queued.message)).sum();
     for queued in messages {
         let own_bytes = size(&queued.message);
-        let bytes = if own_bytes <= MAX_SHARED_BYTES { total_bytes } else { own_bytes };
+        let bytes = if own_bytes <= SMALL_MESSAGE_BYTES { total_bytes } else { own_bytes };
         if queued.message.batch().is_much_larger_than(bytes) {
             queued.message = queued.message.detached();
         }

@@ -30,8 +30,8 @@ const REREADS: usize = 2;
 const AGE_PAGE_MESSAGES: usize = 4096;
 const AGE_PAGE_BYTES: usize = 1 << 20;
 /// The `sent_to` argument of [`EmbeddedQueues::page`] when the reader is not a client connection.
-/// The limit of a full queue may have removed entries that are still in flight, and such a read
-/// must not count them as dropped.
+/// Such a reader does not know whether the entries trimmed from a full queue were already sent to
+/// the client, so it must not count them as dropped.
 const ALL_SENT: u64 = u64::MAX;
 
 #[derive(Debug)]

@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_files_are_freed_without_much_further_data() {
+    fn the_next_write_frees_the_files_of_a_deleted_range() {
         let folder = tempfile::tempdir().expect("a folder");
         let database = FjallDatabase::open(folder.path(), 1 << 20).expect("opens");
         let mut changes = WriteBatch::default();

@@ -66,7 +66,7 @@ fn read_origin(
     previous: &mut Option<Arc<SourceQueue>>,
 ) -> Result<CopyOrigin, StorageError> {
     match reader.u8()? {
-        RETAINED => Ok(CopyOrigin::Retained),
+        RETAINED => Ok(CopyOrigin::RetainedOrImported),
         DECIDED => {
             let position = Position { partition: 0, offset: reader.u64()? };
             let index = reader.u32()?;
@@ -232,7 +232,7 @@ pub(super) fn addressed_frame(to: &QueueKey, incarnation: u64, copies: &[Address
         put_delivery(&mut out, copy.delivery);
         put_ids(&mut out, &copy.subscription_ids);
         match &copy.origin {
-            CopyOrigin::Retained => out.push(RETAINED),
+            CopyOrigin::RetainedOrImported => out.push(RETAINED),
             CopyOrigin::Decided(GroupDecision { position, index, group }) => {
                 out.push(DECIDED);
                 out.put_u64_le(position.offset);
@@ -368,7 +368,7 @@ mod tests {
         };
         let (first, other) = (source(None), source(Some(u64::MAX)));
         let copies = [
-            CopyOrigin::Retained,
+            CopyOrigin::RetainedOrImported,
             CopyOrigin::Decided(GroupDecision { position, index: 7, group: u64::MAX }),
             moved_from(&first, 1),
             moved_from(&first, 2),

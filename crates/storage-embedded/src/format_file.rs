@@ -1,4 +1,5 @@
-//! The file `FORMAT` in the data folder says which release wrote the data, and in which format.
+//! The file `FORMAT` in the data folder records the format of the data, and the release that first
+//! wrote this format to the folder.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

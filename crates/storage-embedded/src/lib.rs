@@ -83,7 +83,7 @@ impl Embedded {
         // After a clean shutdown, the LOCK file no longer marks the folder as in use.
         if let Some(lock) = self.lock.lock().take()
             && last_checkpoint.is_ok()
-            && let Err(error) = lock.end_use()
+            && let Err(error) = lock.clear_in_use_mark()
         {
             tracing::warn!(%error, "cannot write the LOCK file");
         }

@@ -169,8 +169,8 @@ impl Queue {
     fn exempt_below(&self) -> u64 {
         match self.first_seq_after_replay {
             Some(first) => self.meta.sent_below.max(self.maybe_sent_below.min(first)),
-            // During the replay, only entries that were certainly sent are exempt, because the
-            // limit may have removed the others before the crash, too.
+            // The replay also restores entries that the limit had removed before the crash. So that
+            // the limit can remove them again, only entries that were certainly sent are exempt.
             None => self.meta.sent_below,
         }
     }
@@ -578,7 +578,7 @@ impl Queue {
         delta
     }
 
-    /// Removes entries without an acknowledgement. `sent_below` does not change.
+    /// Removes entries that were moved to another queue or dropped. `sent_below` does not change.
     pub(super) fn remove_entries(&mut self, seqs: &[u64]) -> CounterDelta {
         let mut delta = CounterDelta::default();
         for &seq in seqs {

@@ -16,7 +16,7 @@ use super::settings::EmbeddedSettings;
 const EXTENTS: u64 = 64;
 /// An extent that is larger than 1/16 of the limit is split before its removal.
 const SPLIT_DIVISOR: u64 = 16;
-/// The smallest size limit to assume while the real one is unknown.
+/// The smallest size limit that [`SizeExtents::add_without_limit`] assumes.
 const SMALLEST_ASSUMED_LIMIT: u64 = 1 << 20;
 
 /// When a queue exceeds its limit, the oldest messages are removed.
@@ -82,9 +82,9 @@ impl SizeExtents {
         }
     }
 
-    /// Like [`Self::add`], for use while the limit is unknown. The current size stands in for the
-    /// limit, so each extent is a small part of the queue, and the number of extents grows only
-    /// logarithmically.
+    /// Like [`Self::add`], for a queue that has no size limit but may get one later. The current
+    /// size stands in for the limit, so each extent is a small part of the queue, and the number of
+    /// extents grows only logarithmically.
     pub(super) fn add_without_limit(&mut self, first_seq: u64, sizes: impl Iterator<Item = u64>) {
         for (seq, size) in (first_seq..).zip(sizes) {
             self.add(seq, std::iter::once(size), self.bytes.max(SMALLEST_ASSUMED_LIMIT));

@@ -40,7 +40,7 @@ const EXPIRY_SCAN_PAGE: usize = 16_384;
 /// The periodic scan of APPLICATION queues for expired entries reads this many at a time. The
 /// number is smaller, because that scan reads at least one page of each queue, even if nothing has
 /// expired.
-const UNREAD_SCAN_PAGE: usize = 1024;
+const APPLICATION_SCAN_PAGE: usize = 1024;
 /// Fixed seeds make simulations reproducible. Hash flooding remains impractical, because an
 /// attacker needs a persistent session for each colliding client ID.
 const HASH_SEEDS: [u64; 4] = [0x51, 0x1c, 0xe5, 0x0a];
@@ -637,7 +637,7 @@ impl Queues {
     ) -> Option<(Vec<u64>, PageSources)> {
         let shard = self.shard(key);
         let queue = shard.queues.get(key).filter(|queue| queue.meta.number == queue_number)?;
-        queue.cold_page(after.max(queue.unread_from().saturating_sub(1)), UNREAD_SCAN_PAGE)
+        queue.cold_page(after.max(queue.unread_from().saturating_sub(1)), APPLICATION_SCAN_PAGE)
     }
 
     pub(super) fn remove_unread_expired(&self, key: &QueueKey, queue_number: u64, seqs: &[u64]) {

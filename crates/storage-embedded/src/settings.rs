@@ -37,9 +37,10 @@ pub struct EmbeddedSettings {
     /// The same limits for the backlog of a shared group of APPLICATION clients (SHR-4).
     pub shared_bytes: Option<u64>,
     pub shared_ttl: Option<Duration>,
-    /// Size limit for queued messages in memory. Above it, messages are evicted early. Above twice
-    /// the limit, new messages are not kept in memory. The same limit applies separately to the
-    /// encoded queue entries that are not in the database yet: above it, a checkpoint starts early.
+    /// Size limit for queued messages in memory. Above it, messages are evicted from memory, and
+    /// read back from disk when needed. Above twice the limit, new messages are not kept in memory.
+    /// The same limit applies separately to the encoded queue entries that are not in the database
+    /// yet: above it, a checkpoint starts early.
     pub max_queue_memory_bytes: u64,
     /// Size limit for table rows that no checkpoint has stored yet. Above it, further durable rows
     /// are rejected (`NotStored`) until a checkpoint succeeds.

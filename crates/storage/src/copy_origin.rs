@@ -5,9 +5,12 @@ use std::sync::Arc;
 use super::queue_key::QueueKey;
 use super::traits::{AddressedCopy, Position};
 
-/// Identifies a routing decision about one message: which member of a shared group receives it, or
-/// that the rate limit of DEVICE queues has refused a copy of it. It also serves to identify a
-/// message of a shared group by its location in the log.
+/// The key of a routing decision: a message in the log, and a shared group that it matches. The key
+/// does not contain the outcome, such as the chosen member, so it is also used to identify the
+/// group's copy of the message.
+///
+/// The same key identifies a copy that the rate limit of DEVICE queues has refused, even if that
+/// copy belongs to no group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupDecision {
     /// The position of the message's batch.
@@ -72,7 +75,7 @@ impl MovedFrom {
 pub enum CopyOrigin {
     /// The copy is a retained message for a new subscription, or a message that was imported from
     /// another broker.
-    Retained,
+    RetainedOrImported,
     /// The copy records a decision: which member of a shared group was selected, that the message
     /// waits in the backlog of the group, or that a rate limit has refused the copy.
     Decided(GroupDecision),
@@ -85,7 +88,7 @@ impl AddressedCopy {
     /// decides that the message goes to the backlog of its group.
     pub fn decision(&self) -> Option<GroupDecision> {
         match &self.origin {
-            CopyOrigin::Retained => None,
+            CopyOrigin::RetainedOrImported => None,
             CopyOrigin::Decided(decision) => Some(*decision),
             CopyOrigin::Moved(moved_from) => moved_from.returned_source(),
         }
@@ -95,7 +98,7 @@ impl AddressedCopy {
     /// belongs to no group, this is the hash of the client ID (see [`GroupDecision::group`]).
     pub fn group(&self) -> Option<u64> {
         match &self.origin {
-            CopyOrigin::Retained => None,
+            CopyOrigin::RetainedOrImported => None,
             CopyOrigin::Decided(decision) => Some(decision.group),
             CopyOrigin::Moved(moved_from) => Some(moved_from.group),
         }

@@ -18,7 +18,7 @@ const WRITTEN_FORMAT: u32 = 1;
 
 const _: () = assert!(WRITTEN_FORMAT <= READABLE_FORMAT);
 
-/// The format of the stored data, and the release that wrote it.
+/// The format of the stored data, and the release that first wrote this format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataFormat {
     pub number: u32,

@@ -42,7 +42,7 @@ pub trait ClusterExport: Send + Sync {
 
     /// Starts to collect [`ReturnedMessages`] from the log, and continues until the returned `Arc`
     /// is dropped. Returns `None` if an earlier call is still collecting.
-    fn collect_returned(&self) -> Option<Arc<ReturnedMessages>>;
+    fn start_collecting_returns(&self) -> Option<Arc<ReturnedMessages>>;
 }
 
 impl QueueState {

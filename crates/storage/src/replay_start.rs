@@ -20,10 +20,10 @@ impl ReplayStart {
     }
 
     /// Accounts for one write. Call this for every write, from the newest to the oldest. `next_seq`
-    /// is the next sequence number of the queue before that write. `repeated` is the number of
+    /// is the next sequence number of the queue before that write. `duplicates` is the number of
     /// entries in the write if the queue already had all of them, and otherwise 0.
-    pub fn include(&mut self, next_seq: u64, repeated: u64) {
-        if repeated == 0 {
+    pub fn include(&mut self, next_seq: u64, duplicates: u64) {
+        if duplicates == 0 {
             // Keep the lower number: newer writes may contain duplicates of entries that another
             // node had stored before this write, and those entries must be replayed with their old
             // numbers.
@@ -31,7 +31,7 @@ impl ReplayStart {
         } else {
             // Redis did not report the sequence numbers of these duplicates. They precede both
             // `next_seq` and the entries of the next newer write, so count back from the lower one.
-            self.seq = self.seq.min(next_seq).saturating_sub(repeated).max(1);
+            self.seq = self.seq.min(next_seq).saturating_sub(duplicates).max(1);
         }
     }
 }

@@ -22,8 +22,8 @@ pub fn retained_row(message: &MessageRef) -> Row {
 /// Like [`retained_row`], but the row contains the message even if its payload is empty. A row with
 /// an empty payload is a deletion that names its publisher. The table's observer can then ignore
 /// the deletion if the topic's current retained message comes from a later connection of the same
-/// client. A storage engine must delete the key instead of storing the empty message: see
-/// [`stored_value`].
+/// client. The empty message must not stay in the table. The cluster engine deletes the key (see
+/// [`stored_value`]); the embedded engine needs a second row (see [`retained_rows_for_put`]).
 pub fn retained_row_with_publisher(message: &MessageRef) -> Row {
     let key = Bytes::copy_from_slice(message.view().topic.as_bytes());
     let detached = message.detached();

@@ -124,8 +124,9 @@ pub enum LogItem {
     ///
     /// * It can note that a rate limit has refused a copy.
     /// * If `copies` is empty and `to` is a group, it deletes the group's backlog.
-    /// * If `copies` is empty and `to` is a client, it is a *fence*: it invalidates later records
-    ///   that would move messages into or out of the client's queue (docs/decisions/010).
+    /// * If `copies` is empty and `to` is a client, it is a *fence*: from then on, earlier owners
+    ///   of the session cannot move messages out of its queue. A fence can also close the queue to
+    ///   further messages from shared groups (docs/decisions/010).
     Addressed { to: QueueKey, incarnation: u64, batch: Arc<Batch>, copies: Arc<[AddressedCopy]> },
 }
 
@@ -214,10 +215,10 @@ pub trait PublishLog: Send + Sync {
         usize::MAX
     }
 
-    /// Whether [`Self::append_retaining`] is supported. If it is not, a retained message and its
+    /// Whether [`Self::append_and_retain`] is supported. If it is not, a retained message and its
     /// table row are two records, and the caller must ensure that no other record for that topic
     /// comes between them.
-    fn supports_append_retaining(&self) -> bool {
+    fn supports_append_and_retain(&self) -> bool {
         false
     }
 
@@ -228,15 +229,15 @@ pub trait PublishLog: Send + Sync {
     ///
     /// # Panics
     ///
-    /// Panics if [`Self::supports_append_retaining`] returns `false`.
-    fn append_retaining(
+    /// Panics if [`Self::supports_append_and_retain`] returns `false`.
+    fn append_and_retain(
         &self,
         _batch: Arc<Batch>,
         _retained: &[u32],
         _callback: Arc<dyn AppendCallback>,
         _append_id: u64,
     ) {
-        unreachable!("the caller must check `supports_append_retaining` first")
+        unreachable!("the caller must check `supports_append_and_retain` first")
     }
 
     /// Appends a [`LogItem::Addressed`]: this node's copies for one queue or session.
@@ -375,8 +376,8 @@ pub trait TableObserver: Send + Sync {
         true
     }
 
-    /// Returns the log offset and the value of the key's current row. Called only if the table's
-    /// resolver needs the previous value.
+    /// Returns the log offset and the value of the key's current row. Implement this only if the
+    /// table's resolver needs the previous value.
     fn current_value(&self, _key: &[u8]) -> Option<(u64, Bytes)> {
         None
     }

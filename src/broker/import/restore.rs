@@ -45,7 +45,7 @@ impl BackupTables {
                 // Find damaged messages now, before anything is changed.
                 decode_message(message)?;
                 let queue = decode_queue(queue)?;
-                // The other queues are in Redis.
+                // Only APPLICATION queues are in Kafka, which limits the size of a record.
                 if queue.is_application() {
                     self.largest_record = self.largest_record.max(message.len());
                 }
@@ -235,8 +235,8 @@ mod tests {
     /// More than the default packet size limit of 10 MiB allows.
     const TOO_LARGE: usize = 11 << 20;
 
-    /// Returns whether the restore asks for a higher packet size limit. The storage cannot be
-    /// opened, so the restore must do this before it changes anything.
+    /// Returns whether the restore asks for a higher packet size limit. The storage path is
+    /// deliberately invalid, which proves that the size is checked before the storage is opened.
     fn is_too_large(
         write: impl FnOnce(&mut ClusterBackupWriter<'_>) -> Result<(), BackupError>,
     ) -> bool {

@@ -453,8 +453,7 @@ fn addressed_copy(queued: &ImportedQueuedMessage) -> AddressedCopy {
     AddressedCopy {
         delivery: Delivery { qos: queued.qos, retain: queued.retain },
         subscription_ids: queued.subscription_id.into_iter().collect(),
-        // Imported messages use this origin even if they are not retained.
-        origin: CopyOrigin::Retained,
+        origin: CopyOrigin::RetainedOrImported,
     }
 }
 

@@ -180,12 +180,12 @@ impl Client {
         self.send(&wire::publish(self.level, flags, topic, id, properties, payload));
         match flags >> 1 & 3 {
             0 => 0,
-            1 => self.acknowledged(AckKind::Puback, id),
+            1 => self.wait_for_ack(AckKind::Puback, id),
             _ => {
-                let code = self.acknowledged(AckKind::Pubrec, id);
+                let code = self.wait_for_ack(AckKind::Pubrec, id);
                 if code < 0x80 {
                     self.send(&wire::ack(6, id));
-                    self.acknowledged(AckKind::Pubcomp, id);
+                    self.wait_for_ack(AckKind::Pubcomp, id);
                 }
                 code
             }
@@ -194,7 +194,7 @@ impl Client {
 
     /// Waits for an acknowledgement, and returns its reason code. Other packets are kept.
     #[track_caller]
-    pub(crate) fn acknowledged(&mut self, kind: AckKind, id: u16) -> u8 {
+    pub(crate) fn wait_for_ack(&mut self, kind: AckKind, id: u16) -> u8 {
         let is_expected = |packet: &Packet| match packet {
             Packet::Ack { kind: other, id: other_id, .. } => (*other, *other_id) == (kind, id),
             _ => false,
@@ -209,7 +209,7 @@ impl Client {
     #[track_caller]
     pub(crate) fn expect_acks(&mut self, kind: AckKind, ids: impl IntoIterator<Item = u16>) {
         for id in ids {
-            let code = self.acknowledged(kind, id);
+            let code = self.wait_for_ack(kind, id);
             assert!(code < 0x80, "{kind:?} {id} with code {code:#x}");
         }
     }
@@ -361,7 +361,7 @@ impl Client {
             1 => self.send(&wire::ack(4, publish.id)),
             _ => {
                 self.send(&wire::ack(5, publish.id));
-                assert_eq!(self.acknowledged(AckKind::Pubrel, publish.id), 0, "PUBREL's code");
+                assert_eq!(self.wait_for_ack(AckKind::Pubrel, publish.id), 0, "PUBREL's code");
                 self.send(&wire::ack(7, publish.id));
             }
         }

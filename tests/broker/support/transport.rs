@@ -44,8 +44,8 @@ impl Transport {
 
     /// The name that a `TCP_NETTY_…` setting has for this listener.
     pub(crate) fn setting_for(self, setting: &str) -> Option<String> {
-        let end = setting.strip_prefix("TCP_NETTY_")?;
-        self.name().map(|name| format!("{name}_NETTY_{end}"))
+        let suffix = setting.strip_prefix("TCP_NETTY_")?;
+        self.name().map(|name| format!("{name}_NETTY_{suffix}"))
     }
 
     /// Settings that enable the listener on this port.
@@ -61,7 +61,7 @@ impl Transport {
             settings.push(("PEM_CERT", certificate.file("server.pem")));
             settings.push(("PEM_KEY", certificate.file("server_key.pem")));
         }
-        let to_variable = |(end, value)| (format!("LISTENER_{name}_{end}"), value);
+        let to_variable = |(suffix, value)| (format!("LISTENER_{name}_{suffix}"), value);
         settings.into_iter().map(to_variable).collect()
     }
 }

@@ -1,7 +1,8 @@
 //! Recognizes valid messages that other brokers may treat as malformed.
 //!
-//! Such a broker closes the connection, often without a reason, just as it would in an outage. To
-//! keep an outage from discarding the backlog, the bridge blames only the messages described here.
+//! Such a broker closes the connection, often without a reason, just as it would in an outage.
+//! After such a disconnect, the bridge rejects a message only if this module recognizes it.
+//! Rejecting other messages too would discard the backlog during an outage.
 
 use sluice_mqtt::ProtocolVersion;
 use sluice_mqtt::codec::{ForwardedProperty, forwarded_properties};

@@ -228,7 +228,8 @@ impl MqttTarget {
         let mut session = self.broker.connect().await?;
         let version = self.broker.connect.version;
         if messages.iter().any(|message| malformed::reason(message, version).is_some()) {
-            // Do not blame the message if the broker closes every connection.
+            // Ping first: if the other broker closes the connection before any message is sent,
+            // the possibly malformed message is not the cause and must not be rejected.
             session.ping().await.map_err(|error| match error {
                 BridgeError::ClosedByMessage(reason) => BridgeError::ClosedAmbiguously(reason),
                 other => other,

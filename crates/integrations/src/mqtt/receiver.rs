@@ -299,8 +299,9 @@ pub fn receive_filters(configuration: &Value) -> Vec<&str> {
     filters.into_iter().flatten().filter_map(Value::as_str).collect()
 }
 
-/// Checks the template for the topic that a received message gets in Sluice. An invalid topic stops
-/// even a stored bridge, which would otherwise drop the messages that it receives.
+/// Checks the template for the topic that a received message gets in Sluice. An invalid topic is an
+/// error both when the settings are saved and when they are loaded from storage, because the bridge
+/// would drop every message that it receives.
 fn check_local_topic(template: &Template, settings: &mut ConfigReader<'_>) {
     if let Err(reason) = check_topic_template(template) {
         settings.error(TOPIC, reason);

@@ -57,6 +57,7 @@ impl Quota {
             state.wanted_tokens = 0;
             return false;
         }
+        // The deficit is the number of tokens that were spent without having been leased.
         let deficit = self.deficit.load(Ordering::Relaxed);
         state.wanted_tokens > 0 || deficit > 0 || self.is_lease_low()
     }

@@ -279,7 +279,7 @@ impl Quota {
         }
     }
 
-    /// Charges for a message that is admitted in any case, for example one that is sent again and
+    /// Charges for a message that must not be refused, for example one that is sent again and
     /// may already be stored.
     pub fn charge(&self, n: u64) -> Charge {
         if self.lease.take(n) {

@@ -111,7 +111,8 @@ async fn sleep(seconds: f64) {
     tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
 }
 
-/// QUO-6: by default, a block contains 100 ms worth of tokens, but at least one.
+/// QUO-6: a node leases tokens in *blocks*. By default, a block contains 100 ms worth of tokens,
+/// but at least one.
 #[test]
 fn the_block_is_a_tenth_of_the_sustained_rate() {
     let settings = |text: &str, block| {
@@ -321,7 +322,7 @@ async fn messages_that_cannot_wait_are_charged_later() {
     assert!(node.quota.take_now(1).is_none(), "no tokens are left");
 }
 
-/// Messages that are admitted in any case must not block all other messages for a long time.
+/// `charge` never refuses a message. The resulting deficit must not block other messages for long.
 #[tokio::test(start_paused = true)]
 async fn the_deficit_is_limited_to_one_window() {
     let bucket = FaultyBucket::new(100, 1);

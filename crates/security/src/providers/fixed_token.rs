@@ -31,6 +31,7 @@ inventory::submit!(Provider {
 
 fn create(settings: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
     let token = settings.secret(TOKEN_KEY).map(str::to_owned);
+    // A missing token is a configuration error only if the provider is enabled.
     let token = checked(settings, enabled, TOKEN_KEY, token.ok_or("expected a token".into()))?;
     Some(Arc::new(FixedTokenAuthenticator(token)))
 }

@@ -311,7 +311,7 @@ impl Integrations {
         }
         status.set_filters(&settings.filters);
         if let Some(since_ms) = integration.rewind_to_ms {
-            // The trend would mistake the rewound messages for rapid growth.
+            // A rewind enlarges the backlog at once, which would distort its estimated growth rate.
             status.reset_trend();
             return self.rewind_queue(stored, &queue, since_ms).await;
         }
@@ -498,7 +498,7 @@ impl Integrations {
         self.store.dead_letters(id)
     }
 
-    /// Also creates the draft's target, without connecting to it.
+    /// Validates the draft and creates its target, without connecting to it.
     fn validate(&self, draft: Draft) -> Result<ValidatedDraft, IntegrationError> {
         let existing =
             draft.id.as_deref().map(|id| self.store.get(id).ok_or(IntegrationError::NotFound));
@@ -620,7 +620,7 @@ impl Integrations {
         draft: Draft,
         test_connection: bool,
     ) -> Result<Integration, IntegrationError> {
-        // The test can take long, so it must not hold the lock that all integrations share.
+        // The test can be slow, so it must not hold the lock that all integrations share.
         if test_connection {
             let target = self.validate(draft.clone())?.target;
             check_target(&*target).await?;
@@ -905,6 +905,8 @@ mod tests {
         (integrations, stored)
     }
 
+    /// Credentials without a `type` are never sent. Saving rejects them, but earlier builds did
+    /// not.
     #[tokio::test]
     async fn a_stored_integration_with_unused_credentials_still_runs() {
         let node = Node::new(1 << 20);

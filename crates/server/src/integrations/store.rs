@@ -32,8 +32,9 @@ const MAX_REASON_CHARS: usize = 1000;
 /// Added to the number of a dead letter if another message already has that number. The step is
 /// small enough that JavaScript clients of the REST API can still represent the sum exactly.
 ///
-/// [`DeadLetter::queue_seq`] is correct only for sequence numbers below this value. A cluster can
-/// exceed it, and a resent dead letter then gets a different message ID (docs/decisions/032).
+/// [`DeadLetter::queue_seq`] is correct only for sequence numbers below this value. In a cluster,
+/// a queue can eventually reach it, because each Kafka record uses up 2500 sequence numbers. A
+/// resent dead letter then gets a different message ID (docs/decisions/032).
 const REUSED_NUMBER_STEP: u64 = 100_000_000_000_000;
 
 /// The maximum length of [`Integration::removed_receive_filters`]. The oldest are dropped first.

@@ -222,6 +222,7 @@ pub(super) struct AddressPermit {
 
 impl AddressLimit {
     fn acquire(self: &Arc<Self>, address: IpAddr) -> Result<AddressPermit, RejectReason> {
+        // All addresses of an IPv6 /64 network count as one.
         let address = source_of(address);
         let mut connections = self.connections.lock();
         let count = connections.entry(address).or_default();

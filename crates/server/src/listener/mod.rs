@@ -152,6 +152,7 @@ impl Listeners {
         }
         for listener in self.listeners {
             if let Some(hibernation) = &listener.context.hibernation {
+                // Let the log thread read this listener's sockets (docs/decisions/031).
                 sessions.set_append_source(Arc::<Hibernation>::downgrade(hibernation));
             }
             tasks.push(task::spawn_essential("listener", listener.accept_loop(sessions.clone())));

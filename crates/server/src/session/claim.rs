@@ -42,6 +42,7 @@ pub(super) async fn claim(
         Ok(_guard) => claim_exclusively(context, request, connack, deadlines).await,
         Err(_) => Err(ReasonCode::ServerUnavailable),
     };
+    // The readiness check fails if several clients in a row are rejected with Server unavailable.
     match &claimed {
         Ok(_) => context.rejections.reset(),
         Err(ReasonCode::ServerUnavailable) => context.rejections.record(&client_id),
@@ -111,7 +112,7 @@ fn take_over(
     context: &Arc<Context>,
     locked: &mut Locked<'_>,
     request: &ConnectRequest,
-    StoredClaim { mut old, row, stored }: StoredClaim,
+    StoredClaim { mut old, row, has_durable_row }: StoredClaim,
     permits: Permits,
 ) -> NewOwner {
     let client_id = &request.client_id;
@@ -155,7 +156,7 @@ fn take_over(
         conn: Some(Arc::clone(&conn)),
         grant: request.grant.clone(),
         inbound_state,
-        stored,
+        has_durable_row,
         ..Session::new(row, permits.session, application_permit)
     });
     session.update_memory_use(client_id);

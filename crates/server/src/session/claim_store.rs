@@ -367,9 +367,9 @@ fn evaluate_on_single_node(
     // The incarnation of a session is the epoch of its first connection.
     let is_resumed = after.incarnation != after.epoch;
     // A new session that ends with its connection and has no Wills needs no durable row.
-    let stored =
+    let has_durable_row =
         after.expiry_s > 0 || is_resumed || after.will.is_some() || !after.pending_wills.is_empty();
-    Ok(ClaimResult { before, after, stored, was_member: false, exceeded_limit: None })
+    Ok(ClaimResult { before, after, has_durable_row, was_member: false, exceeded_limit: None })
 }
 
 /// Returns the row that stores the result of a claim on a single node. If the new session needs no
@@ -381,9 +381,9 @@ fn single_node_row(
     old: Option<&Session>,
     result: &ClaimResult,
 ) -> (Row, Durability) {
-    if result.stored {
+    if result.has_durable_row {
         (result.after.row(client_id), Durability::Durable)
-    } else if old.is_some_and(|old| old.stored) {
+    } else if old.is_some_and(|old| old.has_durable_row) {
         (rows::tombstone(client_id), Durability::Durable)
     } else {
         (result.after.row(client_id), Durability::Unsynced)

@@ -58,7 +58,7 @@ async fn a_node_takes_over_from_a_node_that_left_while_it_was_starting() {
 
 /// A claim can time out on an overloaded node, so changing an integration must not need one.
 #[tokio::test(start_paused = true)]
-async fn an_integration_is_claimed_only_if_it_comes_from_another_process() {
+async fn reopening_an_integration_reuses_a_claim_that_this_process_still_holds() {
     let open = async |node: &Node| {
         sleep(QUIET_PERIOD).await;
         node.sessions.open_integration("1").await.expect("opens").publisher.epoch
@@ -226,7 +226,8 @@ async fn a_refused_filter_does_not_count_towards_the_size_of_shared_groups() {
     assert_eq!(client.expect(SUBACK).await[3..], codes);
 }
 
-/// A session that has ended stays in the directory until the node reads that from the log.
+/// An ended session stays in the `Directory`, the node's view of all sessions in the cluster, until
+/// the node reads from the log that the session has ended.
 #[tokio::test(start_paused = true)]
 async fn a_node_does_not_take_over_a_session_that_it_has_just_ended() {
     let cluster = Cluster::new(1);
@@ -240,7 +241,7 @@ async fn a_node_does_not_take_over_a_session_that_it_has_just_ended() {
     lifecycle::remove(context, &client_id, &mut context.registry.lock(&client_id).await);
     directory.add_work(|work| work.clients.insert(client_id.clone()));
     sleep(Duration::from_millis(100)).await;
-    assert!(directory.epoch(&client_id).is_some(), "the node has not read the end yet");
+    assert!(directory.epoch(&client_id).is_some(), "the session is still in the directory");
     assert!(!has_session(&node, "c").await);
 }
 

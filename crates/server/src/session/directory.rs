@@ -1,5 +1,8 @@
 //! Tracks which node owns each session in the cluster (docs/decisions/008). Every node derives this
 //! from the same log, so all nodes agree once they have read the same position.
+//!
+//! A session's *epoch* is the log offset of its latest claim, so it can be compared with other
+//! offsets, such as the one at which a node joined the cluster.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -24,7 +27,7 @@ pub(super) struct ClaimResult {
     /// The session's row after the claim.
     pub(super) after: SessionRow,
     /// The session now has a durable row. In a cluster, this is always the case.
-    pub(super) stored: bool,
+    pub(super) has_durable_row: bool,
     /// In a cluster: the claim has ended a session that was a member of shared groups.
     pub(super) was_member: bool,
     /// In a cluster: the limit that the claim exceeds. The claim has to be withdrawn.

@@ -198,7 +198,7 @@ fn member_queue(client_id: &ClientId, session: &Session) -> MemberQueue {
     MemberQueue { queue: session.queue(client_id), incarnation, epoch, session_ended: false }
 }
 
-/// Whether the client is in a shared group, or has left one and may still hold its messages.
+/// Whether the client is in a shared group, or may still hold messages from a group that it left.
 pub(super) fn is_member(context: &Context, client_id: &ClientId) -> bool {
     let Some(handle) = context.session_handles.by_client(client_id.as_str()) else { return false };
     context.subscriptions.count_shared(handle.id()) > 0
@@ -330,7 +330,7 @@ async fn wait_for_assigned_messages(context: &Context) {
     }
 }
 
-/// Moves the messages of a session that ends back to its groups, and retries while storage fails.
+/// Moves the messages of an ending session back to its groups, and retries while storage fails.
 async fn return_all(context: &Context, member: MemberQueue) {
     context.groups.wait_for_planned_moves().await;
     wait_for_assigned_messages(context).await;

@@ -75,8 +75,8 @@ async fn go_offline(context: &Arc<Context>, conn: &Arc<Conn>, end: EndReason) {
         end
         && session.expiry_s > 0
     {
-        // This replaces the Session Expiry Interval of CONNECT (SES-2), but not the 0 that `remove`
-        // sets.
+        // The Session Expiry Interval in DISCONNECT replaces the one in CONNECT (SES-2). An
+        // interval of 0 is kept, so that a session that an administrator has removed still ends.
         session.expiry_s = context.config.capped_expiry_s(expiry_s);
     }
     handle_offline_session(context, client_id, &mut locked, true);
@@ -250,7 +250,7 @@ fn end_session(context: &Context, client_id: &ClientId, session: &Session) {
         store_end(context, client_id, session.epoch);
         return close_exchanges(context, client_id, session);
     }
-    if session.stored {
+    if session.has_durable_row {
         let mut rows = subscription_tombstones(context, client_id, session);
         rows.push(rows::tombstone(client_id));
         context.put_with_retry(client_id, rows, UnstoredRow { epoch: session.epoch, is_end: true });
@@ -274,7 +274,7 @@ pub(super) fn delete_subscription_rows(context: &Context, client_id: &ClientId, 
 
 /// Returns the rows that delete the session's subscriptions.
 fn subscription_tombstones(context: &Context, client_id: &ClientId, session: &Session) -> Vec<Row> {
-    if !session.stored {
+    if !session.has_durable_row {
         return Vec::new();
     }
     let Some(handle) = context.session_handles.by_client(client_id.as_str()) else {
@@ -364,7 +364,7 @@ pub(super) fn leave_to_other_node(
 
 /// Stores the current row of the session without waiting for the result.
 pub(super) fn store(context: &Context, client_id: &ClientId, session: &mut Session) {
-    session.stored = true;
+    session.has_durable_row = true;
     session.update_memory_use(client_id);
     let row = session.row(&context.node.0).row(client_id);
     let retry_info = UnstoredRow { epoch: session.epoch, is_end: false };
@@ -415,7 +415,7 @@ async fn store_current_row(context: &Context, client_id: &ClientId) -> bool {
     let mut locked = context.registry.lock(client_id).await;
     let row = match locked.session() {
         Some(session) => {
-            session.stored = true;
+            session.has_durable_row = true;
             session.row(&context.node.0).row(client_id)
         }
         None => rows::tombstone(client_id),

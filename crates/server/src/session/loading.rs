@@ -113,10 +113,13 @@ fn load_session(
         }
     } else {
         // A session with an expiry interval of 0 still has a queue if the interval used to be
-        // higher. A CONNECT that resumes the session, a DISCONNECT, or an administrator who removes
-        // the session can set the interval to 0. `has_left_group` (the client has unsubscribed from
-        // a shared group) also implies a queue. Log replay must refill the queue, so that the
-        // session can return messages to its groups.
+        // higher. Log replay must refill that queue, so that the session can return messages to its
+        // shared groups. Such a queue may exist in three cases:
+        // - The session was resumed (incarnation and epoch differ), and that CONNECT may have set
+        //   the interval to 0.
+        // - The client is offline. Its DISCONNECT, or an administrator who removed the session, may
+        //   have set the interval to 0.
+        // - The client has unsubscribed from a shared group (`has_left_group`).
         let may_have_queue =
             row.incarnation != row.epoch || row.offline_since_ms.is_some() || row.has_left_group();
         context.session_handles.ensure(client_id).set(SessionSnapshot {

@@ -22,7 +22,7 @@ pub struct OfflineSession {
     pub owner: Option<Arc<str>>,
     /// The session belongs to an APPLICATION client.
     pub application: bool,
-    /// The client has unsubscribed from a shared group, and may still hold its messages.
+    /// The client has unsubscribed from a shared group, but may still hold the group's messages.
     pub has_left_group: bool,
 }
 

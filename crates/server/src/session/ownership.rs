@@ -26,8 +26,8 @@ pub(super) struct StoredClaim {
     /// The client's previous session, which is no longer in the registry.
     pub(super) old: Option<Session>,
     pub(super) row: SessionRow,
-    /// Whether the session has a durable row (see [`Session::stored`]).
-    pub(super) stored: bool,
+    /// See [`Session::has_durable_row`].
+    pub(super) has_durable_row: bool,
 }
 
 /// Claims a session. `claim` comes from [`SessionRow::claiming`]. If this succeeds, the caller must
@@ -203,7 +203,7 @@ fn take_previous(
     context: &Context,
     client_id: &ClientId,
     locked: &mut Locked<'_>,
-    ClaimResult { before, after, stored, .. }: ClaimResult,
+    ClaimResult { before, after, has_durable_row, .. }: ClaimResult,
 ) -> StoredClaim {
     let local_epoch = locked.session().as_ref().map(|session| session.epoch);
     let old = if local_epoch == before.as_ref().map(|row| row.epoch) {
@@ -212,7 +212,7 @@ fn take_previous(
         lifecycle::leave_to_other_node(context, client_id, locked);
         before.map(|row| session_of_other_node(context, client_id, row))
     };
-    StoredClaim { old, row: after, stored }
+    StoredClaim { old, row: after, has_durable_row }
 }
 
 /// Uses a row from the log to rebuild a session that another node owned.

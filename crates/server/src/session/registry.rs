@@ -108,13 +108,13 @@ pub(super) struct Session {
     /// When the session's timer fires, as a [`clock::steady_ms`] time.
     pub(super) timer_ms: Option<u64>,
     /// The session has a durable row in the table, which has to be deleted when the session ends.
-    pub(super) stored: bool,
+    pub(super) has_durable_row: bool,
     /// Counts the session for `mqtt.sessions-limit`.
     pub(super) permit: Arc<SessionPermit>,
     /// Present if the session was created for an APPLICATION client. The permit counts the session
     /// for `mqtt.application-clients-limit`.
     pub(super) application: Option<Arc<SessionPermit>>,
-    /// The client has unsubscribed from a shared group, and may still hold its messages.
+    /// The client has unsubscribed from a shared group, but may still hold the group's messages.
     pub(super) has_left_group: bool,
     /// The session has returned its unacknowledged shared subscription messages to their groups,
     /// and may end.
@@ -147,7 +147,7 @@ impl Session {
             owner: row.owner,
             inbound_state: Arc::default(),
             timer_ms: None,
-            stored: true,
+            has_durable_row: true,
             permit,
             application,
             group_messages_returned: false,

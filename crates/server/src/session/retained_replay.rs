@@ -272,7 +272,8 @@ impl ReplayTask {
         loop {
             let depth = self.context.queues.depth(&queue);
             // Prefer to wait until at most half of `limit` is used, so that many messages fit at
-            // once. The queue of a busy client may never get that short, so later take any space.
+            // once. The queue of a busy client may never get that short, so accept any free space
+            // once the poll interval has reached its maximum.
             if depth <= limit / 2 || (depth < limit && pause == MAX_POLL_INTERVAL) {
                 space.copies = (limit - depth) as usize;
                 space.bytes = MAX_IN_FLIGHT_BYTES;
@@ -327,7 +328,7 @@ impl ReplayTask {
             let addressed = |(_, delivery): &&RetainedCopy| AddressedCopy {
                 delivery: *delivery,
                 subscription_ids: Arc::clone(subscription_ids),
-                origin: CopyOrigin::Retained,
+                origin: CopyOrigin::RetainedOrImported,
             };
             let filter = request.filter.clone();
             let record =

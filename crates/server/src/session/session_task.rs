@@ -351,8 +351,9 @@ impl SessionTask {
         self.buffer.shrink();
         if let Some(inbound) = &mut self.inbound {
             if matches!(stop, DecodeStop::End(_)) {
-                // Do not wait for a permit. If the client reconnected to another node meanwhile,
-                // the batch would be discarded, and the Will would be published.
+                // Let the last batch skip the wait for a `BatchPermit` (see `overload`). If the
+                // client reconnected to another node during that wait, the batch would be
+                // discarded, and the Will would be published.
                 inbound.allowance.end_cooldown();
             }
             tokio::select! {

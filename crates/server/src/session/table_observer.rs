@@ -113,8 +113,13 @@ fn session_claimed(
     }
     handle.set_connected_remotely(!is_local && new_row.offline_since_ms.is_none());
     if is_local {
-        let result =
-            ClaimResult { before, after: new_row, stored: true, was_member, exceeded_limit };
+        let result = ClaimResult {
+            before,
+            after: new_row,
+            has_durable_row: true,
+            was_member,
+            exceeded_limit,
+        };
         directory.add_claim_result(client_id, result);
         return;
     }

@@ -403,7 +403,7 @@ async fn a_stored_message_is_not_rejected_when_it_is_repeated_in_a_failed_batch(
 /// QOS-1: the dispatcher's deduplicator keeps only the hash of a long client ID. After a restart,
 /// the client's open QoS 2 exchange must still be restored to its session.
 #[tokio::test(start_paused = true)]
-async fn an_exchange_of_a_long_client_id_survives_a_restart() {
+async fn a_qos2_exchange_survives_a_restart_if_the_client_id_is_long() {
     let connect = [&[0, 4, b'M', b'Q', b'T', b'T', 4, 0, 0, 0, 0, 100][..], &[b'p'; 100]].concat();
     let node = Node::new(1 << 20);
     let _client = node.connect_with(4, &connect).await;
@@ -614,7 +614,8 @@ async fn publishers_are_paused_while_routing_is_behind() {
     assert_eq!(client.expect(PUBREC).await[..2], [0, 7]);
 }
 
-/// IN-8
+/// IN-8: a *heavy publisher* has exceeded its *allowance*, the number of messages that it may
+/// publish in a 2-second *period* without being paused (see `overload.rs`).
 #[tokio::test(start_paused = true)]
 async fn an_overload_pauses_only_heavy_publishers_and_only_for_one_period() {
     let node = Node::new(1 << 20);
@@ -747,7 +748,8 @@ async fn the_batch_before_a_disconnect_needs_no_permit() {
     subscriber.expect(PUBLISH_QOS0).await;
 }
 
-/// Aliases for a long topic make the session task yield, and then decode the same packet again.
+/// The session task yields once the topics that it has looked up by alias add up to `BATCH_BYTES`.
+/// It then decodes the current packet again.
 #[tokio::test(start_paused = true)]
 async fn a_message_that_is_decoded_twice_uses_the_allowance_once() {
     let node = Node::with(Config { topic_alias_max: 1, ..config(1 << 20) });
@@ -940,7 +942,8 @@ async fn an_outdated_retained_message_is_not_delivered() {
     for value in &values {
         let delivery = Delivery { qos: QoS::AtLeastOnce, retain: true };
         let subscription_ids = Arc::from([]);
-        let copy = AddressedCopy { delivery, subscription_ids, origin: CopyOrigin::Retained };
+        let copy =
+            AddressedCopy { delivery, subscription_ids, origin: CopyOrigin::RetainedOrImported };
         let copies = Arc::from([copy]);
         let (to, batch) = (QueueKey::Device(client_id.clone()), Arc::clone(value.batch()));
         let (callback, mut pending) = pending_append();

@@ -1,7 +1,7 @@
 //! Tracks sessions whose last change could not be stored. A cluster must retry all these writes:
 //! otherwise, other nodes would consider a disconnected client to be still connected, and would
-//! publish its Will if this node failed. A single node retries only the end of a session, because a
-//! restart would bring the session back without its queue.
+//! publish its Will if this node failed. A single node retries only writes that delete a session.
+//! Without that retry, a restart would restore the session, although its queue has been deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -164,7 +164,7 @@ pub(super) fn try_charge_quota(context: &Context, batch: &Batch) -> bool {
     let cost = 1 + context.subscriptions.fan_out(view.topic, view.qos, publisher);
     let charged = quota.take_now(cost).is_some();
     if !charged {
-        metrics::LIMITED_TOTAL.inc();
+        metrics::LIMITED_BY_QUOTA.inc();
         let reason = DropReason::RateLimits;
         let client = publisher.as_str();
         sluice_telemetry::record_dropped(reason, Direction::Inbound, client, view.topic, 1);
@@ -187,9 +187,9 @@ pub(super) fn append(
         context.log.append(batch, Durability::Durable, callback, 0);
         return appends;
     }
-    if context.log.supports_append_retaining() {
+    if context.log.supports_append_and_retain() {
         let retained_indices = [0];
-        context.log.append_retaining(batch, &retained_indices, wrap_row_callback(callback), 0);
+        context.log.append_and_retain(batch, &retained_indices, wrap_row_callback(callback), 0);
         return appends;
     }
     let rows = retained_rows_for_put(&MessageRef::new(Arc::clone(&batch), 0));

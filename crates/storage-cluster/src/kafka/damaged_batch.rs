@@ -17,10 +17,11 @@ pub(super) fn store_damaged_batch(broker: &str, topic: &str) {
     store(broker, topic, &encode_batch(0, VERSION, RECORD, |_| 0));
 }
 
-/// Appends a batch whose format version has changed to `version`. The same fetch also returns a
-/// valid batch with the offset `next`.
+/// Appends a batch whose format version is overwritten with `version`, followed by a valid batch
+/// with the offset `next`. A consumer receives both in one fetch response.
 pub(super) fn store_wrong_version(broker: &str, topic: &str, version: u8, next: u64) {
-    // The mock cluster checks the version of the first batch, so begin with an empty one.
+    // The mock cluster checks only the first batch's version, so begin with an empty batch that has
+    // the correct version.
     let batches = [(VERSION, &[][..]), (version, RECORD), (VERSION, RECORD)]
         .map(|(version, record)| encode_batch(next, version, record, crc32c::crc32c));
     store(broker, topic, &batches.concat());

@@ -46,7 +46,7 @@ impl ClusterExport for Export {
         Ok(())
     }
 
-    fn collect_returned(&self) -> Option<Arc<ReturnedMessages>> {
+    fn start_collecting_returns(&self) -> Option<Arc<ReturnedMessages>> {
         let mut current = self.log.returned.lock();
         (current.strong_count() == 0).then(|| {
             let returned = Arc::default();

@@ -18,7 +18,7 @@
 //! UnsyncedRows as above                                              as above
 //! TableRow     version u8 · value; no payload if deleted             position in the log
 //! State        version u8 · fields                                   a commit's position, or 0
-//! Membership   version u8 · fields · flag u8 in a pause request      writer's steady clock, or 0
+//! Membership   version u8 · fields · flag u8 in a pause request      monotonic time in ms, or 0
 //! ```
 
 use std::sync::Arc;
@@ -46,9 +46,9 @@ pub(super) enum RecordKind {
     /// Messages that were published.
     Publishes = 1,
     /// Copies of messages that a node has addressed to one queue: retained messages for a
-    /// new subscription, imported messages, or messages of a shared group. A record of this kind is
-    /// also written when a rate limit has refused a copy, and as a *fence*, which invalidates late
-    /// writes to a group member's queue (docs/decisions/010).
+    /// new subscription, imported messages, or messages of a shared group. This kind also records
+    /// that a rate limit has refused a copy, so that a replay of the log drops the same copy. See
+    /// [`LogItem::Addressed`] for the meaning of a record without copies.
     Addressed = 2,
     /// The rows of one `TableStore::put`, in the log.
     Rows = 3,
@@ -58,7 +58,7 @@ pub(super) enum RecordKind {
     State = 5,
     /// Rows that may be lost in a restart: they are applied, but not copied to their table's topic.
     UnsyncedRows = 6,
-    /// A node joins, leaves, sends a heartbeat, or declares another node failed.
+    /// A node joins, leaves, sends a heartbeat or a pause request, or declares another node failed.
     Membership = 7,
     /// Like `Publishes`, but some of the messages set or delete a retained message.
     PublishesWithRetained = 8,
@@ -191,7 +191,7 @@ pub(super) fn encode_addressed(
     let copy_fields = |copy: &AddressedCopy| {
         let Delivery { qos, retain } = copy.delivery;
         let decision = match &copy.origin {
-            CopyOrigin::Retained => None,
+            CopyOrigin::RetainedOrImported => None,
             CopyOrigin::Decided(GroupDecision { position, index, group }) => {
                 Some(DecisionFields { offset: position.offset, index: *index, group: *group })
             }
@@ -223,7 +223,7 @@ pub(super) fn encode_addressed(
 fn moved_from(copy: &AddressedCopy) -> Option<&MovedFrom> {
     match &copy.origin {
         CopyOrigin::Moved(moved_from) => Some(moved_from),
-        CopyOrigin::Retained | CopyOrigin::Decided(_) => None,
+        CopyOrigin::RetainedOrImported | CopyOrigin::Decided(_) => None,
     }
 }
 
@@ -285,7 +285,7 @@ fn decode_addressed(kind: RecordKind, payload: &[u8]) -> Result<LogItem, Storage
         let qos =
             QoS::from_bits(qos).ok_or_else(|| damaged("an addressed copy has no valid QoS"))?;
         let origin = match (decision, entries.next().flatten()) {
-            (None, None) => CopyOrigin::Retained,
+            (None, None) => CopyOrigin::RetainedOrImported,
             (Some(DecisionFields { offset, index, group }), None) => {
                 let position = Position { partition: 0, offset };
                 CopyOrigin::Decided(GroupDecision { position, index, group })
@@ -500,7 +500,7 @@ mod tests {
         let moved = CopyOrigin::Moved(MovedFrom { from: Arc::new(from), seq: u64::MAX, group: 5 });
         let batch = batch_of("node", &["a"], Some(9));
         for (origin, expected_kind) in [
-            (CopyOrigin::Retained, RecordKind::Addressed),
+            (CopyOrigin::RetainedOrImported, RecordKind::Addressed),
             (decided, RecordKind::Addressed),
             (moved, RecordKind::Moved),
         ] {

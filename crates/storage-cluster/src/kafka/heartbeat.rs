@@ -82,8 +82,9 @@ impl Heartbeat {
     }
 }
 
-/// Writes a membership record into the log, and waits until it is durable. The header's `number` is
-/// the time of the write, by [`steady_ms`]. Only this run uses it, to measure its lag.
+/// Writes a membership record or a pause request into the log, and waits until it is durable. The
+/// header's `number` is a timestamp from [`steady_ms`]. Only this process uses the timestamp: when
+/// it reads the record back, it measures how far it lags behind the log.
 pub(super) fn announce(
     writer: &mut BlockingWriter,
     log_topic: &str,

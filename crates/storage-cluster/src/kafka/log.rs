@@ -56,11 +56,11 @@ impl PublishLog for KafkaLog {
         self.max_packet_bytes
     }
 
-    fn supports_append_retaining(&self) -> bool {
+    fn supports_append_and_retain(&self) -> bool {
         true
     }
 
-    fn append_retaining(
+    fn append_and_retain(
         &self,
         batch: Arc<Batch>,
         retained: &[u32],

@@ -267,7 +267,8 @@ impl LogReader {
         let membership: MembershipRecord = decode_state(payload)?;
         let run = record.header.writer;
         if run == self.writer.run {
-            // In a membership record, `number` is the time at which the node sent it.
+            // In a membership record, `number` is the time at which the node sent it. All unread
+            // records were stored after that time, which gives an upper bound for their lag.
             self.queue.set_stored_after(record.header.number);
             if steady_ms().saturating_sub(record.header.number) < CAUGHT_UP_WITHIN_MS {
                 self.peers.backpressure.reached_end_of_log();

@@ -329,7 +329,8 @@ impl KafkaTableStore {
             if record.header.kind == RecordKind::TableRow {
                 let value = record.payload.map(decode_value).transpose()?;
                 let key = Bytes::copy_from_slice(record.key);
-                update_newest(&mut newest, key, record.header.number, value);
+                let position = record.header.number;
+                update_newest(&mut newest, key, position, value);
             }
             Ok(())
         };

@@ -402,6 +402,7 @@ async fn a_wrong_checksum_in_the_log_stops_the_node() {
 async fn a_gap_after_invalid_data_stops_the_node() {
     let fixture = Fixture::with_two_records().await;
     let topic = KafkaConfig::default().topics.log.name;
+    // The node expects offset 2, but the valid batch after the invalid one has offset 3.
     store_wrong_version(&fixture.mock.bootstrap_servers(), &topic, 0, 3);
     let peers = fixture.kafka.peers();
     let reason = tokio::time::timeout(TIMEOUT, peers.fenced()).await.expect("the node is fenced");
@@ -413,6 +414,7 @@ async fn a_gap_after_invalid_data_stops_the_node() {
 async fn invalid_data_without_a_gap_does_not_stop_the_node() {
     let fixture = Fixture::with_two_records().await;
     let topic = KafkaConfig::default().topics.log.name;
+    // Simulate a malformed response: an invalid batch, then a valid one with the expected offset 2.
     store_wrong_version(&fixture.mock.bootstrap_servers(), &topic, 0, 2);
     fixture.wait_until_read(3).await;
     assert!(!fixture.kafka.peers().is_fenced());

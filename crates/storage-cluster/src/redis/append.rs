@@ -114,8 +114,8 @@ impl Appender {
                 keys,
                 command,
                 queue_before: None,
-                repeated: 0,
-                removes_entries: false,
+                duplicates: 0,
+                removes_unacked_entries: false,
                 opens_backlog: false,
                 bytes,
             });
@@ -195,15 +195,15 @@ impl Appender {
                             // the entries that were skipped as duplicates, and then stores them
                             // too. So the replay must start at their sequence numbers, which
                             // directly precede `first_seq`. If all entries were duplicates, their
-                            // sequence numbers are unknown, so `repeated` records their count.
+                            // sequence numbers are unknown, so `duplicates` records their count.
                             let all_skipped = skipped == append.request.entries.len();
-                            let (next_seq, repeated) = match all_skipped {
+                            let (next_seq, duplicates) = match all_skipped {
                                 true => (first_seq, skipped as u64),
                                 false => (first_seq.saturating_sub(skipped as u64).max(1), 0),
                             };
                             let incarnation = append.request.incarnation;
                             let queue_before = Some(PriorQueueState { incarnation, next_seq });
-                            executed.push(RecentWrite { queue_before, repeated, ..write });
+                            executed.push(RecentWrite { queue_before, duplicates, ..write });
                         }
                     }
                     Err(error) => last_error = Some(error),

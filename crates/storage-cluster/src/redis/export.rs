@@ -22,7 +22,7 @@ pub(crate) struct RedisExport(pub(super) Arc<Shards>);
 impl RedisExport {
     /// A number that increases whenever this node sees a new or restarted Redis master.
     pub(crate) fn master_changes(&self) -> usize {
-        self.0.health.term_count()
+        self.0.health.master_term_count()
     }
 
     /// Visits the unacknowledged messages of each queue, given by its key and incarnation. Blocks.

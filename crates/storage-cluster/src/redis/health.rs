@@ -102,7 +102,7 @@ impl RedisHealth {
     }
 
     /// The number of terms that this node has seen.
-    pub(super) fn term_count(&self) -> usize {
+    pub(super) fn master_term_count(&self) -> usize {
         self.inner.lock().terms.len()
     }
 

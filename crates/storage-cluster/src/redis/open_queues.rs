@@ -84,7 +84,7 @@ impl OpenQueues {
         queue.next_seq = queue.next_seq.max(next_seq);
     }
 
-    /// The next sequence number of the queue, or `None` if it is not open here.
+    /// The next sequence number of the queue, or `None` if this node has not opened or read it.
     pub(super) fn next_seq(&self, tag: u128) -> Option<u64> {
         self.stripe(tag).lock().get(&tag).map(|queue| queue.next_seq)
     }

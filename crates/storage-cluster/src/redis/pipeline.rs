@@ -319,8 +319,8 @@ impl Call {
             // `if_executed` replaces the 0 with the sequence number from the reply.
             queue_before: is_open
                 .then_some(PriorQueueState { incarnation: self.incarnation, next_seq: 0 }),
-            repeated: 0,
-            removes_entries: matches!(
+            duplicates: 0,
+            removes_unacked_entries: matches!(
                 self.operation,
                 QueueOperation::Ack { kind: SendPositionKind::Unchanged, .. }
             ),

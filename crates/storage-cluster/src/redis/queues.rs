@@ -110,6 +110,8 @@ impl RedisQueues {
             id_ranges: parse_ranges(id_ranges)?,
         };
         let has_final_position = number(6)? == 1;
+        // The send position that a connection last reported. `state.sent_below` can be higher,
+        // because it includes entries that may have been sent after that report.
         let reported_sent_below = number(8)?;
         // An earlier connection may have ended before its reservation of packet IDs reached a
         // replica. Repeat the reservation, and wait for a replica to confirm it.

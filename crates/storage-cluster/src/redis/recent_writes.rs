@@ -35,9 +35,9 @@ pub(super) struct RecentWrite {
     pub(super) queue_before: Option<PriorQueueState>,
     /// How many entries the append contained, if all of them were already in the queue; otherwise
     /// 0. The reply to such an append does not show which sequence numbers the entries have.
-    pub(super) repeated: u64,
+    pub(super) duplicates: u64,
     /// Whether the write removes entries that were moved to another queue or dropped.
-    pub(super) removes_entries: bool,
+    pub(super) removes_unacked_entries: bool,
     /// Whether the write opens the backlog of a shared group.
     pub(super) opens_backlog: bool,
     /// The approximate size of the command's arguments.
@@ -184,7 +184,7 @@ pub(super) fn first_seqs(
     for (_, write) in writes.iter().rev().filter(|(_, write)| !write.opens_backlog) {
         let Some(PriorQueueState { incarnation, next_seq }) = write.queue_before else { continue };
         let start = first_seqs.entry((write.keys.tag, incarnation));
-        start.or_insert(ReplayStart::new(next_seq)).include(next_seq, write.repeated);
+        start.or_insert(ReplayStart::new(next_seq)).include(next_seq, write.duplicates);
     }
     first_seqs
 }
@@ -202,8 +202,8 @@ mod tests {
             keys,
             command: Cmd::new(),
             queue_before: None,
-            repeated: 0,
-            removes_entries: false,
+            duplicates: 0,
+            removes_unacked_entries: false,
             opens_backlog: false,
             bytes,
         }
@@ -232,9 +232,9 @@ mod tests {
     /// failover, the entries must get the same sequence numbers as before.
     #[tokio::test]
     async fn repeated_entries_keep_their_sequence_numbers_in_a_replay() {
-        let appended = |next_seq, repeated| {
+        let appended = |next_seq, duplicates| {
             let queue_before = Some(PriorQueueState { incarnation: 1, next_seq });
-            (Instant::now(), Arc::new(RecentWrite { queue_before, repeated, ..write(1) }))
+            (Instant::now(), Arc::new(RecentWrite { queue_before, duplicates, ..write(1) }))
         };
         let first_seq =
             |writes: &[_]| first_seqs(writes).into_values().next().map(|start| start.seq);
@@ -252,7 +252,7 @@ mod tests {
     async fn a_node_that_falls_behind_replays_entries_with_their_old_sequence_numbers() {
         let writes = [2, 4].map(|next_seq| {
             let queue_before = Some(PriorQueueState { incarnation: 1, next_seq });
-            (Instant::now(), Arc::new(RecentWrite { queue_before, repeated: 1, ..write(1) }))
+            (Instant::now(), Arc::new(RecentWrite { queue_before, duplicates: 1, ..write(1) }))
         });
         let starts: Vec<_> = first_seqs(&writes).into_values().collect();
         assert_eq!(starts, [ReplayStart { seq: 1, is_estimate: true }]);

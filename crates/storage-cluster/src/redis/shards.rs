@@ -494,7 +494,7 @@ async fn replay(
     // After taking over a session, this node may have removed entries, and then repeated the append
     // that had added them. The old master skipped those entries as duplicates, but the new one may
     // store them. So run the removals once more at the end.
-    let removals = writes.iter().filter(|(_, write)| write.removes_entries);
+    let removals = writes.iter().filter(|(_, write)| write.removes_unacked_entries);
     let writes: Vec<_> = writes.iter().chain(removals).collect();
     for batch in replay_batches(&writes) {
         // Each write may need a `Restore` call before it.
@@ -537,7 +537,8 @@ fn replay_batches<'a, 'b>(
 ) -> impl Iterator<Item = &'a [&'b (Instant, Arc<RecentWrite>)]> {
     let (mut bytes, mut count) = (0, 0);
     writes.chunk_by(move |(_, write), _| {
-        // A `Restore` call before the write would contain the long ID.
+        // If the client or group ID is long, count it too, because a `Restore` call before the
+        // write would contain it in full.
         bytes += write.bytes + write.keys.long_id().map_or(0, <[u8]>::len);
         count += 1;
         let fits = bytes < PIPELINE_BYTES && count < REPLAY_BATCH;
@@ -606,8 +607,8 @@ mod tests {
             keys: Arc::new(RedisKeys::new("", &QueueKey::Device(ClientId::new("c")))),
             command: redis::Cmd::new(),
             queue_before: None,
-            repeated: 0,
-            removes_entries: false,
+            duplicates: 0,
+            removes_unacked_entries: false,
             opens_backlog: false,
             bytes,
         };

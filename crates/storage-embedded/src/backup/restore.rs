@@ -59,7 +59,7 @@ impl<R: Read> BackupReader<R> {
         sync_folder(folder)?;
         format_file::write(folder, &format)?;
         finish_restore(folder)?;
-        lock.end_use()?;
+        lock.clear_in_use_mark()?;
         Ok(contents)
     }
 

@@ -171,7 +171,7 @@ async fn rows_are_rejected_while_too_many_are_unsaved() {
 #[tokio::test(start_paused = true)]
 async fn the_engine_recovers_from_a_full_disk() {
     let mut engine = Harness::new(settings());
-    engine.disk.limit(Some(40 << 10));
+    engine.disk.limit_space(Some(40 << 10));
     let text = "x".repeat(900);
     let mut stored = 0;
     while let AppendOutcome::Stored(_) = engine.append(&[&text]).await {
@@ -181,7 +181,7 @@ async fn the_engine_recovers_from_a_full_disk() {
     assert_eq!(engine.append(&[&text]).await, AppendOutcome::NotStored);
     let problem = engine.stores.log.problem().expect("a problem");
     assert!(problem.contains("full"), "{problem}");
-    engine.disk.limit(None);
+    engine.disk.limit_space(None);
     tokio::time::sleep(Duration::from_secs(3)).await;
     engine.publish(&["after"]).await;
     assert_eq!(engine.stores.log.problem(), None);
@@ -360,7 +360,7 @@ async fn expect_loss_of_bad_sector(engine: &Harness) {
 #[tokio::test(start_paused = true)]
 async fn a_subscriber_continues_after_a_permanent_read_error() {
     let (engine, _) = engine_with_bad_sector().await;
-    engine.disk.limit(Some(0));
+    engine.disk.limit_space(Some(0));
     assert!(!is_readable(&engine).await);
     write_checkpoints_for(&engine, 6).await;
     expect_loss_of_bad_sector(&engine).await;
@@ -376,7 +376,8 @@ async fn a_segment_with_a_permanent_read_error_is_removed() {
     expect_loss_of_bad_sector(&engine).await;
 }
 
-/// INV-2: a read error counts as damage after five minutes, excluding outages of the whole disk.
+/// INV-2: a read error counts as damage after five minutes. An outage of the whole disk restarts
+/// this period.
 #[tokio::test(start_paused = true)]
 async fn a_temporary_read_error_loses_no_message() {
     let (mut engine, file) = engine_with_bad_sector().await;
@@ -468,7 +469,7 @@ async fn qos_0_messages_lost_in_a_power_failure_are_not_damage() {
     fill_log(&mut engine).await;
     engine.checkpoint();
     assert!(engine.embedded.checkpointer.wal.first() > base, "no segment was removed");
-    assert_eq!(engine.read().await, numbers(1..2), "after relocation");
+    assert_eq!(engine.read().await, numbers(1..2), "after its segment was removed");
     assert_eq!(engine.stores.log.damage(), None);
 }
 

@@ -434,8 +434,8 @@ async fn pubrecs_from_before_a_crash_do_not_count_towards_the_limit() {
     assert_eq!(engine.read().await, [numbers(1..6), numbers(7..10)].concat());
 }
 
-/// DEV-5: if the queue limit trims a message that is in flight, the message counts as dropped only
-/// when it can no longer be acknowledged.
+/// DEV-5: a full queue can remove a message in flight if the connection has not yet reported it as
+/// sent. The message counts as dropped only when it can no longer be acknowledged.
 #[tokio::test]
 async fn a_trimmed_entry_in_flight_counts_as_dropped_only_if_never_acknowledged() {
     let count = || dropped_so_far(DropReason::QueueLimitExceeded, Direction::Outbound);

@@ -1,4 +1,4 @@
-//! Changes a few long queues at random, also in the middle of checkpoints, and compares them with a
+//! Changes a few long queues at random, between and during checkpoints, and compares them with a
 //! model after each crash.
 //!
 //! A checkpoint runs on its own thread, and pauses before each scan and each write to the database.
@@ -345,9 +345,10 @@ impl Scenario {
         }
     }
 
-    /// Messages can arrive after a thread has read the log's offset range, and before it adds the
-    /// queue's entries to chunks. The chunks then contain these messages instead of pointers into
-    /// the log. Here, `set_position` adds the entries to chunks.
+    /// Simulates a race: messages arrive after a thread has read the log's offset range, but before
+    /// it packs the queue's entries into chunks. The new messages are outside that range, so the
+    /// chunks store them in full instead of as pointers into the log. The test calls `set_position`
+    /// only to trigger the packing.
     async fn publish_with_outdated_log_range(&mut self, index: usize) {
         let outdated = log_range(&self.node.embedded.checkpointer.wal);
         self.publish().await;

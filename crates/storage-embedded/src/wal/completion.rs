@@ -202,8 +202,8 @@ mod tests {
         assert!(threads.lock().len() >= 4 && Instant::now() < deadline, "4 threads ran at once");
     }
 
-    /// INV-3: a claim (the row with which a new connection takes over a session) must complete
-    /// after the earlier appends of the client's older connection.
+    /// Each publisher's appends must complete in order (INV-3). A claim (the row with which a new
+    /// connection takes over a session) must complete after the older connection's earlier appends.
     #[test]
     fn appends_keep_their_order_per_callback_and_around_a_claim() {
         let (_runtime, runner) = start_runner(4);

@@ -84,7 +84,7 @@ impl FolderLock {
 
     /// Clears the in-use mark, so that the folder can be copied. Call this when all data is
     /// written.
-    pub fn end_use(&self) -> io::Result<()> {
+    pub fn clear_in_use_mark(&self) -> io::Result<()> {
         self.write("")
     }
 
@@ -123,7 +123,8 @@ fn create(folder: &Path, mode: u32) -> io::Result<()> {
     match parent.map(File::open) {
         Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Some(parent) => match parent?.sync_all() {
-            // An import or a restore may reach the folder through `/proc`, which cannot be synced.
+            // `sluice import` and `sluice restore` may pass the folder as `/proc/self/fd/<n>`. The
+            // parent of that path cannot be synced.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
             synced => synced,
         },

@@ -70,10 +70,10 @@ pub trait Applier: Send {
     fn apply(&mut self, offset: u64, frame: &Frame);
 
     /// Called when all frames below `end` are applied, before their callbacks receive the outcomes.
-    fn group_applied(&mut self, end: u64);
+    fn frames_applied(&mut self, end: u64);
 
     /// Called when the callbacks of all frames below `end` have received their outcomes.
-    fn group_completed(&mut self, _end: u64) {}
+    fn appends_completed(&mut self, _end: u64) {}
 }
 
 /// When the log syncs its files.

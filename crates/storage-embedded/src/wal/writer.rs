@@ -220,7 +220,7 @@ impl Writer {
         for (offset, submission) in with_offsets(start, frames) {
             applier.apply(offset, &submission.frame);
         }
-        applier.group_applied(end);
+        applier.frames_applied(end);
         // Report the outcomes. For a batch of messages, this sends the publisher its PUBACKs.
         self.completion_runner.run(with_offsets(start, frames).filter_map(
             |(offset, submission)| {
@@ -229,7 +229,7 @@ impl Writer {
             },
         ));
         // Only now can the dispatcher read the messages.
-        applier.group_completed(end);
+        applier.appends_completed(end);
     }
 
     /// Writes the staged frames, and syncs them if any of them is durable. On failure, returns the

@@ -99,7 +99,8 @@ impl SubmissionQueue {
         !waiting.urgent
     }
 
-    /// Rates the wait that has just ended. `last_quarter` is the start of its last quarter, or
+    /// Classifies the wait that has just ended. Waiting was worthwhile only if frames were still
+    /// arriving in the last quarter of the interval. `last_quarter` is when that quarter began, or
     /// `None` if the wait was cut short or not measured.
     fn wait_outcome(&self, last_quarter: Option<Instant>) -> Option<WaitOutcome> {
         let waiting = self.waiting.lock();

@@ -6,7 +6,8 @@
 //! records, such as table rows and Wills, have no effect if their node has been declared failed.
 //! The queues can lose their newest writes, which the nodes then replay (docs/decisions/013).
 //!
-//! In this diagram, `write` and `read` are tasks of each node:
+//! In this diagram, `write` and `read` are tasks of each node, and `Unrouted` buffers the records
+//! that the node has read but not yet routed:
 //!
 //! ```text
 //! append, put ─▶ write ─▶ SharedLog ─▶ read ─┬─▶ Unrouted ─▶ dispatcher

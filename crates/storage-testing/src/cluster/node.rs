@@ -369,11 +369,11 @@ impl PublishLog for LogStores {
         self.0.submit(SharedRecord::Messages { item, retained: Vec::new() }, callback, append_id);
     }
 
-    fn supports_append_retaining(&self) -> bool {
+    fn supports_append_and_retain(&self) -> bool {
         true
     }
 
-    fn append_retaining(
+    fn append_and_retain(
         &self,
         batch: Arc<Batch>,
         retained: &[u32],

@@ -58,20 +58,20 @@ struct UnreplicatedWrite {
     /// where a replay starts.
     next_seq: Option<u64>,
     /// The number of entries in an append, if the queue already had all of them; otherwise 0.
-    repeated: u64,
+    duplicates: u64,
 }
 
 /// For each queue and incarnation, the sequence number at which the replay of `writes` starts. The
 /// replayed entries must get the same numbers as on the old master.
 fn replay_starts(writes: &VecDeque<UnreplicatedWrite>) -> BTreeMap<(QueueKey, u64), ReplayStart> {
     let mut replay_starts = BTreeMap::new();
-    for UnreplicatedWrite { write, next_seq, repeated, .. } in writes.iter().rev() {
+    for UnreplicatedWrite { write, next_seq, duplicates, .. } in writes.iter().rev() {
         let Some(next_seq) = *next_seq else { continue };
         let queue = (write.queue.clone(), write.incarnation);
         replay_starts
             .entry(queue)
             .or_insert(ReplayStart::new(next_seq))
-            .include(next_seq, *repeated);
+            .include(next_seq, *duplicates);
     }
     replay_starts
 }
@@ -204,7 +204,7 @@ impl NodeQueues {
             }
             ServerRequest::Barrier => return,
         };
-        let (next_seq, repeated) = match (&write.change, reply) {
+        let (next_seq, duplicates) = match (&write.change, reply) {
             (QueueChange::Open, ServerReply::Opened { state, .. }) => {
                 let (epoch, next_seq) = (write.epoch, state.next_seq);
                 open.insert(write.queue.clone(), CachedQueue { epoch, next_seq });
@@ -233,7 +233,7 @@ impl NodeQueues {
         };
         drop(open);
         let mut recent = self.recent_writes.lock();
-        recent.push_back(UnreplicatedWrite { written_at: now, write, next_seq, repeated });
+        recent.push_back(UnreplicatedWrite { written_at: now, write, next_seq, duplicates });
         while recent.front().is_some_and(|first| now.duration_since(first.written_at) > REPLICA_LAG)
         {
             recent.pop_front();

@@ -123,7 +123,7 @@ pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
     let copy = |ids: &[u32]| AddressedCopy {
         delivery: QOS1,
         subscription_ids: Arc::from(ids),
-        origin: CopyOrigin::Retained,
+        origin: CopyOrigin::RetainedOrImported,
     };
     // One copy of a retained message, and one of a message that is moved from a group's queue. The
     // large numbers test the encoding; 268,435,455 is the highest subscription ID.
@@ -160,7 +160,7 @@ pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
 
 /// When the consumer opens, it learns which shared group members were chosen for messages after the
 /// commit, and the positions of their copies. Earlier decisions are not returned.
-pub async fn group_decisions_after_the_commit_are_returned(factory: &dyn Factory) {
+pub async fn group_members_chosen_since_the_commit_are_restored(factory: &dyn Factory) {
     let mut harness = Harness::new(factory).await;
     assert_eq!(harness.committed.decided, []);
     let first = harness.publish(&["a", "b"]).await;

@@ -22,7 +22,7 @@ pub use log_cases::{
     a_consumer_continues_after_its_last_commit, a_second_consumer_of_a_partition_panics,
     addressed_copies_are_returned_unchanged, appends_complete_and_are_consumed_in_order,
     cancelling_next_loses_nothing, durable_records_survive_a_crash,
-    group_decisions_after_the_commit_are_returned, lag_includes_unprocessed_records,
+    group_members_chosen_since_the_commit_are_restored, lag_includes_unprocessed_records,
     positions_increase_across_crashes, the_consumer_reaches_the_end_of_the_log,
     uncommitted_messages_are_replayed_with_the_same_identity, unsynced_appends_keep_their_order,
 };
@@ -40,7 +40,7 @@ pub use queue_cases::{
 pub use random::queues_survive_random_crashes;
 pub use recovery_cases::{
     acknowledgements_survive_a_clean_restart, commit_and_state_match_after_a_crash,
-    messages_sent_before_a_crash_are_duplicates_after_a_clean_restart,
+    messages_sent_before_a_crash_still_get_dup_after_a_second_restart,
     opened_and_removed_queues_survive_crashes, pubrecs_and_packet_ids_survive_a_crash,
     the_replay_restores_a_queue_lost_in_a_crash,
 };
@@ -105,7 +105,7 @@ macro_rules! storage_contract {
         $crate::contract::suite! { $factory;
             cancelling_next_loses_nothing
             a_consumer_continues_after_its_last_commit
-            messages_sent_before_a_crash_are_duplicates_after_a_clean_restart
+            messages_sent_before_a_crash_still_get_dup_after_a_second_restart
             a_new_incarnation_empties_the_queue
             a_put_is_applied_before_it_completes
             the_replay_restores_a_queue_lost_in_a_crash
@@ -117,7 +117,7 @@ macro_rules! storage_contract {
             appends_complete_and_are_consumed_in_order
             calls_with_another_incarnation_have_no_effect
             commit_and_state_match_after_a_crash
-            group_decisions_after_the_commit_are_returned
+            group_members_chosen_since_the_commit_are_restored
             addressed_copies_are_returned_unchanged
             durable_records_survive_a_crash
             entries_are_read_in_the_order_of_their_sequence_numbers

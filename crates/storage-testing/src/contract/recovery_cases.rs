@@ -119,7 +119,7 @@ pub async fn acknowledgements_survive_a_clean_restart(factory: &dyn Factory) {
 
 /// FLO-10: messages sent before a crash are sent with DUP=1, even if the client connects only after
 /// a later clean restart.
-pub async fn messages_sent_before_a_crash_are_duplicates_after_a_clean_restart(
+pub async fn messages_sent_before_a_crash_still_get_dup_after_a_second_restart(
     factory: &dyn Factory,
 ) {
     let mut harness = Harness::new(factory).await;

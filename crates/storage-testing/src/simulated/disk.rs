@@ -317,7 +317,7 @@ impl SimDisk {
     }
 
     /// Limits the total size of all files. Only `create` and `grow` check the limit.
-    pub fn limit(&self, bytes_max: Option<u64>) {
+    pub fn limit_space(&self, bytes_max: Option<u64>) {
         self.state.lock().faults.bytes_max = bytes_max;
     }
 

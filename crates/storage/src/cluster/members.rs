@@ -35,7 +35,7 @@ pub struct Member {
     pub tables_written_below: u64,
     /// The position at which the node left or failed.
     pub left_at: Option<u64>,
-    /// Whether the node failed rather than shut down cleanly. Commits do not store this field, so
+    /// Whether the node failed rather than shut down cleanly. This field is not serialized, so
     /// it is `true` only on nodes that have read the `Failed` record themselves.
     #[serde(skip)]
     pub failed: bool,

@@ -257,7 +257,7 @@ catalogue! {
         Counter LIMITED_INCOMING ["limit" = "incoming"],
         Counter LIMITED_OUTGOING ["limit" = "outgoing"],
         Counter LIMITED_DEVICE ["limit" = "device"],
-        Counter LIMITED_TOTAL ["limit" = "total"],
+        Counter LIMITED_BY_QUOTA ["limit" = "total"],
         Counter LIMITED_CONNECTIONS ["limit" = "connections"],
         Counter LIMITED_APPLICATIONS ["limit" = "applications"],
         Counter LIMITED_SESSIONS ["limit" = "sessions"];

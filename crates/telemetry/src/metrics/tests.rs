@@ -95,8 +95,9 @@ Many metric names, labels and drop reasons come from TBMQ, another MQTT broker, 
 with its dashboards. The label `consumerId` is always `0`. In metrics that count by result,
 `statsName` is `successfulMsgs`, `failedMsgs` or `totalMsgs` (all messages).
 
-No label depends on clients or topics, so only integrations add time series. Each histogram
-`x_seconds` consists of `x_seconds_bucket`, `x_seconds_sum` and `x_seconds_count`.
+No label depends on clients or topics. The number of time series is fixed, except that each
+integration has [its own series](#integrations). Each histogram `x_seconds` consists of
+`x_seconds_bucket`, `x_seconds_sum` and `x_seconds_count`.
 
 This page is generated from `crates/telemetry/src/metrics`.
 "#;

@@ -188,7 +188,7 @@ impl KeySet {
             return Err(format!("the server responded with status {}", response.status));
         }
         if raw_value_key::is_in_json(&response.body) {
-            return Err("invalid key set: it contains a name that the JSON parser reserves".into());
+            return Err(format!("the key set contains the reserved name {}", raw_value_key::KEY));
         }
         let set: JwkSet = serde_json::from_slice(&response.body)
             .map_err(|error| format!("invalid key set: {error}"))?;

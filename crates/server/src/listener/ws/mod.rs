@@ -179,8 +179,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
             return;
         }
         self.close_is_queued = true;
-        // If the broker closes first, reads continue until the client's close frame. The session
-        // can then empty the socket, which would otherwise be reset when it is closed.
+        // If the broker closes first, leave `close_cause` unset, so that the session can read until
+        // the client's close frame. Closing a socket with unread data would reset the connection.
         let payload = match &self.close_cause {
             Some(CloseCause::Closed(payload)) => payload.clone(),
             Some(CloseCause::Error(code)) => code.to_be_bytes().to_vec(),

@@ -96,7 +96,7 @@ pub(super) struct PendingTotals {
 #[derive(Debug, Default)]
 pub(super) struct Append {
     pub(super) acks: Acks,
-    /// `acks` contains a PUBREC for a repeated message whose first copy may be in the log.
+    /// `acks` contains a PUBREC for a retransmitted message whose first copy may be in the log.
     pub(super) has_repeats: bool,
     /// Number of PUBLISH and PUBREL records in the batch. They count towards `listener.read_ahead`.
     pub(super) messages: usize,
@@ -200,9 +200,9 @@ impl AckWindow {
                 ready = append.acks;
                 ready.iter().for_each(|ack| self.update_exchange(inner, *ack));
             } else {
-                // A repeat must not be rejected, because its first copy may be in the log.
-                // Otherwise, the client would reuse the packet ID without a PUBREL, and the
-                // dispatcher would drop the new message as a duplicate.
+                // A retransmitted QoS 2 PUBLISH must not be rejected, because its first copy may be
+                // in the log. After a rejection, the client would reuse the packet ID without a
+                // PUBREL, and the dispatcher would drop the new message as a duplicate.
                 let failed = match failed {
                     Some(_) if append.has_repeats => Some(AppendOutcome::InDoubt),
                     other => other,

@@ -36,7 +36,7 @@ const ALIAS_OUT_OF_RANGE: DecodeError =
         .with_reason(ReasonCode::TopicAliasInvalid);
 const ALIAS_UNKNOWN: DecodeError = DecodeError::protocol("unknown topic alias (MQTT-3.3.2-7)");
 const RECEIVE_MAXIMUM: DecodeError = DecodeError::protocol(
-    "more unacknowledged messages than the broker's Receive Maximum (MQTT-3.3.4-9)",
+    "more unacknowledged messages than the broker's Receive Maximum (MQTT-3.3.4-7)",
 )
 .with_reason(ReasonCode::ReceiveMaximumExceeded);
 const DENIED_V3: DecodeError =
@@ -72,6 +72,7 @@ pub(super) struct Inbound {
     limiter: PublishLimiter,
     /// The client has sent a PUBLISH on this connection.
     has_published: bool,
+    /// Limits how much the client may publish while a cluster node is overloaded.
     pub(super) allowance: PublishAllowance,
     /// Whether each new QoS 2 message is preceded in the log by a PUBREL for its packet ID. Set for
     /// resumed sessions in a cluster, because another node may still store a PUBLISH with the same
@@ -111,7 +112,7 @@ enum DuplicateAction {
 struct CurrentRead {
     batch: Option<BatchBuilder>,
     acks: Acks,
-    /// `acks` contains a PUBREC for a repeated message whose first copy may be in the log.
+    /// `acks` contains a PUBREC for a retransmitted message whose first copy may be in the log.
     has_repeats: bool,
     /// The batch contains a QoS 1 or 2 message or a PUBREL, so it has to be synced.
     needs_sync: bool,
@@ -403,7 +404,8 @@ impl Inbound {
             // is disconnected.
             self.add_release_to_batch(id);
         } else if qos2_id.is_some() && publish.dup && self.releases_left > 0 {
-            // Another node may have stored the first copy after the claim, or may still store it.
+            // Another node may have stored the first copy after this connection claimed the
+            // session, or may still store it. Free the packet ID for the client's next message.
             self.releases_left -= 1;
             self.add_release_to_batch(id);
         }
@@ -622,7 +624,7 @@ impl Inbound {
     ) -> u64 {
         // Some storage engines store the table rows of retained messages separately from the batch.
         let has_separate_rows =
-            !retained.is_empty() && !self.context.log.supports_append_retaining();
+            !retained.is_empty() && !self.context.log.supports_append_and_retain();
         let append_id = self.window.push(Append {
             acks: current.acks,
             has_repeats: current.has_repeats,
@@ -652,12 +654,13 @@ impl Inbound {
         append_id: u64,
     ) {
         let context = &self.context;
-        if context.log.supports_append_retaining() {
+        if context.log.supports_append_and_retain() {
             let indexes: Vec<u32> = retained.iter().map(|index| *index as u32).collect();
-            return context.log.append_retaining(batch, &indexes, callback, append_id);
+            return context.log.append_and_retain(batch, &indexes, callback, append_id);
         }
         let rows: Vec<Row> =
             messages_at(&batch, retained).map(|message| retained_row(&message)).collect();
+        // The lock keeps subscriptions from entering the log between the batch and its rows.
         context.retained.with_shared_order_lock(|| {
             context.log.append(batch, Durability::Durable, Arc::clone(&callback), append_id);
             context.tables.put(rows, Durability::Durable, callback, append_id);

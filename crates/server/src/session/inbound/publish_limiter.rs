@@ -149,7 +149,7 @@ impl PublishLimiter {
 }
 
 fn rejected_by_quota() -> LimitDecision {
-    metrics::LIMITED_TOTAL.inc();
+    metrics::LIMITED_BY_QUOTA.inc();
     LimitDecision::Rejected
 }
 

@@ -66,7 +66,7 @@ impl Inner {
         if let Some(stored) = stored
             && log.epoch.load(Ordering::Acquire) == 0
         {
-            log.restore_marks(&stored);
+            log.restore_message_counts(&stored);
             *log.state.lock() = stored;
         }
         Ok(Some(log))
@@ -87,7 +87,7 @@ impl Inner {
         }
         let topic = self.settings.topic_name(&self.topic_config(queue, incarnation));
         let log = Arc::new(ApplicationLog::new(queue.clone(), incarnation, topic));
-        log.restore_marks(&state);
+        log.restore_message_counts(&state);
         log.set_bounds(&self.context.consumers, bounds).await?;
         *log.state.lock() = state;
         Ok(Some(log))

@@ -19,7 +19,8 @@ use super::numbering::Numbering;
 pub(super) struct Mark {
     pub(super) record: u64,
     pub(super) messages: u64,
-    /// Stored separately, so that earlier builds can decode the mark. In their marks, it is 0.
+    /// Stored outside the serialized mark (for a pack, in a Kafka header), so that earlier builds
+    /// of Sluice can still decode the mark. It is 0 in marks that those builds wrote.
     #[serde(skip)]
     pub(super) bytes: u64,
 }
@@ -36,8 +37,9 @@ impl Mark {
         }
     }
 
-    /// The mark of a later record, assuming one empty message in each record between them. The
-    /// number of messages is exact for the records of earlier builds, and a lower bound for packs.
+    /// Estimates the mark of a later record by adding one message and no bytes per record. The
+    /// message count is exact for the single-message records that earlier builds wrote, and a lower
+    /// bound for packs.
     fn extended_to(self, record: u64) -> Self {
         Self { record, messages: self.messages + record.saturating_sub(self.record), ..self }
     }

@@ -179,7 +179,8 @@ impl DeliveryState {
         self.acked.range_count() > MAX_UNFRAGMENTED_RANGES
     }
 
-    /// Advances to the position in another node's state of the same log, if that is further ahead.
+    /// Advances `acked_below` to that of `other`, if it is higher. `other` is another node's state
+    /// of the same log.
     pub(super) fn advance_to(&mut self, other: &Self) {
         let skips_unread = other.acked_below > self.read_below;
         self.discard_below(other.acked_below);
@@ -501,7 +502,7 @@ mod tests {
 
     /// Every even record is a duplicate of the one before it.
     #[test]
-    fn the_position_of_another_node_replaces_the_gaps_below_it() {
+    fn advancing_to_the_state_of_another_node_prunes_acknowledged_ranges() {
         let (mut reader, mut state) = (DeliveryState::new(), DeliveryState::new());
         for seq in 1..1000_u64 {
             if reader.register_record(seq, source(seq.div_ceil(2))).is_some() {

@@ -1,9 +1,10 @@
 //! Keeps a node from appending messages that another node has already stored.
 //!
-//! A node appends to the logs of other nodes' sessions while it replays the publish log after a
-//! restart, and when its copies for these sessions reach their memory limit. Readers skip the
-//! duplicates, but Kafka counts them towards the topic's size limit, and would delete unread
-//! messages to make room for them.
+//! Normally, only the node that owns a session appends to its application log. The other nodes keep
+//! the same messages in memory until the owner has stored them. But such a node appends them too if
+//! it reaches its memory limit for them, or while it replays the publish log after a restart.
+//! Readers skip the duplicates, but Kafka counts them towards the topic's size limit, and would
+//! delete unread messages to make room for them.
 //!
 //! All nodes append the same messages in the same order. So a node can read any record of another
 //! node, and skip all messages up to that one. It does so in two cases:

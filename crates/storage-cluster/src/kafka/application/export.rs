@@ -42,6 +42,7 @@ impl ApplicationExport {
         if numbering.record_of(next) >= end {
             return Ok(());
         }
+        // A record's number is its Kafka offset plus 1.
         let from = Offset::Offset(numbering.record_of(next) as i64 - 1);
         let consumer =
             open_consumer(&settings.consumer(&config), &Arc::default(), &topic, 1, from)?;

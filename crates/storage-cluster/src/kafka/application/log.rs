@@ -3,6 +3,10 @@
 //! The log keeps the client's delivery state in memory and saves it in Redis. Acknowledgements are
 //! collected, and saved once per `SAVE_INTERVAL`. Received PUBRECs, reserved packet IDs and
 //! removals are saved at once, because the caller waits for them.
+//!
+//! A *record number* is a Kafka offset plus 1. A *position* is the sequence number of the next
+//! message to read. The two differ only for integrations, whose records can hold many messages (see
+//! [`super::numbering`]). A *mark* holds the total number of messages and bytes before a record.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -508,7 +512,7 @@ impl ApplicationLog {
 
     /// Keeps the state of a group's backlog small. All nodes remove entries and save their state
     /// under the same key, but only the coordinator reads the log and can move its position past
-    /// duplicates. The other nodes take over that position before they overwrite it.
+    /// duplicates. Before saving, each node therefore advances to the position stored in Redis.
     async fn follow_stored_position(&self, context: &LogContext) {
         let is_needed = matches!(self.queue, QueueKey::ApplicationGroup(_))
             && self.state.lock().is_fragmented()

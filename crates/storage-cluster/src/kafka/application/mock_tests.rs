@@ -126,7 +126,8 @@ async fn an_append_of_several_kafka_batches_keeps_its_order_and_needs_no_busy_lo
     fixture.mock.broker_round_trip_time(LEADER, ROUND_TRIP).expect("slows the broker down");
     let appended = fixture.append(150, 1000).await.expect("appends");
     assert_no_busy_loop(LEADER);
-    // An application log reports even new messages as skipped; see `all_skipped`.
+    // Stored messages are reported as skipped, so that the connection reads them from Kafka.
+    // `first_seq` is then the end of the log (see `all_skipped`).
     assert_eq!(appended, [Appended::Added { first_seq: 152, skipped: 150 }]);
 
     fixture.mock.broker_round_trip_time(LEADER, Duration::ZERO).expect("speeds the broker up");
@@ -210,7 +211,8 @@ async fn retries_for_a_denied_topic_do_not_fill_other_topics_with_duplicates() {
 async fn a_message_above_the_packet_limit_of_this_node_is_stored() {
     let fixture = Fixture::new(|settings| settings.max_record_bytes = 1 << 16);
     let appended = fixture.append(1, 500_000).await.expect("appends");
-    // An application log reports even new messages as skipped; see `all_skipped`.
+    // Stored messages are reported as skipped, so that the connection reads them from Kafka.
+    // `first_seq` is then the end of the log (see `all_skipped`).
     assert_eq!(appended, [Appended::Added { first_seq: 2, skipped: 1 }]);
 }
 

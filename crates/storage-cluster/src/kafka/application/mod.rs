@@ -225,8 +225,8 @@ impl Inner {
         Some(log)
     }
 
-    /// Opens the log for the connection with this `epoch`: closes the stream of the previous
-    /// connection, claims the delivery state in Redis, and starts to read the topic.
+    /// Opens the log for the connection with this `epoch`: closes the previous connection's stream
+    /// of Kafka records, claims the delivery state in Redis, and starts to read the topic.
     async fn open_with_epoch(
         self: &Arc<Self>,
         queue: QueueKey,
@@ -263,7 +263,7 @@ impl Inner {
         })
         .await?;
         let mut state = state.unwrap_or_else(DeliveryState::new);
-        log.restore_marks(&state);
+        log.restore_message_counts(&state);
         log.set_bounds(&self.context.consumers, bounds).await?;
         // The client's position is also committed to a Kafka consumer group, so it is roughly known
         // even if Redis has lost the state. For an integration, the position in Redis takes

@@ -49,9 +49,9 @@ impl Numbering {
         seq - self.start_of(self.record_of(seq), seq)
     }
 
-    /// The position to which a reader at `position` moves in order to read `record` next. Until the
-    /// reader has reached the first pack, this is the record number. `record` may still hold a
-    /// single message, whose sequence number is below `pack_start(record)`.
+    /// The position at which `record` starts, for a reader that is now at `position`. If the reader
+    /// has not reached a pack yet, `record` may be a single message, which `pack_start(record)`
+    /// would skip. In that case, this returns the record number.
     pub(super) fn start_of(self, record: u64, position: u64) -> u64 {
         if self.is_packed(position) { pack_start(record) } else { record }
     }

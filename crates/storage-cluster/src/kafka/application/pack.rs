@@ -36,7 +36,8 @@ pub(super) const KAFKA_OVERHEAD_BYTES: usize = 85;
 /// The fields that the messages of a run have in common.
 #[derive(Serialize, Deserialize)]
 struct RunHeader<'a> {
-    /// The source of the first message. The index increases by 1 with each further message.
+    /// The location of the first message in the publish log. [`SourceId::index`] increases by 1
+    /// with each further message.
     source: SourceId,
     qos: u8,
     retain: bool,

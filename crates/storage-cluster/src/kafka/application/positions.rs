@@ -1,6 +1,9 @@
 //! Finds positions in an application log, and counts the messages between them. For an
 //! integration, this can require reading a few records to find a [`Mark`]: the number of messages
 //! that precede a record.
+//!
+//! Here, a *position* is the sequence number of the next message to read, and a *record number* is
+//! a Kafka offset plus 1 (see [`super::numbering`]).
 
 use std::sync::Arc;
 
@@ -23,8 +26,8 @@ impl ApplicationLog {
         self.counts.lock().between(position, self.end())
     }
 
-    /// Adopts the marks of a delivery state that was loaded from Redis.
-    pub(super) fn restore_marks(&self, state: &DeliveryState) {
+    /// Restores an integration's message and byte counts from the [`Mark`]s saved in Redis.
+    pub(super) fn restore_message_counts(&self, state: &DeliveryState) {
         if let Some([position, end]) = state.marks {
             let mut counts = self.counts.lock();
             counts.insert(position);
@@ -119,7 +122,8 @@ impl ApplicationLog {
             let known = self.counts.lock().get(record);
             let end = match known {
                 Some(mark) => mark.after(messages, bytes),
-                // Another node has appended, too. The pack is stored, so this must not fail.
+                // Another node has also appended, so read the mark from Kafka. If that fails, use
+                // an estimate instead of returning an error, because the pack is already stored.
                 None => self.find_mark(consumers, record + 1).await.unwrap_or_else(|error| {
                     tracing::warn!(kafka_topic = self.topic, %error, "cannot count messages");
                     self.counts.lock().estimate(record).after(messages, bytes)

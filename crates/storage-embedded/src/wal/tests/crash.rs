@@ -99,8 +99,8 @@ impl Scenario {
             0 => disk.fail_writes(1 + self.pick(3)),
             1 => disk.fail_write_after(self.pick(6000)),
             2 => disk.fail_syncs(1 + self.pick(3)),
-            3 => disk.limit(Some(self.pick(60_000))),
-            4 => disk.limit(None),
+            3 => disk.limit_space(Some(self.pick(60_000))),
+            4 => disk.limit_space(None),
             _ => {}
         }
     }
@@ -155,7 +155,7 @@ impl Scenario {
             }
             // Sometimes the log is shut down before the power fails.
             if self.pick(20) == 0 {
-                disk.limit(None);
+                disk.limit_space(None);
                 drop(wal);
                 break disk.crashed().unwrap_or_else(|| disk.crash());
             }

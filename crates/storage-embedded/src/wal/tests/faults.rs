@@ -146,9 +146,9 @@ async fn a_seal_that_is_replayed_after_a_failed_sync_survives_a_power_failure() 
         let (wal, callback) = started(&disk).await;
         store(&wal, &callback, 0..1, 3000).await;
         // Fill the disk briefly. When the log recovers, it creates the next segment in advance.
-        disk.limit(Some(0));
+        disk.limit_space(Some(0));
         store(&wal, &callback, 1..2, 3000).await;
-        disk.limit(None);
+        disk.limit_space(None);
         tokio::time::sleep(Duration::from_secs(2)).await;
         // The seal is written but not synced, and the update of the next segment's header fails.
         disk.fail_syncs(1);
@@ -186,13 +186,13 @@ async fn the_log_recovers_from_a_full_disk() {
     let disk = SimDisk::new(1);
     let (wal, callback) = started(&disk).await;
     store(&wal, &callback, 0..5, 1000).await;
-    disk.limit(Some(4096 * 5));
+    disk.limit_space(Some(4096 * 5));
     store(&wal, &callback, 5..20, 1000).await;
     assert_eq!(callback.get(19), Some(AppendOutcome::NotStored));
     let problem = wal.problem().expect("a problem");
     assert!(problem.contains("the disk is full") && problem.contains("simulated disk"));
     let previous_end = wal.end();
-    disk.limit(None);
+    disk.limit_space(None);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(wal.problem(), None, "the log recovers without new frames");
     store(&wal, &callback, 20..21, 1000).await;

@@ -91,7 +91,7 @@ impl Applier for Applied {
         self.frames.lock().push((offset, frame.clone()));
     }
 
-    fn group_applied(&mut self, end: u64) {
+    fn frames_applied(&mut self, end: u64) {
         *self.end.lock() = end;
     }
 }

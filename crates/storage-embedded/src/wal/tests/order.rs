@@ -193,7 +193,7 @@ impl Applier for PanickingApplier {
         assert!(!self.0.load(Ordering::Relaxed), "this panic is part of the test");
     }
 
-    fn group_applied(&mut self, _end: u64) {}
+    fn frames_applied(&mut self, _end: u64) {}
 }
 
 /// The log's writer runs as a task, which ends early because it panics or its runtime is dropped.

@@ -58,7 +58,8 @@ fn frames_from_many_threads_are_totally_ordered() {
     assert!(wal.segments().len() <= 2);
 }
 
-/// A partial write would wait for the kernel to read the block, if it is not in the page cache.
+/// The writer pads the last disk block with zeros. Writing only part of a block would make the
+/// kernel read the block first, unless it is in the page cache.
 #[test]
 fn a_write_fills_its_last_block_but_does_not_grow_the_file() {
     const SEGMENT_BYTES: usize = 6000;
