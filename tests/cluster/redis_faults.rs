@@ -301,23 +301,23 @@ async fn pubrecs_from_before_a_crash_do_not_count_towards_the_limit() {
     assert_eq!(texts(&*queues, &queue).await, ["1", "2", "3", "4", "5", "6", "7", "8"]);
 }
 
-/// Redis evicts the list of a queue (key suffix `l`) or its hash of parked entries (`p`), but not
-/// the string that holds the queue's state. Parked entries are unacknowledged messages that were
+/// Redis evicts the list of a queue (key suffix `l`) or its hash of spilled entries (`p`), but not
+/// the string that holds the queue's state. Spilled entries are unacknowledged messages that were
 /// moved out of the list.
 #[tokio::test]
 async fn a_summary_omits_evicted_entries() {
-    for (has_parked, suffix, left) in [(false, "l", 0), (true, "l", 1), (true, "p", 2)] {
+    for (has_spilled, suffix, left) in [(false, "l", 0), (true, "l", 1), (true, "p", 2)] {
         let server = RedisServer::start();
         let settings = RedisSettings { queue_limit: 2, ..server.settings() };
         let redis = Redis::connect(settings).await.unwrap();
         let (queue, queues) = (device_queue("c"), redis.queues());
         fill(&redis, &queue, 2).await;
-        if has_parked {
+        if has_spilled {
             queues.ack(&queue, 1, &[1], 3);
             wait_until("the acknowledgement", async || texts(&*queues, &queue).await == ["1"])
                 .await;
             queues.append(vec![copy(&queue, 2, "2")]).await.unwrap();
-            // This append parks the entry that was sent.
+            // This append spills the entry that was sent.
             queues.append(vec![copy(&queue, 3, "3")]).await.unwrap();
         }
         let evict = "return redis.call('DEL', redis.call('KEYS', '*}' .. ARGV[1])[1])";

@@ -7,7 +7,7 @@ use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::codec::{self, AckKind, Packet, Peer};
 use sluice_mqtt::{ClientId, Delivery, PacketId, ProtocolVersion, QoS, ReasonCode};
 use sluice_storage::{
-    Batch, BatchBuilder, DurableQueues, GroupDecision, MessageKind, MessageRef, MessageView,
+    Batch, BatchBuilder, DecisionKey, DurableQueues, MessageKind, MessageRef, MessageView,
     PacketIdRange, Position, Publisher, QueueAppend, QueueEntry, QueueKey, SourceId, StorageError,
     pending_append,
 };
@@ -446,8 +446,7 @@ async fn the_byte_limits_of_unacknowledged_and_delayed_messages_count_the_client
     let mut builder = BatchBuilder::new(Arc::new(publisher), sluice_telemetry::clock::wall_ms());
     builder.push(&batch_with_payload(1, QoS::AtLeastOnce, false, 4).view(0));
     let batch = builder.finish();
-    let source =
-        GroupDecision { position: Position { partition: 0, offset: 1 }, index: 0, group: 1 };
+    let source = DecisionKey { position: Position { partition: 0, offset: 1 }, index: 0, group: 1 };
     for _ in 0..600 {
         let copy = Outgoing {
             batch: &batch,
@@ -476,8 +475,7 @@ async fn unacknowledged_group_messages_have_a_byte_limit() {
     let memory = Memory::new(MemoryConfig::default());
     let outbox = Outbox::new(settings(1000), config(), memory.stores().queues);
     let batch = batch_with_payload(1, QoS::AtLeastOnce, false, 1 << 20);
-    let source =
-        GroupDecision { position: Position { partition: 0, offset: 1 }, index: 0, group: 1 };
+    let source = DecisionKey { position: Position { partition: 0, offset: 1 }, index: 0, group: 1 };
     let live = Some(GroupCopy { source, from_backlog: false });
     let from_backlog = Some(GroupCopy { source, from_backlog: true });
     let read_all = || {

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use sluice_mqtt::{PacketId, QoS};
-use sluice_storage::{Batch, GroupDecision, MessageRef};
+use sluice_storage::{Batch, DecisionKey, MessageRef};
 
 use super::Outgoing;
 
@@ -18,14 +18,14 @@ const MAX_BYTES: usize = 32 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupCopy {
     /// Identifies the group, and the original message's location in the log.
-    pub source: GroupDecision,
+    pub source: DecisionKey,
     /// The message comes from the group's backlog. If the outbox cannot accept a QoS 1 or 2
     /// copy, the message goes back to the backlog instead of being dropped.
     pub from_backlog: bool,
 }
 
 /// A message that goes back to its shared group, and its [`GroupCopy::source`].
-pub type ReturnedMessage = (MessageRef, GroupDecision);
+pub type ReturnedMessage = (MessageRef, DecisionKey);
 
 /// Limited by Receive Maximum and [`MAX_BYTES`]. Allocates no memory while it is empty.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use sluice_delivery::{GroupCopy, HandleId, Outgoing, SendLimits, SessionHandle, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
 use sluice_storage::{
-    AddressedCopy, Batch, CopyOrigin, GroupDecision, LogBatch, LogItem, MessageRef, MovedFrom,
+    AddressedCopy, Batch, CopyOrigin, DecisionKey, LogBatch, LogItem, MessageRef, MovedFrom,
     Position, QueueAppend, QueueEntry, QueueKey, SourceId, SourceQueue, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason};
@@ -450,9 +450,9 @@ impl Dispatcher {
 
 /// If the entry belongs to a shared group, returns its [`GroupCopy::source`]: the message's
 /// location in the log, and the group.
-fn group_source(entry: &QueueEntry) -> Option<GroupDecision> {
+fn group_source(entry: &QueueEntry) -> Option<DecisionKey> {
     let SourceId { position, index, .. } = entry.source;
-    Some(GroupDecision { position, index, group: entry.group? })
+    Some(DecisionKey { position, index, group: entry.group? })
 }
 
 /// The [`MovedFrom::seq`] of a returned copy that was never queued, and so has no sequence number.

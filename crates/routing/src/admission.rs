@@ -14,7 +14,7 @@ use sluice_delivery::{SessionHandle, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
 use sluice_limits::{RateKey, RateTable};
 use sluice_mqtt::ClientId;
-use sluice_storage::{AddressedCopy, CopyOrigin, GroupDecision, LogBatch};
+use sluice_storage::{AddressedCopy, CopyOrigin, DecisionKey, LogBatch};
 use sluice_telemetry::{Direction, DropReason, metrics};
 
 use super::addressed_append::AddressedAppend;
@@ -29,7 +29,7 @@ const REFUSALS_PER_RECORD: usize = 1000;
 #[derive(Clone, Debug)]
 struct RefusedCopy {
     copy: MessageCopy,
-    decision: GroupDecision,
+    decision: DecisionKey,
     client_id: ClientId,
 }
 
@@ -62,14 +62,14 @@ impl QueueAdmission {
         if self.admits_all(decisions) {
             return Cow::Borrowed(copies);
         }
-        // For a copy that belongs to no shared group, `GroupDecision::group` holds the client's
+        // For a copy that belongs to no shared group, `DecisionKey::group` holds the client's
         // hash.
         let client = client_hash(handle.client_id());
         let mut admitted = Vec::with_capacity(copies.len());
         for copy in copies {
             let (position, _) = source_of(batch, copy);
             let group = copy.group.unwrap_or(client);
-            let decision = GroupDecision { position, index: copy.index, group };
+            let decision = DecisionKey { position, index: copy.index, group };
             if !copy.is_queueable() {
                 admitted.push(copy.clone());
             } else if decisions.is_decided(&decision) {
@@ -187,7 +187,7 @@ impl Dispatcher {
     pub(super) fn copy_refused(
         &self,
         client_id: &str,
-        decision: &GroupDecision,
+        decision: &DecisionKey,
         decisions: &mut Decisions,
     ) {
         if let Some(cluster) = &self.cluster {

@@ -19,8 +19,7 @@ use sluice_limits::REMOTE_MESSAGES_BYTES;
 use sluice_mqtt::ClientId;
 use sluice_storage::cluster::{Members, hash_name};
 use sluice_storage::{
-    Batch, ClusterChange, GroupDecision, LogBatch, Peers, Position, QueueAppend, QueueEntry,
-    QueueKey,
+    Batch, ClusterChange, DecisionKey, LogBatch, Peers, Position, QueueAppend, QueueEntry, QueueKey,
 };
 
 use super::addressed_copies::Removal;
@@ -74,7 +73,7 @@ struct CopyMemory {
 /// A message for which another node picks the group member.
 #[derive(Debug)]
 struct PendingPick {
-    decision: GroupDecision,
+    decision: DecisionKey,
     batch: Arc<Batch>,
     /// The name of the node that picks the member. Empty if no node was alive to do so.
     coordinator: Arc<str>,
@@ -123,7 +122,7 @@ pub(super) struct TakenOver {
     /// Copies to store in queues of sessions that this node owns now.
     pub(super) writes: Vec<QueueWrite>,
     /// Messages for which this node has to pick group members now.
-    pub(super) picks: Vec<(GroupDecision, Arc<Batch>)>,
+    pub(super) picks: Vec<(DecisionKey, Arc<Batch>)>,
     /// No node will pick a member for a message below this log offset any more, so the decisions
     /// about these messages can be forgotten. `None` if there is no update.
     pub(super) decided_below: Option<u64>,
@@ -174,11 +173,7 @@ impl ClusterRouting {
 
     /// Returns `true` if another node coordinates the group, or this node has not joined the
     /// cluster yet. A QoS 1 or 2 message is then kept in case the coordinator fails.
-    pub(super) fn leave_to_coordinator(
-        &self,
-        decision: &GroupDecision,
-        batch: &Arc<Batch>,
-    ) -> bool {
+    pub(super) fn leave_to_coordinator(&self, decision: &DecisionKey, batch: &Arc<Batch>) -> bool {
         let mut state = self.state.lock();
         let coordinator = state.members.rendezvous(decision.group).unwrap_or_default();
         if state.joined && self.is_this_node(coordinator) {
@@ -254,7 +249,7 @@ impl ClusterRouting {
     }
 
     /// Discards a copy that the session's node has refused because of a rate limit.
-    pub(super) fn copy_refused(&self, client_id: &str, decision: &GroupDecision) {
+    pub(super) fn copy_refused(&self, client_id: &str, decision: &DecisionKey) {
         let client_id = ClientId::new(client_id);
         // For a non-shared subscription, `group` holds the hash of the client ID.
         if decision.group != client_hash(&client_id) {
@@ -497,7 +492,7 @@ mod tests {
 
         fn route(&self, offset: u64, batch: &Arc<Batch>) {
             let position = Position { partition: 0, offset };
-            let decision = GroupDecision { position, index: 0, group: self.group };
+            let decision = DecisionKey { position, index: 0, group: self.group };
             assert!(self.routing.leave_to_coordinator(&decision, batch));
         }
     }
@@ -562,7 +557,7 @@ mod tests {
             assert!(routing.keep(QueueAppend { queue, incarnation: 1, entries }).is_empty());
         }
         let group = client_hash(&client(0));
-        routing.copy_refused("c0", &GroupDecision { position, index: 0, group });
+        routing.copy_refused("c0", &DecisionKey { position, index: 0, group });
         let mut state = routing.state.lock();
         let copies = &mut state.remote_copies;
         assert_eq!(copies.take_client(&client(1)).len(), 1);
@@ -590,7 +585,7 @@ mod tests {
         // Only the first refusal has an effect. The second repeats it, the third names no kept
         // copy, and the fourth is for a shared group.
         for (index, group) in [(1, plain), (1, plain), (2, plain), (3, shared)] {
-            routing.copy_refused("c", &GroupDecision { position: position(11), index, group });
+            routing.copy_refused("c", &DecisionKey { position: position(11), index, group });
         }
         let writes = routing.state.lock().remote_copies.take_client(&client);
         let sources = writes[0].append.entries.iter().map(|entry| entry.source);
@@ -679,7 +674,7 @@ mod tests {
         let position = |offset| Position { partition: 0, offset };
         let picked = |offset| {
             let origin =
-                CopyOrigin::Decided(GroupDecision { position: position(offset), index: 0, group });
+                CopyOrigin::Decided(DecisionKey { position: position(offset), index: 0, group });
             let copy = dispatcher.backlog_copy(&MessageRef::new(batch("m"), 0), origin);
             let to = QueueKey::Device(ClientId::new("member"));
             LogItem::Addressed { to, incarnation: 1, batch: batch("m"), copies: Arc::from([copy]) }

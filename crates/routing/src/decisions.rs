@@ -3,7 +3,7 @@
 //! is stored in the log before it takes effect. Otherwise, a replay could decide differently, and
 //! change the sequence numbers in the queue (INV-2).
 //!
-//! A [`GroupDecision`] identifies a decision: the message, and the shared group. If the limit
+//! A [`DecisionKey`] identifies a decision: the message, and the shared group. If the limit
 //! refuses a copy that belongs to no group, the decision contains the hash of the client ID in
 //! place of the group.
 //!
@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::ClientId;
-use sluice_storage::{GroupDecision, MovedFrom, Position, QueueKey, SourceQueue};
+use sluice_storage::{DecisionKey, MovedFrom, Position, QueueKey, SourceQueue};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::recent_moves::RecentMoves;
@@ -35,7 +35,7 @@ pub(super) fn is_refusals_key(queue: &QueueKey) -> bool {
     matches!(queue, QueueKey::DeviceGroup(name) if name.is_empty())
 }
 
-/// Identifies a client in a [`GroupDecision`]. Groups are hashed with seed 0, so seed 1 keeps a
+/// Identifies a client in a [`DecisionKey`]. Groups are hashed with seed 0, so seed 1 keeps a
 /// client apart from a group with the same name.
 pub(super) fn client_hash(client_id: &ClientId) -> u64 {
     xxh3_64_with_seed(client_id.as_str().as_bytes(), 1)
@@ -43,7 +43,7 @@ pub(super) fn client_hash(client_id: &ClientId) -> u64 {
 
 /// Identifies the log record and the group of a returned message in [`RecentMoves`]. The hash is
 /// stored with commits, so its formula must not change.
-fn return_hash(source: &GroupDecision) -> u64 {
+fn return_hash(source: &DecisionKey) -> u64 {
     xxh3_64_with_seed(&source.position.offset.to_le_bytes(), source.group)
 }
 
@@ -70,18 +70,18 @@ pub(super) struct StoredDecisions {
 pub(super) struct Decisions {
     /// Decisions that were made before the restart about messages that are now routed again.
     /// Bounded by the lag of the dispatcher when the previous process ended.
-    recovered: BTreeSet<GroupDecision>,
+    recovered: BTreeSet<DecisionKey>,
     /// Whether this node is part of a cluster. If two nodes make a decision about the same message,
     /// all nodes use the first one in the log.
     pub(super) clustered: bool,
     /// In a cluster: decisions that were read from the log. Bounded by the lag of the slowest node.
-    seen: BTreeSet<GroupDecision>,
+    seen: BTreeSet<DecisionKey>,
     /// In a cluster: copies that this node has refused, with their topics, until it reads the
     /// refusal from the log. Bounded by the lag of the dispatcher.
-    pub(super) refused: HashMap<GroupDecision, Box<str>>,
+    pub(super) refused: HashMap<DecisionKey, Box<str>>,
     /// On a single node: decisions that may be in the log twice. An entry is removed once the
     /// dispatcher has read past both records. Only appends with an unknown outcome add entries.
-    possible_duplicates: HashMap<GroupDecision, PossibleDuplicate>,
+    possible_duplicates: HashMap<DecisionKey, PossibleDuplicate>,
     moves: RecentMoves,
     /// All records below this offset have been routed.
     pub(super) routed_offset: u64,
@@ -89,7 +89,7 @@ pub(super) struct Decisions {
 
 impl Decisions {
     /// `decided` are the decisions of an earlier run in log order, each with its position.
-    pub(super) fn recovered(decided: Vec<(Position, GroupDecision)>, clustered: bool) -> Self {
+    pub(super) fn recovered(decided: Vec<(Position, DecisionKey)>, clustered: bool) -> Self {
         let mut decisions = Self { clustered, ..Self::default() };
         for (last, decision) in decided {
             if !decisions.recovered.insert(decision) {
@@ -108,7 +108,7 @@ impl Decisions {
     pub(super) fn restore(&mut self, stored: StoredDecisions) {
         for (offset, index, group) in stored.seen {
             let position = Position { partition: 0, offset };
-            self.seen.insert(GroupDecision { position, index, group });
+            self.seen.insert(DecisionKey { position, index, group });
         }
         for (queue, seq) in stored.moves {
             // Called only for its side effect: it records the move.
@@ -118,7 +118,7 @@ impl Decisions {
 
     /// Whether an earlier run has stored this decision in the log or, in a cluster, the dispatcher
     /// has read it there.
-    pub(super) fn is_decided(&self, decision: &GroupDecision) -> bool {
+    pub(super) fn is_decided(&self, decision: &DecisionKey) -> bool {
         (!self.recovered.is_empty() && self.recovered.contains(decision))
             || (!self.seen.is_empty() && self.seen.contains(decision))
     }
@@ -148,7 +148,7 @@ impl Decisions {
 
     /// Records that the decision was appended again, at `last`, because the outcome of the first
     /// append was unknown. Does nothing in a cluster, where `seen` detects all duplicates.
-    pub(super) fn record_reappend(&mut self, decision: GroupDecision, last: Position) {
+    pub(super) fn record_reappend(&mut self, decision: DecisionKey, last: Position) {
         if !self.clustered {
             self.possible_duplicates
                 .insert(decision, PossibleDuplicate { last, earlier_was_read: false });
@@ -181,20 +181,20 @@ impl Decisions {
 
     /// Like [`Self::is_first_move`], but for a message that a member without a durable queue
     /// [returns](MovedFrom::returned) to its group. `position` is that of the return's log record.
-    pub(super) fn is_first_return(&mut self, source: &GroupDecision, position: Position) -> bool {
+    pub(super) fn is_first_return(&mut self, source: &DecisionKey, position: Position) -> bool {
         // Called only for its side effect: it updates `possible_duplicates`.
         self.is_first(source, position);
         self.moves.is_first(return_hash(source), u64::from(source.index))
     }
 
     /// Whether the dispatcher has recently read a record that returns this message to its group.
-    pub(super) fn was_returned(&self, source: &GroupDecision) -> bool {
+    pub(super) fn was_returned(&self, source: &DecisionKey) -> bool {
         self.moves.contains(return_hash(source), u64::from(source.index))
     }
 
     /// Notes that the record at `position` has been read, and returns whether it is the first one
     /// with this decision.
-    pub(super) fn is_first(&mut self, decision: &GroupDecision, position: Position) -> bool {
+    pub(super) fn is_first(&mut self, decision: &DecisionKey, position: Position) -> bool {
         if self.clustered {
             return self.seen.insert(*decision);
         }
@@ -227,8 +227,8 @@ mod tests {
         Position { partition: 0, offset }
     }
 
-    fn decision(offset: u64) -> GroupDecision {
-        GroupDecision { position: at(offset), index: 0, group: 7 }
+    fn decision(offset: u64) -> DecisionKey {
+        DecisionKey { position: at(offset), index: 0, group: 7 }
     }
 
     #[test]
@@ -237,10 +237,7 @@ mod tests {
         let mut decisions = Decisions::recovered(decided, false);
         assert!(decisions.is_decided(&decision(10)) && decisions.is_decided(&decision(11)));
         assert!(!decisions.is_decided(&decision(12)));
-        assert!(
-            !decisions.is_decided(&GroupDecision { group: 8, ..decision(10) }),
-            "another group"
-        );
+        assert!(!decisions.is_decided(&DecisionKey { group: 8, ..decision(10) }), "another group");
         decisions.routed_below(at(11));
         assert!(!decisions.is_decided(&decision(10)) && decisions.is_decided(&decision(11)));
     }
@@ -249,8 +246,8 @@ mod tests {
     fn a_message_returns_once_to_each_of_its_groups() {
         let mut decisions = Decisions::default();
         let first = decision(10);
-        let other_group = GroupDecision { group: 8, ..first };
-        for source in [first, other_group, GroupDecision { index: 1, ..first }, decision(11)] {
+        let other_group = DecisionKey { group: 8, ..first };
+        for source in [first, other_group, DecisionKey { index: 1, ..first }, decision(11)] {
             let moved_from = MovedFrom::returned(source);
             assert_eq!(moved_from.returned_source(), Some(source));
             assert_ne!(moved_from.seq & crate::addressed_copies::NOT_DELIVERED, 0);
@@ -264,15 +261,15 @@ mod tests {
     #[test]
     fn a_refusal_is_not_confused_with_the_decision_of_a_group() {
         let refused =
-            GroupDecision { group: client_hash(&ClientId::new("$share/g/t")), ..decision(10) };
+            DecisionKey { group: client_hash(&ClientId::new("$share/g/t")), ..decision(10) };
         let mut decisions = Decisions::recovered(vec![(at(20), refused)], false);
         let group = xxhash_rust::xxh3::xxh3_64(b"$share/g/t");
         assert!(!decisions.is_empty() && decisions.is_decided(&refused));
         assert!(
-            !decisions.is_decided(&GroupDecision { group, ..refused }),
+            !decisions.is_decided(&DecisionKey { group, ..refused }),
             "a group with the same name"
         );
-        assert!(!decisions.is_decided(&GroupDecision { index: 1, ..refused }), "the next message");
+        assert!(!decisions.is_decided(&DecisionKey { index: 1, ..refused }), "the next message");
         assert!(is_refusals_key(&refusals_key()));
         assert!(!is_refusals_key(&QueueKey::DeviceGroup(Arc::from("g"))));
         decisions.routed_below(at(11));

@@ -10,7 +10,7 @@ use sluice_delivery::{SendLimits, SessionHandle, SessionSnapshot};
 use sluice_limits::quota::TokenReservation;
 use sluice_limits::{BATCH_BYTES, BATCH_MESSAGES};
 use sluice_storage::{
-    AddressedCopy, Appended, CopyOrigin, GroupDecision, LogBatch, MessageRef, QueueAppend,
+    AddressedCopy, Appended, CopyOrigin, DecisionKey, LogBatch, MessageRef, QueueAppend,
     QueueEntry, QueueKey, QueuePointer, SourceId, StorageError, is_integration,
 };
 use sluice_telemetry::{Direction, DropReason, Throttle, fail_point, metrics};
@@ -641,7 +641,7 @@ impl Dispatcher {
                 let source = MessageRef::new(Arc::clone(publishes), message.index);
                 let group = message.group;
                 let index = message.index as u32;
-                let decision = GroupDecision { position, index, group };
+                let decision = DecisionKey { position, index, group };
                 self.backlog_copy(&source, CopyOrigin::Decided(decision))
             });
             let backlog = &messages[0].backlog;
@@ -686,8 +686,7 @@ impl Dispatcher {
                 let (position, publishes) = source_of(batch, copies[0]);
                 let indices: Vec<usize> = copies.iter().map(|copy| copy.index as usize).collect();
                 let addressed = copies.iter().filter_map(|copy| {
-                    let decision =
-                        GroupDecision { position, index: copy.index, group: copy.group? };
+                    let decision = DecisionKey { position, index: copy.index, group: copy.group? };
                     Some(AddressedCopy {
                         delivery: copy.delivery,
                         subscription_ids: copy.subscription_ids_arc(&self.no_subscription_ids),

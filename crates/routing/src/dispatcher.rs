@@ -13,7 +13,7 @@ use std::time::Duration;
 use sluice_delivery::{GroupCopy, Outgoing, SessionHandle, SessionHandles};
 use sluice_mqtt::QoS;
 use sluice_storage::{
-    Batch, DurableQueues, GroupDecision, LogBatch, LogConsumer, LogItem, MessageKind, Position,
+    Batch, DecisionKey, DurableQueues, LogBatch, LogConsumer, LogItem, MessageKind, Position,
     PublishLog, Publisher,
 };
 use sluice_telemetry::{Direction, DropReason, fail_point, metrics, task};
@@ -102,16 +102,12 @@ impl Dispatcher {
     pub fn start(
         self,
         consumer: Box<dyn LogConsumer>,
-        decided: Vec<(Position, GroupDecision)>,
+        decided: Vec<(Position, DecisionKey)>,
     ) -> JoinHandle<()> {
         task::spawn_essential("dispatcher", self.run(consumer, decided))
     }
 
-    async fn run(
-        self,
-        mut consumer: Box<dyn LogConsumer>,
-        decided: Vec<(Position, GroupDecision)>,
-    ) {
+    async fn run(self, mut consumer: Box<dyn LogConsumer>, decided: Vec<(Position, DecisionKey)>) {
         let mut decisions = Decisions::recovered(decided, self.cluster.is_some());
         decisions.restore(std::mem::take(&mut *self.group_state.stored_decisions.lock()));
         let mut state = RoutingState { decisions, ..RoutingState::default() };
@@ -229,7 +225,7 @@ impl Dispatcher {
     /// Picks recipients for group messages that were read from the log earlier.
     async fn route_late(
         &self,
-        messages: Vec<(GroupDecision, Arc<Batch>)>,
+        messages: Vec<(DecisionKey, Arc<Batch>)>,
         reason: LatePick,
         RoutingState { matches, decisions, picks, .. }: &mut RoutingState,
     ) {
@@ -433,7 +429,7 @@ pub(super) fn count_dropped(
 
 pub(super) fn outgoing<'a>(batch: &'a LogBatch, copy: &'a MessageCopy) -> Outgoing<'a> {
     let (position, publishes) = source_of(batch, copy);
-    let source = |group| GroupDecision { position, index: copy.index, group };
+    let source = |group| DecisionKey { position, index: copy.index, group };
     Outgoing {
         batch: publishes,
         index: copy.index as usize,

@@ -18,8 +18,8 @@ use sluice_mqtt::{
 };
 use sluice_storage::cluster::Members;
 use sluice_storage::{
-    AddressedCopy, AppendCallback, AppendOutcome, Batch, BatchBuilder, CopyOrigin, Durability,
-    GroupDecision, LogBatch, LogItem, MessageKind, MessageRef, MessageView, Peers, Position,
+    AddressedCopy, AppendCallback, AppendOutcome, Batch, BatchBuilder, CopyOrigin, DecisionKey,
+    Durability, LogBatch, LogItem, MessageKind, MessageRef, MessageView, Peers, Position,
     Publisher, QueueKey, Row, Stores, Table, TableObserver, retained_row,
 };
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
@@ -242,7 +242,7 @@ async fn the_returns_of_a_batch_are_appended_together() {
     let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
     for index in 0..500 {
         append(&stores, "for nobody");
-        let decision = GroupDecision { position: Position::default(), index, group };
+        let decision = DecisionKey { position: Position::default(), index, group };
         let copies = Arc::from([AddressedCopy {
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),

@@ -909,7 +909,7 @@ fn must_return(message: &QueuedMessage, sent_below: u64, has_left: bool) -> bool
 #[cfg(test)]
 mod tests {
     use sluice_delivery::{Outbox, OutboxSettings, SessionHandle};
-    use sluice_storage::{GroupDecision, QueueAppend, QueueEntry, SourceId};
+    use sluice_storage::{DecisionKey, QueueAppend, QueueEntry, SourceId};
     use sluice_storage_testing::cluster::{Cluster, LinkFaults};
     use sluice_storage_testing::contract::text;
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
@@ -1142,7 +1142,7 @@ mod tests {
         let group = xxhash_rust::xxh3::xxh3_64(FILTER.as_bytes());
         let messages = (1..=4).map(|offset| {
             let position = Position { partition: 0, offset };
-            (GroupDecision { position, index: 0, group }, Arc::clone(&message))
+            (DecisionKey { position, index: 0, group }, Arc::clone(&message))
         });
         let (mut matches, decisions) = (MatchedCopies::default(), Decisions::default());
         dispatcher.pick_late(messages.collect(), LatePick::TakenOver, &mut matches, &decisions);

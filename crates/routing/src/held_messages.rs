@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{Batch, GroupDecision};
+use sluice_storage::{Batch, DecisionKey};
 use tokio::time::Instant;
 
 /// If one of these limits is reached, the hold ends and its messages are added to the backlogs. The
@@ -32,9 +32,9 @@ pub(super) struct HeldMessages {
     groups: Filters,
     /// When the current hold began.
     since: Option<Instant>,
-    /// The held messages. A [`GroupDecision`] only identifies a message and its group here; no
+    /// The held messages. A [`DecisionKey`] only identifies a message and its group here; no
     /// member has been chosen yet.
-    in_log_order: Vec<(GroupDecision, Arc<Batch>)>,
+    in_log_order: Vec<(DecisionKey, Arc<Batch>)>,
     /// The memory of all batches that the current hold has kept.
     bytes: usize,
 }
@@ -59,7 +59,7 @@ impl HeldMessages {
     }
 
     /// Keeps the message and returns `true` if the messages of its group are being held.
-    pub(super) fn try_hold(&mut self, decision: GroupDecision, batch: &Arc<Batch>) -> bool {
+    pub(super) fn try_hold(&mut self, decision: DecisionKey, batch: &Arc<Batch>) -> bool {
         if !self.groups.contains_key(&decision.group) {
             return false;
         }
@@ -79,7 +79,7 @@ impl HeldMessages {
     pub(super) fn release(
         &mut self,
         must_wait: impl Fn(&str) -> bool,
-    ) -> Vec<(GroupDecision, Arc<Batch>)> {
+    ) -> Vec<(DecisionKey, Arc<Batch>)> {
         let groups_before = self.groups.len();
         if groups_before == 0 {
             return Vec::new();
@@ -92,7 +92,7 @@ impl HeldMessages {
             return Vec::new();
         }
         let released =
-            |(decision, _): &mut (GroupDecision, _)| !self.groups.contains_key(&decision.group);
+            |(decision, _): &mut (DecisionKey, _)| !self.groups.contains_key(&decision.group);
         self.in_log_order.extract_if(.., released).collect()
     }
 }
@@ -111,9 +111,9 @@ mod tests {
         held
     }
 
-    fn decision(filter: &str) -> GroupDecision {
+    fn decision(filter: &str) -> DecisionKey {
         let group = xxhash_rust::xxh3::xxh3_64(filter.as_bytes());
-        GroupDecision { position: Position::default(), index: 0, group }
+        DecisionKey { position: Position::default(), index: 0, group }
     }
 
     #[tokio::test(start_paused = true)]

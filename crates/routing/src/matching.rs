@@ -7,7 +7,7 @@ use std::sync::Arc;
 use sluice_delivery::{HandleId, Outbox};
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    Batch, GroupDecision, LogBatch, LogItem, MessageView, Position, QueueKey, is_integration,
+    Batch, DecisionKey, LogBatch, LogItem, MessageView, Position, QueueKey, is_integration,
 };
 use sluice_telemetry::{Direction, DropReason};
 
@@ -74,7 +74,7 @@ impl Dispatcher {
             &mut |group| {
                 has_group = true;
                 let decision =
-                    GroupDecision { position, index: index as u32, group: group.filter_hash() };
+                    DecisionKey { position, index: index as u32, group: group.filter_hash() };
                 if self.leave_to_coordinator(&decision, batch) || decisions.is_decided(&decision) {
                     return;
                 }
@@ -122,14 +122,14 @@ impl Dispatcher {
     }
 
     /// Returns `true` if another node coordinates the group, and so picks the member.
-    fn leave_to_coordinator(&self, decision: &GroupDecision, batch: &Arc<Batch>) -> bool {
+    fn leave_to_coordinator(&self, decision: &DecisionKey, batch: &Arc<Batch>) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.leave_to_coordinator(decision, batch))
     }
 
     fn pick_recipient(
         &self,
         group: &Group<HandleId, SubscriptionEntry>,
-        decision: &GroupDecision,
+        decision: &DecisionKey,
         batch: &Batch,
         matches: &MatchedCopies,
         late: Option<LatePick>,
@@ -223,7 +223,7 @@ impl Dispatcher {
     /// earlier. Returns the messages as a batch, to be delivered.
     pub(super) fn pick_late(
         &self,
-        messages: Vec<(GroupDecision, Arc<Batch>)>,
+        messages: Vec<(DecisionKey, Arc<Batch>)>,
         reason: LatePick,
         matches: &mut MatchedCopies,
         decisions: &Decisions,
@@ -331,7 +331,7 @@ impl Dispatcher {
     fn member_state(
         &self,
         member: &GroupMember,
-        decision: &GroupDecision,
+        decision: &DecisionKey,
         batch: &Batch,
         message: &MessageView<'_>,
         denied: &Cell<bool>,

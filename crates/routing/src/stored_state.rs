@@ -4,7 +4,7 @@
 //! restart.
 
 use serde::{Deserialize, Serialize};
-use sluice_storage::{Committed, GroupDecision, Position, QueueKey, StorageError};
+use sluice_storage::{Committed, DecisionKey, Position, QueueKey, StorageError};
 
 use super::decisions::{Decisions, StoredDecisions};
 use super::dedup::Deduplicator;
@@ -127,7 +127,7 @@ pub fn decode_dispatcher_state(
             let messages = stored.unacknowledged.into_iter().zip(sources);
             let messages = messages.map(|((group, body), (offset, index))| {
                 let position = Position { partition: 0, offset };
-                (GroupDecision { position, index, group }, body)
+                (DecisionKey { position, index, group }, body)
             });
             group_state.unacknowledged_without_queue.decode(messages.collect(), committed)?;
             (stored.state, rest)
@@ -167,7 +167,7 @@ mod tests {
         builder.push_release(PacketId::new(4).expect("not 0"));
         let message = builder.finish();
         let group_state = GroupState::default();
-        let source = GroupDecision { position: at(5), index: 6, group: 7 };
+        let source = DecisionKey { position: at(5), index: 6, group: 7 };
         let encoded = vec![(source, &**message.body()); 2];
         let unacknowledged = &group_state.unacknowledged_without_queue;
         unacknowledged.decode(encoded, &Committed::default()).expect("decodes");
@@ -194,7 +194,7 @@ mod tests {
         let committed = Committed { position: at(20), state, decided: Vec::new() };
         let (_, restored) = decode_dispatcher_state(&committed, 30).expect("decodes");
         let recovered = restored.unacknowledged_without_queue.recovered();
-        let expected = [0, 1].map(|index| GroupDecision { position: at(19), index, group: 7 });
+        let expected = [0, 1].map(|index| DecisionKey { position: at(19), index, group: 7 });
         assert!(recovered.iter().map(|(_, source)| *source).eq(expected));
     }
 }

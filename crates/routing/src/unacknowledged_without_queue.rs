@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_delivery::{Outbox, ReturnedMessage};
-use sluice_storage::{Batch, Committed, GroupDecision, MessageRef, StorageError};
+use sluice_storage::{Batch, Committed, DecisionKey, MessageRef, StorageError};
 
 use super::decisions::Decisions;
 
@@ -48,7 +48,7 @@ impl UnacknowledgedWithoutQueue {
     /// Encodes the unacknowledged messages, up to [`MAX_STORED_BYTES`]. Each comes with its
     /// *source*, which identifies its group and its position in the log. Stops tracking connections
     /// that have no such messages.
-    pub(super) fn encode(&self, decisions: &Decisions) -> Vec<(GroupDecision, Bytes)> {
+    pub(super) fn encode(&self, decisions: &Decisions) -> Vec<(DecisionKey, Bytes)> {
         let mut inner = self.0.lock();
         let mut messages = inner.recovered.clone();
         let mut byte_budget = MAX_STORED_BYTES;
@@ -76,13 +76,13 @@ impl UnacknowledgedWithoutQueue {
     /// that were returned after the commit.
     pub(super) fn decode(
         &self,
-        mut encoded: Vec<(GroupDecision, &[u8])>,
+        mut encoded: Vec<(DecisionKey, &[u8])>,
         committed: &Committed,
     ) -> Result<(), StorageError> {
-        let decided: HashSet<GroupDecision> =
+        let decided: HashSet<DecisionKey> =
             committed.decided.iter().map(|(_, decision)| *decision).collect();
         encoded.retain(|(source, _)| !decided.contains(source));
-        let decode = |(source, body): (GroupDecision, &[u8])| {
+        let decode = |(source, body): (DecisionKey, &[u8])| {
             let batch = Batch::parse(Bytes::copy_from_slice(body))?;
             Ok((MessageRef::new(Arc::new(batch), 0), source))
         };

@@ -8,7 +8,7 @@ use bytes::{BufMut, Bytes};
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::traits::AddressedCopy;
 use sluice_storage::{
-    CopyOrigin, FieldReader, GroupDecision, MovedFrom, PacketIdRange, Position, QueueKey, Row,
+    CopyOrigin, DecisionKey, FieldReader, MovedFrom, PacketIdRange, Position, QueueKey, Row,
     SourceQueue, StorageError, Table, put_varint,
 };
 
@@ -25,7 +25,7 @@ const RETAIN_FLAG: u8 = 1 << 2;
 
 /// A retained message, or a message that was imported from another broker.
 const RETAINED: u8 = 0;
-/// The copy records a `GroupDecision`, for example which member of a shared group was selected.
+/// The copy records a `DecisionKey`, for example which member of a shared group was selected.
 const DECIDED: u8 = 1;
 /// Moved from the queue whose key is encoded next.
 const MOVED: u8 = 2;
@@ -71,7 +71,7 @@ fn read_origin(
             let position = Position { partition: 0, offset: reader.u64()? };
             let index = reader.u32()?;
             let group = reader.u64()?;
-            Ok(CopyOrigin::Decided(GroupDecision { position, index, group }))
+            Ok(CopyOrigin::Decided(DecisionKey { position, index, group }))
         }
         tag @ (MOVED | MOVED_FROM_SAME_QUEUE) => {
             if tag == MOVED {
@@ -233,7 +233,7 @@ pub(super) fn addressed_frame(to: &QueueKey, incarnation: u64, copies: &[Address
         put_ids(&mut out, &copy.subscription_ids);
         match &copy.origin {
             CopyOrigin::RetainedOrImported => out.push(RETAINED),
-            CopyOrigin::Decided(GroupDecision { position, index, group }) => {
+            CopyOrigin::Decided(DecisionKey { position, index, group }) => {
                 out.push(DECIDED);
                 out.put_u64_le(position.offset);
                 out.put_u32_le(*index);
@@ -369,7 +369,7 @@ mod tests {
         let (first, other) = (source(None), source(Some(u64::MAX)));
         let copies = [
             CopyOrigin::RetainedOrImported,
-            CopyOrigin::Decided(GroupDecision { position, index: 7, group: u64::MAX }),
+            CopyOrigin::Decided(DecisionKey { position, index: 7, group: u64::MAX }),
             moved_from(&first, 1),
             moved_from(&first, 2),
             moved_from(&other, u64::MAX),

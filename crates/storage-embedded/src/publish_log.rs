@@ -7,8 +7,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::traits::AddressedCopy;
 use sluice_storage::{
-    AppendCallback, AppendSource, Batch, Committed, Durability, GroupDecision, LogConsumer,
-    LogItem, Position, PublishLog, QueueKey,
+    AppendCallback, AppendSource, Batch, Committed, DecisionKey, Durability, LogConsumer, LogItem,
+    Position, PublishLog, QueueKey,
 };
 use tokio::time::Instant;
 
@@ -22,7 +22,7 @@ use super::wal::{Decoded, Frame, FrameKind, Wal};
 
 /// The decisions about which member of a shared group receives a message, each with the log
 /// position of that member's copy.
-pub(super) type GroupDecisions = Vec<(Position, GroupDecision)>;
+pub(super) type GroupDecisions = Vec<(Position, DecisionKey)>;
 
 #[derive(Debug)]
 pub(super) struct EmbeddedLog {

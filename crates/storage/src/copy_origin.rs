@@ -12,7 +12,7 @@ use super::traits::{AddressedCopy, Position};
 /// The same key identifies a copy that the rate limit of DEVICE queues has refused, even if that
 /// copy belongs to no group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct GroupDecision {
+pub struct DecisionKey {
     /// The position of the message's batch.
     pub position: Position,
     /// The index of the message in its batch.
@@ -55,7 +55,7 @@ impl MovedFrom {
     /// There is no queue entry to refer to, so the fields encode `source` instead. The queue is a
     /// group with an empty name, which no real group has. `incarnation` is the log offset, and
     /// `seq` is the index in the batch, with the highest bit set to mean "no queue entry".
-    pub fn returned(source: GroupDecision) -> Self {
+    pub fn returned(source: DecisionKey) -> Self {
         let queue = QueueKey::DeviceGroup(Arc::from(""));
         let from = SourceQueue { queue, incarnation: source.position.offset, epoch: None };
         Self { from: Arc::new(from), seq: (1 << 63) | u64::from(source.index), group: source.group }
@@ -63,10 +63,10 @@ impl MovedFrom {
 
     /// The inverse of [`Self::returned`]: returns its `source`, or `None` if this value was not
     /// created by that function.
-    pub fn returned_source(&self) -> Option<GroupDecision> {
+    pub fn returned_source(&self) -> Option<DecisionKey> {
         let is_return = matches!(&self.from.queue, QueueKey::DeviceGroup(name) if name.is_empty());
         let position = Position { partition: 0, offset: self.from.incarnation };
-        is_return.then_some(GroupDecision { position, index: self.seq as u32, group: self.group })
+        is_return.then_some(DecisionKey { position, index: self.seq as u32, group: self.group })
     }
 }
 
@@ -78,7 +78,7 @@ pub enum CopyOrigin {
     RetainedOrImported,
     /// The copy records a decision: which member of a shared group was selected, that the message
     /// waits in the backlog of the group, or that a rate limit has refused the copy.
-    Decided(GroupDecision),
+    Decided(DecisionKey),
     /// A message for a shared group was moved from another queue, or a member has given it back.
     Moved(MovedFrom),
 }
@@ -86,7 +86,7 @@ pub enum CopyOrigin {
 impl AddressedCopy {
     /// The decision that this copy records. A [return](MovedFrom::returned) also counts as one: it
     /// decides that the message goes to the backlog of its group.
-    pub fn decision(&self) -> Option<GroupDecision> {
+    pub fn decision(&self) -> Option<DecisionKey> {
         match &self.origin {
             CopyOrigin::RetainedOrImported => None,
             CopyOrigin::Decided(decision) => Some(*decision),
@@ -95,7 +95,7 @@ impl AddressedCopy {
     }
 
     /// The hash of the filter of the message's shared group, if it has one. For a refused copy that
-    /// belongs to no group, this is the hash of the client ID (see [`GroupDecision::group`]).
+    /// belongs to no group, this is the hash of the client ID (see [`DecisionKey::group`]).
     pub fn group(&self) -> Option<u64> {
         match &self.origin {
             CopyOrigin::RetainedOrImported => None,

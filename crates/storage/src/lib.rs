@@ -21,7 +21,7 @@ pub mod traits;
 
 pub use backpressure::Backpressure;
 pub use bucket::{LocalBucket, Window};
-pub use copy_origin::{CopyOrigin, GroupDecision, MovedFrom, SourceQueue};
+pub use copy_origin::{CopyOrigin, DecisionKey, MovedFrom, SourceQueue};
 pub use data_format::DataFormat;
 pub use event_log::{EventLog, NodeReports, StorageUse, StoredEvent};
 pub use export::{ClusterExport, ReturnedMessages, VisitQueued};

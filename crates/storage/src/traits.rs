@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, Delivery, PacketId};
 use tokio::time::Instant;
 
-use super::copy_origin::{CopyOrigin, GroupDecision};
+use super::copy_origin::{CopyOrigin, DecisionKey};
 use super::peers::Peers;
 use super::queue_key::QueueKey;
 use super::record::{Batch, MessageRef};
@@ -180,7 +180,7 @@ pub struct Committed {
     /// if its first append was in doubt. On a single node, this also lists the messages that
     /// members [gave back](crate::MovedFrom::returned) to their groups after that position, even if
     /// the messages were published before it.
-    pub decided: Vec<(Position, GroupDecision)>,
+    pub decided: Vec<(Position, DecisionKey)>,
 }
 
 /// The log of all received PUBLISH packets. Each packet is written to the log before it is routed

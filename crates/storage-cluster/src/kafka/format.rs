@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AddressedCopy, Batch, CopyOrigin, GroupDecision, LogItem, MessageRef, MovedFrom, Position,
+    AddressedCopy, Batch, CopyOrigin, DecisionKey, LogItem, MessageRef, MovedFrom, Position,
     QueueKey, Row, SourceQueue, StorageError, Table, retained_row_with_publisher,
 };
 
@@ -73,6 +73,7 @@ pub(super) struct RecordHeader {
     pub(super) kind: RecordKind,
     /// The ID of the run that wrote the record.
     pub(super) writer: u64,
+    /// A counter, a log position or a time, depending on `kind` (see the module comment).
     pub(super) number: u64,
 }
 
@@ -142,7 +143,7 @@ struct CopyFields {
     decision: Option<DecisionFields>,
 }
 
-/// The stored form of a [`GroupDecision`]. For a moved copy, `offset` and `index` are 0.
+/// The stored form of a [`DecisionKey`]. For a moved copy, `offset` and `index` are 0.
 #[derive(Serialize, Deserialize)]
 struct DecisionFields {
     offset: u64,
@@ -192,7 +193,7 @@ pub(super) fn encode_addressed(
         let Delivery { qos, retain } = copy.delivery;
         let decision = match &copy.origin {
             CopyOrigin::RetainedOrImported => None,
-            CopyOrigin::Decided(GroupDecision { position, index, group }) => {
+            CopyOrigin::Decided(DecisionKey { position, index, group }) => {
                 Some(DecisionFields { offset: position.offset, index: *index, group: *group })
             }
             CopyOrigin::Moved(MovedFrom { group, .. }) => {
@@ -288,7 +289,7 @@ fn decode_addressed(kind: RecordKind, payload: &[u8]) -> Result<LogItem, Storage
             (None, None) => CopyOrigin::RetainedOrImported,
             (Some(DecisionFields { offset, index, group }), None) => {
                 let position = Position { partition: 0, offset };
-                CopyOrigin::Decided(GroupDecision { position, index, group })
+                CopyOrigin::Decided(DecisionKey { position, index, group })
             }
             (Some(DecisionFields { group, .. }), Some((from, seq))) => {
                 CopyOrigin::Moved(MovedFrom { from, seq, group })
@@ -490,7 +491,7 @@ mod tests {
         let to = QueueKey::Device(ClientId::new("{ö} "));
         let delivery = Delivery { qos: QoS::ExactlyOnce, retain: true };
         let position = Position { partition: 0, offset: u64::MAX };
-        let decided = CopyOrigin::Decided(GroupDecision { position, index: 3, group: u64::MAX });
+        let decided = CopyOrigin::Decided(DecisionKey { position, index: 3, group: u64::MAX });
         let subscription_ids: Arc<[u32]> = Arc::from([1_u32, 268_435_455]);
         let from = SourceQueue {
             queue: QueueKey::DeviceGroup(Arc::from("g")),

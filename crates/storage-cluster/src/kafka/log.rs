@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    AddressedCopy, AppendCallback, Batch, Committed, Durability, GroupDecision, LogConsumer,
+    AddressedCopy, AppendCallback, Batch, Committed, DecisionKey, Durability, LogConsumer,
     Position, PublishLog, QueueKey, ReturnedMessages,
 };
 
@@ -29,7 +29,7 @@ pub(super) struct KafkaLog {
     pub(super) committed: Commit,
     /// The routing decisions that were already made for messages after that commit, each with the
     /// position of the record that contains it.
-    pub(super) decided: Vec<(Position, GroupDecision)>,
+    pub(super) decided: Vec<(Position, DecisionKey)>,
     /// The end of the log when this node started.
     pub(super) end_at_start: u64,
     /// Whether [`PublishLog::consumer`] has been called.

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use rdkafka::topic_partition_list::Offset;
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AddressedCopy, DataFormat, GroupDecision, LogItem, Peers, Position, StorageError, Table,
+    AddressedCopy, DataFormat, DecisionKey, LogItem, Peers, Position, StorageError, Table,
 };
 use sluice_telemetry::clock::wall_ms;
 use sluice_telemetry::task::ExitOnPanic;
@@ -175,7 +175,7 @@ struct LogTail {
     end: u64,
     /// The routing decisions that were already made, such as which member of a shared group gets a
     /// message. When the dispatcher routes these messages again, it must not decide differently.
-    decided: Vec<(Position, GroupDecision)>,
+    decided: Vec<(Position, DecisionKey)>,
     /// The cluster members at the end.
     members: Members,
 }

@@ -9,7 +9,7 @@ use rdkafka::message::Headers;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AddressedCopy, Batch, CopyOrigin, DataFormat, GroupDecision, LogItem, MovedFrom, Position,
+    AddressedCopy, Batch, CopyOrigin, DataFormat, DecisionKey, LogItem, MovedFrom, Position,
     QueueKey, Row, SourceQueue, Table,
 };
 use sluice_storage_testing::compatibility;
@@ -31,7 +31,7 @@ fn copy(origin: CopyOrigin) -> [AddressedCopy; 1] {
 
 fn decided_origin() -> CopyOrigin {
     let position = Position { partition: 0, offset: u64::MAX };
-    CopyOrigin::Decided(GroupDecision { position, index: 3, group: u64::MAX })
+    CopyOrigin::Decided(DecisionKey { position, index: 3, group: u64::MAX })
 }
 
 fn moved_origin() -> CopyOrigin {

@@ -66,7 +66,7 @@ impl RedisExport {
         let keys = RedisKeys::new(&self.0.settings.prefix, queue);
         let mut call = Pipeline::new();
         call.cmd("EVALSHA").arg(Script::Export.sha()).arg(3);
-        for kind in [KeyKind::Meta, KeyKind::List, KeyKind::Parked] {
+        for kind in [KeyKind::Meta, KeyKind::List, KeyKind::Spilled] {
             call.arg(keys.key(kind));
         }
         call.arg(&keys.identity).arg(&incarnation.to_le_bytes());

@@ -43,7 +43,7 @@ pub(super) enum KeyKind {
     List,
     /// Unacknowledged entries that were moved out of the list, for example because out-of-order
     /// acknowledgements had left too many gaps in it.
-    Parked,
+    Spilled,
     /// Contains [`RedisKeys::long_id`].
     Id,
 }
@@ -53,7 +53,7 @@ impl KeyKind {
         match self {
             Self::Meta => b'm',
             Self::List => b'l',
-            Self::Parked => b'p',
+            Self::Spilled => b'p',
             Self::Id => b'i',
         }
     }

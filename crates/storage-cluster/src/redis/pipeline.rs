@@ -353,10 +353,10 @@ impl Call {
 pub(super) fn script_call(script: Script, keys: &RedisKeys) -> Cmd {
     let kinds: &[KeyKind] = match script {
         Script::Open | Script::Remove | Script::Restore if keys.long_id().is_some() => {
-            &[KeyKind::Meta, KeyKind::List, KeyKind::Parked, KeyKind::Id]
+            &[KeyKind::Meta, KeyKind::List, KeyKind::Spilled, KeyKind::Id]
         }
         Script::Bucket | Script::DeliveryState => &[],
-        _ => &[KeyKind::Meta, KeyKind::List, KeyKind::Parked],
+        _ => &[KeyKind::Meta, KeyKind::List, KeyKind::Spilled],
     };
     let mut cmd = redis::cmd("EVALSHA");
     cmd.arg(script.sha()).arg(kinds.len());

@@ -178,10 +178,10 @@ impl RedisQueues {
         let next_seq = number()?;
         let depth = number()?;
         let dropped = number()?;
-        let parked = number()?;
+        let spilled = number()?;
         keys.count_dropped(DropReason::QueueLimitExceeded, dropped);
         self.shards.open_queues.update_after_read(keys.tag, depth, next_seq);
-        let messages = parse_page(&mut fields, parked)?;
+        let messages = parse_page(&mut fields, spilled)?;
         Ok(Page { messages, next_seq })
     }
 }
@@ -203,17 +203,17 @@ pub(super) fn parse_ranges(raw: &[u8]) -> Result<Vec<PacketIdRange>, StorageErro
     raw.chunks_exact(SEQ_BYTES + 4).map(range).collect()
 }
 
-/// Parses the entries of a page. First come `parked` pairs of sequence number and entry: old
+/// Parses the entries of a page. First come `spilled` pairs of sequence number and entry: old
 /// entries that were moved from the queue's list to a hash (see `lua/core.lua`). Then come one
 /// sequence number, and the consecutive list entries from that number on. An entry that has been
 /// removed is an empty string.
 pub(super) fn parse_page(
     fields: &mut impl Iterator<Item = Value>,
-    parked: u64,
+    spilled: u64,
 ) -> Result<Vec<QueuedMessage>, StorageError> {
     let mut messages = Vec::new();
     let mut decoder = EntryDecoder::default();
-    for _ in 0..parked {
+    for _ in 0..spilled {
         let (Some(Value::Int(seq)), Some(Value::BulkString(raw))) = (fields.next(), fields.next())
         else {
             return Err(unexpected());

@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_storage::cluster::MembershipRecord;
 use sluice_storage::{
-    AddressedCopy, AppendCallback, AppendOutcome, Batch, ClusterChange, Committed, Durability,
-    GroupDecision, LogConsumer, LogItem, MessageRef, Peers, Position, PublishLog, QueueKey, Table,
+    AddressedCopy, AppendCallback, AppendOutcome, Batch, ClusterChange, Committed, DecisionKey,
+    Durability, LogConsumer, LogItem, MessageRef, Peers, Position, PublishLog, QueueKey, Table,
     retained_row_with_publisher,
 };
 use sluice_telemetry::clock::wall_ms;
@@ -208,7 +208,7 @@ impl NodeLog {
     /// Finds the messages after the commit that were already assigned to a member of a shared
     /// group. Returns each decision with the position of the member's copy. When these messages are
     /// routed again, they must not go to another member.
-    fn group_decisions(&self) -> Vec<(Position, GroupDecision)> {
+    fn group_decisions(&self) -> Vec<(Position, DecisionKey)> {
         let from = self.committed.position;
         let mut decided = Vec::new();
         for position in from..self.end_at_start {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_storage::{
-    AddressedCopy, CopyOrigin, Durability, GroupDecision, LogItem, MovedFrom, QueueKey,
-    SourceQueue, Table,
+    AddressedCopy, CopyOrigin, DecisionKey, Durability, LogItem, MovedFrom, QueueKey, SourceQueue,
+    Table,
 };
 
 use super::harness::{QOS1, batch_of, device_queue, messages, row, text};
@@ -166,7 +166,7 @@ pub async fn group_members_chosen_since_the_commit_are_restored(factory: &dyn Fa
     let first = harness.publish(&["a", "b"]).await;
     let mut stored_decisions = Vec::new();
     for index in 0..2 {
-        let decision = GroupDecision { position: first, index, group: u64::MAX - u64::from(index) };
+        let decision = DecisionKey { position: first, index, group: u64::MAX - u64::from(index) };
         let ids = Arc::from([]);
         let copies = [AddressedCopy {
             delivery: QOS1,

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use sluice_storage::{
-    AddressedCopy, AppendCallback, Batch, BoxFuture, Committed, Durability, GroupDecision,
-    LogBatch, LogConsumer, LogItem, Position, PublishLog, QueueKey, Row, StorageError, Table,
-    TableObserver,
+    AddressedCopy, AppendCallback, Batch, BoxFuture, Committed, DecisionKey, Durability, LogBatch,
+    LogConsumer, LogItem, Position, PublishLog, QueueKey, Row, StorageError, Table, TableObserver,
 };
 use sluice_telemetry::clock::wall_ms;
 
@@ -103,7 +102,7 @@ fn batch(logged: &LoggedRecord) -> Option<&Arc<Batch>> {
     }
 }
 
-fn group_decisions(logged: &LoggedRecord) -> Vec<(Position, GroupDecision)> {
+fn group_decisions(logged: &LoggedRecord) -> Vec<(Position, DecisionKey)> {
     let MemoryRecord::Item(LogItem::Addressed { copies, .. }) = &logged.record else {
         return Vec::new();
     };

@@ -10,7 +10,7 @@ if below > m.sent_below then m.sent_below = below end
 if ARGV[5] ~= '' then m.final_term = ARGV[5] end
 -- The common case: the oldest entries are acknowledged, without gaps.
 local count = #seqs / 6
-if m.parked == 0 and m.depth == m.next - m.base and count <= m.depth and #m.trimmed == 0 and
+if m.spilled == 0 and m.depth == m.next - m.base and count <= m.depth and #m.trimmed == 0 and
   (count == 0 or (unpack_at('<I6', seqs) == m.base and
     unpack_at('<I6', seqs, #seqs - 5) == m.base + count - 1)) then
   only_saves = true

@@ -1,10 +1,11 @@
 -- The slow path of `ack.lua`, whose local variables it uses. It handles acknowledgements that are
--- out of order or have gaps, and queues that have empty strings, parked entries or trimmed entries.
+-- out of order or have gaps, and queues that have empty strings, spilled entries or trimmed
+-- entries.
 -- `core.lua` explains the terms and the fields of `m`.
 
 -- If Redis has evicted the list, remove its entries from `m`. LSET would fail for them.
 if #seqs > 0 and m.next > m.base and not call('LINDEX', KEYS[2], 0) then
-  m.base, m.depth = m.next, m.parked
+  m.base, m.depth = m.next, m.spilled
 end
 local head, has_gaps = 0, count_empty(m) > 0
 -- `missing` collects the acknowledged numbers that have no entry: they may have been trimmed.
@@ -13,8 +14,8 @@ for at = 1, #seqs, 6 do
   local seq = unpack_at('<I6', seqs, at)
   local index = seq - base
   if index < 0 then
-    if m.parked > 0 and call('HDEL', KEYS[3], seq) == 1 then
-      m.parked, m.depth = m.parked - 1, m.depth - 1
+    if m.spilled > 0 and call('HDEL', KEYS[3], seq) == 1 then
+      m.spilled, m.depth = m.spilled - 1, m.depth - 1
     else
       missing[seq] = true
     end
@@ -39,7 +40,7 @@ end
 trim_start(m)
 
 -- A few entries that are never acknowledged must not keep many empty strings in the list.
-if count_empty(m) > 256 + 16 * (m.depth - m.parked) then park(m) end
+if count_empty(m) > 256 + 16 * (m.depth - m.spilled) then spill(m) end
 
 -- Discard the ranges of packet IDs (10 bytes each) below the oldest unacknowledged entry.
 local at, lowest = 1, nil

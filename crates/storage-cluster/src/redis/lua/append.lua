@@ -35,7 +35,7 @@ if m.depth <= limit and #m.early_pubrecs == 0 and count < 1000 then
   local stored = call('RPUSH', KEYS[2], unpack(ARGV, 7 + skipped))
   -- If Redis has evicted the list, it now contains only the new entries. Remove the lost entries
   -- from `m`, or their sequence numbers would refer to the new ones.
-  if stored < m.next - m.base then m.base, m.depth = m.next - stored, m.parked + stored end
+  if stored < m.next - m.base then m.base, m.depth = m.next - stored, m.spilled + stored end
   save(m)
   return { first, skipped, m.depth, 0, 0 }
 end

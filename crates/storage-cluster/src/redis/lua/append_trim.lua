@@ -16,7 +16,7 @@ for at = 7 + skipped, #ARGV, 1000 do
   stored = call('RPUSH', KEYS[2], unpack(ARGV, at, math.min(at + 999, #ARGV)))
 end
 -- Handle an eviction as `append.lua` does.
-if stored < m.next - m.base then m.base, m.depth = m.next - stored, m.parked + stored end
+if stored < m.next - m.base then m.base, m.depth = m.next - stored, m.spilled + stored end
 local dropped, expired = 0, 0
 -- An entry that may be in flight counts as dropped only if it is never acknowledged.
 local has_id, in_flight = id_lookup(m), {}
@@ -30,13 +30,13 @@ local function trimmed(seq)
 end
 if m.depth > limit then
   -- Keep the entries that were already sent, because their delivery resumes on the next connection.
-  -- They are parked, so that the list starts with an entry that may be removed.
+  -- They are spilled, so that the list starts with an entry that may be removed.
   local sent = math.min(m.sent_below, m.next) - m.base
   if sent > 0 then
     for at, entry in ipairs(call('LRANGE', KEYS[2], 0, sent - 1)) do
       if entry ~= '' then
         call('HSET', KEYS[3], m.base + at - 1, entry)
-        m.parked = m.parked + 1
+        m.spilled = m.spilled + 1
       end
     end
     call('LTRIM', KEYS[2], sent, -1)
@@ -46,26 +46,26 @@ if m.depth > limit then
   -- Entries that were sent do not count towards the limit.
   if m.depth > limit then
     local unsent = {}
-    for seq in parked(m, m.sent_below) do unsent[#unsent + 1] = seq end
-    limit = limit + m.parked - #unsent
+    for seq in spilled(m, m.sent_below) do unsent[#unsent + 1] = seq end
+    limit = limit + m.spilled - #unsent
     for _, seq in ipairs(unsent) do
       if m.depth <= limit then break end
       if not is_received(call('HGET', KEYS[3], seq)) then
         call('HDEL', KEYS[3], seq)
-        m.parked = m.parked - 1
+        m.spilled = m.spilled - 1
         trimmed(seq)
       end
     end
   end
   -- Drop the oldest entries without a PUBREC. An entry with a PUBREC was sent, even if its node
-  -- crashed before it reported that. Park it, or the list could never be cut off behind it.
+  -- crashed before it reported that. Spill it, or the list could never be cut off behind it.
   local at, length = 0, m.next - m.base
   while m.depth > limit and at < length do
     for _, entry in ipairs(call('LRANGE', KEYS[2], at, at + math.min(m.depth - limit, 1000) - 1)) do
       if entry ~= '' then
         if is_received(entry) then
           call('HSET', KEYS[3], m.base + at, entry)
-          m.parked = m.parked + 1
+          m.spilled = m.spilled + 1
         else
           trimmed(m.base + at)
         end
@@ -76,7 +76,7 @@ if m.depth > limit then
   if at > 0 then
     call('LTRIM', KEYS[2], at, -1)
     m.base = m.base + at
-    -- Move the send position past the remaining parked entries, so that the next append does not
+    -- Move the send position past the remaining spilled entries, so that the next append does not
     -- check them again.
     m.sent_below = math.max(m.sent_below, m.base)
   end

@@ -2,18 +2,18 @@
 -- queue's meta string, as decoded by `load`.
 --
 -- A queue consists of a meta string (KEYS[1]), a list of entries (KEYS[2]) and sometimes a hash of
--- parked entries (KEYS[3]). Each entry is one message (see `entry.rs`). Unless stated otherwise, a
+-- spilled entries (KEYS[3]). Each entry is one message (see `entry.rs`). Unless stated otherwise, a
 -- connection is a client's MQTT connection. Its epoch is higher than those of the client's earlier
 -- connections. The incarnation identifies the session that owns the queue.
 --
 -- The list contains the entries with the sequence numbers `base` to `next - 1`. An entry that was
 -- acknowledged before an earlier one is replaced by an empty string until it reaches the head of
--- the list. If there are too many empty strings, the remaining entries are parked: they move to the
--- hash. A queue that is over its limit also parks the entries that were sent.
+-- the list. If there are too many empty strings, the remaining entries are spilled: they move to
+-- the hash. A queue that is over its limit also spills the entries that were sent.
 --
 -- Field types are `struct.pack` codes. The meta string contains, little endian:
 --   version B, incarnation c8, epoch c8 (big endian), final term c8, next I6, base I6,
---   sent below I6, depth I4, parked I4;
+--   sent below I6, depth I4, spilled I4;
 --   the counts (H each) of the four lists below: last sources, id ranges, early PUBRECs and
 --   trimmed entries; the length of the identity H;
 --   the identity;
@@ -25,7 +25,7 @@
 -- "Sent below" is the send position: a connection has reported that it sent the entries below this
 -- sequence number. When the connection ends, it reports its final send position. "Final term" is
 -- the Redis master's term (see `connection.rs`) at the time of that report, or zero if the send
--- position is not final. The depth is the number of unacknowledged entries, including parked ones.
+-- position is not final. The depth is the number of unacknowledged entries, including spilled ones.
 -- A source is the position of a message in the publish log. An entry is trimmed if it is removed
 -- because the queue is over its limit.
 --
@@ -88,7 +88,7 @@ end
 local function load(any)
   local s = call('GET', KEYS[1])
   if not s then return nil end
-  local version, incarnation, epoch, final_term, next, base, sent_below, depth, parked, sources,
+  local version, incarnation, epoch, final_term, next, base, sent_below, depth, spilled, sources,
     ranges, pubrecs, trimmed, id, at = unpack_at(FORM, s)
   if version ~= 1 then error('SLUICE this queue was written by a later version') end
   local known = sub(s, at, at + id - 1)
@@ -100,7 +100,7 @@ local function load(any)
   local trimmed_at = pubrecs_at + pubrecs * 6
   return {
     incarnation = incarnation, epoch = epoch, final_term = final_term, next = next, base = base,
-    sent_below = sent_below, depth = depth, parked = parked, id = known, has_new_epoch = false,
+    sent_below = sent_below, depth = depth, spilled = spilled, id = known, has_new_epoch = false,
     last_sources = sub(s, sources_at, ranges_at - 1),
     id_ranges = sub(s, ranges_at, pubrecs_at - 1),
     early_pubrecs = sub(s, pubrecs_at, trimmed_at - 1),
@@ -110,7 +110,7 @@ end
 
 local function save(m)
   call('SET', KEYS[1], pack(FORM, 1, m.incarnation, m.epoch, m.final_term, m.next, m.base,
-    m.sent_below, m.depth, m.parked, #m.last_sources / 24, #m.id_ranges / 10, #m.early_pubrecs / 6,
+    m.sent_below, m.depth, m.spilled, #m.last_sources / 24, #m.id_ranges / 10, #m.early_pubrecs / 6,
     #m.trimmed / 6, #m.id) .. m.id .. m.last_sources .. m.id_ranges .. m.early_pubrecs .. m.trimmed)
 end
 

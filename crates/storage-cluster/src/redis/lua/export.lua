@@ -15,7 +15,7 @@ local function add(seq, entry)
   space = space - #entry
   return space <= 0
 end
-for seq in parked(m, after + 1) do
+for seq in spilled(m, after + 1) do
   if add(seq, call('HGET', KEYS[3], seq)) then return reply end
 end
 for at = math.max(after + 1 - m.base, 0), m.next - m.base - 1, 16 do

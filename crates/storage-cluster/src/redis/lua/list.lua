@@ -2,14 +2,14 @@
 
 -- The number of empty strings in the list. They mark the places of removed entries.
 local function count_empty(m)
-  return m.next - m.base - m.depth + m.parked
+  return m.next - m.base - m.depth + m.spilled
 end
 
--- The sequence numbers of parked entries at or above `from`, in ascending order. Reads all field
+-- The sequence numbers of spilled entries at or above `from`, in ascending order. Reads all field
 -- names of the hash.
-local function sorted_parked(m, from)
+local function sorted_spilled(m, from)
   local seqs = {}
-  if m.parked == 0 then return seqs end
+  if m.spilled == 0 then return seqs end
   for _, field in ipairs(call('HKEYS', KEYS[3])) do
     local seq = tonumber(field)
     if seq >= from then seqs[#seqs + 1] = seq end
@@ -18,11 +18,11 @@ local function sorted_parked(m, from)
   return seqs
 end
 
--- Returns an iterator over the numbers that `sorted_parked` returns. It looks up one number at a
--- time, and switches to `sorted_parked` once the failed lookups have cost about as much as one call
--- of that function.
-local function parked(m, from)
-  local misses_left, rest, at = m.parked / 4, nil, 0
+-- Returns an iterator over the numbers that `sorted_spilled` returns. It looks up one number at a
+-- time, and switches to `sorted_spilled` once the failed lookups have cost about as much as one
+-- call of that function.
+local function spilled(m, from)
+  local misses_left, rest, at = m.spilled / 4, nil, 0
   return function()
     while from < m.base and misses_left > 0 do
       from = from + 1
@@ -30,14 +30,14 @@ local function parked(m, from)
       misses_left = misses_left - 1
     end
     if from >= m.base then return nil end
-    rest, at = rest or sorted_parked(m, from), at + 1
+    rest, at = rest or sorted_spilled(m, from), at + 1
     return rest[at]
   end
 end
 
 -- Removes empty strings from the start of the list.
 local function trim_start(m)
-  if m.depth == m.parked then
+  if m.depth == m.spilled then
     if m.next > m.base then call('DEL', KEYS[2]) end
     m.base = m.next
   end
@@ -60,7 +60,7 @@ end
 -- field names of the hash.
 local function lowest_unacked(m)
   local lowest = m.base
-  if m.parked == 0 then return lowest end
+  if m.spilled == 0 then return lowest end
   for _, field in ipairs(call('HKEYS', KEYS[3])) do
     local seq = tonumber(field)
     if seq < lowest then lowest = seq end
@@ -74,7 +74,7 @@ end
 local function is_clearly_needed(m, start, count)
   local stop = start + count
   if stop > m.base then return true end
-  for back = 1, math.min(count, m.parked / 4) do
+  for back = 1, math.min(count, m.spilled / 4) do
     if call('HEXISTS', KEYS[3], stop - back) == 1 then return true end
   end
   return false

@@ -17,20 +17,20 @@ if not m or m.incarnation ~= ARGV[2] then
     call('DEL', KEYS[2], KEYS[3])
   end
   m = { incarnation = ARGV[2], epoch = epoch, final_term = ZERO, next = 1, base = 1,
-    sent_below = 0, depth = 0, parked = 0, id = ARGV[1], last_sources = '', id_ranges = '',
+    sent_below = 0, depth = 0, spilled = 0, id = ARGV[1], last_sources = '', id_ranges = '',
     early_pubrecs = '', trimmed = '' }
   if ARGV[5] ~= '' then call('SET', KEYS[4], ARGV[5]) end
 end
 local lost = #m.trimmed / 6
 local is_final = m.final_term == term
 -- Keep only the ranges of packet ids that unacknowledged or future entries need.
-local needed, reserved, parked_seqs, index = {}, 0, sorted_parked(m, 0), 1
+local needed, reserved, spilled_seqs, index = {}, 0, sorted_spilled(m, 0), 1
 for at = 1, #m.id_ranges, 10 do
   local start, _, count = unpack_at('<I6HH', m.id_ranges, at)
   local stop = start + count
   reserved = math.max(reserved, stop)
-  while (parked_seqs[index] or start) < start do index = index + 1 end
-  local is_needed = stop > m.next or (parked_seqs[index] or stop) < stop
+  while (spilled_seqs[index] or start) < start do index = index + 1 end
+  local is_needed = stop > m.next or (spilled_seqs[index] or stop) < stop
   local from, to = math.max(start, m.base), math.min(stop, m.next)
   if not is_needed and from < to then
     is_needed = count_empty(m) == 0

@@ -2,12 +2,12 @@
 -- ARGV: identity, incarnation, epoch, the sequence number after which to read, maximum number of
 -- messages, approximate maximum size in bytes.
 -- Returns, in this order:
---   `m.next`, depth, the number of dropped entries, the number of parked entries in this page;
---   the sequence number and content of each of these parked entries;
---   unless the parked entries have overflowed the page: a sequence number, and the entries of the
+--   `m.next`, depth, the number of dropped entries, the number of spilled entries in this page;
+--   the sequence number and content of each of these spilled entries;
+--   unless the spilled entries have overflowed the page: a sequence number, and the entries of the
 --   list from there on (an empty string for each removed entry).
 -- Returns 0 if there is no queue or the caller is fenced. The slow path continues in
--- `read_parked.lua`.
+-- `read_spilled.lua`.
 local m = load(false)
 if not m or fenced(m, ARGV[3]) then return 0 end
 -- If the stored epoch is older, Redis has lost this connection's epoch in a failover. Store it
@@ -40,4 +40,4 @@ local function read_list()
   end
   return reply
 end
-if m.parked == 0 and #m.trimmed == 0 then return read_list() end
+if m.spilled == 0 and #m.trimmed == 0 then return read_list() end

@@ -15,7 +15,7 @@ for at = 1, #seqs, 6 do
     if entry and entry ~= '' and not is_received(entry) then
       call('LSET', KEYS[2], seq - m.base, with_received_bit(entry))
     end
-  elseif m.parked > 0 then
+  elseif m.spilled > 0 then
     local entry = call('HGET', KEYS[3], seq)
     if entry and not is_received(entry) then
       call('HSET', KEYS[3], seq, with_received_bit(entry))

@@ -22,17 +22,17 @@ for at = 1, #m.id_ranges, 10 do
 end
 -- A reservation without an epoch is from a connection that has ended, so it must replace nothing.
 if ARGV[3] == ZERO and later_at > earlier_end + 1 then return 0 end
--- Acknowledgements remove only the oldest ranges, so one parked entry would keep all later ranges
+-- Acknowledgements remove only the oldest ranges, so one spilled entry would keep all later ranges
 -- in the queue. Remove the ranges whose entries are all acknowledged. This requires listing the
--- parked entries, so skip it if there are more than 16 of them per range. A range has 10 bytes.
+-- spilled entries, so skip it if there are more than 16 of them per range. A range has 10 bytes.
 local earlier = sub(m.id_ranges, 1, earlier_end)
-if m.parked > 0 and m.parked <= 16 * #earlier / 10 then
-  local needed, parked_seqs, index = {}, sorted_parked(m, 0), 1
+if m.spilled > 0 and m.spilled <= 16 * #earlier / 10 then
+  local needed, spilled_seqs, index = {}, sorted_spilled(m, 0), 1
   for at = 1, #earlier, 10 do
     local start, _, length = unpack_at('<I6HH', earlier, at)
     local stop = start + length
-    while (parked_seqs[index] or start) < start do index = index + 1 end
-    if stop > m.base or (parked_seqs[index] or stop) < stop then
+    while (spilled_seqs[index] or start) < start do index = index + 1 end
+    if stop > m.base or (spilled_seqs[index] or stop) < stop then
       needed[#needed + 1] = sub(earlier, at, at + 9)
     end
   end

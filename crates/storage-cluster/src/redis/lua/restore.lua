@@ -14,11 +14,11 @@ if m and m.incarnation ~= ARGV[2] then
 end
 if not m then
   m = { incarnation = ARGV[2], epoch = ZERO, final_term = ZERO, next = next, base = next,
-    sent_below = 0, depth = 0, parked = 0, id = ARGV[1], last_sources = '', id_ranges = '',
+    sent_below = 0, depth = 0, spilled = 0, id = ARGV[1], last_sources = '', id_ranges = '',
     early_pubrecs = '', trimmed = '' }
   if ARGV[4] ~= '' then call('SET', KEYS[4], ARGV[4]) end
 elseif m.next < next and ARGV[5] ~= '1' then
-  park(m)
+  spill(m)
   m.next, m.base = next, next
 end
 save(m)

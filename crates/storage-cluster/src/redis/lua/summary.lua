@@ -6,13 +6,13 @@ local m = load(false)
 if not m then return 0 end
 -- Redis may have evicted the list or the hash. Do not count the entries of a missing key.
 local depth, oldest = 0, nil
-if m.depth > m.parked then
+if m.depth > m.spilled then
   oldest = call('LINDEX', KEYS[2], 0)
-  if oldest then depth = m.depth - m.parked end
+  if oldest then depth = m.depth - m.spilled end
 end
-if m.parked > 0 then
+if m.spilled > 0 then
   local entry = call('HGET', KEYS[3], lowest_unacked(m))
-  if entry then depth, oldest = depth + m.parked, entry end
+  if entry then depth, oldest = depth + m.spilled, entry end
 end
 if not oldest then return { 0, 0 } end
 local received = unpack_at('<I6', oldest, 8)
