@@ -305,7 +305,7 @@ fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
         [permission, condition, action, topic] => (permission, condition, action, topic),
         _ => return None,
     };
-    let principal = match condition.as_tuple() {
+    let matched = match condition.as_tuple() {
         [] if condition.is_atom("all") => principal.clone(),
         // The rule applies only if EMQX runs with this security profile. The export does not say
         // which profile is active, so assume the default, `legacy`.
@@ -321,8 +321,13 @@ fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
         _ => return None,
     };
     let effect = if permission.is_atom("deny") { Action::Deny } else { Action::Allow };
+    // Sluice cannot combine the rule's principal with a different one in its condition, and using
+    // only the condition would give other clients access.
+    if effect == Action::Allow && *principal != Principal::Everybody && matched != *principal {
+        return None;
+    }
     let operation = operation(action)?;
-    Some((principal, Rule { action: effect, operation, filter: filter(topic)? }))
+    Some((matched, Rule { action: effect, operation, filter: filter(topic)? }))
 }
 
 /// Reads an action such as `publish` or `{publish, [{qos, [0, 1, 2]}, {retain, all}]}`.
@@ -420,6 +425,13 @@ mod tests {
         assert!(notes[0].contains(unsupported), "{notes:?}");
         // The note lists four rules, separated by semicolons.
         assert_eq!(notes[0].matches("; ").count(), 3, "{notes:?}");
+    }
+
+    #[test]
+    fn a_condition_does_not_extend_an_allow_rule_to_other_clients() {
+        let terms = term::parse(r#"{allow, {clientid, "c"}, all, "t"}."#).expect("a valid rule");
+        assert!(translate(&Principal::Username("u".into()), &terms[0]).is_none());
+        assert!(translate(&Principal::ClientId("c".into()), &terms[0]).is_some());
     }
 
     fn rules_of_pump(mut config: Value) -> (Vec<String>, Vec<String>) {

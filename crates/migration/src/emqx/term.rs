@@ -278,10 +278,11 @@ impl TextTermParser<'_> {
     fn term(&mut self, depth_left: usize) -> Result<Term, String> {
         let depth_left = depth_left.checked_sub(1).ok_or("the term is nested too deeply")?;
         if self.skip("<<") {
-            let text = self.term(depth_left)?;
+            let text = self.term(depth_left)?.as_bytes().ok_or("expected a string after <<")?;
             self.skip("/utf8");
-            self.skip(">>");
-            return Ok(Term::Binary(text.as_bytes().unwrap_or_default()));
+            self.expect('>')?;
+            self.expect('>')?;
+            return Ok(Term::Binary(text));
         }
         match self.peek() {
             Some('{') => Ok(Term::Tuple(self.terms('{', '}', depth_left)?)),
@@ -436,6 +437,8 @@ mod tests {
             ("{a}", "expected '.'"),
             ("{a, \"b}.", "no closing \""),
             ("?.", "expected a term"),
+            ("<<97>>.", "expected a string"),
+            ("<<\"a\".", "expected '>'"),
         ] {
             let error = parse(text).expect_err("the text is invalid");
             assert!(error.contains(expected), "{text}: {error}");
