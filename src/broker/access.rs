@@ -68,6 +68,12 @@ fn log_anonymous_access(config: &Config, is_authentication_enabled: bool) {
         }
     }
     if !some_listener_uses_default {
+        if !some_listener_allows && !is_authentication_enabled {
+            tracing::warn!(
+                "no client can connect: enable an authentication provider \
+                 (SECURITY_MQTT_BASIC_ENABLED=true) or set allow_anonymous for a listener"
+            );
+        }
         return;
     }
     match (security.anonymous, is_authentication_enabled) {

@@ -291,3 +291,13 @@ fn the_proxy_protocol_works_over_a_unix_socket() {
         assert_eq!(session["clientIpAdr"], REMOTE, "{session}");
     }
 }
+
+#[test]
+fn a_warning_is_logged_if_the_listener_settings_exclude_all_clients() {
+    let mut start = Start::new().allow_log("no client can connect");
+    for listener in ["TCP", "SSL", "WS", "WSS"] {
+        start = start.env(&format!("LISTENER_{listener}_ALLOW_ANONYMOUS"), false);
+    }
+    let is_warned = |broker: &Broker| broker.log().contains("no client can connect");
+    start.start().eventually("the warning is logged", is_warned);
+}

@@ -68,7 +68,7 @@ fn closing_brace(text: &str) -> Option<usize> {
 
 /// The names of the environment variables that a value refers to.
 pub(crate) fn variables(text: &str) -> impl Iterator<Item = &str> {
-    let placeholders = text.split("${").skip(1);
+    let placeholders = text.split("$${").flat_map(|unescaped| unescaped.split("${").skip(1));
     placeholders.filter_map(|rest| rest.split([':', '}']).next()).map(str::trim)
 }
 
@@ -126,5 +126,6 @@ mod tests {
         assert_eq!(resolve("${A:${B:1}}", &env).unwrap().variables, ["B"]);
         assert_eq!(variables("${A:${B:1}}").collect::<Vec<&str>>(), ["A", "B"]);
         assert_eq!(variables("none").next(), None);
+        assert_eq!(variables("$${escaped}/${A}").collect::<Vec<&str>>(), ["A"]);
     }
 }
