@@ -63,27 +63,42 @@ fn deliveries_do_not_keep_a_client_alive() {
     let mut client = Client::connect(&broker, &Connect::v5("half-open").keep_alive(1));
     client.subscribe("t", 0);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
-    let deadline = Instant::now() + Duration::from_millis(3500);
-    while Instant::now() < deadline {
+    let deadline = Instant::now() + 15 * SECOND;
+    loop {
         publisher.publish("t", "m", 0);
-        sleep(Duration::from_millis(100));
+        match client.recv() {
+            Packet::Publish(_) => sleep(Duration::from_millis(100)),
+            Packet::Disconnect { code: 0x8D, .. } => break,
+            other => panic!("unexpected {other:?}"),
+        }
+        assert!(Instant::now() < deadline, "the client is still connected");
     }
-    assert_eq!(client.expect_close_within(10 * SECOND).reason(), Some(0x8D));
 }
 
 /// KAL-2: only a complete packet resets the keep-alive timer.
 #[test]
 fn an_incomplete_packet_does_not_keep_a_client_alive() {
     let broker = Broker::start();
+    let started = Instant::now();
     let mut client = Client::connect(&broker, &Connect::v5("slow").keep_alive(1));
-    let packet = wire::publish(Level::V5, QOS_0, "t", 0, &[], "a message that arrives slowly");
-    let mut sent = 0;
-    for byte in &packet[..12] {
-        sent += usize::from(client.try_send(&[*byte]));
-        sleep(Duration::from_millis(300));
+    let packet = wire::publish(Level::V5, QOS_0, "t", 0, &[], [b'm'; 150]);
+    let answer = send_slowly_until_answered(&mut client, &packet);
+    assert!(matches!(answer, Some(Packet::Disconnect { code: 0x8D, .. })), "{answer:?}");
+    assert!(started.elapsed() > Duration::from_millis(1450), "closed too early");
+}
+
+/// Sends ten bytes per second, and returns the broker's next packet, or `None` if the broker closes
+/// the connection. Panics if neither happens while `packet` is still incomplete.
+fn send_slowly_until_answered(client: &mut Client, packet: &[u8]) -> Option<Packet> {
+    for byte in &packet[..packet.len() - 1] {
+        client.try_send(&[*byte]);
+        match client.recv_or_end(Duration::from_millis(100)) {
+            Ok(None) => {}
+            Ok(answer) => return answer,
+            Err(_) => return None,
+        }
     }
-    assert!(sent > 4, "closed too early, after {sent} bytes");
-    client.expect_close_within(10 * SECOND);
+    panic!("the broker is still waiting for the rest of the packet");
 }
 
 /// KAL-2: every packet resets the keep-alive timer, not only PINGREQ.
@@ -178,18 +193,8 @@ fn a_slow_connect_times_out() {
         .env("MQTT_CONNECT_CLAIM_TIMEOUT_MS", 1000)
         .start();
     let mut client = Client::open(&broker, Level::V5);
-    let bytes = Connect::v5("a client ID that takes longer than the timeout").bytes();
-    let started = Instant::now();
-    let mut sent = 0;
-    for byte in &bytes {
-        if started.elapsed() > 4 * SECOND || !client.try_send(&[*byte]) {
-            break;
-        }
-        sent += 1;
-        sleep(Duration::from_millis(100));
-    }
-    assert!(sent < bytes.len(), "the broker accepted the whole CONNECT");
-    client.expect_connect_refused(&[0x80, 0x81, 0x82, 0x83, 0x9F]);
+    let connect = Connect::v5("c".repeat(150)).bytes();
+    assert_eq!(send_slowly_until_answered(&mut client, &connect), None);
 }
 
 /// KAL-6, MQTT-3.1.4-5: all clients lose their connections and reconnect at once. The reconnects

@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::support::wire::QOS_0;
 use crate::support::{Broker, Client, Connect, Level, wire};
 
-const MESSAGES: usize = 3000;
+/// With 1 KiB each, far more than the outbox and the socket buffers can hold.
+const MESSAGES: usize = 12_000;
 
 /// MEM-1: QoS 0 messages for a subscriber that does not read are dropped and counted. Other
 /// subscribers lose nothing.
@@ -45,5 +46,6 @@ fn a_subscriber_that_stops_reading_affects_no_other() {
         .collect();
     assert!(arrived.is_sorted(), "{arrived:?}");
     let dropped = broker.metric("droppedMsgs_total").unwrap_or(0.0) as usize;
+    assert!(dropped > 0, "all messages for the slow subscriber were buffered");
     assert_eq!(arrived.len() + dropped, MESSAGES, "delivered or counted as dropped");
 }

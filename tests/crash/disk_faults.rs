@@ -164,6 +164,7 @@ fn a_full_disk_rejects_messages_and_recovers() {
     assert_eq!(publish(&broker, Level::V311, 1, "before"), PublishResult::Acknowledged);
     let (mut acked, mut refused) = (vec!["before".to_owned()], Vec::new());
     let mut steady = Client::connect(&broker, &Connect::v5("steady"));
+    let mut flood = Client::connect(&broker, &Connect::v5("flood"));
     let before = broker.rss_kib();
     disk.fail_writes(ENOSPC);
     // Publish on a connection that was opened before the fault. The broker knows that the message
@@ -180,11 +181,10 @@ fn a_full_disk_rejects_messages_and_recovers() {
     publish_variants(&broker, is_unacknowledged, &mut acked, &mut refused);
     let body = await_health(&broker, 503);
     assert!(body.contains("DOWN"), "{body}");
-    let mut flood = Client::open(&broker, Level::V311);
-    flood.try_send(&Connect::v311("flood").bytes());
-    for _ in 0..200 {
-        flood.try_send(&wire::publish(Level::V311, QOS_0, "t", 0, &[], [0; 2000]));
-    }
+    // 100 MB in total, which is three times the memory growth that is allowed below.
+    let message = wire::publish(Level::V5, QOS_0, "flood", 0, &[], vec![0; 50_000]);
+    (0..2000).for_each(|_| flood.send(&message));
+    flood.ping();
     let growth = broker.rss_kib().saturating_sub(before);
     assert!(growth < 32 * 1024, "memory grew by {growth} KiB while the disk was full");
     assert!(broker.is_running());
@@ -273,14 +273,11 @@ fn nothing_is_acknowledged_while_a_sync_hangs() {
     let Some(mut broker) = start() else { return };
     let disk = Disk::of(&broker);
     let sub = subscribe(&broker);
+    let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     disk.set_sync_delay_us(30_000_000);
     let started = Instant::now();
     let (mut acked, mut refused) = (Vec::new(), Vec::new());
-    let is_unacknowledged = |result| result != PublishResult::Acknowledged;
-    assert!(
-        is_unacknowledged(publish(&broker, Level::V5, 1, "hung")),
-        "acknowledged before its sync"
-    );
+    assert_eq!(publish_on(&mut publisher, 1, "hung"), PublishResult::Closed);
     assert!(started.elapsed() < TIMEOUT, "the connection was closed too late");
     assert!(broker.get("/actuator/health").0 > 0, "the HTTP server does not respond");
     disk.set_sync_delay_us(0);

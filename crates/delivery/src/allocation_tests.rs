@@ -68,8 +68,8 @@ async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
     let counted = || dropped_so_far(DropReason::ChannelNotWritable, Direction::Outbound);
     let before = counted();
     let (sender, receiver) = mpsc::sync_channel(1);
-    drop_stats::while_locked(|| {
-        std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
+        drop_stats::while_locked(|| {
             scope.spawn(|| {
                 offer(1);
                 let bytes = allocated(|| (0..ROUNDS).for_each(|_| offer(1)));

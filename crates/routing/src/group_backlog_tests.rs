@@ -184,8 +184,6 @@ fn large_messages_for_many_groups_need_little_memory() {
         let config = MemoryConfig { queue_ttl: Duration::MAX, ..MemoryConfig::default() };
         let memory = Memory::new(config);
         let stores = memory.stores();
-        // This small message also reaches the backlogs, but the check below skips it.
-        append(&stores, "0");
         for number in 1..=2 {
             append(&stores, &format!("{}{number}", "0".repeat(PAYLOAD_BYTES)));
         }
