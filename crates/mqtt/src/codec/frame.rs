@@ -48,11 +48,6 @@ pub(super) enum PacketType {
     Auth = 15,
 }
 
-/// Whether the packet that starts at `buf[0]` is a DISCONNECT. The packet need not be complete.
-pub fn starts_with_disconnect(buf: &[u8]) -> bool {
-    buf.first().is_some_and(|first| first >> 4 == PacketType::Disconnect as u8)
-}
-
 /// Returns the length of the packet that starts at `buf[0]`, or `None` if `buf` does not contain
 /// the whole fixed header yet.
 ///

@@ -26,7 +26,6 @@ pub use error::{DecodeError, DecodeErrorKind, EncodeError};
 pub use forwarded::{ForwardedProperty, forwarded_properties, put_forwarded_property};
 pub use frame::{
     FrameLength, MAX_PACKET_SIZE, Peer, frame_length, peek_protocol_level, peek_size_and_topic,
-    starts_with_disconnect,
 };
 pub use packet::{
     Ack, AckKind, AckProperties, Auth, Connack, ConnackProperties, Connect, ConnectProperties,

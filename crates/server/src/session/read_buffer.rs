@@ -3,15 +3,13 @@
 //! [`SMALL_PACKET_BYTES`] are undecoded, so an idle connection holds no memory.
 
 use std::cell::RefCell;
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use sluice_limits::READ_CHUNK_BYTES;
-use sluice_mqtt::codec::starts_with_disconnect;
-use sluice_telemetry::metrics;
-use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 
 /// Number of unused buffers that a thread keeps. The TLS reader uses the same pool.
 const MAX_POOLED: usize = 4;
@@ -88,22 +86,6 @@ impl ReadBuffer {
                 Poll::Pending
             }
         }
-    }
-
-    /// Waits for the next packet to begin, and returns only if it is a DISCONNECT. Reads at most
-    /// one byte, so a paused connection can call this. Fails at the end of the stream.
-    /// Cancel safe: yes.
-    pub(super) async fn wait_for_disconnect(
-        &mut self,
-        io: &mut (impl AsyncRead + Unpin),
-    ) -> io::Result<()> {
-        if self.unread().is_empty() {
-            let first_byte = io.read_u8().await?;
-            metrics::RECEIVED_BYTES.add(1);
-            self.append(&[first_byte]);
-            self.shrink();
-        }
-        if starts_with_disconnect(self.unread()) { Ok(()) } else { pending().await }
     }
 
     /// Adds bytes that the caller has read from the socket. The buffer must contain no undecoded

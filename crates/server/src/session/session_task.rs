@@ -257,7 +257,7 @@ impl SessionTask {
                 && let Some(stop) =
                     self.deferred_stop.take().or_else(|| self.handle_buffered(usize::MAX))
             {
-                Box::pin(self.handle_decode_stop(*stop, read)).await?;
+                Box::pin(self.handle_decode_stop(*stop)).await?;
                 continue;
             }
             // All earlier packets have been appended to the log, so their memory can be released.
@@ -347,13 +347,21 @@ impl SessionTask {
 
     /// Appends the batch to the log, then does the work for which decoding has stopped. This may
     /// wait until the quota has tokens, until a table row is stored, or until reading may continue.
-    async fn handle_decode_stop(
-        &mut self,
-        stop: DecodeStop,
-        read: &mut (impl AsyncRead + Unpin),
-    ) -> Result<(), EndReason> {
+    async fn handle_decode_stop(&mut self, stop: DecodeStop) -> Result<(), EndReason> {
         self.buffer.shrink();
-        self.flush(&stop, read).await?;
+        if let Some(inbound) = &mut self.inbound {
+            if matches!(stop, DecodeStop::End(_)) {
+                // Let the last batch skip the wait for a `BatchPermit` (see `overload`). If the
+                // client reconnected to another node during that wait, the batch would be
+                // discarded, and the Will would be published.
+                inbound.allowance.end_cooldown();
+            }
+            tokio::select! {
+                biased;
+                flushed = inbound.flush() => flushed?,
+                end = self.conn.ended() => return Err(end),
+            }
+        }
         match stop {
             DecodeStop::ReadMore | DecodeStop::Flush if self.must_pause() => {
                 // A client that does not read can prolong the pause forever, so release the memory
@@ -363,7 +371,7 @@ impl SessionTask {
                 if !must_reserve_memory(self.packet_len, &self.buffer) {
                     self.packet_memory = None;
                 }
-                self.pause_reading(read).await
+                self.pause_reading().await
             }
             DecodeStop::ReadMore | DecodeStop::Flush => Ok(()),
             DecodeStop::WaitForQuota => self.inbound().wait_for_quota().await,
@@ -378,34 +386,6 @@ impl SessionTask {
                 reauthenticate(&self.context.security, &self.conn, pending, &packet)
             }
             DecodeStop::End(end) => Err(end),
-        }
-    }
-
-    /// Appends the batch to the log. A connection's last batch does not wait for a `BatchPermit`
-    /// (see [`super::overload`]). Otherwise, if the client reconnected to another node meanwhile,
-    /// the batch would be discarded, and the Will would be published.
-    async fn flush(
-        &mut self,
-        stop: &DecodeStop,
-        read: &mut (impl AsyncRead + Unpin),
-    ) -> Result<(), EndReason> {
-        let Some(inbound) = &mut self.inbound else { return Ok(()) };
-        if matches!(stop, DecodeStop::End(_)) {
-            inbound.allowance.end_cooldown();
-        }
-        let is_between_packets = matches!(stop, DecodeStop::ReadMore | DecodeStop::Flush);
-        let mut read_result = Ok(());
-        loop {
-            let may_peek = is_between_packets && inbound.needs_batch_permit();
-            tokio::select! {
-                biased;
-                flushed = inbound.flush() => return flushed.and(read_result),
-                end = self.conn.ended() => return Err(end),
-                result = self.buffer.wait_for_disconnect(read), if may_peek => {
-                    read_result = result.map_err(|_| EndReason::Closed);
-                    inbound.allowance.end_cooldown();
-                }
-            }
         }
     }
 
@@ -517,16 +497,10 @@ impl SessionTask {
 
     /// Whether reading from the socket has to pause.
     fn must_pause(&mut self) -> bool {
-        self.inbound.as_deref_mut().is_some_and(Inbound::read_ahead_is_full)
-            || self.must_wait_for_routing()
+        let inbound = self.inbound.as_mut();
+        inbound
+            .is_some_and(|inbound| inbound.read_ahead_is_full() || inbound.must_wait_for_routing())
             || self.outbox_is_full()
-    }
-
-    /// A DISCONNECT never waits for routing. If it did, and the client reconnected meanwhile, the
-    /// Will would be published.
-    fn must_wait_for_routing(&self) -> bool {
-        self.inbound.as_deref().is_some_and(Inbound::must_wait_for_routing)
-            && !codec::starts_with_disconnect(self.buffer.unread())
     }
 
     /// Whether too much output is unsent. If so, reading pauses, because more packets would produce
@@ -540,21 +514,17 @@ impl SessionTask {
     }
 
     /// Waits until reading may continue. Meanwhile the keep-alive timer is paused (IN-5).
-    async fn pause_reading(
-        &mut self,
-        read: &mut (impl AsyncRead + Unpin),
-    ) -> Result<(), EndReason> {
+    async fn pause_reading(&mut self) -> Result<(), EndReason> {
         let conn = Arc::clone(&self.conn);
         let _pause = conn.mark_paused();
         let _counted = CountGuard::new(&metrics::PAUSED_READERS);
         let append_timeout = self.context.config.append_timeout;
-        let outbox_limit = self.outbox_limit();
         loop {
             // Evaluate each condition once, and use the result both to decide whether to wait and
             // to select the events to wait for. Otherwise a condition could clear in between, and
             // nothing would wake this task.
             let read_ahead_is_full = self.inbound().read_ahead_is_full();
-            let waits_for_routing = self.must_wait_for_routing();
+            let waits_for_routing = self.inbound().must_wait_for_routing();
             let outbox_is_full = self.outbox_is_full();
             if !read_ahead_is_full && !waits_for_routing && !outbox_is_full {
                 return Ok(());
@@ -569,10 +539,7 @@ impl SessionTask {
                 () = conn.takeover_requested(), if waits_for_routing && allowance.can_extend() => {
                     self.inbound().allowance.extend_for_takeover();
                 }
-                result = self.buffer.wait_for_disconnect(read), if waits_for_routing => {
-                    result.map_err(|_| EndReason::Closed)?;
-                }
-                () = self.conn.outbox.drained_to(outbox_limit), if outbox_is_full => {}
+                () = self.conn.outbox.drained_to(self.outbox_limit()), if outbox_is_full => {}
                 () = tokio::time::sleep(append_timeout), if read_ahead_is_full => {
                     // IN-7: it is unknown whether the pending messages will be stored.
                     let oldest = window.oldest();

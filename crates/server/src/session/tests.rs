@@ -748,25 +748,6 @@ async fn the_batch_before_a_disconnect_needs_no_permit() {
     subscriber.expect(PUBLISH_QOS0).await;
 }
 
-/// IN-8: if the client reconnects to another node, that node waits only briefly for the DISCONNECT.
-#[tokio::test(start_paused = true)]
-async fn a_paused_publisher_resumes_if_its_next_packet_is_a_disconnect() {
-    // A large second message waits for a permit. A small one is appended before the pause.
-    for size in [100_000, 10_000, 1] {
-        let cluster = Cluster::new(1);
-        let (node, _storage) = cluster_node(&cluster).await;
-        let (mut subscriber, mut publisher) = overload_with_heavy_publisher(&node, 0).await;
-        // This message uses up the allowance without exceeding it.
-        publisher.send(PUBLISH_QOS0, &qos0_message(150_000, 1)).await;
-        subscriber.expect(PUBLISH_QOS0).await;
-        publisher.send(PUBLISH_QOS0, &qos0_message(size, 2)).await;
-        publisher.expect_silence().await;
-        publisher.send(DISCONNECT, &[]).await;
-        assert_eq!(subscriber.expect(PUBLISH_QOS0).await.last(), Some(&2));
-        publisher.expect_end().await;
-    }
-}
-
 /// The session task yields once the topics that it has looked up by alias add up to `BATCH_BYTES`.
 /// It then decodes the current packet again.
 #[tokio::test(start_paused = true)]

@@ -548,10 +548,6 @@ impl Inbound {
         self.append(bytes)
     }
 
-    pub(super) fn needs_batch_permit(&self) -> bool {
-        self.required_permit_weight().is_some()
-    }
-
     /// If the batch needs a [`BatchPermit`] and has none yet, returns its *weight*: the number of
     /// bytes that the permit must cover.
     fn required_permit_weight(&self) -> Option<u32> {
