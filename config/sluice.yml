@@ -317,7 +317,7 @@ listener:
   # lets the system decide.
   so_receive_buffer: "${NETTY_SO_RECEIVE_BUFFER:0}"
   # [KB, 0 to 1048576, default 0] Kernel send buffer for each MQTT connection (`SO_SNDBUF`).
-  # It holds data in addition to the high-water mark. 0 lets the system decide.
+  # Data in this buffer does not count towards the high-water mark. 0 lets the system decide.
   so_send_buffer: "${NETTY_SO_SEND_BUFFER:0}"
   # [true or false, default true] Under steady load, a single node uses io_uring to serve many TCP
   # connections with one system call. If the system does not allow io_uring, Sluice uses ordinary
@@ -337,8 +337,8 @@ listener:
   inbound_budget_bytes: "${LISTENER_INBOUND_BUDGET_BYTES:268435456}"
   # [connections, 0 to 10000000, default 0] Maximum number of MQTT connections to this node. Further
   # clients wait until another connection ends. 0 means as many as the open file limit allows
-  # (`ulimit -Hn`, minus 512 for storage and HTTP, but at least half). Higher values are capped,
-  # with a warning.
+  # (`ulimit -Hn`). Sluice reserves 512 files for storage and HTTP, or half of that limit if this is
+  # less. Values that the limit does not allow are capped, with a warning.
   max_connections: "${LISTENER_MAX_CONNECTIONS:0}"
   connection-rate:
     # [true or false, default false] Limit how many clients can connect per second. Connections

@@ -1,6 +1,6 @@
 //! Decodes random bytes as packets of all versions, from clients and servers. The codec must not
 //! panic, and must reject incomplete packets. Each decoded packet must survive a round trip through
-//! the encoder and the decoder.
+//! the encoder and the decoder, unless it has an invalid topic filter, which cannot be encoded.
 //!
 //! `cargo +nightly fuzz run decoder`
 

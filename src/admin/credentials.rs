@@ -53,6 +53,9 @@ struct CredentialBody {
     /// authRules contains pubAuthRulePatterns and subAuthRulePatterns: lists of regular expressions
     /// (omitted: everything is allowed; empty: nothing). It can also contain rules: a list of
     /// objects with action (allow or deny), operation (publish, subscribe or all) and filter.
+    ///
+    /// authRulesMapping maps keywords to authRules objects. A client gets the rules of the longest
+    /// keyword that occurs in its certificate's common name.
     #[schema(value_type = Object)]
     credentials_value: Value,
 }

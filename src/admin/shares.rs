@@ -120,7 +120,7 @@ impl From<GroupView> for GroupBody {
             topic_filter: group.filter.plain().to_owned(),
             application: group.is_application(),
             processing_type: group.policy.name(),
-            entity_id: group.entity.map(|share| share.id.to_string()),
+            entity_id: group.share.map(|share| share.id.to_string()),
             waiting_messages: group.waiting,
             members: group.members.into_iter().map(Into::into).collect(),
         }

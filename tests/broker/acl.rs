@@ -15,7 +15,7 @@ const QUIET: Duration = Duration::from_millis(300);
 /// Starts a broker in which the credential `u` has the given rules. Returns the broker, its
 /// administrator, and the ID of that credential. The credential `all` has no restrictions.
 fn with_rules(rules: &Value) -> (Broker, Operator, String) {
-    start_with_rules(operator::start_basic(), rules)
+    start_with_rules(operator::setup_basic(), rules)
 }
 
 fn start_with_rules(start: Start, rules: &Value) -> (Broker, Operator, String) {
@@ -246,7 +246,7 @@ fn changed_rules_apply_to_connected_clients() {
 /// The broker checks the rules for a Will at CONNECT, and again when it publishes the Will.
 #[test]
 fn rules_apply_to_wills() {
-    let start = operator::start_basic().allow_log("the Will topic is not allowed");
+    let start = operator::setup_basic().allow_log("the Will topic is not allowed");
     let (broker, operator, id) = start_with_rules(start, &allow(&["ok/#"]));
     let mut subscriber = Client::connect(&broker, &all("subscriber"));
     subscriber.subscribe("#", 1);
@@ -331,7 +331,7 @@ fn join_group(mut client: Client) -> Client {
 #[test]
 fn shared_groups_skip_members_without_permission() {
     for policy in ["ROUND_ROBIN", "STICKY", "HASH_TOPIC", "LEAST_INFLIGHT"] {
-        let start = operator::start_basic();
+        let start = operator::setup_basic();
         let broker = start.env("MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE", policy).start();
         let operator = Operator::login(&broker);
         operator.credential("all", &json!({ "userName": "all" }));

@@ -14,7 +14,7 @@ use crate::support::{Broker, Client, Connect, Level, Start, free_port};
 /// `/actuator` endpoints need none.
 #[test]
 fn the_rest_api_requires_a_login() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let mut anonymous = Operator::anonymous(&broker);
     let document = anonymous.get("/v3/api-docs").ok();
     let paths = document["paths"].as_object().unwrap();
@@ -64,7 +64,7 @@ fn the_first_start_creates_an_administrator() {
 /// earlier tokens. The last administrator cannot be deleted.
 #[test]
 fn roles_and_password_changes_are_enforced() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let admin = Operator::login(&broker);
     let viewer = json!({ "username": "v", "password": "first", "role": "VIEWER" });
     admin.post("/api/admin", &viewer).ok();
@@ -99,7 +99,7 @@ fn roles_and_password_changes_are_enforced() {
 /// lock out the administrator.
 #[test]
 fn login_attempts_are_limited() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let anonymous = Operator::anonymous(&broker);
     let log_in_from = |source: [u8; 4], username: &str, password: &str| {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
@@ -150,7 +150,7 @@ fn the_configured_admin_password_is_set_at_each_start() {
 /// password or its hash.
 #[test]
 fn credentials_are_managed_through_the_rest_api() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let path = "/api/mqtt/client/credentials";
     // TBMQ, whose REST API Sluice follows, sends `credentialsValue` as a string of JSON.
@@ -218,7 +218,7 @@ fn credentials_are_managed_through_the_rest_api() {
 /// sessions do not come back after a crash.
 #[test]
 fn sessions_can_be_listed_disconnected_and_removed() {
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut online = Client::connect(&broker, &Connect::v5("online").persistent().keep_alive(60));
     online.subscribe("a/+", 1);
@@ -275,7 +275,7 @@ fn sessions_can_be_listed_disconnected_and_removed() {
 /// come back after a crash.
 #[test]
 fn retained_messages_can_be_listed_and_deleted() {
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut client = Client::connect(&broker, &Connect::v5("c"));
     for topic in ["a/1", "a/2", "b"] {
@@ -299,7 +299,7 @@ fn retained_messages_can_be_listed_and_deleted() {
 /// The `scan` endpoints use a cursor, so that lists of any length can be read completely.
 #[test]
 fn all_sessions_and_retained_messages_can_be_scanned() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut client = Client::connect(&broker, &Connect::v5("client-00"));
     for number in 1..25 {
@@ -329,7 +329,7 @@ fn all_sessions_and_retained_messages_can_be_scanned() {
 /// The default filter cannot be `#`, because `#` does not match topics that begin with `$`.
 #[test]
 fn without_a_filter_all_retained_messages_are_listed() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut client = Client::connect(&broker, &Connect::v5("bridge"));
     let mut topics = vec!["$SYS/broker/connection/bridge/state".to_owned()];
@@ -360,7 +360,7 @@ fn scan(operator: &Operator, path: &str, field: &str) -> Vec<String> {
 /// Invalid JSON, bodies over the size limit, and unknown paths and methods get an error response.
 #[test]
 fn invalid_requests_get_an_error_response() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let path = "/api/mqtt/client/credentials";
     for body in ["", "{", "[]", "null", "{\"name\":1}"] {
@@ -425,7 +425,7 @@ fn the_rest_api_supports_https_and_certificate_reload() {
             .env(&format!("{prefix}_PEM_CERT"), authority.path("server.pem").display())
             .env(&format!("{prefix}_PEM_KEY"), authority.path("server_key.pem").display())
     };
-    let start = with_certificate(with_certificate(operator::start(), "SSL"), "LISTENER_SSL")
+    let start = with_certificate(with_certificate(operator::setup(), "SSL"), "LISTENER_SSL")
         .env("SSL_ENABLED", true)
         .env("LISTENER_SSL_ENABLED", true)
         .env("LISTENER_SSL_BIND_ADDRESS", "127.0.0.1")

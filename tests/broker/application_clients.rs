@@ -90,7 +90,7 @@ fn wait_until_routed(broker: &Broker, publisher: &mut Client) {
 #[test]
 fn application_clients_receive_all_missed_messages() {
     let limit = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT";
-    let (broker, operator) = start_broker(operator::start_basic().env(limit, 10));
+    let (broker, operator) = start_broker(operator::setup_basic().env(limit, 10));
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher").user("dev"));
     publisher.publish("t/before", "before the subscription", 1);
     for connect in [app("a"), dev("d")] {
@@ -130,7 +130,7 @@ fn application_clients_receive_all_missed_messages() {
 /// follow without a gap.
 #[test]
 fn only_unacknowledged_messages_are_sent_again() {
-    let (mut broker, _) = start_broker(operator::start_basic());
+    let (mut broker, _) = start_broker(operator::setup_basic());
     let connect = || app("a").with(prop::receive_maximum(20));
     let mut client = Client::connect(&broker, &connect());
     client.subscribe("t", 1);
@@ -201,7 +201,7 @@ fn only_unacknowledged_messages_are_sent_again() {
 /// After PUBREC it sends only PUBREL.
 #[test]
 fn qos_2_exchanges_continue_after_a_crash() {
-    let (mut broker, _) = start_broker(operator::start_basic());
+    let (mut broker, _) = start_broker(operator::setup_basic());
     let mut client = Client::connect(&broker, &app("a"));
     client.subscribe("t", 2);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher").user("dev"));
@@ -225,7 +225,7 @@ fn qos_2_exchanges_continue_after_a_crash() {
 /// without delay. When the client reads again, it receives every message once and in order.
 #[test]
 fn a_client_that_does_not_read_delays_no_others() {
-    let (broker, operator) = start_broker(operator::start_basic());
+    let (broker, operator) = start_broker(operator::setup_basic());
     let mut slow = Client::open_with_small_buffer(&broker, Level::V5).handshake(&app("a"));
     slow.subscribe("t", 1);
     let mut other = Client::connect(&broker, &app("b"));
@@ -254,7 +254,7 @@ fn retention_drops_and_counts_the_oldest_messages() {
     }
     let name = "TB_KAFKA_APP_PERSISTED_MSG_TOPIC_PROPERTIES";
     let (broker, operator) =
-        start_broker(operator::start_basic().env(name, "retention.bytes:65536"));
+        start_broker(operator::setup_basic().env(name, "retention.bytes:65536"));
     let mut client = Client::connect(&broker, &app("a"));
     client.subscribe("t", 1);
     client.disconnect();
@@ -280,7 +280,7 @@ fn retention_drops_and_counts_the_oldest_messages() {
 /// count as dropped, and the next session starts empty.
 #[test]
 fn the_queue_is_deleted_with_its_session() {
-    let (broker, operator) = start_broker(operator::start_basic());
+    let (broker, operator) = start_broker(operator::setup_basic());
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher").user("dev"));
     for (round, clean) in [true, false].into_iter().enumerate() {
         let mut client = Client::connect(&broker, &app("a"));
@@ -308,7 +308,7 @@ fn the_queue_is_deleted_with_its_session() {
 /// messages. After a clean start, the new type applies.
 #[test]
 fn no_message_is_lost_when_the_client_type_changes() {
-    let (broker, operator) = start_broker(operator::start_basic());
+    let (broker, operator) = start_broker(operator::setup_basic());
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher").user("dev"));
     let id = credential(&operator, None, "u", "DEVICE");
     let connect = || Connect::v5("c").user("u").persistent();
@@ -343,7 +343,7 @@ fn no_message_is_lost_when_the_client_type_changes() {
 /// is removed, a new client can connect.
 #[test]
 fn the_number_of_application_clients_is_limited() {
-    let start = operator::start_basic().env("MQTT_APPLICATION_CLIENTS_LIMIT", 2);
+    let start = operator::setup_basic().env("MQTT_APPLICATION_CLIENTS_LIMIT", 2);
     let (mut broker, operator) = start_broker(start);
     Client::connect(&broker, &app("a")).disconnect();
     let mut second = Client::connect(&broker, &app("b"));
@@ -374,7 +374,7 @@ fn the_number_of_application_clients_is_limited() {
 /// count towards `mqtt.sessions-max-bytes`, which leaves no room for a second large Will.
 #[test]
 fn a_refused_takeover_frees_no_session_memory() {
-    let start = operator::start_basic()
+    let start = operator::setup_basic()
         .env("MQTT_APPLICATION_CLIENTS_LIMIT", 1)
         .env("MQTT_SESSIONS_MAX_BYTES", 100_000)
         .allow_log("mqtt.sessions-max-bytes is reached");

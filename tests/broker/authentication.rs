@@ -31,7 +31,7 @@ pub(crate) fn refused(broker: &Broker, connect: &Connect, code: u8) {
 /// their passwords.
 #[test]
 fn basic_authentication_requires_a_credential() {
-    let broker = operator::start_basic().start();
+    let broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);
     operator.credential("by name", &json!({ "userName": "u", "password": "secret-pw" }));
     operator.credential("by id", &json!({ "clientId": "no-password" }));
@@ -75,7 +75,7 @@ fn basic_authentication_requires_a_credential() {
 /// Deleted credentials and changed passwords do not come back after a crash.
 #[test]
 fn credentials_survive_a_crash() {
-    let mut broker = operator::start_basic().start();
+    let mut broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);
     let changed = operator.credential("changed", &json!({ "userName": "u", "password": "old" }));
     let deleted = operator.credential("deleted", &json!({ "userName": "w", "password": "p" }));
@@ -98,7 +98,7 @@ fn credentials_survive_a_crash() {
 /// it with 0x87 (v3: without a code). Other clients stay connected.
 #[test]
 fn deleting_a_credential_disconnects_its_clients() {
-    let broker = operator::start_basic().start();
+    let broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);
     let first = operator.credential("first", &json!({ "userName": "a", "password": "p" }));
     let second = operator.credential("second", &json!({ "userName": "b", "password": "p" }));
@@ -135,7 +135,7 @@ fn the_credentials_file_is_loaded_at_each_start() {
                 \x20 clientType: APPLICATION\n\
                 \x20 clientId: app-1\n";
     std::fs::write(&path, file).unwrap();
-    let start = operator::start_basic().env("SECURITY_CREDENTIALS_FILE", path.display());
+    let start = operator::setup_basic().env("SECURITY_CREDENTIALS_FILE", path.display());
     let mut broker = start.clone().start();
     let sensor = |password| Connect::v5("s1").user("sensor").password(password);
     let mut client = Client::connect(&broker, &sensor("secret-one"));
@@ -169,7 +169,7 @@ fn csv(file: &str, columns: &[&str]) -> Value {
 /// SEC-11: some spreadsheet programs end lines with CR only.
 #[test]
 fn the_lines_of_an_import_can_end_in_cr() {
-    let broker = operator::start_basic().start();
+    let broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);
     let body = csv("user,password\ra,p\rb,q\r", &["USERNAME", "PASSWORD"]);
     assert_eq!(operator.post("/api/mqtt/client/credentials/bulk_import", &body).ok()["created"], 2);
@@ -180,7 +180,7 @@ fn the_lines_of_an_import_can_end_in_cr() {
 #[test]
 fn credentials_can_be_imported() {
     const PATH: &str = "/api/mqtt/client/credentials/bulk_import";
-    let mut broker = operator::start_basic().start();
+    let mut broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);
     let import = |file: &str, columns: &[&str]| operator.post(PATH, &csv(file, columns)).ok();
     let counts = |result: &Value| {
@@ -241,7 +241,7 @@ fn credentials_can_be_imported() {
 
 #[test]
 fn an_import_can_mix_passwords_and_hashes() {
-    let broker = operator::start_basic().start();
+    let broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);
     let import = |lines: &str| {
         let body = csv(&format!("u,p,h\n{lines}"), &["USERNAME", "PASSWORD", "PASSWORD_HASH"]);
@@ -264,7 +264,7 @@ fn an_import_can_mix_passwords_and_hashes() {
 #[test]
 fn providers_can_be_selected_while_the_broker_runs() {
     const PROVIDERS: &str = "/api/mqtt/auth/providers";
-    let start = operator::start_basic().env("SECURITY_MQTT_JWT_SECRET", SECRET);
+    let start = operator::setup_basic().env("SECURITY_MQTT_JWT_SECRET", SECRET);
     let mut broker = start.start();
     let operator = Operator::login(&broker);
     let enabled = |operator: &Operator| -> Vec<String> {
@@ -349,7 +349,7 @@ fn anonymous_access_is_limited_to_local_clients_by_default() {
 /// clients with wrong ones are rejected.
 #[test]
 fn clients_with_wrong_credentials_are_never_anonymous() {
-    let start = operator::start_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
+    let start = operator::setup_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
     let broker = start.allow_log("anonymous access").start();
     Client::connect(&broker, &Connect::v5("anonymous")).disconnect();
     refused(&broker, &Connect::v5("c").user("u").password("p"), 0x86);
@@ -359,7 +359,7 @@ fn clients_with_wrong_credentials_are_never_anonymous() {
 /// even if anonymous access is enabled.
 #[test]
 fn client_id_credentials_take_precedence_over_anonymous_access() {
-    let start = operator::start_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
+    let start = operator::setup_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
     let broker = start.allow_log("anonymous access").start();
     let operator = Operator::login(&broker);
     operator.credential("locked", &json!({ "clientId": "locked", "password": "p" }));
@@ -379,7 +379,7 @@ fn client_id_credentials_take_precedence_over_anonymous_access() {
 /// connected clients, and persist across crashes until they are deleted or expire.
 #[test]
 fn blocked_clients_are_rejected_and_disconnected() {
-    let mut broker = operator::start_basic().start();
+    let mut broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);
     operator.credential("all", &json!({ "userName": "u", "password": "p" }));
     operator.credential("other", &json!({ "userName": "bad-1", "password": "p" }));
@@ -430,7 +430,7 @@ fn blocked_clients_are_rejected_and_disconnected() {
 
 #[test]
 fn paging_lists_each_block_once_even_if_values_are_equal() {
-    let broker = operator::start_basic().start();
+    let broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);
     let blocks = [("USERNAME", "x"), ("CLIENT_ID", "x"), ("CLIENT_ID", "a")];
     for (kind, value) in blocks {
@@ -491,7 +491,7 @@ fn token_claims_apply_until_the_token_expires() {
 #[test]
 fn providers_are_tried_in_the_configured_order() {
     let start_with_order = |order: &str| {
-        operator::start_basic()
+        operator::setup_basic()
             .env("SECURITY_MQTT_JWT_ENABLED", "true")
             .env("SECURITY_MQTT_JWT_SECRET", SECRET)
             .env("SECURITY_MQTT_AUTH_ORDER", order)
@@ -572,7 +572,7 @@ fn salt(broker: &Broker) -> String {
 /// could tell that the user does not exist.
 #[test]
 fn an_unknown_scram_user_gets_the_same_salt_after_a_restart() {
-    let mut broker = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true").start();
+    let mut broker = operator::setup().env("SECURITY_MQTT_SCRAM_ENABLED", "true").start();
     let first = salt(&broker);
     broker.restart();
     assert_eq!(salt(&broker), first);
@@ -588,7 +588,7 @@ fn an_unchanged_scram_entry_keeps_its_salt_after_a_restart() {
                 - { name: ' a ', userName: scram-user, password: pencil, \
                 credentialsType: SCRAM_SHA_256 }\n";
     std::fs::write(&path, file).unwrap();
-    let start = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true");
+    let start = operator::setup().env("SECURITY_MQTT_SCRAM_ENABLED", "true");
     let mut broker = start.env("SECURITY_CREDENTIALS_FILE", path.display()).start();
     let first = salt(&broker);
     broker.restart();
@@ -602,7 +602,7 @@ fn an_unchanged_scram_entry_keeps_its_salt_after_a_restart() {
 /// the client is connected. A wrong password, another user or another method is rejected.
 #[test]
 fn scram_authenticates_both_sides_and_can_be_repeated() {
-    let broker = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true").start();
+    let broker = operator::setup().env("SECURITY_MQTT_SCRAM_ENABLED", "true").start();
     let operator = Operator::login(&broker);
     for name in ["scram-user", "second-user"] {
         let value = json!({ "userName": name, "password": "pencil", "algorithm": "SHA-256",
@@ -665,7 +665,7 @@ fn scram_authenticates_both_sides_and_can_be_repeated() {
 /// packet.
 #[test]
 fn unanswered_scram_challenges_time_out() {
-    let broker = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true").start();
+    let broker = operator::setup().env("SECURITY_MQTT_SCRAM_ENABLED", "true").start();
     let connect = Connect::v5("c")
         .with(prop::text(0x15, METHOD))
         .with(prop::text(0x16, format!("n,,{FIRST}")));
@@ -685,7 +685,7 @@ fn unanswered_scram_challenges_time_out() {
 /// A client that does not answer its challenge still counts towards `listener.max_handshakes`.
 #[test]
 fn a_new_connection_evicts_an_unanswered_scram_challenge() {
-    let start = operator::start().env("SECURITY_MQTT_SCRAM_ENABLED", "true");
+    let start = operator::setup().env("SECURITY_MQTT_SCRAM_ENABLED", "true");
     let broker = start.env("LISTENER_MAX_HANDSHAKES", 1).start();
     let connect = Connect::v5("c")
         .with(prop::text(0x15, METHOD))

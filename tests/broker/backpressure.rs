@@ -386,7 +386,7 @@ fn a_full_queue_drops_its_oldest_messages() {
 #[test]
 fn a_full_queue_keeps_the_messages_in_flight() {
     let name = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT";
-    let broker = operator::start().env(name, 3).start();
+    let broker = operator::setup().env(name, 3).start();
     let operator = Operator::login(&broker);
     let mut publisher = publisher(&broker);
     for (id, qos) in [("qos1", 1), ("qos2", 2)] {

@@ -101,7 +101,7 @@ fn take_all(broker: &Broker, number: usize) -> usize {
 #[test]
 fn a_backup_under_load_contains_all_queued_messages() {
     let total = messages();
-    let start = operator::start_basic()
+    let start = operator::setup_basic()
         .env("SECURITY_ALLOW_ANONYMOUS", "true")
         .env(QUEUE_LIMIT, 100_000_000)
         .allow_log("anonymous access");
@@ -179,7 +179,7 @@ fn a_backup_under_load_contains_all_queued_messages() {
 /// `--overwrite`.
 #[test]
 fn an_unusable_backup_changes_nothing() {
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let mut client = Client::connect(&broker, &session(0));
     client.subscribe("device/0", 1);
     client.disconnect();
@@ -254,7 +254,7 @@ fn damage_payload(broker: &Broker, payload: &str) {
 /// starting.
 #[test]
 fn a_backup_fails_if_it_would_not_be_restorable() {
-    let start = operator::start()
+    let start = operator::setup()
         .env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20)
         .allow_log("backup failed")
         .allow_log("cannot be read");
@@ -287,7 +287,7 @@ fn a_backup_fails_if_it_would_not_be_restorable() {
 /// symbolic link at that path, and the command must not follow it.
 #[test]
 fn a_backup_does_not_reuse_an_existing_file() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let (file, other) = (broker.folder().join("backup"), broker.folder().join("other"));
     fs::write(&other, "unchanged").unwrap();
     symlink(&other, broker.folder().join("backup.part")).unwrap();
@@ -298,7 +298,7 @@ fn a_backup_does_not_reuse_an_existing_file() {
 
 #[test]
 fn a_restore_does_not_replace_a_linked_folder() {
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let (file, other_disk) = (broker.folder().join("backup"), broker.folder().join("other-disk"));
     succeeds(&back_up(&broker, &file));
     broker.stop();
@@ -316,7 +316,7 @@ fn data_that_root_restores_belongs_to_the_owner_of_the_folder() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let (file, data) = (broker.folder().join("backup"), broker.folder().join("restored"));
     succeeds(&back_up(&broker, &file));
     fs::create_dir(&data).unwrap();
@@ -334,7 +334,7 @@ fn data_that_root_restores_belongs_to_the_owner_of_the_folder() {
 /// the shutdown. There is only one backup at a time.
 #[test]
 fn a_stalled_backup_affects_no_client() {
-    let start = operator::start().allow_log("backup failed").allow_log("did not finish in time");
+    let start = operator::setup().allow_log("backup failed").allow_log("did not finish in time");
     let mut broker = start.start();
     let mut client = Client::connect(&broker, &session(0));
     client.subscribe("device/0", 1);
@@ -372,7 +372,7 @@ fn a_stalled_backup_affects_no_client() {
 /// Behind a proxy, all users share one address, and therefore its limit on HTTP connections.
 #[test]
 fn the_streams_of_a_viewer_do_not_evict_a_backup() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let mut client = Client::connect(&broker, &session(0));
     client.subscribe("device/0", 1);
     client.disconnect();
@@ -408,7 +408,7 @@ fn the_streams_of_a_viewer_do_not_evict_a_backup() {
 /// A backup contains password hashes and other secrets, so only administrators can make one.
 #[test]
 fn a_backup_needs_an_administrator() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     Operator::anonymous(&broker).get("/api/backup").refused(401);
     let account = json!({ "username": "viewer", "password": PASSWORD, "role": "VIEWER" });
     Operator::login(&broker).post("/api/admin", &account).ok();
@@ -417,7 +417,7 @@ fn a_backup_needs_an_administrator() {
 
 #[test]
 fn a_backup_shows_its_progress_in_a_terminal() {
-    let broker = operator::start_basic().start();
+    let broker = operator::setup_basic().start();
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let master = openpt(flags).unwrap();
     unlockpt(&master).unwrap();

@@ -92,7 +92,7 @@ fn an_integration_sends_and_receives_without_loops() {
     };
     let mut remote = mosquitto.connect(&Connect::v5("remote"));
     remote.subscribe("+", 2);
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let mut local = Client::connect(&broker, &Connect::v5("local").persistent());
     local.subscribe("#", 2);
     let operator = Operator::login(&broker);
@@ -154,7 +154,7 @@ fn an_unfinished_exchange_on_the_other_broker_loses_no_message() {
     drop(crashed);
     let mut remote = Client::connect(&other, &Connect::v5("remote"));
     remote.subscribe("new", 2);
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let client =
         json!({ "host": "127.0.0.1", "port": other.address().port(), "clientId": "bridge" });
     let configuration = json!({ "topicFilters": ["#"], "clientConfiguration": client });
@@ -208,7 +208,7 @@ fn mosquitto_connects_two_brokers() {
 
 /// A broker whose user `bridge` may use only topics below `ok/`, and the settings to connect to it.
 fn restricted_broker() -> (Broker, Value) {
-    let broker = operator::start_basic().start();
+    let broker = operator::setup_basic().start();
     let rules = json!({ "pubAuthRulePatterns": ["ok/.*"], "subAuthRulePatterns": ["ok/.*"] });
     let value = json!({ "userName": "bridge", "password": "p", "authRules": rules });
     Operator::login(&broker).credential("bridge", &value);
@@ -225,7 +225,7 @@ fn restricted_broker() -> (Broker, Value) {
 #[test]
 fn a_denied_message_is_rejected_when_others_are_accepted() {
     let (_other, client) = restricted_broker();
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let configuration =
         json!({ "topicFilters": ["#"], "parallelRequests": 1, "clientConfiguration": client });
@@ -247,7 +247,7 @@ fn a_denied_message_is_rejected_when_others_are_accepted() {
 fn a_denied_subscription_is_reported() {
     let (_other, mut client) = restricted_broker();
     client["receiveTopicFilters"] = json!(["ok/in", "denied"]);
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let configuration = json!({ "topicFilters": ["#"], "clientConfiguration": client });
     let integration = json!({ "name": "bridge", "type": "MQTT", "configuration": configuration });
@@ -272,7 +272,7 @@ fn the_limit_for_retained_messages_does_not_block_a_bridge() {
     let other = Broker::start();
     let mut remote = Client::connect(&other, &Connect::v5("remote"));
     remote.retain("first", "1");
-    let broker = operator::start().env("MQTT_RETAIN_MSG_MAX_COUNT", 1).start();
+    let broker = operator::setup().env("MQTT_RETAIN_MSG_MAX_COUNT", 1).start();
     let mut local = Client::connect(&broker, &Connect::v5("local"));
     local.subscribe("#", 1);
     let client = json!({
@@ -298,7 +298,7 @@ fn a_refused_message_does_not_count_as_a_dropped_retained_message() {
     let mut remote = Client::connect(&other, &Connect::v5("remote"));
     remote.retain("first", "1");
     remote.retain("second", "2");
-    let broker = operator::start()
+    let broker = operator::setup()
         .env("MQTT_RETAIN_MSG_MAX_COUNT", 1)
         .env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true)
         .env("MQTT_TOTAL_RATE_LIMITS_CONFIG", "1:86400")
@@ -326,7 +326,7 @@ fn a_message_that_costs_more_than_the_quota_does_not_block_a_bridge() {
     let other = Broker::start();
     let mut remote = Client::connect(&other, &Connect::v5("remote"));
     remote.retain("expensive", "1");
-    let broker = operator::start()
+    let broker = operator::setup()
         .env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true)
         .env("MQTT_TOTAL_RATE_LIMITS_CONFIG", "5:86400")
         .start();

@@ -22,7 +22,7 @@ impl TlsBroker {
     /// `client_auth` is `requested` or `required`. `configure` adds further settings.
     fn start(client_auth: &str, configure: impl FnOnce(Start, &Authority) -> Start) -> TlsBroker {
         let (authority, port) = (Authority::new(), free_port());
-        let start = operator::start()
+        let start = operator::setup()
             .env("SECURITY_MQTT_SSL_ENABLED", true)
             .env("LISTENER_SSL_ENABLED", true)
             .env("LISTENER_SSL_BIND_ADDRESS", "127.0.0.1")

@@ -72,7 +72,7 @@ fn connack(stream: &mut TcpStream, connect: &Connect) -> u8 {
 /// and refused clients. It is also used for address blocks and the per-address connection limit.
 #[test]
 fn the_address_from_the_proxy_protocol_is_used_everywhere() {
-    let start = operator::start_basic()
+    let start = operator::setup_basic()
         .env("MQTT_PROXY_PROTOCOL_ENABLED", true)
         .env("RUST_LOG", "info,sluice_server::listener=debug")
         .env("MQTT_CONNECT_TIMEOUT_MS", LONG_CONNECT_TIMEOUT_MS)
@@ -128,7 +128,7 @@ fn the_address_from_the_proxy_protocol_is_used_everywhere() {
 /// trusted.
 #[test]
 fn the_address_from_x_forwarded_for_is_used_everywhere() {
-    let start = operator::start_basic()
+    let start = operator::setup_basic()
         .env("LISTENER_WS_FORWARDED_ENABLED", true)
         .env("MQTT_CONNECT_TIMEOUT_MS", LONG_CONNECT_TIMEOUT_MS)
         .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 1);
@@ -192,7 +192,7 @@ fn web_pages_of_other_hosts_need_credentials() {
         assert_eq!(connect_code(&listeners, header, &anonymous), 0x87, "{header}");
     }
     // With credentials, any page can connect, unless the allowed origins are restricted.
-    let start = operator::start_basic();
+    let start = operator::setup_basic();
     let limited = start.clone().env("LISTENER_WS_ALLOWED_ORIGINS", "https://example.com");
     for (start, other_status) in [(start, "101"), (limited, "403")] {
         let listeners = Listeners::start(start);
@@ -232,7 +232,7 @@ fn anonymous_access_can_be_set_for_each_listener() {
             .env("LISTENER_WS_ALLOW_ANONYMOUS", true)
             .allow_log("anonymous access")
     };
-    for start in [Start::new(), operator::start_basic()] {
+    for start in [Start::new(), operator::setup_basic()] {
         let listeners = Listeners::start(only_ws(start));
         let is_warned = |broker: &Broker| broker.log().contains("listener.ws.allow_anonymous");
         listeners.broker.eventually("the warning is logged", is_warned);
@@ -252,7 +252,7 @@ fn anonymous_access_can_be_set_for_each_listener() {
         assert!(!listeners.broker.log().contains("no client can connect"));
     }
     let with_password = Connect::v5("c").user("u").password("p");
-    let listeners = Listeners::start(only_ws(operator::start_basic()));
+    let listeners = Listeners::start(only_ws(operator::setup_basic()));
     assert_eq!(
         connect_code(&listeners, Transport::Ws, b"", &with_password),
         0x86,
@@ -269,7 +269,7 @@ fn anonymous_access_can_be_set_for_each_listener() {
 fn the_proxy_protocol_works_over_a_unix_socket() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("mqtt.sock");
-    let start = operator::start()
+    let start = operator::setup()
         .env("SECURITY_ALLOW_ANONYMOUS", true)
         .env("LISTENER_UNIX_ENABLED", true)
         .env("LISTENER_UNIX_PATH", path.display())

@@ -16,7 +16,7 @@ const CLIENT: &str = "sensor-17 <img src=x onerror=alert(1)>";
 #[test]
 fn an_administrator_can_use_the_console() {
     let Some(console) = Console::find() else { return };
-    let start = operator::start_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
+    let start = operator::setup_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
     let broker = start.allow_log("anonymous access").start();
     let connect = Connect::v5(CLIENT).persistent().with(prop::receive_maximum(1));
     Client::connect(&broker, &connect).reset();
@@ -40,7 +40,7 @@ fn an_administrator_can_use_the_console() {
     let mut locked = Client::connect(&broker, &Connect::v5("l").user("locked"));
     assert_eq!(locked.publish("t", "m", 1), 0x87, "renaming a credential keeps its rules");
     let mut legacy = Client::connect(&broker, &Connect::v5("t").user("legacy"));
-    assert_eq!(legacy.publish("t", "m", 1), 0x87, "removing the last expression allows nothing");
+    assert_eq!(legacy.publish("t", "m", 1), 0x87, "the only publish pattern was removed");
     assert_eq!(["news/a", "t"].map(|topic| legacy.subscribe(topic, 1)), [1, 0x87]);
 }
 
@@ -52,7 +52,7 @@ fn every_page_works_for_administrators_and_viewers() {
     let Some(console) = Console::find() else { return };
     let files = tempfile::tempdir().unwrap();
     let broker =
-        operator::start_basic().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
+        operator::setup_basic().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
     let operator = Operator::login(&broker);
     operator.credential(CLIENT, &json!({ "userName": CLIENT, "password": "right" }));
     let viewer = json!({ "username": "viewer", "password": PASSWORD, "role": "VIEWER" });

@@ -23,7 +23,7 @@ fn column<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
 /// returned an event, that event survives a crash.
 #[test]
 fn the_history_of_clients_survives_a_crash() {
-    let mut broker = operator::start_basic().start();
+    let mut broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);
     operator.credential("sensors", &json!({ "userName": "sensor", "password": "right" }));
     let connect_as = |id: &str| Connect::v5(id).user("sensor").password("right").persistent();
@@ -72,7 +72,7 @@ fn the_history_of_clients_survives_a_crash() {
 /// ADM-2: the audit log shows who changed what, even after a crash.
 #[test]
 fn the_audit_log_shows_who_changed_what() {
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let admin = Operator::login(&broker);
     let second = json!({ "username": "second", "password": "p", "role": "ADMINISTRATOR" });
     admin.post("/api/admin", &second).ok();
@@ -113,7 +113,7 @@ fn the_audit_log_shows_who_changed_what() {
 /// ADM-3: the overview and the time series show the broker's current load.
 #[test]
 fn the_overview_and_the_time_series_show_the_load() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut client = Client::connect(&broker, &Connect::v5("client"));
     client.subscribe("t", 1);
@@ -152,7 +152,7 @@ fn the_overview_and_the_time_series_show_the_load() {
 /// ADM-3: a script can follow the load without polling.
 #[test]
 fn metrics_are_available_as_a_stream() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     Operator::anonymous(&broker).get("/api/live/metrics").refused(401);
     let token = Operator::login(&broker).token.unwrap();
     let mut stream = TcpStream::connect(broker.http_address()).unwrap();
@@ -172,7 +172,7 @@ fn metrics_are_available_as_a_stream() {
 /// topic has subscribers.
 #[test]
 fn messages_can_be_published_through_the_rest_api() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let publish = |body: Value| operator.post("/api/mqtt/publish", &body);
     let without_subscribers =
@@ -223,7 +223,7 @@ fn messages_can_be_published_through_the_rest_api() {
 /// ADM-4: a viewer receives no more live messages once the viewer's account is deleted.
 #[test]
 fn the_live_stream_ends_when_the_account_is_deleted() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let account = json!({ "username": "v", "password": "p", "role": "VIEWER" });
     operator.post("/api/admin", &account).ok();
@@ -239,7 +239,7 @@ fn the_live_stream_ends_when_the_account_is_deleted() {
 /// ADM-4: a stream must not deliver messages after its token has expired.
 #[test]
 fn the_live_stream_ends_when_the_token_expires() {
-    let broker = operator::start().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();
+    let broker = operator::setup().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();
     let mut operator = Operator::login(&broker);
     // The broker's own tokens are valid for at least a minute, so sign one that expires sooner.
     let secret = b"secret".repeat(12);
@@ -263,7 +263,7 @@ fn the_live_stream_ends_when_the_token_expires() {
 /// browsers do not cache API responses.
 #[test]
 fn all_responses_have_security_headers() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let login = json!({ "username": "admin", "password": PASSWORD });
     let login = operator.post("/api/auth/login", &login).text;
@@ -281,7 +281,7 @@ fn all_responses_have_security_headers() {
 /// or denies a client access to the topic.
 #[test]
 fn topics_show_their_subscribers_and_rules() {
-    let broker = operator::start_basic().start();
+    let broker = operator::setup_basic().start();
     let operator = Operator::login(&broker);
     let rules = json!([
         { "action": "deny", "operation": "publish", "filter": "plant/secret" },
@@ -325,7 +325,7 @@ fn topics_show_their_subscribers_and_rules() {
 
 #[test]
 fn the_access_check_applies_the_settings_that_restrict_topics() {
-    let broker = operator::start()
+    let broker = operator::setup()
         .env("MQTT_TOPIC_MAX_SEGMENTS_COUNT", "2")
         .env("MQTT_SUBSCRIPTION_ROOT_MULTI_LVL_WILDCARD", "false")
         .env("MQTT_SHARED_SUBSCRIPTIONS_ENABLED", "false")
@@ -352,7 +352,7 @@ fn the_access_check_ignores_credentials_of_disabled_providers() {
     for (variable, accepted) in
         [("SECURITY_MQTT_BASIC_ENABLED", "basic"), ("SECURITY_MQTT_SCRAM_ENABLED", "scram")]
     {
-        let broker = operator::start().env(variable, "true").start();
+        let broker = operator::setup().env(variable, "true").start();
         let operator = Operator::login(&broker);
         operator.credential("basic", &json!({ "userName": "basic" }));
         let value = json!({ "userName": "scram", "password": "s3cret", "algorithm": "SHA-256" });
@@ -372,7 +372,7 @@ fn the_access_check_ignores_credentials_of_disabled_providers() {
 /// sorted by that value, so these sort keys need their own test.
 #[test]
 fn lists_can_be_sorted_by_subscriptions_and_qos() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let [mut a, mut b] = ["a", "B"].map(|id| Client::connect(&broker, &Connect::v5(id)));
     a.subscribe("x", 1);
@@ -390,7 +390,7 @@ fn lists_can_be_sorted_by_subscriptions_and_qos() {
 /// acknowledged earlier ones, is reading slowly, or is offline.
 #[test]
 fn client_details_show_why_messages_are_waiting() {
-    let broker = operator::start()
+    let broker = operator::setup()
         .env("MQTT_INCOMING_RATE_LIMITS_ENABLED", "true")
         .env("MQTT_INCOMING_RATE_LIMITS_CLIENT_CONFIG", "10000:1,bytes:900000000:1")
         .env("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 64)
@@ -448,7 +448,7 @@ fn client_details_show_why_messages_are_waiting() {
 /// changed at runtime.
 #[test]
 fn settings_and_the_log_level_are_shown() {
-    let broker = operator::start().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();
+    let broker = operator::setup().env("SECURITY_JWT_SIGNING_KEY", "c2VjcmV0".repeat(12)).start();
     let operator = Operator::login(&broker);
     let settings = operator.get("/api/settings").ok();
     let setting = |key: &str| {
@@ -479,7 +479,7 @@ fn viewers_cannot_change_anything() {
     // These endpoints change nothing, or only the viewer's own password.
     const ALLOWED: [&str; 4] =
         ["/api/access-check", "/api/auth/changePassword", "/api/auth/login", "/api/auth/token"];
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let account = json!({ "username": "v", "password": "p", "role": "VIEWER" });
     Operator::login(&broker).post("/api/admin", &account).ok();
     let viewer = Operator::login_as(&broker, "v", "p");
@@ -504,7 +504,7 @@ fn viewers_cannot_change_anything() {
 /// ADM-1: MQTT 3.x cannot tell the client why its PUBLISH was rejected, but the history shows it.
 #[test]
 fn the_history_shows_why_a_publish_ended_a_v3_connection() {
-    let broker = operator::start_basic().env("MQTT_TOPIC_MAX_SEGMENTS_COUNT", 2).start();
+    let broker = operator::setup_basic().env("MQTT_TOPIC_MAX_SEGMENTS_COUNT", 2).start();
     let operator = Operator::login(&broker);
     let rules = json!({ "rules": [{ "action": "allow", "filter": "own/#" }] });
     operator.credential("u", &json!({ "userName": "u", "authRules": rules }));
@@ -523,7 +523,7 @@ fn the_history_shows_why_a_publish_ended_a_v3_connection() {
 /// the response. The test closes the connection at different moments during the request.
 #[test]
 fn a_change_is_audited_even_if_its_client_disconnects() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let admin = Operator::login(&broker);
     let token = admin.token.as_deref().unwrap();
     for number in 0..60 {

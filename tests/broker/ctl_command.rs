@@ -84,7 +84,7 @@ impl Ctl {
 /// ADM-8: each command prints human-readable output, or JSON with `--json`.
 #[test]
 fn ctl_shows_and_controls_a_broker() {
-    let start = operator::start_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
+    let start = operator::setup_basic().env("SECURITY_ALLOW_ANONYMOUS", "true");
     let broker = start.allow_log("anonymous access").start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
@@ -161,7 +161,7 @@ fn ctl_shows_and_controls_a_broker() {
 /// given line.
 #[test]
 fn ctl_imports_credentials_from_a_file() {
-    let broker = operator::start_basic().start();
+    let broker = operator::setup_basic().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let path = ctl.folder.path().join("devices.csv");
@@ -182,7 +182,7 @@ fn ctl_imports_credentials_from_a_file() {
 /// SEC-11: some spreadsheet programs end lines with CR only.
 #[test]
 fn ctl_imports_a_file_whose_lines_end_in_cr() {
-    let broker = operator::start_basic().start();
+    let broker = operator::setup_basic().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let path = ctl.folder.path().join("devices.csv");
@@ -229,7 +229,7 @@ impl Drop for Subscriber {
 #[test]
 fn live_messages_are_shown_and_skipped_ones_counted() {
     const MESSAGES: u64 = 1000;
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
@@ -262,7 +262,7 @@ fn live_messages_are_shown_and_skipped_ones_counted() {
 /// ADM-8: blocks, authentication providers and accounts can be managed without a browser.
 #[test]
 fn ctl_controls_access() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let mut client = Client::connect(&broker, &Connect::v5("sensor-17"));
@@ -289,7 +289,7 @@ fn ctl_controls_access() {
 /// ADM-8: scripts can distinguish errors by the exit code.
 #[test]
 fn ctl_reports_errors_with_exit_codes() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     let url = ctl.url.as_str();
     ctl.fails(&["status", "--url", url], 4, "sluice ctl login");
@@ -373,7 +373,7 @@ fn log_in_at_terminal(ctl: &Ctl, input: &str) -> (Output, String) {
 /// ADM-8: the terminal does not echo passwords, and echo is restored afterwards, even after Ctrl-C.
 #[test]
 fn ctl_asks_for_passwords_without_showing_them() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     let (output, shown) = log_in_at_terminal(&ctl, &format!("{PASSWORD}\n"));
     assert!(output.status.success(), "{shown}");
@@ -387,7 +387,7 @@ fn ctl_asks_for_passwords_without_showing_them() {
 
 #[test]
 fn the_stored_login_applies_to_a_url_with_a_trailing_slash() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     ctl.run(&["clients", "list", "--url", &format!("{}/", ctl.url)]);
@@ -403,7 +403,7 @@ fn integrations_are_managed_on_the_command_line() {
     });
     let count =
         |text| service.requests().iter().filter(|request| request.body.contains(text)).count();
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let run = |arguments: &[&str]| ctl.run(&[&["integrations"], arguments].concat());
@@ -452,7 +452,7 @@ fn a_single_dead_letter_can_be_shown_resent_and_deleted() {
         let is_accepted = request.body.is_empty() || request.line.contains("/repaired");
         (if is_accepted { 200 } else { 400 }, String::new())
     });
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let url = format!("http://127.0.0.1:{}/", service.port());
@@ -486,7 +486,7 @@ fn a_single_dead_letter_can_be_shown_resent_and_deleted() {
 #[test]
 fn editing_an_integration_keeps_its_other_settings() {
     let service = HttpService::start(|_| (200, String::new()));
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let run = |arguments: &[&str]| ctl.run(&[&["integrations"], arguments].concat());
@@ -534,7 +534,7 @@ fn a_target_cannot_send_control_characters_to_the_terminal() {
         true => (200, String::new()),
         false => (503, "busy\x1b[2J".to_owned()),
     });
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let url = format!("http://127.0.0.1:{}/", service.port());
@@ -551,7 +551,7 @@ fn restarting_an_integration_ends_the_retry_after_delay() {
         (if is_busy { 429 } else { 200 }, String::new())
     });
     service.add_header("Retry-After: 3000");
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let url = format!("http://127.0.0.1:{}/", service.port());
@@ -569,7 +569,7 @@ fn restarting_an_integration_ends_the_retry_after_delay() {
 /// INT-8: `--topic` is optional with `--file`, and replaces the topic filters in the file.
 #[test]
 fn an_integration_takes_its_topic_filters_from_the_file() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let ctl = Ctl::new(&broker);
     ctl.log_in();
     let file = ctl.folder.path().join("bridge.json");

@@ -16,7 +16,7 @@ fn health(broker: &Broker) -> (u16, Value) {
 /// not ready, until it is resumed or restarted. Draining the last node requires `force`.
 #[test]
 fn a_drained_node_has_no_clients() {
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let node = || operator.get("/api/overview").ok()["nodes"][0].clone();
     broker.eventually("the node is known", |_| node()["nodeId"].is_string());

@@ -48,7 +48,7 @@ fn publish_undeliverable(broker: &Broker) {
 #[test]
 fn the_list_of_dropped_messages_matches_the_counter() {
     let broker =
-        operator::start().env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", 4).start();
+        operator::setup().env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT", 4).start();
     publish_undeliverable(&broker);
     broker.await_metric("droppedMsgs_total", 12.0);
     let all_rows = dropped_messages(&broker, "pageSize=1000");
@@ -93,7 +93,7 @@ fn the_list_of_dropped_messages_matches_the_counter() {
 /// MET-2: if the list is disabled, messages are counted without their client and topic.
 #[test]
 fn dropped_messages_are_counted_without_the_list() {
-    let broker = operator::start().env("MQTT_DROPPED_MSG_ENABLED", false).start();
+    let broker = operator::setup().env("MQTT_DROPPED_MSG_ENABLED", false).start();
     Client::connect(&broker, &Connect::v5("p")).publish("unused", "m", 1);
     broker.eventually("the message is counted", |broker| broker.dropped("No subscribers") == 1);
     let reply = dropped_messages(&broker, "");

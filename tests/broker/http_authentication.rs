@@ -14,7 +14,7 @@ use crate::support::{Broker, Client, Connect, Packet, Start};
 
 /// Settings for a broker that uses this service in addition to basic authentication.
 fn with_service(url: &str) -> Start {
-    operator::start_basic()
+    operator::setup_basic()
         .env("SECURITY_MQTT_HTTP_ENABLED", true)
         .env("SECURITY_MQTT_HTTP_URL", url)
         .env("SECURITY_MQTT_HTTP_CACHE_TTL_MS", 0)

@@ -104,7 +104,7 @@ fn integrations_lose_nothing_in_crashes() {
     };
     let mut service = Some(HttpService::start(unreliable(&received)));
     let port = service.as_ref().unwrap().port();
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let path = create(&operator, &integration(service.as_ref().unwrap(), "plant/+"));
     for round in 0..ROUNDS {
@@ -149,7 +149,7 @@ fn integrations_lose_nothing_in_crashes() {
 fn integrations_can_be_paused_and_rewound() {
     let received = Received::default();
     let service = accepting(&received);
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let path = create(&operator, &integration(&service, "a/#"));
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
@@ -186,7 +186,7 @@ fn integrations_can_be_paused_and_rewound() {
 fn message_ids_are_not_reused_after_a_restore() {
     let received = Received::default();
     let service = accepting(&received);
-    let mut original = operator::start().start();
+    let mut original = operator::setup().start();
     create(&Operator::login(&original), &integration(&service, "#"));
     let folder = TempDir::new().unwrap();
     let (file, data) = (folder.path().join("backup"), folder.path().join("data"));
@@ -196,7 +196,7 @@ fn message_ids_are_not_reused_after_a_restore() {
     original.stop();
 
     succeeds(&restore(&file, &data, &[]));
-    let restored = operator::start().env("STORAGE_EMBEDDED_PATH", data.display()).start();
+    let restored = operator::setup().env("STORAGE_EMBEDDED_PATH", data.display()).start();
     Client::connect(&restored, &Connect::v5("publisher")).publish("t", "new", 1);
     restored.eventually("the message has arrived", |_| received.payloads() == ["old", "new"]);
     let ids = received.ids();
@@ -207,7 +207,7 @@ fn message_ids_are_not_reused_after_a_restore() {
 #[test]
 fn a_rewind_survives_a_crash() {
     let service = accepting(&Received::default());
-    let start = operator::start().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 60_000);
+    let start = operator::setup().env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 60_000);
     let mut broker = start.start();
     let operator = Operator::login(&broker);
     let path = create(&operator, &integration(&service, "#"));
@@ -231,7 +231,7 @@ fn a_rewind_survives_a_crash() {
 fn a_rewind_skips_no_waiting_messages() {
     let received = Received::default();
     let service = accepting(&received);
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "#");
     draft["enabled"] = json!(false);
@@ -252,7 +252,7 @@ fn a_rewind_skips_no_waiting_messages() {
 #[test]
 fn a_rewind_to_the_future_is_refused() {
     let service = accepting(&Received::default());
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let path = create(&operator, &integration(&service, "#"));
     let response =
@@ -272,7 +272,7 @@ fn a_dead_letter_that_is_rejected_again_shows_the_new_reason() {
             (status, reason.lock().to_string())
         }
     });
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let path = create(&operator, &integration(&service, "#"));
     Client::connect(&broker, &Connect::v5("publisher")).publish("t", "invalid", 1);
@@ -301,7 +301,7 @@ fn rejected_messages_are_kept() {
             (200, String::new())
         }
     });
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let path = create(&operator, &integration(&service, "#"));
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
@@ -338,7 +338,7 @@ fn rejected_messages_are_kept() {
 #[test]
 fn rejected_messages_are_written_to_the_same_folder() {
     let files = TempDir::new().unwrap();
-    let broker = operator::start().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
+    let broker = operator::setup().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
     let operator = Operator::login(&broker);
     let mut draft = file_integration();
     // `*` selects all fields of a JSON object, so a payload of plain text is rejected.
@@ -362,7 +362,7 @@ fn a_file_left_by_a_crash_is_completed_without_a_new_message() {
     let folder = files.path().join("archive");
     std::fs::create_dir(&folder).unwrap();
     std::fs::write(folder.join("2020.jsonl.part"), "1\n{\"unfin").unwrap();
-    let broker = operator::start().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
+    let broker = operator::setup().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
     create(&Operator::login(&broker), &file_integration());
     let complete = folder.join("2020.jsonl");
     broker.eventually("the file is complete", |_| complete.exists());
@@ -376,7 +376,7 @@ fn the_retention_limit_drops_the_oldest_messages() {
     const MESSAGES: usize = 40;
     let received = Received::default();
     let service = accepting(&received);
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "#");
     draft["enabled"] = json!(false);
@@ -400,12 +400,12 @@ fn the_retention_limit_drops_the_oldest_messages() {
 fn a_failed_integration_does_not_fill_the_disk() {
     let files = TempDir::new().unwrap();
     let mut first_broker =
-        operator::start().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
+        operator::setup().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
     let mut draft = file_integration();
     draft["configuration"]["retention"] = json!({ "maxBytes": 1 << 20 });
     let path = create(&Operator::login(&first_broker), &draft);
     first_broker.stop();
-    let start = operator::start().env("STORAGE_EMBEDDED_PATH", first_broker.data().display());
+    let start = operator::setup().env("STORAGE_EMBEDDED_PATH", first_broker.data().display());
     let broker = start.allow_log("files are disabled").start();
     let operator = Operator::login(&broker);
     broker.eventually("the state is FAILED", |_| status(&operator, &path, "state") == "FAILED");
@@ -428,7 +428,7 @@ fn a_failed_integration_does_not_fill_the_disk() {
 #[test]
 fn the_limit_drops_only_excess_messages_after_a_crash() {
     let service = accepting(&Received::default());
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let mut draft = integration(&service, "#");
     draft["configuration"]["retention"] = json!({ "maxBytes": 2_000_000 });
     let path = create(&Operator::login(&broker), &draft);
@@ -456,7 +456,7 @@ fn viewers_do_not_see_the_responses_of_a_target() {
     let service = HttpService::start(|request| {
         (if request.body.contains("invalid") { 400 } else { 503 }, "key: secret-pw".to_owned())
     });
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let path = create(&operator, &integration(&service, "#"));
     let viewer = json!({ "username": "viewer", "password": "p", "role": "VIEWER" });
@@ -487,7 +487,7 @@ fn viewers_do_not_see_the_responses_of_a_target() {
 fn integrations_are_managed_safely() {
     let received = Received::default();
     let service = accepting(&received);
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "a/#");
     draft["configuration"]["clientConfiguration"]["credentials"] =
@@ -563,7 +563,7 @@ fn the_api_has_the_paths_and_fields_of_tbmq() {
     let service = HttpService::start(|request| {
         (if request.body.is_empty() { 200 } else { 503 }, String::new())
     });
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let client = json!({
         "restEndpointUrl": format!("http://127.0.0.1:{}/", service.port()),
@@ -601,7 +601,7 @@ fn the_api_has_the_paths_and_fields_of_tbmq() {
 #[test]
 fn secrets_are_not_sent_to_a_new_address() {
     let [service, other] = [(); 2].map(|()| accepting(&Received::default()));
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "#");
     draft["configuration"]["clientConfiguration"]["credentials"] =
@@ -626,7 +626,7 @@ fn secrets_are_not_sent_to_a_new_address() {
 #[test]
 fn a_wrong_password_and_an_invalid_template_are_reported_when_saving() {
     let service = HttpService::start(|_| (401, String::new()));
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let credentials = json!({ "type": "basic", "username": "u", "password": "wrong" });
     for (name, value, reason) in
@@ -646,7 +646,7 @@ fn a_wrong_password_and_an_invalid_template_are_reported_when_saving() {
 #[test]
 fn unknown_batch_and_retention_settings_are_reported_when_saving() {
     let service = accepting(&Received::default());
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let mut draft = integration(&service, "#");
     draft["configuration"]["batch"] = json!({ "maxbytes": 1000, "maxMessages": 1 });
     draft["configuration"]["retention"] = json!({ "maxAge": 1000 });
@@ -662,7 +662,7 @@ fn unknown_batch_and_retention_settings_are_reported_when_saving() {
 #[test]
 fn an_operator_can_forbid_requests_to_internal_addresses() {
     let service = accepting(&Received::default());
-    let broker = operator::start().env("INTEGRATIONS_ALLOW_LOCAL_NETWORK_HOSTS", false).start();
+    let broker = operator::setup().env("INTEGRATIONS_ALLOW_LOCAL_NETWORK_HOSTS", false).start();
     let operator = Operator::login(&broker);
     let draft = integration(&service, "#");
     operator.post("/api/integration", &draft).refused(400);
@@ -679,7 +679,7 @@ fn an_operator_can_forbid_requests_to_internal_addresses() {
 fn messages_are_filtered_and_transformed() {
     let received = Received::default();
     let service = accepting(&received);
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let mut draft = integration(&service, "#");
     draft["configuration"]["condition"] = json!("payload.t > 20.0");
     draft["configuration"]["fields"] =
@@ -707,7 +707,7 @@ fn an_integration_can_be_tested_with_one_message() {
         accepted.add(request);
         (200, String::new())
     });
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let path = create(&operator, &integration(&service, "a/#"));
     operator.post(&format!("{path}/test"), &json!({})).ok();
@@ -731,7 +731,7 @@ fn messages_are_sent_over_tls() {
         accepted.add(request);
         (200, String::new())
     });
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let device = authority.device("the broker", 5);
     let mut secured = integration(&service, "#");
@@ -755,7 +755,7 @@ fn messages_are_sent_over_tls() {
 /// loop, whether they send or receive.
 #[test]
 fn bridges_to_their_own_broker_do_not_loop() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let bridge = |name: &str, sent: Value, received: Value| {
         let client = json!({
@@ -804,7 +804,7 @@ fn bridges_to_their_own_broker_do_not_loop() {
 fn a_long_backlog_arrives_after_a_crash() {
     let received = Received::default();
     let service = accepting(&received);
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let mut draft = integration(&service, "a");
     draft["enabled"] = json!(false);
     let path = create(&Operator::login(&broker), &draft);
@@ -833,7 +833,7 @@ fn a_long_backlog_arrives_after_a_crash() {
 #[test]
 fn messages_above_the_maximum_age_are_dropped() {
     let service = accepting(&Received::default());
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "#");
     draft["enabled"] = json!(false);
@@ -850,7 +850,7 @@ fn messages_above_the_maximum_age_are_dropped() {
 fn the_status_says_when_the_age_limit_will_be_reached() {
     const MAX_AGE_MS: u64 = 3_600_000;
     let service = HttpService::start(|_| (503, String::new()));
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "#");
     draft["enabled"] = json!(false);
@@ -876,7 +876,7 @@ fn the_status_says_when_the_age_limit_will_be_reached() {
 fn the_time_until_loss_survives_a_restart_of_the_integration() {
     const DAY_MS: u64 = 86_400_000;
     let service = HttpService::start(|_| (503, String::new()));
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "#");
     draft["configuration"]["retention"] = json!({ "maxBytes": 100 << 20 });
@@ -915,7 +915,7 @@ fn the_status_says_when_a_growing_backlog_will_be_full() {
             (200, String::new())
         }
     });
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "#");
     draft["configuration"]["batch"] = json!({ "maxMessages": 1 });
@@ -938,7 +938,7 @@ fn the_status_says_when_a_growing_backlog_will_be_full() {
 
 #[test]
 fn a_batch_is_sent_when_it_is_full_or_its_wait_time_has_passed() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
     for (name, wait_ms, messages, expected) in
@@ -963,7 +963,7 @@ fn a_batch_is_sent_when_it_is_full_or_its_wait_time_has_passed() {
 fn properties_count_towards_the_size_of_a_batch() {
     let received = Received::default();
     let service = accepting(&received);
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "#");
     draft["enabled"] = json!(false);
@@ -990,7 +990,7 @@ fn metrics_show_the_results_and_the_lag() {
             false => (503, String::new()),
         }
     });
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     create(&Operator::login(&broker), &integration(&service, "#"));
     is_available.store(false, Ordering::SeqCst);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
@@ -1030,7 +1030,7 @@ fn receiving_bridge(port: u16, filters: &[&str]) -> Value {
 
 #[test]
 fn bridge_settings_that_cannot_work_are_reported_when_saving() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     for (name, value, field) in [
         ("topicName", json!("cloud/#"), "topicName"),
@@ -1053,7 +1053,7 @@ fn bridge_settings_that_cannot_work_are_reported_when_saving() {
 #[test]
 fn two_integrations_cannot_have_the_same_client_id_or_folder() {
     let files = TempDir::new().unwrap();
-    let broker = operator::start().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
+    let broker = operator::setup().env("INTEGRATIONS_FILES_PATH", files.path().display()).start();
     let operator = Operator::login(&broker);
     for (mut draft, field) in
         [(receiving_bridge(1, &["#"]), "clientId"), (file_integration(), "folder")]
@@ -1077,7 +1077,7 @@ fn two_integrations_cannot_have_the_same_client_id_or_folder() {
 /// cannot tell whether two addresses belong to the same broker.
 #[test]
 fn no_other_bridge_can_use_the_client_id_of_a_receiver() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let save = |draft: &Value| operator.post("/api/integration?check=false", draft).ok();
     let bridge = |port: u16, client_id: &str, filters: &[&str]| {
@@ -1109,7 +1109,7 @@ fn an_interrupted_resend_says_how_many_dead_letters_were_sent() {
         };
         (status, String::new())
     });
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "#");
     draft["configuration"]["batch"] = json!({ "maxMessages": 1 });
@@ -1130,7 +1130,7 @@ fn an_interrupted_resend_says_how_many_dead_letters_were_sent() {
 /// The other broker would otherwise keep the old subscriptions in the bridge's persistent session.
 #[test]
 fn a_bridge_unsubscribes_from_filters_that_were_removed() {
-    let remote = operator::start().start();
+    let remote = operator::setup().start();
     let remote_operator = Operator::login(&remote);
     let expect_subscriptions = |expected: &[&str]| {
         remote.eventually("the bridge has the expected subscriptions", |_| {
@@ -1139,7 +1139,7 @@ fn a_bridge_unsubscribes_from_filters_that_were_removed() {
             filters.all(|filter| list.contains(filter) == expected.contains(&filter))
         });
     };
-    let mut broker = operator::start().start();
+    let mut broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let port = remote.address().port();
     let path = create(&operator, &receiving_bridge(port, &["in/#", "in/a"]));
@@ -1165,7 +1165,7 @@ fn a_bridge_unsubscribes_from_filters_that_were_removed() {
 #[test]
 fn a_url_that_has_moved_is_reported_when_saving() {
     let service = HttpService::start(|_| (301, String::new()));
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let response = Operator::login(&broker).post("/api/integration", &integration(&service, "#"));
     assert!(response.text.contains("restEndpointUrl: "), "{}", response.text);
     response.refused(400);
@@ -1175,7 +1175,7 @@ fn a_url_that_has_moved_is_reported_when_saving() {
 fn the_example_message_can_be_chosen() {
     let received = Received::default();
     let service = accepting(&received);
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "plant/#");
     draft["configuration"]["condition"] = json!("levels[1] == 'oven' && payload == 'hot'");
@@ -1195,7 +1195,7 @@ fn dead_letters_are_resent_in_batches_of_the_configured_size() {
     let service = HttpService::start(|request| {
         (if request.line.starts_with("POST /events") { 400 } else { 200 }, String::new())
     });
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     let mut draft = integration(&service, "#");
     draft["configuration"]["batch"] = json!({ "maxMessages": 2 });

@@ -120,8 +120,8 @@ fn totals_are_logged_periodically() {
     }
 }
 
-/// `mqtt.sessions-limit`: a new session above the limit is refused with 0x97 (MQTT 3: 3). Existing
-/// sessions can be resumed, and ending one makes space for a new one.
+/// `mqtt.sessions-limit`: a new session above the limit is refused with 0x97 (MQTT 3.x: return
+/// code 3). Existing sessions can be resumed, and ending one makes space for a new one.
 #[test]
 fn sessions_above_the_limit_are_refused() {
     let broker = Start::new().env("MQTT_SESSIONS_LIMIT", 2).start();

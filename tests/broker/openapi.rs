@@ -13,7 +13,7 @@ fn the_openapi_document_is_valid() {
     if !succeeds(&python, &["-c", "import openapi_spec_validator"]) {
         return skipped("openapi-spec-validator");
     }
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let document = Operator::anonymous(&broker).get("/v3/api-docs").ok();
     let mut file = tempfile::NamedTempFile::new().unwrap();
     file.write_all(document.to_string().as_bytes()).unwrap();
@@ -42,7 +42,7 @@ fn a_client_generated_from_the_openapi_document_works() {
     if !succeeds(&python, &["-c", "import openapi_python_client"]) {
         return skipped("openapi-python-client");
     }
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let document = Operator::anonymous(&broker).get("/v3/api-docs").ok();
     let folder = tempfile::TempDir::new().unwrap();
     std::fs::write(folder.path().join("api.json"), document.to_string()).unwrap();
@@ -65,7 +65,7 @@ fn a_client_generated_from_the_openapi_document_works() {
 /// SEC-9: the API explorer loads nothing from other hosts.
 #[test]
 fn the_api_explorer_works_without_internet_access() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let anonymous = Operator::anonymous(&broker);
     let page = anonymous.get("/swagger-ui/").text;
     let linked = |attribute: &str| page.split(attribute).skip(1).collect::<Vec<_>>();
@@ -88,7 +88,7 @@ fn the_api_explorer_works_without_internet_access() {
 /// SEC-9: unknown paths and methods return the same JSON errors as everything else.
 #[test]
 fn unknown_api_paths_return_a_json_error() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let operator = Operator::login(&broker);
     for path in ["/api", "/api/", "/api/nothing", "/api/client-session/a/b?clientId=c"] {
         operator.get(path).refused(404);

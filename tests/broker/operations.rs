@@ -48,7 +48,7 @@ fn idle_connections_leave_file_descriptors_for_the_broker() {
 /// HTTP requests that arrive byte by byte block neither health checks nor metrics nor logins.
 #[test]
 fn slow_http_requests_do_not_block_others() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let mut slow: Vec<TcpStream> =
         (0..100).map(|_| TcpStream::connect(broker.http_address()).unwrap()).collect();
     let (stop, stopped) = mpsc::sync_channel::<()>(1);

@@ -25,14 +25,15 @@ pub(crate) struct Operator {
     pub(crate) token: Option<String>,
 }
 
-/// Settings for a broker whose administrator has a known password.
-pub(crate) fn start() -> Start {
+/// Returns the options for a broker whose administrator has a known password. Call [`Start::start`]
+/// to start the broker.
+pub(crate) fn setup() -> Start {
     Start::new().env("SECURITY_ADMIN_PASSWORD", PASSWORD)
 }
 
-/// Like `start`, with basic authentication enabled.
-pub(crate) fn start_basic() -> Start {
-    start().env("SECURITY_MQTT_BASIC_ENABLED", "true")
+/// Like `setup`, with basic authentication enabled.
+pub(crate) fn setup_basic() -> Start {
+    setup().env("SECURITY_MQTT_BASIC_ENABLED", "true")
 }
 
 impl Operator {

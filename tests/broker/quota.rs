@@ -17,7 +17,7 @@ const QUOTA_EXCEEDED: &str = "throughput quota exceeded";
 
 /// Settings for a broker whose throughput quota holds this many tokens.
 fn with_tokens(tokens: u32) -> Start {
-    operator::start()
+    operator::setup()
         .env("MQTT_TOTAL_RATE_LIMITS_ENABLED", true)
         .env("MQTT_TOTAL_RATE_LIMITS_CONFIG", format!("{tokens}:86400"))
         .allow_log(QUOTA_EXCEEDED)
@@ -136,7 +136,7 @@ fn retained_messages_stop_at_the_quota() {
 }
 
 /// QUO-2: a Will costs tokens like any message, and is dropped and counted above the quota. Until
-/// the broker notices that the quota is used up, a Will is published and charged later.
+/// the broker notices that the quota is used up, it publishes Wills and charges for them later.
 #[test]
 fn wills_count_towards_the_quota() {
     let broker = with_tokens(2).start();
@@ -209,7 +209,7 @@ fn resent_messages_are_not_rejected_by_the_quota() {
 /// is accepted only if the binary was built with a public key to verify it.
 #[test]
 fn without_a_plan_or_setting_there_is_no_quota() {
-    let broker = operator::start().start();
+    let broker = operator::setup().start();
     let quota = quota_state(&broker);
     assert_eq!((&quota["limited"], &quota["plan"]), (&false.into(), &Value::Null));
     if option_env!("SLUICE_PLAN_PUBLIC_KEY").is_none() {

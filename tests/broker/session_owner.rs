@@ -7,7 +7,7 @@ use crate::operator::{self, Operator};
 use crate::support::{Broker, Client, Connect, Level, Packet, wire};
 
 fn start(anonymous: bool) -> (Broker, Operator) {
-    let start = operator::start_basic().env("SECURITY_ALLOW_ANONYMOUS", anonymous);
+    let start = operator::setup_basic().env("SECURITY_ALLOW_ANONYMOUS", anonymous);
     let broker = start.allow_log("anonymous access").start();
     let operator = Operator::login(&broker);
     for name in ["owner", "other"] {
@@ -126,7 +126,7 @@ fn the_first_user_becomes_the_owner_of_an_anonymous_session() {
 #[test]
 fn a_renewed_token_keeps_its_session() {
     const SECRET: &str = "0123456789abcdef0123456789abcdef";
-    let broker = operator::start()
+    let broker = operator::setup()
         .env("SECURITY_MQTT_JWT_ENABLED", true)
         .env("SECURITY_MQTT_JWT_SECRET", SECRET)
         .start();

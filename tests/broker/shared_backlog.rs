@@ -315,7 +315,7 @@ fn an_ended_session_returns_its_messages_except_sent_qos_2() {
         Removed,
     }
     for end in [End::Expired, End::CleanStart, End::Disconnect, End::Removed] {
-        let broker = operator::start().start();
+        let broker = operator::setup().start();
         let expiry = if matches!(end, End::Expired) { 1 } else { 300 };
         let short = Connect::v5("a").resume().expiry(expiry).with(prop::receive_maximum(6));
         let mut a = Client::connect(&broker, &short);
@@ -437,7 +437,7 @@ fn an_unsubscribed_member_returns_its_messages_after_a_restart() {
 /// first members that connect, and so do messages that a member returns.
 #[test]
 fn the_first_members_receive_the_backlog_of_an_application_group() {
-    let (broker, _operator) = start_with_users(operator::start_basic());
+    let (broker, _operator) = start_with_users(operator::setup_basic());
     for id in ["a", "b"] {
         let mut member = app(&broker, id);
         assert_eq!(member.subscribe("$share/g/t", 1), 1);

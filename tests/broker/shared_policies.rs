@@ -63,7 +63,7 @@ fn receive_all(members: &mut [Client], total: usize) -> Vec<Vec<(String, String)
 /// the invalid field.
 #[test]
 fn shared_subscription_entities_can_be_managed() {
-    let (mut broker, operator) = start_with_users(operator::start_basic());
+    let (mut broker, operator) = start_with_users(operator::setup_basic());
     let created = entity(&operator, "$share/g/a/b", Some("hash-client"));
     assert_eq!(
         (&created["partitions"], &created["processingType"]),
@@ -127,7 +127,7 @@ fn shared_subscription_entities_can_be_managed() {
 #[test]
 fn application_clients_can_be_required_to_have_an_entity() {
     let setting = "MQTT_SHARED_SUBSCRIPTIONS_APP_WITHOUT_ENTITY";
-    let (broker, operator) = start_with_users(operator::start_basic().env(setting, false));
+    let (broker, operator) = start_with_users(operator::setup_basic().env(setting, false));
     let mut client = app(&broker, "a");
     let v3_client = Connect::v311("old").user("app").persistent();
     let mut v3_client = Client::connect(&broker, &v3_client);
@@ -183,7 +183,7 @@ fn shared_subscriptions_can_be_disabled() {
 #[test]
 fn a_group_uses_its_processing_type() {
     let setting = "MQTT_SHARED_SUBSCRIPTIONS_PROCESSING_TYPE";
-    let (broker, operator) = start_with_users(operator::start_basic().env(setting, "sticky"));
+    let (broker, operator) = start_with_users(operator::setup_basic().env(setting, "sticky"));
     let mut members: Vec<Client> = (0..3).map(|n| dev(&broker, &format!("m{n}"))).collect();
     for member in &mut members {
         member.subscribe("$share/g/t/+", 1);
@@ -264,7 +264,7 @@ fn the_least_loaded_member_gets_the_next_message() {
 /// regardless of the entity's partition count. Each message goes to one of them.
 #[test]
 fn every_member_of_an_application_group_gets_its_share() {
-    let (broker, operator) = start_with_users(operator::start_basic());
+    let (broker, operator) = start_with_users(operator::setup_basic());
     entity(&operator, "$share/with/t", None);
     for share in ["with", "without"] {
         let filter = format!("$share/{share}/t");
@@ -305,7 +305,7 @@ fn every_member_of_an_application_group_gets_its_share() {
 fn a_stalled_application_member_stays_in_its_group_or_leaves() {
     const BACKLOG: usize = 1500;
     for leaves_group in [false, true] {
-        let start = operator::start_basic()
+        let start = operator::setup_basic()
             .env("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 64)
             .env("NETTY_WRITE_BUFFER_LOW_WATER_MARK", 32)
             .env("NETTY_SO_SEND_BUFFER", 8)
@@ -359,7 +359,7 @@ fn a_stalled_application_member_stays_in_its_group_or_leaves() {
 #[test]
 fn entities_do_not_affect_plain_subscriptions() {
     let setting = "MQTT_SHARED_SUBSCRIPTIONS_APP_WITHOUT_ENTITY";
-    let (broker, operator) = start_with_users(operator::start_basic().env(setting, false));
+    let (broker, operator) = start_with_users(operator::setup_basic().env(setting, false));
     entity(&operator, "t", Some("STICKY"));
     let mut clients = ["a", "b"].map(|id| app(&broker, id));
     for client in &mut clients {
@@ -378,7 +378,7 @@ fn entities_do_not_affect_plain_subscriptions() {
 fn the_backlog_of_an_application_group_is_limited_only_by_retention() {
     const BACKLOG: usize = 300;
     let limit = "MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT";
-    let (mut broker, _) = start_with_users(operator::start_basic().env(limit, 5));
+    let (mut broker, _) = start_with_users(operator::setup_basic().env(limit, 5));
     for id in ["a", "b"] {
         let mut member = app(&broker, id);
         member.subscribe("$share/g/t", 1);

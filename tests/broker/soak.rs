@@ -317,7 +317,7 @@ fn memory_at_rest(broker: &Broker, long: bool) -> u64 {
 fn misbehaving_clients_lose_only_counted_messages_and_leave_no_state() {
     let seconds = std::env::var("SLUICE_TESTS_SOAK_SECONDS").ok().and_then(|s| s.parse().ok());
     let seconds: u64 = seconds.unwrap_or(4);
-    let broker = operator::start()
+    let broker = operator::setup()
         .env("NETTY_WRITE_BUFFER_HIGH_WATER_MARK", 64)
         .env("NETTY_WRITE_BUFFER_LOW_WATER_MARK", 32)
         .env("NETTY_SO_SEND_BUFFER", 8)

@@ -45,7 +45,7 @@ fn fixture_clock() -> WallClock {
 /// MQTT 5 sessions and queued messages so that these never expire.
 fn settings(clock: &WallClock) -> Start {
     clock
-        .add_to(operator::start_basic())
+        .add_to(operator::setup_basic())
         .env("SECURITY_ALLOW_ANONYMOUS", "true")
         .env("MQTT_CLIENT_SESSION_EXPIRY_MAX_EXPIRY_INTERVAL", FOREVER - 1)
         .env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_TTL", FOREVER)

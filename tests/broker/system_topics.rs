@@ -90,7 +90,7 @@ fn the_state_can_be_disabled() {
 /// EMQX.
 #[test]
 fn connect_and_disconnect_events_are_published() {
-    let broker = operator::start_basic().env("TB_SERVICE_ID", "n").start();
+    let broker = operator::setup_basic().env("TB_SERVICE_ID", "n").start();
     let operator = Operator::login(&broker);
     operator.credential("device", &json!({ "userName": "device" }));
     let rules = json!({ "rules": [{ "action": "allow", "filter": "$SYS/#" }] });
@@ -132,7 +132,7 @@ fn connect_and_disconnect_events_are_published() {
 /// one of its authorization rules names `$SYS`.
 #[test]
 fn client_events_need_an_explicit_rule() {
-    let start = operator::start_basic().env("MQTT_SYS_TOPICS_INTERVAL_SECONDS", "1");
+    let start = operator::setup_basic().env("MQTT_SYS_TOPICS_INTERVAL_SECONDS", "1");
     let broker = start.start();
     let operator = Operator::login(&broker);
     operator.credential("no-rules", &json!({ "userName": "no-rules" }));

@@ -76,7 +76,7 @@ fn a_subscription_right_after_a_takeover_is_kept() {
     for round in 0..60 {
         let connect = if round % 2 == 0 { Connect::v5("x") } else { Connect::v5("x").persistent() };
         let mut client = Client::connect(&broker, &connect);
-        // The old connection sends UNSUBSCRIBE while it is replaced.
+        // The old connection sends UNSUBSCRIBE just after it has been replaced.
         if let Some(mut before) = before.take() {
             before.try_send(&wire::unsubscribe(Level::V5, 9, &[b"t"]));
             before.reset();
@@ -109,7 +109,7 @@ fn disconnect_is_processed_before_an_immediate_reconnect() {
             let mut client = Client::connect(&broker, &connect);
             let message = wire::publish(level, QOS_0, "w/alive", 0, &[], round.to_string());
             client.send(&wire::concat(&[&message, &wire::DISCONNECT]));
-            // Every second client keeps its socket open until the broker closes the connection.
+            // Half of the clients keep their sockets open until the broker closes the connection.
             open.extend((round % 2 == 0).then_some(client));
         }
         for round in 0..ROUNDS {
@@ -123,7 +123,7 @@ fn disconnect_is_processed_before_an_immediate_reconnect() {
 
 /// MQTT-3.2.2-3: a session that DISCONNECT has ended is not resumed by an immediate CONNECT.
 #[test]
-fn a_session_that_disconnect_has_ended_is_not_resumed() {
+fn a_session_ended_by_disconnect_is_not_resumed() {
     let broker = Broker::start();
     for round in 0..100 {
         let mut client = Client::connect(&broker, &Connect::v5("x").persistent().resume());

@@ -23,7 +23,7 @@ impl Latency {
     pub(crate) fn of(windows: &[Window], from: Ticks, to: Ticks) -> Latency {
         let period = period(windows, from, to);
         let latencies = period.iter().flat_map(|window| window.latencies.iter().flatten());
-        let mut latency = Latency::of_all(latencies.copied().collect(), period.len());
+        let mut latency = Latency::from_samples(latencies.copied().collect(), period.len());
         let lag = period.iter().map(|window| window.lag).max().unwrap_or(0);
         latency.max = latency.max.max(lag);
         latency
@@ -33,10 +33,10 @@ impl Latency {
     pub(crate) fn of_node(windows: &[Window], from: Ticks, to: Ticks, node: usize) -> Latency {
         let period = period(windows, from, to);
         let latencies = period.iter().flat_map(|window| &window.latencies[node]);
-        Latency::of_all(latencies.copied().collect(), period.len())
+        Latency::from_samples(latencies.copied().collect(), period.len())
     }
 
-    pub(crate) fn of_all(mut latencies: Vec<Ticks>, windows: usize) -> Latency {
+    pub(crate) fn from_samples(mut latencies: Vec<Ticks>, windows: usize) -> Latency {
         latencies.sort_unstable();
         let percentile = |percent: usize| {
             let last = latencies.len().checked_sub(1)?;
@@ -68,8 +68,8 @@ pub(crate) fn seconds(ticks: Ticks) -> f64 {
     f64::from(ticks) / f64::from(TICKS_PER_SECOND)
 }
 
-/// The start of the first `STEADY_WINDOWS` consecutive windows in which all clients were connected
-/// and the lag and 99 % of the latencies were within `limit`.
+/// The start of the first `STEADY_WINDOWS` consecutive windows in which all clients were connected,
+/// no undelivered message was older than `limit`, and 99 % of the latencies were within `limit`.
 pub(crate) fn normal_since(windows: &[Window], from: Ticks, limit: Ticks) -> Option<Ticks> {
     let is_normal = |window: &Window| {
         let count = window.latencies.iter().map(Vec::len).sum::<usize>();

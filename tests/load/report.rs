@@ -61,7 +61,7 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn add_connect_times(&mut self, times: Vec<Ticks>) {
-        let (count, times) = (times.len(), Latency::of_all(times, 1));
+        let (count, times) = (times.len(), Latency::from_samples(times, 1));
         self.remarks.push(format!("{count} additional CONNECTs, p50/p99/max {times} ms"));
     }
 

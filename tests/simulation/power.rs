@@ -254,8 +254,8 @@ impl DiskFile for CrashableFile {
         self.file.sync()
     }
 
-    fn bytes(&self) -> io::Result<u64> {
-        self.file.bytes()
+    fn size(&self) -> io::Result<u64> {
+        self.file.size()
     }
 
     fn grow(&self, bytes: u64) -> io::Result<()> {

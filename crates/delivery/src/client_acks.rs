@@ -178,7 +178,7 @@ impl Outbox {
     fn finish_exchange(state: &mut WriteState, id: PacketId, acked: &mut AckedMessages) {
         let Some(entry) = state.ids.remove(id) else { return };
         state.unacked_group_messages.acknowledged(id);
-        if entry.credited {
+        if entry.holds_credit {
             state.credit.release();
         }
         if entry.is_queued() {

@@ -36,7 +36,7 @@ pub(super) struct InFlight {
     pub stage: Stage,
     /// Whether the exchange holds a credit. It holds none if it was started by an earlier
     /// connection and continues with PUBREL (RM-4).
-    pub credited: bool,
+    pub holds_credit: bool,
 }
 
 impl InFlight {
@@ -175,7 +175,7 @@ mod tests {
 
     use super::*;
 
-    const WAITING: InFlight = InFlight { seq: 0, stage: Stage::Puback, credited: true };
+    const WAITING: InFlight = InFlight { seq: 0, stage: Stage::Puback, holds_credit: true };
 
     /// FLO-6: IDs 1 to 65 535, never 0.
     #[test]

@@ -275,7 +275,7 @@ impl Outbox {
         cursor.advance_past(message.seq);
         if has_pubrec {
             // The client has already sent PUBREC, so the exchange continues with PUBREL.
-            let entry = InFlight { seq: message.seq, stage: Stage::Pubcomp, credited: false };
+            let entry = InFlight { seq: message.seq, stage: Stage::Pubcomp, holds_credit: false };
             if state.ids.insert(id, entry) {
                 send_pubrel(state, id, ReasonCode::Success);
             }

@@ -338,7 +338,7 @@ async fn a_slow_client_gets_all_messages_in_order() {
     let mut received = Vec::new();
     for round in 0..10 {
         fixture.publish(30).await;
-        // The client reads only in every second round.
+        // The client reads only in every other round.
         if round % 2 == 1 {
             let messages = fixture.read().await;
             fixture.acknowledge(&messages);

@@ -358,13 +358,13 @@ impl WriteState {
     /// Takes a credit and marks the ID as in use. Must follow every successful [`Self::send`] at
     /// QoS 1 or 2. `seq` is 0 if the message is not from a queue.
     pub(super) fn add_in_flight(&mut self, id: PacketId, seq: u64, delivery: Delivery) {
-        let credited = self.credit.take();
+        let holds_credit = self.credit.take();
         let (stage, expected) = match delivery.qos {
             QoS::ExactlyOnce => (Stage::Pubrec, AckKind::Pubrec),
             QoS::AtMostOnce | QoS::AtLeastOnce => (Stage::Puback, AckKind::Puback),
         };
-        let is_new = self.ids.insert(id, InFlight { seq, stage, credited });
-        debug_assert!(is_new && credited, "id {id:?} must be free, and a credit must be left");
+        let is_new = self.ids.insert(id, InFlight { seq, stage, holds_credit });
+        debug_assert!(is_new && holds_credit, "id {id:?} must be free, and credit available");
         self.start_ack_timer(id, expected);
     }
 

@@ -32,7 +32,7 @@ impl<'a> ConfigReader<'a> {
 
     /// Reports an error unless the settings come from storage. Use this for checks that earlier
     /// builds did not have, so that stored integrations still start after an upgrade.
-    pub(crate) fn error_when_saving(&mut self, key: &str, reason: impl Into<String>) {
+    pub(crate) fn error_unless_stored(&mut self, key: &str, reason: impl Into<String>) {
         if !self.is_stored {
             self.error(key, reason);
         }

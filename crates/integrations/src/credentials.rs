@@ -61,7 +61,7 @@ impl Credentials {
             KINDS.into_iter().filter(|(_, kind)| *kind != CredentialsKind::Bearer).collect();
         let credentials = Self::read_one_of(settings, &kinds);
         if credentials.has_certificates() && !settings.flag(SSL, false) {
-            settings.error_when_saving(
+            settings.error_unless_stored(
                 SSL,
                 "must be true, because the credentials contain certificates",
             );
@@ -86,9 +86,9 @@ impl Credentials {
         let has_no_kind = settings.value(KIND).is_none();
         if !credentials.username.is_empty() && (has_no_kind || kind == CredentialsKind::Certificate)
         {
-            settings.error_when_saving(KIND, "expected basic, because a username is set");
+            settings.error_unless_stored(KIND, "expected basic, because a username is set");
         } else if !credentials.token.is_empty() && has_no_kind {
-            settings.error_when_saving(KIND, "expected bearer, because a token is set");
+            settings.error_unless_stored(KIND, "expected bearer, because a token is set");
         }
         if kind == CredentialsKind::Basic && credentials.username.is_empty() {
             settings.error("clientConfiguration.credentials.username", "required");

@@ -269,7 +269,7 @@ mod tests {
         assert_eq!(fixture.fill(50_000_000).1, [], "nothing is due");
         fixture.publisher.due = 2;
         let sent: Vec<u64> = fixture.fill(50_000_000).1.iter().map(|stamp| stamp.sent_ns).collect();
-        assert_eq!(sent, [1_000_000, 3_000_000], "the other publisher sends every second message");
+        assert_eq!(sent, [1_000_000, 3_000_000], "the other publisher sends half of the messages");
     }
 
     #[test]

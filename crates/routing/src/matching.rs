@@ -1,5 +1,7 @@
 //! Finds the recipients of one message: all clients with a matching non-shared ("plain")
 //! subscription, and one member of each matching shared group.
+//!
+//! Picking that member is a *decision*. A [`DecisionKey`] identifies the message and the group.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -311,9 +313,9 @@ impl Dispatcher {
         Some(unacknowledged + matches.copies_for(member) as u64)
     }
 
-    /// Whether an APPLICATION member is excluded because it is too slow (SHR-4). Its connection may
-    /// be writable although many messages wait in its queue.
-    fn is_excluded_as_slow(&self, member: HandleId, outbox: &Outbox) -> bool {
+    /// Whether an APPLICATION member is so slow that it is treated as offline (SHR-4). Its
+    /// connection may be writable although many messages wait in its queue.
+    fn should_skip_slow_application(&self, member: HandleId, outbox: &Outbox) -> bool {
         if !self.subscriptions.shared().excludes_slow_applications() {
             return false;
         }
@@ -325,9 +327,9 @@ impl Dispatcher {
         !outbox.is_writable() || unsent().unwrap_or(0) > MAX_APPLICATION_UNSENT
     }
 
-    /// The member's state for the message of `decision`. Sets `denied` if the member is connected
-    /// and not allowed to receive the topic. The permissions of an offline member are unknown, and
-    /// are checked once it is online.
+    /// Whether the member can take `message`, whose location in the log is given by `decision`.
+    /// Sets `denied` if the member is connected and not allowed to receive the topic. The
+    /// permissions of an offline member are unknown, and are checked once it is online.
     fn member_state(
         &self,
         member: &GroupMember,
@@ -370,7 +372,7 @@ impl Dispatcher {
             denied.set(true);
             return MemberState::EXCLUDED;
         }
-        if session.application && self.is_excluded_as_slow(member.key, &outbox) {
+        if session.application && self.should_skip_slow_application(member.key, &outbox) {
             return MemberState::Offline { can_queue };
         }
         if outbox.has_space_for(batch, decision.index as usize, qos) {

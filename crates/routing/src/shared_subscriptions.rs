@@ -1,5 +1,5 @@
-//! The settings of shared subscriptions. Administrators can create a set of settings, called an
-//! *entity*, for one group, or for all groups with the same filter after `$share/<name>/`. Entities
+//! The settings of shared subscriptions. Administrators can create a set of settings, called a
+//! *share*, for one group, or for all groups with the same filter after `$share/<name>/`. Shares
 //! are stored in the settings table.
 
 use std::collections::{BTreeMap, HashMap};
@@ -22,15 +22,15 @@ const KEY_PREFIX: &str = "shared-subscription/";
 /// subscription".
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedSubscription {
-    /// Derived from the filter, so that there is only one entity per filter.
+    /// Derived from the filter, so that there is only one share per filter.
     pub id: Arc<str>,
     pub name: String,
-    /// With `$share/…`, the entity applies to one group. Otherwise, it applies to all groups with
+    /// With `$share/…`, the share applies to one group. Otherwise, it applies to all groups with
     /// this filter, as in TBMQ.
     pub filter: TopicFilter,
     /// Stored for compatibility with TBMQ, without any effect.
     pub partitions: u32,
-    /// `None` selects the default policy.
+    /// How a group chooses the member that gets a message. `None` selects the default policy.
     pub policy: Option<Policy>,
     pub created_ms: u64,
 }
@@ -87,25 +87,25 @@ impl SharedSubscription {
         })
     }
 
-    /// Whether this entity applies to a group.
+    /// Whether this share applies to a group.
     pub fn applies_to(&self, group: &TopicFilter) -> bool {
         let wanted = if self.filter.is_shared() { group.as_str() } else { group.plain() };
         group.is_shared() && self.filter.as_str() == wanted
     }
 }
 
-/// All entities, and the default settings. Kept in sync with the settings table.
+/// All shares, and the default settings. Kept in sync with the settings table.
 #[derive(Debug, Default)]
 pub struct SharedSubscriptions {
     default_policy: Policy,
     excludes_slow_applications: bool,
-    entities: RwLock<Entities>,
-    /// Locked while the REST API changes an entity, so that changes cannot overwrite each other.
+    shares: RwLock<Shares>,
+    /// Locked while the REST API changes a share, so that changes cannot overwrite each other.
     pub writes: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Entities {
+struct Shares {
     by_id: BTreeMap<Arc<str>, Arc<SharedSubscription>>,
     by_filter: HashMap<TopicFilter, Arc<SharedSubscription>, ahash::RandomState>,
 }
@@ -122,41 +122,41 @@ impl SharedSubscriptions {
         self.excludes_slow_applications
     }
 
-    /// Returns the entity that applies to a group. An entity for this specific group takes
+    /// Returns the share that applies to a group. A share for this specific group takes
     /// precedence.
     pub fn find(&self, group: &TopicFilter) -> Option<Arc<SharedSubscription>> {
-        let entities = self.entities.read();
-        if entities.by_id.is_empty() {
+        let shares = self.shares.read();
+        if shares.by_id.is_empty() {
             return None;
         }
-        let found = entities.by_filter.get(group.as_str());
-        found.or_else(|| entities.by_filter.get(group.plain())).cloned()
+        let found = shares.by_filter.get(group.as_str());
+        found.or_else(|| shares.by_filter.get(group.plain())).cloned()
     }
 
     pub fn policy(&self, group: &TopicFilter) -> Policy {
-        self.find(group).and_then(|entity| entity.policy).unwrap_or(self.default_policy)
+        self.find(group).and_then(|share| share.policy).unwrap_or(self.default_policy)
     }
 
     pub fn get(&self, id: &str) -> Option<Arc<SharedSubscription>> {
-        self.entities.read().by_id.get(id).cloned()
+        self.shares.read().by_id.get(id).cloned()
     }
 
     pub fn all(&self) -> Vec<Arc<SharedSubscription>> {
-        self.entities.read().by_id.values().cloned().collect()
+        self.shares.read().by_id.values().cloned().collect()
     }
 
     fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
         let key = String::from_utf8_lossy(key);
         // The table also contains other settings.
         let Some(id) = key.strip_prefix(KEY_PREFIX) else { return Ok(()) };
-        let entity = value.map(|value| SharedSubscription::decode(id, value)).transpose()?;
-        let mut entities = self.entities.write();
-        if let Some(old) = entities.by_id.remove(id) {
-            entities.by_filter.remove(old.filter.as_str());
+        let share = value.map(|value| SharedSubscription::decode(id, value)).transpose()?;
+        let mut shares = self.shares.write();
+        if let Some(old) = shares.by_id.remove(id) {
+            shares.by_filter.remove(old.filter.as_str());
         }
-        if let Some(entity) = entity.map(Arc::new) {
-            entities.by_id.insert(Arc::clone(&entity.id), Arc::clone(&entity));
-            entities.by_filter.insert(entity.filter.clone(), entity);
+        if let Some(share) = share.map(Arc::new) {
+            shares.by_id.insert(Arc::clone(&share.id), Arc::clone(&share));
+            shares.by_filter.insert(share.filter.clone(), share);
         }
         Ok(())
     }
@@ -178,24 +178,24 @@ mod tests {
         TopicFilter::new(text).expect("a valid filter")
     }
 
-    fn entity(text: &str, policy: Option<Policy>) -> SharedSubscription {
+    fn share(text: &str, policy: Option<Policy>) -> SharedSubscription {
         let filter = filter(text);
         let (id, name) = (SharedSubscription::id_of(&filter), "n".to_owned());
         SharedSubscription { id, name, filter, partitions: 3, policy, created_ms: 7 }
     }
 
-    /// SHR-4: an entity applies to one group, or to all groups with its filter. The entity for one
+    /// SHR-4: a share applies to one group, or to all groups with its filter. The share for one
     /// group takes precedence.
     #[test]
-    fn an_entity_is_found_by_group_or_by_filter() {
+    fn a_share_is_found_by_group_or_by_filter() {
         let shared = SharedSubscriptions::new(Policy::HashTopic, false);
         let position = Position::default();
-        let for_all_groups = entity("a/+", Some(Policy::Sticky));
-        let for_one_group = entity("$share/g/a/+", Some(Policy::LeastInflight));
-        let without_policy = entity("b", None);
-        for entity in [&for_all_groups, &for_one_group, &without_policy] {
-            shared.apply(position, &entity.row());
-            assert_eq!(shared.get(&entity.id).as_deref(), Some(entity));
+        let for_all_groups = share("a/+", Some(Policy::Sticky));
+        let for_one_group = share("$share/g/a/+", Some(Policy::LeastInflight));
+        let without_policy = share("b", None);
+        for share in [&for_all_groups, &for_one_group, &without_policy] {
+            shared.apply(position, &share.row());
+            assert_eq!(shared.get(&share.id).as_deref(), Some(share));
         }
         shared.apply(position, &Row { key: "account/x".into(), ..for_one_group.row() });
         assert_eq!(shared.all().len(), 3, "other settings are ignored");
@@ -219,7 +219,7 @@ mod tests {
     /// Truncated rows and rows with an unknown version cannot be decoded.
     #[test]
     fn invalid_rows_are_refused() {
-        let subscription = entity("a", Some(Policy::Sticky));
+        let subscription = share("a", Some(Policy::Sticky));
         let value = subscription.row().value.expect("a value");
         assert_eq!(
             SharedSubscription::decode(&subscription.id, &value).expect("decodes"),

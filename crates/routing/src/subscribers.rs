@@ -187,7 +187,7 @@ mod tests {
         for round in 0..60_000_u64 {
             // A linear congruential generator. Only its high bits are random enough.
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            // The number of keys increases and decreases, to convert between all variants.
+            // The range of keys changes every 3000 rounds, so that the list reaches every variant.
             let keys = [1, 3, 30, 40, 500][(round / 3000 % 5) as usize];
             let key = (seed >> 33) % keys;
             if seed >> 63 == 0 {

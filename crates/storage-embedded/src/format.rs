@@ -25,7 +25,8 @@ const RETAIN_FLAG: u8 = 1 << 2;
 
 /// A retained message, or a message that was imported from another broker.
 const RETAINED: u8 = 0;
-/// The copy records a `DecisionKey`, for example which member of a shared group was selected.
+/// The result of a routing decision, such as the choice of a shared group's member. The
+/// `DecisionKey` that is encoded next identifies the original message and the group.
 const DECIDED: u8 = 1;
 /// Moved from the queue whose key is encoded next.
 const MOVED: u8 = 2;
@@ -311,7 +312,8 @@ pub(super) fn rows_frame(rows: &[Row], unsynced: bool) -> (Bytes, Bytes) {
     (metadata.into(), body.into())
 }
 
-/// Whether the rows were written with `Durability::Unsynced`. Recovery ignores such rows.
+/// Whether the rows were written with `Durability::Unsynced`. Recovery ignores such rows, because
+/// they belong to sessions that do not survive a restart.
 pub(super) fn read_unsynced_flag(metadata: &[u8]) -> Result<bool, StorageError> {
     let mut reader = open_record("rows frame", metadata)?;
     match reader.u8()? {

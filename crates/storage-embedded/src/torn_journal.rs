@@ -156,7 +156,7 @@ mod tests {
             let mut batch = database.batch();
             batch.insert(&keyspace, "n", number.to_le_bytes());
             for item in 0..number {
-                // Every second value is long enough to be compressed.
+                // Every other value is long enough to be compressed.
                 let length: u32 = if item % 2 == 0 { 300 } else { 9000 };
                 let noise = |offset: u32| {
                     (offset.wrapping_mul(2_654_435_761).wrapping_add(number) >> 13) as u8

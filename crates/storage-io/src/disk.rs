@@ -32,7 +32,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// Like `fdatasync`.
     fn sync(&self) -> io::Result<()>;
     /// The length of the file.
-    fn bytes(&self) -> io::Result<u64>;
+    fn size(&self) -> io::Result<u64>;
     /// The block size. To write only part of a block, the kernel may have to read the block first.
     fn block_bytes(&self) -> u64 {
         1

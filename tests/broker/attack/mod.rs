@@ -41,7 +41,7 @@ fn env_number(name: &str, default: u64) -> u64 {
 
 impl Target {
     fn start() -> Target {
-        let start = operator::start_basic()
+        let start = operator::setup_basic()
             .env("SECURITY_MQTT_JWT_ENABLED", true)
             .env("SECURITY_MQTT_JWT_SECRET", "0123456789abcdef0123456789abcdef")
             .env("SECURITY_MQTT_SCRAM_ENABLED", true)

@@ -72,7 +72,7 @@ impl Client {
         stream.set_nodelay(true).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_write_timeout(Some(TIMEOUT)).unwrap();
-        Client::over(ClientStream::over(stream, Transport::chosen()), level)
+        Client::over(ClientStream::over(stream, Transport::from_env()), level)
     }
 
     /// A client on an open connection.
@@ -457,12 +457,12 @@ impl Client {
             self.stream.socket().set_read_timeout(Some(left)).unwrap();
             let mut chunk = [0; 16 * 1024];
             match self.stream.read(&mut chunk) {
-                Ok(0) => return Err(self.end("end of stream")),
+                Ok(0) => return Err(self.check_no_partial_packet("end of stream")),
                 Ok(length) => self.unparsed.extend_from_slice(&chunk[..length]),
                 Err(error) => match error.kind() {
                     ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted => {}
                     ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
-                        return Err(self.end("reset"));
+                        return Err(self.check_no_partial_packet("reset"));
                     }
                     _ => panic!("reading failed: {error}"),
                 },
@@ -471,7 +471,7 @@ impl Client {
     }
 
     /// Fails if the connection ended in the middle of a packet. Otherwise returns `description`.
-    fn end(&self, description: &str) -> String {
+    fn check_no_partial_packet(&self, description: &str) -> String {
         assert!(self.unparsed.is_empty(), "the broker closed mid-packet: {:02x?}", self.unparsed);
         description.to_owned()
     }

@@ -136,7 +136,7 @@ impl Broker {
     }
 
     fn spawn(start: &Start, folder: &Arc<TempDir>, mqtt: u16, http: u16) -> Broker {
-        let transport = Transport::chosen();
+        let transport = Transport::from_env();
         let client_port = if transport == Transport::Tcp { mqtt } else { free_port() };
         let mut command = start.command();
         command

@@ -22,7 +22,7 @@ pub(crate) enum Transport {
 }
 
 impl Transport {
-    pub(crate) fn chosen() -> Transport {
+    pub(crate) fn from_env() -> Transport {
         match std::env::var("SLUICE_TESTS_TRANSPORT").as_deref() {
             Err(_) | Ok("" | "tcp") => Transport::Tcp,
             Ok("tls") => Transport::Tls,

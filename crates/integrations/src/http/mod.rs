@@ -97,7 +97,7 @@ impl HttpTarget {
         let credentials = Credentials::read_for_http(settings);
         if credentials.has_certificates() && server.to_ascii_lowercase().starts_with("http://") {
             let reason = "expected https://, because the credentials contain certificates";
-            settings.error_when_saving(URL, reason);
+            settings.error_unless_stored(URL, reason);
         }
         let format = Format::read(settings);
         let timeout_ms = settings.number("clientConfiguration.readTimeoutMs", 0, 0..=600_000);
@@ -349,7 +349,7 @@ fn read_headers(settings: &mut ConfigReader<'_>) -> Vec<(HeaderName, Template)> 
             // A wrong value would truncate the body.
             Ok((header, _)) if header == CONTENT_LENGTH || header == TRANSFER_ENCODING => {
                 let reason = "remove this header, because Sluice sets the length of the body";
-                settings.error_when_saving(&format!("{HEADERS}.{name}"), reason);
+                settings.error_unless_stored(&format!("{HEADERS}.{name}"), reason);
             }
             Ok(header) => headers.push(header),
             Err(reason) => settings.error(&format!("{HEADERS}.{name}"), reason),

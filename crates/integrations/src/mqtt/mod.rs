@@ -81,7 +81,7 @@ impl MqttTarget {
             settings.error(TOPIC, "required, for example plant-1/${topic}");
         }
         if !use_message_topic && let Some(Err(reason)) = topic.as_ref().map(check_topic_template) {
-            settings.error_when_saving(TOPIC, reason);
+            settings.error_unless_stored(TOPIC, reason);
         }
         let has_qos = settings.value("clientConfiguration.qos").is_some();
         let use_message_qos = settings.flag("clientConfiguration.useMsgQoS", !has_qos);

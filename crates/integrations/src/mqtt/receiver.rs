@@ -87,7 +87,7 @@ impl Receiver {
             check_local_topic(template, settings);
         } else if filters.iter().any(|filter| is_reserved(filter.plain())) {
             let reason = "required for topics that start with $, for example remote/${topic}";
-            settings.error_when_saving(TOPIC, reason);
+            settings.error_unless_stored(TOPIC, reason);
         }
         Some(Self { filters, topic, unreleased: Mutex::default() })
     }
@@ -310,7 +310,7 @@ fn check_local_topic(template: &Template, settings: &mut ConfigReader<'_>) {
     }
     for name in ["clientId", "id"].into_iter().filter(|name| template.uses_variable(name)) {
         let reason = format!("the variable {name} is not available for received messages");
-        settings.error_when_saving(TOPIC, reason);
+        settings.error_unless_stored(TOPIC, reason);
     }
 }
 

@@ -143,7 +143,7 @@ async fn a_message_that_loops_back_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn many_messages_arrive_in_order_even_after_a_broker_restart() {
+async fn many_messages_arrive_in_order_and_delivery_resumes_after_a_broker_restart() {
     if !is_installed("mosquitto") {
         return;
     }

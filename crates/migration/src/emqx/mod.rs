@@ -115,8 +115,8 @@ fn note_differences(archive: &Archive, rules: &Rules, import: &mut Import) {
         }
     }
     import.notes.push(
-        "sessions and queued messages: EMQX does not export them; clients subscribe again when \
-         they connect"
+        "sessions and queued messages: EMQX does not export them; clients must subscribe again \
+         when they connect"
             .into(),
     );
 }

@@ -51,8 +51,8 @@ pub fn read(
             .into(),
     );
     import.notes.push(
-        "sessions and queued messages: TBMQ does not export them; clients subscribe again when \
-         they connect"
+        "sessions and queued messages: TBMQ does not export them; clients must subscribe again \
+         when they connect"
             .into(),
     );
     Ok(import)

@@ -40,7 +40,9 @@ pub struct SessionView {
     pub expiry_s: u32,
     /// When the session expires if the client does not reconnect.
     pub ends_at_ms: Option<u64>,
+    /// When the client connected, in milliseconds since the Unix epoch. `None` if it is offline.
     pub connected_ms: Option<u64>,
+    /// When the client disconnected, in milliseconds since the Unix epoch.
     pub disconnected_ms: Option<u64>,
     pub address: Option<String>,
     pub keep_alive_s: Option<u64>,
@@ -55,7 +57,8 @@ pub struct SessionView {
     /// The authentication provider that accepted the client. `None` if the client is anonymous, or
     /// has not connected since the node started.
     pub provider: Option<String>,
-    /// The identity that owns the session. If `None`, any client may take it over.
+    /// The authenticated identity, such as `user:alice`, that a client must have to take over the
+    /// session. If `None`, any client may take it over.
     pub owner: Option<Arc<str>>,
 }
 

@@ -100,7 +100,8 @@ pub(super) struct Session {
     /// The permissions of the last connection. They also apply to the Will. `None` if the client is
     /// anonymous, or if the session was rebuilt from its row.
     pub(super) grant: Option<Arc<Grant>>,
-    /// The identity that owns the session. If `None`, any client may take it over.
+    /// The authenticated identity, such as `user:alice`, that a client must have to take over the
+    /// session. If `None`, any client may take it over.
     pub(super) owner: Option<Arc<str>>,
     /// Which connection may append to the log, and the open QoS 2 exchanges for the client's
     /// PUBLISHes. This state outlives a connection.

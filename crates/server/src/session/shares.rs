@@ -2,7 +2,7 @@
 //!
 //! A *group* exists while clients subscribe to its `$share/…` filter. A *share* is an optional
 //! record that an administrator creates to configure one or more groups. The REST API and the user
-//! documentation call a share an "entity", or simply a "shared subscription".
+//! documentation call it a "shared subscription". Some API fields and settings say "entity".
 
 use std::sync::Arc;
 
@@ -62,7 +62,7 @@ pub struct GroupView {
     pub filter: TopicFilter,
     pub policy: Policy,
     /// The share that applies to this group, if any.
-    pub entity: Option<Arc<SharedSubscription>>,
+    pub share: Option<Arc<SharedSubscription>>,
     pub members: Vec<MemberView>,
     /// The number of messages in the group's backlog, as far as this node knows.
     pub waiting: u64,
@@ -209,7 +209,7 @@ impl Sessions {
                 [QueueKey::DeviceGroup(Arc::clone(&name)), QueueKey::ApplicationGroup(name)];
             GroupView {
                 policy: shares.policy(&filter),
-                entity: shares.find(&filter),
+                share: shares.find(&filter),
                 members: members.into_iter().filter_map(member_view).collect(),
                 waiting: backlogs.iter().map(|backlog| context.queues.depth(backlog)).sum(),
                 filter,

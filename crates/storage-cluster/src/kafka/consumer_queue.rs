@@ -111,7 +111,7 @@ impl ConsumerQueue {
     ///
     /// The lag must include the time that the record has waited in Kafka, for example while this
     /// queue was full. The record's timestamp shows that time, but comes from another node's clock.
-    /// So it counts only within the bounds that this node has measured itself: the record was
+    /// The timestamp is therefore clamped to bounds from this node's own clock: the record was
     /// stored after the time passed to [`Self::set_stored_after`], and before now.
     pub(super) fn add_lag(&self, offset: u64, item: &LogItem) -> u64 {
         let bytes = item.batch().body().len() as u64;

@@ -128,7 +128,7 @@ impl DiskFile for RealFile {
         self.file.sync_data()
     }
 
-    fn bytes(&self) -> io::Result<u64> {
+    fn size(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
 
@@ -144,7 +144,7 @@ impl DiskFile for RealFile {
         if bytes > self.bytes_max {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let mut at = self.bytes()?;
+        let mut at = self.size()?;
         if at >= bytes {
             return Ok(());
         }

@@ -113,7 +113,7 @@ impl SegmentReader {
             return Ok(file);
         }
         let file = self.disk.open(&format::file_name(self.header.base));
-        let file = file.and_then(|file| file.bytes().map(|len| OpenFile { file, len }));
+        let file = file.and_then(|file| file.size().map(|len| OpenFile { file, len }));
         let file = file.map_err(|error| self.unreadable(&error))?;
         Ok(self.file.get_or_init(|| file))
     }

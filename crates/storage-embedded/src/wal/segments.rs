@@ -177,7 +177,7 @@ impl Segments {
     fn retire(&self, base: u64, pending_spares: usize) -> io::Result<Option<String>> {
         let name = format::file_name(base);
         let keep_file = self.spares.lock().len() + pending_spares < SPARES_MAX
-            && self.disk.open(&name)?.bytes()? == self.spare_file_bytes;
+            && self.disk.open(&name)?.size()? == self.spare_file_bytes;
         if !keep_file {
             return self.disk.remove(&name).map(|()| None);
         }
@@ -312,7 +312,7 @@ impl Segments {
         let name = format::file_name(segment.base);
         let opened = self.disk.open(&name).and_then(|file| {
             let written = HEADER_BLOCK + segment.end - segment.base;
-            let bytes = if is_last { written } else { file.bytes()? };
+            let bytes = if is_last { written } else { file.size()? };
             Ok((file, bytes))
         });
         let (file, bytes) = opened.map_err(|error| self.read_error(segment.base, &error))?;

@@ -485,14 +485,14 @@ impl DiskFile for SimFile {
         Ok(())
     }
 
-    fn bytes(&self) -> io::Result<u64> {
+    fn size(&self) -> io::Result<u64> {
         Ok(self.inode.lock().data.len() as u64)
     }
 
     fn grow(&self, bytes: u64) -> io::Result<()> {
         let mut state = self.disk.state.lock();
         state.tick();
-        let len = self.bytes()?;
+        let len = self.size()?;
         if bytes > len {
             state.check_space(bytes - len)?;
             self.inode.lock().resize(bytes as usize);

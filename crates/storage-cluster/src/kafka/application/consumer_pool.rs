@@ -260,7 +260,8 @@ impl ConsumerPool {
     }
 
     /// Like [`Self::open_stream`], for the log of an integration. These streams all start on one
-    /// consumer, because each consumer that has a stream keeps polling Kafka.
+    /// consumer to reduce the load on Kafka: every consumer with an open stream keeps sending fetch
+    /// requests, even if its logs are idle.
     pub(super) fn open_integration_stream(
         &self,
         topic: &str,

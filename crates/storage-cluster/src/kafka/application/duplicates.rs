@@ -9,8 +9,8 @@
 //! All nodes append the same messages in the same order. So a node can read any record of another
 //! node, and skip all messages up to that one. It does so in two cases:
 //!
-//! * It finds a *gap* in the numbers of its own records, so another writer has appended in between.
-//!   It reads the last record of the gap.
+//! * It finds a *gap* in the numbers (Kafka offset plus 1) of its own records, which means that
+//!   another writer has appended in between. It reads the last record of the gap.
 //! * It is about to append for an integration that it does not run, and reads the newest record.
 
 use std::ops::RangeInclusive;
@@ -100,8 +100,9 @@ impl ApplicationLog {
         self.read_last_source(consumers, record).await
     }
 
-    /// Leaves the entries to the node that runs the integration, as long as that node keeps
-    /// appending. If both appended, each would have to read the other's packs to count them.
+    /// Waits up to [`MAX_WAIT`] for the node that runs the integration to store `entries`, unless
+    /// that node has stopped appending. If both nodes appended, each would have to read the other's
+    /// records to count the messages in the queue.
     async fn wait_for_owner(
         &self,
         consumers: &Arc<ConsumerPool>,

@@ -6,8 +6,9 @@
 //! run:  header · batch
 //! ```
 //! A *run* contains consecutive messages of one publisher's batch, which are copied without being
-//! decoded. The [`Mark`] and the headers are encoded with Postcard. The mark's byte count is not
-//! in the pack, but in the Kafka header [`BYTES_HEADER`].
+//! decoded. The [`Mark`] holds running totals of the messages and bytes appended to the topic,
+//! which are used to compute the backlog. The mark and the run headers are encoded with Postcard,
+//! except for [`Mark::bytes`], which is stored in the Kafka header [`BYTES_HEADER`].
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -203,7 +204,8 @@ impl Record {
         found.map(|queued| queued.seq)
     }
 
-    /// Returns the messages from `position` on, and moves `position` past this record.
+    /// Returns the messages whose sequence numbers are at least `position`, and advances `position`
+    /// past this record.
     pub(super) fn read_from(
         mut self,
         numbering: Numbering,

@@ -82,7 +82,7 @@ fn a_write_fills_its_last_block_but_does_not_grow_the_file() {
     callback.wait(2);
     file.read_at(&mut contents, HEADER_BLOCK).expect("reads");
     assert_eq!(contents.last(), Some(&0));
-    assert_eq!(file.bytes().expect("a length"), HEADER_BLOCK + SEGMENT_BYTES as u64);
+    assert_eq!(file.size().expect("a length"), HEADER_BLOCK + SEGMENT_BYTES as u64);
 }
 
 #[test]
