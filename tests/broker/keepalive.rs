@@ -63,7 +63,7 @@ fn deliveries_do_not_keep_a_client_alive() {
     let mut client = Client::connect(&broker, &Connect::v5("half-open").keep_alive(1));
     client.subscribe("t", 0);
     let mut publisher = Client::connect(&broker, &Connect::v5("publisher"));
-    let deadline = Instant::now() + 15 * SECOND;
+    let deadline = Instant::now() + 10 * SECOND;
     loop {
         publisher.publish("t", "m", 0);
         match client.recv() {
@@ -73,6 +73,7 @@ fn deliveries_do_not_keep_a_client_alive() {
         }
         assert!(Instant::now() < deadline, "the client is still connected");
     }
+    client.expect_close();
 }
 
 /// KAL-2: only a complete packet resets the keep-alive timer.
@@ -81,10 +82,11 @@ fn an_incomplete_packet_does_not_keep_a_client_alive() {
     let broker = Broker::start();
     let started = Instant::now();
     let mut client = Client::connect(&broker, &Connect::v5("slow").keep_alive(1));
-    let packet = wire::publish(Level::V5, QOS_0, "t", 0, &[], [b'm'; 150]);
+    let packet = wire::publish(Level::V5, QOS_0, "t", 0, &[], [b'm'; 100]);
     let answer = send_slowly_until_answered(&mut client, &packet);
     assert!(matches!(answer, Some(Packet::Disconnect { code: 0x8D, .. })), "{answer:?}");
     assert!(started.elapsed() > Duration::from_millis(1450), "closed too early");
+    client.expect_close();
 }
 
 /// Sends ten bytes per second, and returns the broker's next packet, or `None` if the broker closes
@@ -193,7 +195,7 @@ fn a_slow_connect_times_out() {
         .env("MQTT_CONNECT_CLAIM_TIMEOUT_MS", 1000)
         .start();
     let mut client = Client::open(&broker, Level::V5);
-    let connect = Connect::v5("c".repeat(150)).bytes();
+    let connect = Connect::v5("c".repeat(100)).bytes();
     assert_eq!(send_slowly_until_answered(&mut client, &connect), None);
 }
 

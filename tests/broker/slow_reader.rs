@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::support::wire::QOS_0;
 use crate::support::{Broker, Client, Connect, Level, wire};
 
-/// With 1 KiB each, far more than the outbox and the socket buffers can hold.
+/// Each message has 1 KiB, so together they overflow the outbox and the socket buffers.
 const MESSAGES: usize = 12_000;
 
 /// MEM-1: QoS 0 messages for a subscriber that does not read are dropped and counted. Other

@@ -278,6 +278,7 @@ fn nothing_is_acknowledged_while_a_sync_hangs() {
     let started = Instant::now();
     let (mut acked, mut refused) = (Vec::new(), Vec::new());
     assert_eq!(publish_on(&mut publisher, 1, "hung"), PublishResult::Closed);
+    assert_ne!(publish(&broker, Level::V5, 1, "new connection"), PublishResult::Acknowledged);
     assert!(started.elapsed() < TIMEOUT, "the connection was closed too late");
     assert!(broker.get("/actuator/health").0 > 0, "the HTTP server does not respond");
     disk.set_sync_delay_us(0);

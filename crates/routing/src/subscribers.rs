@@ -202,5 +202,10 @@ mod tests {
         for subscriber in list.as_slice() {
             assert_eq!(model.get(&subscriber.key), Some(&subscriber.entry));
         }
+        // Emptying the list converts it back to the smaller variants.
+        for (key, entry) in model {
+            assert_eq!(list.remove(&key), Some(entry));
+        }
+        assert!(list.is_empty());
     }
 }
