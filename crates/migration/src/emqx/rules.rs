@@ -305,7 +305,7 @@ fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
         [permission, condition, action, topic] => (permission, condition, action, topic),
         _ => return None,
     };
-    let matched = match condition.as_tuple() {
+    let applies_to = match condition.as_tuple() {
         [] if condition.is_atom("all") => principal.clone(),
         // The rule applies only if EMQX runs with this security profile. The export does not say
         // which profile is active, so assume the default, `legacy`.
@@ -323,11 +323,11 @@ fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
     let effect = if permission.is_atom("deny") { Action::Deny } else { Action::Allow };
     // Sluice cannot combine the rule's principal with a different one in its condition, and using
     // only the condition would give other clients access.
-    if effect == Action::Allow && *principal != Principal::Everybody && matched != *principal {
+    if effect == Action::Allow && *principal != Principal::Everybody && applies_to != *principal {
         return None;
     }
     let operation = operation(action)?;
-    Some((matched, Rule { action: effect, operation, filter: filter(topic)? }))
+    Some((applies_to, Rule { action: effect, operation, filter: filter(topic)? }))
 }
 
 /// Reads an action such as `publish` or `{publish, [{qos, [0, 1, 2]}, {retain, all}]}`.
