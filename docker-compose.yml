@@ -84,6 +84,11 @@ services:
       SECURITY_ALLOW_ANONYMOUS: "${SECURITY_ALLOW_ANONYMOUS:-true}"
       SECURITY_MQTT_BASIC_ENABLED: "${SECURITY_MQTT_BASIC_ENABLED:-false}"
       SECURITY_ADMIN_PASSWORD: "${SECURITY_ADMIN_PASSWORD:-}"
+      # The key for fast logins (docs/security.md). Without the secret, the first node generates one.
+      SECURITY_FAST_LOGIN_ENABLED: "${SECURITY_FAST_LOGIN_ENABLED:-true}"
+      SECURITY_FAST_LOGIN_SECRET: "${SECURITY_FAST_LOGIN_SECRET:-}"
+      SECURITY_FAST_LOGIN_KEY_FILE: /data/login.key
+    volumes: ["login-key:/data"]
 
   balancer:
     image: haproxy:3.0
@@ -155,6 +160,8 @@ services:
     ports: ["127.0.0.1:3000:3000"]
 
 volumes:
+  # Keep this volume out of the backups of the others.
+  login-key:
   kafka-1:
   kafka-2:
   kafka-3:

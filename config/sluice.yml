@@ -957,7 +957,7 @@ security:
   # refused with 0x89 (MQTT 3.x: return code 3).
   password-hashing:
     # [threads, 0 to 64, default 0] Threads that check passwords and signatures. 0 means the number
-    # of processors minus 1, but at least 1.
+    # of processors minus 1, but no more than fit into an eighth of the memory, and at least 1.
     threads: "${SECURITY_PASSWORD_HASHING_THREADS:0}"
     # [KiB, 8 to 1048576, default 19456] Memory used to hash one password. Does not affect existing
     # passwords.
@@ -965,6 +965,17 @@ security:
     # [passes, 1 to 100, default 2] Number of passes that Argon2id makes over its memory. Does not
     # affect existing passwords.
     iterations: "${SECURITY_PASSWORD_HASHING_ITERATIONS:2}"
+  # Fast logins let a whole fleet reconnect within seconds (docs/security.md).
+  fast-login:
+    # [true or false, default true] Store a keyed hash beside each client's password hash, so that
+    # logins need no Argon2id after a restart. `false` deletes the stored keyed hashes.
+    enabled: "${SECURITY_FAST_LOGIN_ENABLED:true}"
+    # [secret, default empty] The key of the keyed hashes: at least 32 random characters, the same
+    # on all nodes. If empty, Sluice uses `key-file`.
+    secret: "${SECURITY_FAST_LOGIN_SECRET:}"
+    # [text, default empty] File with the key, which Sluice creates if necessary. If empty, a single
+    # node uses `login.key` in its data folder, and a cluster has no key.
+    key-file: "${SECURITY_FAST_LOGIN_KEY_FILE:}"
   admin:
     # [text, default admin] User name of the first administrator.
     username: "${SECURITY_ADMIN_USERNAME:admin}"

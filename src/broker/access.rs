@@ -7,7 +7,7 @@ use sluice_security::{Anonymous, FirstAdministrator};
 use sluice_storage::Peers;
 use sluice_telemetry::{ListenerKind, LogFormat};
 
-use super::{BoxError, Node};
+use super::{BoxError, Node, login_key};
 use crate::config::Config;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,6 +31,7 @@ pub(super) async fn prepare(
         LogFormat::Text => print_password,
         LogFormat::Json => print_password_as_json,
     };
+    login_key::load(node.security(), config);
     node.security().prepare(show_password).await?;
     log_anonymous_access(config, node.security().is_authentication_enabled());
     Ok(())

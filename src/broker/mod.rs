@@ -11,6 +11,7 @@ mod health;
 mod import;
 mod incomplete_marker;
 mod limits;
+mod login_key;
 mod node;
 mod open_files;
 mod plan;

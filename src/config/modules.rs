@@ -22,7 +22,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> Config {
     let config = Config {
         service: service(r, memory_bytes),
         listener: listeners::read(r),
-        security: security::read(r),
+        security: security::read(r, memory_bytes),
         session: session(r, memory_bytes),
         routing: routing(r, memory_bytes),
         delivery: delivery(r),

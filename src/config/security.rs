@@ -8,7 +8,9 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use sluice_limits::{PASSWORD_HASH_KIB, PASSWORD_HASH_PASSES};
-use sluice_security::{AccountsConfig, Anonymous, HashingConfig, read_providers};
+use sluice_security::{
+    AccountsConfig, Anonymous, FastLogin, HashingConfig, LoginKey, read_providers,
+};
 use sluice_settings::Reader;
 use sluice_telemetry::ListenerKind;
 
@@ -21,7 +23,7 @@ const YEAR_S: u64 = 365 * 24 * 3600;
 /// The key that signs tokens with HS512 must be at least as long as a SHA-512 hash.
 const MIN_SIGNING_KEY_BYTES: usize = 64;
 
-pub(super) fn read(r: &mut Reader<'_>) -> sluice_security::Config {
+pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_security::Config {
     let mut listener_choices = ANONYMOUS.map(|(name, value)| (name, Some(value))).to_vec();
     // If the setting is empty, `security.allow-anonymous` applies to the listener.
     listener_choices.push(("", None));
@@ -37,23 +39,45 @@ pub(super) fn read(r: &mut Reader<'_>) -> sluice_security::Config {
         providers: read_providers(r),
         scram: r.flag("security.mqtt.scram.enabled"),
         credentials_file: r.text("security.credentials-file").map(PathBuf::from),
-        hashing: HashingConfig {
-            threads: r.number("security.password-hashing.threads", "threads", 0..=64),
-            memory_kib: r.number(
-                "security.password-hashing.memory-kib",
-                "KiB",
-                8..=PASSWORD_HASH_KIB,
-            ),
-            iterations: r.number(
-                "security.password-hashing.iterations",
-                "passes",
-                1..=PASSWORD_HASH_PASSES,
-            ),
-        },
+        hashing: hashing(r, memory_bytes),
+        fast_login: fast_login(r),
         accounts: accounts(r),
         record_unauthorized: r.flag("security.unauth-clients.enabled"),
         expired_blocks_ttl: Duration::from_secs(ttl_minutes * 60),
     }
+}
+
+fn hashing(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> HashingConfig {
+    let memory_kib = r.number("security.password-hashing.memory-kib", "KiB", 8..=PASSWORD_HASH_KIB);
+    let iterations =
+        r.number("security.password-hashing.iterations", "passes", 1..=PASSWORD_HASH_PASSES);
+    let threads = match r.number("security.password-hashing.threads", "threads", 0..=64) {
+        0 => {
+            // One processor stays free for connected clients.
+            let processors = std::thread::available_parallelism().map_or(1, usize::from) - 1;
+            let fitting = memory_bytes.map(|bytes| bytes / 8 / (u64::from(memory_kib) << 10));
+            fitting.map_or(processors, |fitting| processors.min(fitting as usize)).max(1)
+        }
+        configured => configured,
+    };
+    HashingConfig { threads, memory_kib, iterations }
+}
+
+fn fast_login(r: &mut Reader<'_>) -> FastLogin {
+    const SECRET: &str = "security.fast-login.secret";
+    const KEY_FILE: &str = "security.fast-login.key-file";
+    let (secret, file) = (r.secret(SECRET), r.text(KEY_FILE).map(PathBuf::from));
+    if !r.flag("security.fast-login.enabled") {
+        return FastLogin::Off;
+    }
+    let source = match (secret, file) {
+        (Some(text), _) => r.checked(SECRET, LoginKey::new(text.as_bytes())).map(FastLogin::Key),
+        (None, Some(path)) => {
+            r.checked(KEY_FILE, LoginKey::check_file(&path)).map(|()| FastLogin::KeyFile(path))
+        }
+        (None, None) => None,
+    };
+    source.unwrap_or(FastLogin::DefaultKeyFile)
 }
 
 fn accounts(r: &mut Reader<'_>) -> AccountsConfig {

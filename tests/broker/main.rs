@@ -32,6 +32,7 @@ mod data_folder;
 mod deployment;
 mod drain;
 mod dropped_messages;
+mod fast_login;
 mod flow_control;
 mod flow_control_settings;
 mod hibernation;

@@ -23,6 +23,7 @@ mod cluster_limits;
 mod connection;
 mod contract;
 mod fail_points;
+mod fast_login;
 mod faults;
 mod file_level_backup;
 mod health;

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Renders the Helm chart with several values, and checks the results against the Kubernetes schemas."""
 
+import base64
 import re
 import sys
 from pathlib import Path
@@ -75,10 +76,22 @@ def probes_use_https_if_the_api_does():
         assert probe["httpGet"]["scheme"] == scheme, (value, probe)
 
 
+def the_nodes_of_a_cluster_share_a_login_key():
+    def reference(values):
+        variables = {one["name"]: one for one in container(values)["env"]}
+        return variables["SECURITY_FAST_LOGIN_SECRET"]["valueFrom"]["secretKeyRef"]
+
+    secrets = {one["metadata"]["name"]: one["data"] for one in render(CLUSTER) if one["kind"] == "Secret"}
+    generated = reference(CLUSTER)
+    assert len(base64.b64decode(secrets[generated["name"]][generated["key"]])) >= 32
+    assert reference({"loginKeySecret": "own"})["name"] == "own"
+
+
 for name, values in VALUES.items():
     check(name, values)
 settings_keep_their_values()
 probes_use_https_if_the_api_does()
+the_nodes_of_a_cluster_share_a_login_key()
 try:
     render({"replicas": 3})
     sys.exit("several nodes without Kafka and Redis must be refused")

@@ -29,6 +29,9 @@ secretSettings: ""
 
 # The name of a Secret with the key `password`. By default, the chart creates one with a random password.
 adminPasswordSecret: ""
+# The name of a Secret with the key `key`: at least 32 random characters, for fast logins. By default,
+# the chart creates one for a cluster, and a single node keeps its key in its volume.
+loginKeySecret: ""
 # The name of a Secret with the key `credentials.yml`: the clients that can connect.
 credentialsSecret: ""
 # The name of a Secret of the type kubernetes.io/tls. It enables MQTT over TLS on port 8883.

@@ -228,8 +228,8 @@ pub const RULE_BYTES: usize = 1024;
 pub const EXPRESSIONS_BYTES: usize = 1024 * KB;
 /// Nesting depth of a regular expression. A credential with a deeper one is refused.
 pub const EXPRESSION_NESTING: u32 = 32;
-/// Password checks, signature checks and other CPU-intensive jobs that wait for a thread. Above
-/// this, the newest job from the address with the most waiting jobs is refused with 0x89 (v3: 3).
+/// Jobs that wait for a hashing thread. Passwords, tokens and administrators each have this limit.
+/// Above it, the newest job from the address with the most jobs is refused with 0x89 (v3: 3).
 pub const HASHING_QUEUE: usize = 4096;
 /// Timeout for each wait during authentication. A client is refused with 0x89 (v3: 3) if it waits
 /// longer for its password check, or for its turn to call the HTTP authentication service. The same
@@ -248,11 +248,8 @@ pub const HTTP_AUTH_PAUSE_MS: u64 = 1000;
 pub const JWKS_KEYS: usize = 64;
 /// Shortest interval between two requests for a JSON Web Key Set.
 pub const JWKS_REFRESH_MIN_MS: u64 = 5000;
-/// Entries in the cache of successful password checks, and in the cache of responses from the HTTP
-/// authentication service. A full cache is cleared.
+/// Entries in the cache of responses from the HTTP authentication service. A full cache is cleared.
 pub const PASSWORD_CACHE_ENTRIES: usize = 10_000;
-/// How long a successful password check is cached, as in TBMQ.
-pub const PASSWORD_CACHE_MS: u64 = 60_000;
 /// Length of a password. A longer one is treated as wrong.
 pub const PASSWORD_BYTES: usize = 4096;
 /// The maximum of `security.password-hashing.memory-kib`.

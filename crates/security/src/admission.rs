@@ -11,11 +11,12 @@ use sluice_telemetry::{Throttle, clock, metrics};
 use super::Security;
 use super::config::Anonymous;
 use super::credential::Credential;
-use super::hashing::Busy;
+use super::hashing::{Busy, Lane};
 use super::identity::{AuthError, ConnectAttempt, Grant, Identity, PeerIdentity};
 use super::providers::{AuthOutcome, BASIC};
 
 static REJECTION_LOG: Throttle = Throttle::per_minute();
+static OVERLOAD_LOG: Throttle = Throttle::per_minute();
 static REMOTE_CLIENT_LOG: Throttle = Throttle::per_minute();
 
 impl Security {
@@ -92,14 +93,17 @@ impl Security {
                 }
             }
         }
-        // The response time must not show whether a user name exists. For an unknown user, check
-        // the password against a dummy hash. Do this after trying the providers, so that it does
+        // The response time must not show whether a user name exists. For an unknown user, hash
+        // the password all the same. Do this after trying the providers, so that it does
         // not delay clients that another provider accepts.
         if is_unknown_user
             && attempt.username.is_some()
             && let Some(password) = attempt.password
         {
-            let verified = self.pool.verify_unknown_user(attempt.peer.address, password).await;
+            let verified = self
+                .pool
+                .verify_unknown_user(Lane::Passwords, attempt.peer.address, password)
+                .await;
             verified.map_err(|Busy| AuthError::busy())?;
         }
         let has_username_or_password = attempt.username.is_some() || attempt.password.is_some();
@@ -176,14 +180,26 @@ impl Security {
         self.record_rejection(attempt, &AuthError::new(ReasonCode::NotAuthorized, reason));
     }
 
+    /// Records that a client has closed its connection while [`Self::admit`] was waiting.
+    pub fn record_abandoned(&self, attempt: &ConnectAttempt<'_>) -> AuthError {
+        metrics::AUTHENTICATION_BUSY.inc();
+        let error =
+            AuthError::new(ReasonCode::ServerBusy, "the client gave up waiting for authentication");
+        self.record_rejection(attempt, &error);
+        error
+    }
+
     pub(super) fn record_rejection(&self, attempt: &ConnectAttempt<'_>, error: &AuthError) {
         if self.config.record_unauthorized {
             self.unauthorized.record(attempt, &error.detail, clock::wall_ms());
         }
         let client = attempt.client_id;
         let detail = &error.detail;
-        if let Some(suppressed) = REJECTION_LOG.ready() {
-            tracing::info!(client, detail, suppressed, "client rejected");
+        // Overload has its own throttle, so that one device with a wrong password cannot hide it.
+        let log =
+            if error.reason == ReasonCode::ServerBusy { &OVERLOAD_LOG } else { &REJECTION_LOG };
+        if let Some(suppressed) = log.ready() {
+            tracing::warn!(client, detail, suppressed, "client rejected");
         } else {
             tracing::debug!(client, detail, "client rejected");
         }

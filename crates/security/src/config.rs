@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use sluice_telemetry::ListenerKind;
 
+use super::login_key::LoginKey;
 use super::providers::ConfiguredProvider;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +24,7 @@ pub struct Config {
     /// A file with credentials that Sluice imports at each start.
     pub credentials_file: Option<PathBuf>,
     pub hashing: HashingConfig,
+    pub fast_login: FastLogin,
     pub accounts: AccountsConfig,
     /// Whether refused clients are recorded for the administrator.
     pub record_unauthorized: bool,
@@ -48,11 +50,20 @@ pub enum Anonymous {
     Refused,
 }
 
+/// Whether keyed hashes of passwords are stored, and where their key comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FastLogin {
+    Off,
+    Key(LoginKey),
+    /// A file that is created if it does not exist.
+    KeyFile(PathBuf),
+    /// A file in the data folder. A cluster has none.
+    DefaultKeyFile,
+}
+
 /// The number of hashing threads, and the Argon2 cost of new password hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HashingConfig {
-    /// The number of hashing threads. 0 means one less than the number of processors, but at least
-    /// one, so that one processor stays free for connected clients.
     pub threads: usize,
     pub memory_kib: u32,
     pub iterations: u32,
@@ -87,6 +98,7 @@ impl Default for Config {
             anonymous_by_listener: BTreeMap::new(),
             credentials_file: None,
             hashing: HashingConfig { threads: 1, memory_kib: 64, iterations: 1 },
+            fast_login: FastLogin::DefaultKeyFile,
             accounts: AccountsConfig {
                 username: "admin".into(),
                 password: None,

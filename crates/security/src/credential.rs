@@ -230,6 +230,14 @@ impl Credential {
         }
     }
 
+    /// The password hash of an `MQTT_BASIC` credential, if it has one.
+    pub(super) fn password_hash(&self) -> Option<&str> {
+        match &self.value {
+            CredentialValue::Basic(basic) => basic.password.as_deref(),
+            CredentialValue::Scram(_) | CredentialValue::Certificate(_) => None,
+        }
+    }
+
     pub(super) fn row(&self) -> Row {
         Row { table: Table::Credentials, key: Self::row_key(&self.id), value: Some(self.encode()) }
     }

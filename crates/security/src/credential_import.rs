@@ -147,7 +147,10 @@ impl Security {
             self.hash_passwords(source, &mut changes).await?;
         }
         let mut rows = Vec::new();
-        for CredentialChange { old, new, .. } in changes {
+        for CredentialChange { old, new, password, .. } in changes {
+            if !check_only && let Some(password) = password {
+                rows.extend(self.keyed_hashes.learn(&new, password.as_bytes()));
+            }
             match old {
                 None => report.created += 1,
                 Some(old) if *old == new && !check_only => {
@@ -224,7 +227,7 @@ impl Security {
         let mut hashes = Vec::new();
         for change in changes {
             if let CredentialValue::Basic(basic) = &mut change.new.value
-                && let Some(password) = change.password.take()
+                && let Some(password) = change.password.clone()
             {
                 passwords.push((password, basic.password.clone()));
                 hashes.push(&mut basic.password);

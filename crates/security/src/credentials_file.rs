@@ -1,17 +1,13 @@
-//! Imports credentials from a YAML file at every startup. An entry replaces the existing credential
-//! for the same client. All other credentials remain.
+//! Reads the credentials file.
 
 use std::path::Path;
 
 use serde::Deserialize;
 use sluice_limits::ENTITY_BYTES;
 
-use super::credential::{
-    Basic, ClientType, Credential, CredentialValue, Scram, ScramHash, default_name,
-};
+use super::credential::{Basic, ClientType, CredentialValue, Scram, ScramHash, default_name};
 use super::management::CredentialDraft;
 use super::rules::AuthRules;
-use super::{Security, SecurityError};
 
 /// Larger files are rejected, because storing their credentials would delay startup too much.
 const MAX_FILE_BYTES: u64 = 1024 * ENTITY_BYTES as u64;
@@ -48,65 +44,7 @@ enum CredentialsType {
     Scram512,
 }
 
-impl Security {
-    pub(super) async fn load_credentials_file(&self) -> Result<(), SecurityError> {
-        let Some(path) = &self.config.credentials_file else { return Ok(()) };
-        let file_error = |error: String| SecurityError(format!("{}: {error}", path.display()));
-        let entries = read(path).map_err(&file_error)?;
-        let _guard = self.writes.lock().await;
-        let count = entries.len();
-        let mut unchanged = 0;
-        for (index, entry) in entries.into_iter().enumerate() {
-            let mut draft = entry.draft();
-            let old = self.credentials.find(&draft.value.key());
-            if let Some(old) = &old
-                && self.has_same_password(&draft, old).await
-            {
-                if has_same_settings(&draft, old) {
-                    unchanged += 1;
-                    continue;
-                }
-                // Keep the stored hash. A new one would have another salt, which counts as a
-                // password change and disconnects the credential's clients on all nodes.
-                draft.password = None;
-            }
-            let stored = self.put_draft(None, draft, old).await;
-            stored.map_err(|error| file_error(format!("entry {}: {error}", index + 1)))?;
-        }
-        tracing::info!(credentials = count, unchanged, "loaded the credentials file");
-        Ok(())
-    }
-
-    /// Whether the file's entry has the password of the stored credential.
-    async fn has_same_password(&self, draft: &CredentialDraft, old: &Credential) -> bool {
-        let password = draft.password.as_deref().unwrap_or_default();
-        match &old.value {
-            CredentialValue::Basic(basic) => {
-                let Some(hash) = &basic.password else { return password.is_empty() };
-                self.pool.verify(None, hash, password.as_bytes()).await.unwrap_or(false)
-            }
-            CredentialValue::Scram(scram) => {
-                let scram = scram.clone();
-                let password = password.to_owned();
-                let check = move || scram.matches_password(&password);
-                self.pool.run(None, check).await.unwrap_or(false)
-            }
-            CredentialValue::Certificate(_) => false,
-        }
-    }
-}
-
-/// Whether the file's entry has the name, client type and rules of the stored credential.
-fn has_same_settings(draft: &CredentialDraft, old: &Credential) -> bool {
-    let has_same_rules = match (&draft.value, &old.value) {
-        (CredentialValue::Basic(new), CredentialValue::Basic(basic)) => new.rules == basic.rules,
-        (CredentialValue::Scram(new), CredentialValue::Scram(scram)) => new.rules == scram.rules,
-        _ => false,
-    };
-    has_same_rules && old.client_type == draft.client_type && old.name == draft.name.trim()
-}
-
-fn read(path: &Path) -> Result<Vec<FileEntry>, String> {
+pub(super) fn read(path: &Path) -> Result<Vec<CredentialDraft>, String> {
     let size = std::fs::metadata(path).map_err(|error| error.to_string())?.len();
     if size > MAX_FILE_BYTES {
         return Err(format!("the file is larger than {MAX_FILE_BYTES} bytes"));
@@ -114,7 +52,7 @@ fn read(path: &Path) -> Result<Vec<FileEntry>, String> {
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
     let file: CredentialsFile =
         serde_yaml_ng::from_str(&text).map_err(|error| error.to_string())?;
-    Ok(file.credentials)
+    Ok(file.credentials.into_iter().map(FileEntry::draft).collect())
 }
 
 impl FileEntry {

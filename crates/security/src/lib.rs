@@ -7,7 +7,7 @@
 //! change through this crate. Administrators log in here and receive tokens.
 //!
 //! Passwords, tokens and keys never appear in log lines or metrics, and stored secrets are never
-//! sent in a response, except as part of a backup. Passwords are never hashed on a network thread
+//! sent in a response, except as part of a backup. Slow password hashes never run on a network thread
 //! (a Tokio worker that serves connections). The session, not this crate, exchanges packets with
 //! the client.
 //!
@@ -17,16 +17,20 @@ mod access_explanation;
 mod accounts;
 mod admission;
 mod blocked;
+mod client_passwords;
 mod config;
 mod credential;
 mod credential_import;
 mod credential_store;
 mod credentials_file;
+mod credentials_file_sync;
 mod durable_put;
 mod enhanced;
 mod hashing;
 mod identity;
 mod imported_hashes;
+mod keyed_hashes;
+mod login_key;
 mod management;
 #[cfg(test)]
 mod management_tests;
@@ -56,14 +60,16 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use accounts::Accounts;
 use blocked::BlockList;
 use credential_store::CredentialStore;
+use credentials_file_sync::Fingerprint;
 use hashing::HashingPool;
+use keyed_hashes::KeyedHashes;
 use provider_selection::ProviderSelection;
 use unauthorized::UnauthorizedClients;
 
 pub use access_explanation::{AccessDecision, AccessQuery};
 pub use accounts::{Account, Role, Tokens};
 pub use blocked::{Block, BlockType, MatchTarget};
-pub use config::{AccountsConfig, Anonymous, Config, HashingConfig};
+pub use config::{AccountsConfig, Anonymous, Config, FastLogin, HashingConfig};
 pub use credential::{
     Basic, Certificate, ClientType, Credential, CredentialKey, CredentialValue, Scram, ScramHash,
 };
@@ -72,6 +78,7 @@ pub use identity::{
     AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, owner_of_certificate,
     owner_of_user,
 };
+pub use login_key::LoginKey;
 pub use management::{CredentialDraft, FirstAdministrator, ManageError};
 pub use provider_selection::{EnabledProviders, ProviderState};
 pub use providers::{ConfiguredProvider, provider_settings, read_providers};
@@ -88,6 +95,8 @@ pub struct Security {
     tables: Arc<dyn TableStore>,
     pool: HashingPool,
     credentials: Arc<CredentialStore>,
+    keyed_hashes: Arc<KeyedHashes>,
+    fingerprint: Arc<Fingerprint>,
     blocked: Arc<BlockList>,
     accounts: Arc<Accounts>,
     providers: Arc<ProviderSelection>,
@@ -103,12 +112,16 @@ pub struct Security {
 struct SettingsObserver {
     accounts: Arc<Accounts>,
     providers: Arc<ProviderSelection>,
+    keyed_hashes: Arc<KeyedHashes>,
+    fingerprint: Arc<Fingerprint>,
     /// The observer for settings that belong to other crates.
     others: Arc<dyn TableObserver>,
 }
 
 impl SettingsObserver {
     fn set(&self, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
+        self.keyed_hashes.set(key, value);
+        self.fingerprint.set(key, value);
         self.accounts.set(key, value).and(self.providers.set(key, value))
     }
 }
@@ -135,6 +148,8 @@ impl Security {
         Arc::new(Self {
             pool: HashingPool::new(&config.hashing),
             credentials: Arc::default(),
+            keyed_hashes: Arc::new(KeyedHashes::new()),
+            fingerprint: Arc::default(),
             blocked: Arc::default(),
             accounts: Arc::default(),
             providers: Arc::new(providers),
@@ -160,9 +175,13 @@ impl Security {
             collect(self.credentials.load(value));
         })?;
         self.tables.load(Table::Blocked, &mut |_, _, value| collect(self.blocked.load(value)))?;
-        let accounts = Arc::clone(&self.accounts);
-        let providers = Arc::clone(&self.providers);
-        let settings = SettingsObserver { accounts, providers, others };
+        let settings = SettingsObserver {
+            accounts: Arc::clone(&self.accounts),
+            providers: Arc::clone(&self.providers),
+            keyed_hashes: Arc::clone(&self.keyed_hashes),
+            fingerprint: Arc::clone(&self.fingerprint),
+            others,
+        };
         self.tables.load(Table::Settings, &mut |position, key, value| {
             collect(settings.set(key, Some(value)));
             let [key, value] = [key, value].map(Bytes::copy_from_slice);

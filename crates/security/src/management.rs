@@ -16,7 +16,8 @@ use super::credential::{
     ClientType, Credential, CredentialKey, CredentialValue, Scram, new_id, random,
 };
 use super::durable_put::put_durably;
-use super::hashing::Busy;
+use super::hashing::{Busy, Lane};
+use super::keyed_hashes;
 use super::unauthorized::UnauthorizedClient;
 
 /// Characters of generated passwords, without those that look similar. `3` occurs twice, to pad the
@@ -52,6 +53,7 @@ impl From<Busy> for ManageError {
 }
 
 /// A request to create or change a credential.
+#[derive(Clone)]
 pub struct CredentialDraft {
     /// The credential to change. `None`: create a new one.
     pub id: Option<String>,
@@ -114,8 +116,8 @@ impl Security {
         let mut credential =
             self.checked_credential(old.as_deref(), &name, client_type, value).await?;
         let old = old.as_deref().map(|old| &old.value);
-        self.set_password(address, &mut credential.value, password, old).await?;
-        self.put_credential(credential).await
+        self.set_password(address, &mut credential.value, password.clone(), old).await?;
+        self.put_credential(credential, password.as_deref()).await
     }
 
     /// Builds and validates the new or changed credential, without storing it. Callers do this
@@ -138,7 +140,11 @@ impl Security {
         // that compiles them retains several megabytes, so use the few threads of the hashing pool
         // rather than `spawn_blocking`.
         let check = move || credential.invalid_reason().map_or(Ok(credential), Err);
-        let credential = self.pool.run(None, check).await?.map_err(ManageError::Invalid)?;
+        let credential = self
+            .pool
+            .run(Lane::Administration, None, check)
+            .await?
+            .map_err(ManageError::Invalid)?;
         self.check_conflicts(&credential)?;
         Ok(credential)
     }
@@ -193,7 +199,7 @@ impl Security {
                         check_password_length(&password)?;
                         let scram_without_keys = scram.clone();
                         let derive_keys = move || scram_without_keys.with_password(&password);
-                        *scram = self.pool.run(address, derive_keys).await?;
+                        *scram = self.pool.run(Lane::Administration, address, derive_keys).await?;
                     }
                     // The caller has supplied the derived keys instead of a password.
                     (None, _) if !scram.stored_key.is_empty() => {}
@@ -214,8 +220,12 @@ impl Security {
         Ok(self.pool.hash(address, password.as_bytes()).await?)
     }
 
-    async fn put_credential(&self, new: Credential) -> Result<Arc<Credential>, ManageError> {
-        self.store(vec![new.row()]).await?;
+    async fn put_credential(
+        &self,
+        new: Credential,
+        password: Option<&str>,
+    ) -> Result<Arc<Credential>, ManageError> {
+        self.store(self.credential_rows(&new, password)).await?;
         self.apply_credential_changes().await;
         Ok(Arc::new(new))
     }
@@ -228,7 +238,8 @@ impl Security {
         let _guard = self.writes.lock().await;
         self.credentials.get(id).ok_or(ManageError::NotFound)?;
         let key = Credential::row_key(id);
-        self.store(vec![Row { table: Table::Credentials, key, value: None }]).await?;
+        let row = Row { table: Table::Credentials, key, value: None };
+        self.store(vec![row, keyed_hashes::tombstone(id)]).await?;
         self.apply_credential_changes().await;
         Ok(())
     }
@@ -252,12 +263,12 @@ impl Security {
         };
         if let Some(hash) = &basic.password {
             let password = current.unwrap_or_default().as_bytes();
-            if !self.pool.verify(address, hash, password).await? {
+            if !self.pool.verify(Lane::Administration, address, hash, password).await? {
                 return Err(ManageError::Invalid("the current password is wrong".into()));
             }
         }
         basic.password = Some(self.hash(address, new).await?);
-        self.put_credential(changed).await
+        self.put_credential(changed, Some(new)).await
     }
 }
 
@@ -339,10 +350,16 @@ impl Security {
             return Err(ManageError::TooManyLogins);
         }
         let Some(account) = self.accounts.get(username) else {
-            self.pool.verify_unknown_user(address, password.as_bytes()).await?;
+            self.pool
+                .verify_unknown_user(Lane::Administration, address, password.as_bytes())
+                .await?;
             return Err(ManageError::WrongPassword);
         };
-        if !self.pool.verify(address, &account.password, password.as_bytes()).await? {
+        if !self
+            .pool
+            .verify(Lane::Administration, address, &account.password, password.as_bytes())
+            .await?
+        {
             return Err(ManageError::WrongPassword);
         }
         self.accounts.login_succeeded(username, address);
@@ -452,6 +469,7 @@ impl Security {
                 .map_err(security_error)?;
         }
         self.ensure_administrator(show).await.map_err(security_error)?;
+        self.delete_unused_keyed_hashes().await.map_err(security_error)?;
         self.load_credentials_file().await
     }
 
@@ -464,7 +482,9 @@ impl Security {
         if let Some(password) = &accounts.password {
             let is_unchanged = match self.accounts.get(&username) {
                 Some(known) if known.role == role => {
-                    self.pool.verify(None, &known.password, password.as_bytes()).await?
+                    self.pool
+                        .verify(Lane::Administration, None, &known.password, password.as_bytes())
+                        .await?
                 }
                 Some(_) | None => false,
             };

@@ -32,6 +32,9 @@ const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
 /// cause it.
 const HIGH_WRITE_RATE_WARNING: &str = "write rate is too high to replay all recent writes";
 
+/// This warning is always allowed, too: a test sees the refusal in the CONNACK.
+const REFUSED_LOGIN_WARNING: &str = "client rejected";
+
 /// Options for starting a broker process. The process inherits only `PATH` from the environment.
 #[derive(Clone, Default)]
 pub(crate) struct Start {
@@ -265,6 +268,12 @@ impl Broker {
         *self = next;
     }
 
+    /// Changes a setting for the following starts.
+    #[allow(dead_code, reason = "not every test binary uses it")]
+    pub(crate) fn change_setting(&mut self, name: &str, value: impl ToString) {
+        self.start.environment.push((name.to_owned(), value.to_string()));
+    }
+
     /// Starts the stopped broker, and kills it after a while, perhaps before it is ready.
     #[allow(dead_code, reason = "not every test binary uses it")]
     pub(crate) fn start_and_kill(&mut self, after: Duration) {
@@ -451,6 +460,7 @@ impl Broker {
                 line.split_whitespace().take(4).any(|word| matches!(word, "WARN" | "ERROR"));
             let panicked = line.contains("panicked at");
             let allowed = line.contains(HIGH_WRITE_RATE_WARNING)
+                || line.contains(REFUSED_LOGIN_WARNING)
                 || self.start.allowed.iter().any(|text| line.contains(text));
             (level || panicked) && !allowed
         };
@@ -489,6 +499,7 @@ fn cluster_settings(start: &Start, folder: &TempDir) -> Vec<(String, String)> {
         settings.push(("STORAGE_TYPE".into(), "cluster".into()));
         settings.push(("TB_KAFKA_PREFIX".into(), prefix.clone()));
         settings.push(("CACHE_PREFIX".into(), prefix));
+        settings.push(("SECURITY_FAST_LOGIN_SECRET".into(), "k".repeat(32)));
         if !start.default_timeouts {
             settings.extend(LONG_CLUSTER_TIMEOUTS.map(|(name, value)| (name.into(), value.into())));
         }

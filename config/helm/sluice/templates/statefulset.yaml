@@ -38,6 +38,13 @@ spec:
                 secretKeyRef:
                   name: {{ .Values.adminPasswordSecret | default (printf "%s-admin" (include "sluice.name" .)) }}
                   key: password
+            {{- if or .Values.cluster.enabled .Values.loginKeySecret }}
+            - name: SECURITY_FAST_LOGIN_SECRET
+              valueFrom:
+                secretKeyRef:
+                  name: {{ .Values.loginKeySecret | default (printf "%s-login-key" (include "sluice.name" .)) }}
+                  key: key
+            {{- end }}
             {{- if .Values.cluster.enabled }}
             - {name: STORAGE_TYPE, value: cluster}
             - {name: TB_KAFKA_SERVERS, value: {{ .Values.cluster.kafka | quote }}}

@@ -42,32 +42,25 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
         username.map(CredentialKey::Username),
         Some(CredentialKey::ClientId(client_id)),
     ];
-    let address = attempt.peer.address;
-    let mut has_credential = false;
-    for key in keys.into_iter().flatten() {
-        let Some(credential) = security.credentials.find(&key) else { continue };
-        let CredentialValue::Basic(basic) = &credential.value else { continue };
-        has_credential = true;
-        let is_correct = match (&basic.password, attempt.password) {
-            (None, _) => true,
-            (Some(_), None) => false,
-            (Some(hash), Some(password)) => security.pool.verify(address, hash, password).await?,
+    let candidates: Vec<_> =
+        keys.iter().flatten().filter_map(|key| security.credentials.find(key)).collect();
+    if candidates.is_empty() {
+        // If no other provider accepts the client, `admission.rs` hashes the password, so that the
+        // response time does not show which users exist.
+        return Ok(AuthOutcome::Skipped("no credential for this client ID or user name".into()));
+    }
+    let found = security.first_with_password(attempt.peer.address, &candidates, attempt.password);
+    if let Some(credential) = found.await?
+        && let CredentialValue::Basic(basic) = &credential.value
+    {
+        let username = basic.username.as_ref();
+        let identity = Identity {
+            client_type: credential.client_type,
+            rules: basic.rules.clone(),
+            owner: Some(username.map_or(OWNER_CLIENT_ID.into(), |name| owner_of_user(name))),
+            ..Identity::from_attempt(attempt)
         };
-        if is_correct {
-            let username = basic.username.as_ref();
-            let identity = Identity {
-                client_type: credential.client_type,
-                rules: basic.rules.clone(),
-                owner: Some(username.map_or(OWNER_CLIENT_ID.into(), |name| owner_of_user(name))),
-                ..Identity::from_attempt(attempt)
-            };
-            return Ok(AuthOutcome::Success(Box::new(identity), Some(credential)));
-        }
+        return Ok(AuthOutcome::Success(Box::new(identity), Some(Arc::clone(credential))));
     }
-    if has_credential {
-        return Ok(AuthOutcome::Failure("wrong password".into()));
-    }
-    // If no other provider accepts the client, `admission.rs` checks the password against a dummy
-    // hash, so that the response time does not show which users exist.
-    Ok(AuthOutcome::Skipped("no credential for this client ID or user name".into()))
+    Ok(AuthOutcome::Failure("wrong password".into()))
 }

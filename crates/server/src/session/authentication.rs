@@ -12,11 +12,15 @@ use sluice_security::{
     AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, ScramExchange, Security,
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::conn::{Conn, EndReason};
 use super::handshake_stream::{HandshakeStream, NoPacket};
 use super::incoming::{Evicted, PeerInfo};
+
+/// A client that closes only its sending side after CONNECT still gets a CONNACK that is ready
+/// within this time.
+const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 const NO_METHOD: DecodeError =
     DecodeError::protocol("AUTH without an authentication method in CONNECT (MQTT-4.12.0-7)");
@@ -86,7 +90,13 @@ where
         // Dropping `evicted` releases the handshake permit (`listener.max_handshakes`).
         // Otherwise, slow password checks would keep other clients from connecting.
         drop(evicted);
+        let started = Instant::now();
         let grant = security.admit(attempt).await?;
+        // A client that has given up may have reconnected already. This attempt would take over its
+        // session, and then publish the Will.
+        if started.elapsed() > HALF_CLOSE_GRACE && stream.is_abandoned().await {
+            return Err(security.record_abandoned(attempt).into());
+        }
         return Ok(Authenticated { grant, ..Authenticated::default() });
     };
     // SCRAM has exactly one challenge and one response.

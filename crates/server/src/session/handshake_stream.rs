@@ -58,6 +58,15 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
         }
     }
 
+    /// Whether the client has closed the connection without having sent anything after CONNECT.
+    pub(super) async fn is_abandoned(&mut self) -> bool {
+        if !self.buffer.unread().is_empty() {
+            return false;
+        }
+        let read = timeout(Duration::ZERO, self.buffer.fill(&mut self.read, 0)).await;
+        matches!(read, Ok(Ok(0) | Err(_)))
+    }
+
     /// Sends the last packet, if there is one, and closes the stream, including its WebSocket or
     /// TLS layer, which has a closing handshake of its own.
     pub(super) async fn close(&mut self, last: Option<Vec<u8>>) {

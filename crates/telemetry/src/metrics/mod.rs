@@ -104,6 +104,10 @@ catalogue! {
     "Clients that were refused because too many clients were waiting for authentication, or \
      because they waited for too long." =>
         Counter AUTHENTICATION_BUSY;
+    "passwordHashes_total",
+    "Password hashes, such as Argon2id, that were computed to check or store a password. A fast \
+     login needs none." =>
+        Counter PASSWORD_HASHES;
     "blockedClients_refused_total",
     "Connections that were refused or closed because the client is blocked." =>
         Counter BLOCKED_REFUSED;

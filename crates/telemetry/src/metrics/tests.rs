@@ -197,6 +197,7 @@ const SECTIONS: [(&str, &[&str]); 9] = [
         &[
             "authentications_total",
             "authenticationsBusy_total",
+            "passwordHashes_total",
             "authorizationDenied_total",
             "blockedClients_refused_total",
             "mqttClientCredentials",

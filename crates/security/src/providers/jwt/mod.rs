@@ -22,7 +22,7 @@ use sluice_telemetry::clock;
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
 use crate::Security;
 use crate::credential::ClientType;
-use crate::hashing::Busy;
+use crate::hashing::{Busy, Lane};
 use crate::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
 use crate::raw_value_key;
 use crate::rules::AuthRules;
@@ -176,12 +176,13 @@ impl JwtAuthenticator {
             move || verifier.verify(&keys, &token, &client_id, username.as_deref())
         };
         let address = attempt.peer.address;
-        let mut verified = security.pool.run(address, verify(Arc::clone(&jwks_keys))).await?;
+        let mut verified =
+            security.pool.run(Lane::Tokens, address, verify(Arc::clone(&jwks_keys))).await?;
         if verified.is_err()
             && let Some(set) = &self.key_set
             && let Some(keys) = set.newer_keys_for(token, &jwks_keys).await
         {
-            verified = security.pool.run(address, verify(keys)).await?;
+            verified = security.pool.run(Lane::Tokens, address, verify(keys)).await?;
         }
         Ok(match verified {
             Ok(mut identity) => {

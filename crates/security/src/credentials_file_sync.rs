@@ -1,0 +1,187 @@
+//! Applies the credentials file at every startup. An entry replaces the existing credential for the
+//! same client. All other credentials remain.
+//!
+//! Comparing each password with its stored hash would take minutes for a fleet. So the settings
+//! table has a *fingerprint*: one Argon2 hash of all the file's passwords and their stored hashes.
+//! If it matches, neither have changed. It needs no login key, and to crack it, one has to guess
+//! all passwords at once.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use ring::digest;
+use sluice_storage::{Row, Table};
+use tokio::time::Instant;
+
+use super::credential::{Credential, CredentialValue, decode, encode};
+use super::hashing::{Busy, Lane};
+use super::keyed_hashes::Lookup;
+use super::management::{CredentialDraft, ManageError};
+use super::{Security, SecurityError, credentials_file};
+
+const FINGERPRINT_KEY: &[u8] = b"credentials-file";
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The stored fingerprint.
+#[derive(Default)]
+pub(super) struct Fingerprint(Mutex<Option<String>>);
+
+impl Fingerprint {
+    /// Applies a row of the settings table. Ignores rows that belong to other components.
+    pub(super) fn set(&self, key: &[u8], value: Option<&[u8]>) {
+        if key == FINGERPRINT_KEY {
+            *self.0.lock() = value.and_then(|value| decode(value, "fingerprint").ok());
+        }
+    }
+}
+
+/// An entry of the file.
+struct Entry {
+    /// Its place in the file, from 1.
+    number: usize,
+    draft: CredentialDraft,
+    /// A version of the stored credential that is known to have the entry's password.
+    verified: Option<Arc<Credential>>,
+}
+
+impl Entry {
+    fn password(&self) -> &str {
+        self.draft.password.as_deref().unwrap_or_default()
+    }
+}
+
+impl Security {
+    pub(super) async fn load_credentials_file(&self) -> Result<(), SecurityError> {
+        let Some(path) = &self.config.credentials_file else { return Ok(()) };
+        let file_error = |error: String| SecurityError(format!("{}: {error}", path.display()));
+        let manage_error = |error: ManageError| file_error(error.to_string());
+        let mut entries = last_for_each_client(credentials_file::read(path).map_err(file_error)?);
+        let _guard = self.writes.lock().await;
+        let is_verified = self.verify_by_fingerprint(&mut entries).await.map_err(manage_error)?;
+        let credentials = entries.len();
+        let mut unchanged = 0;
+        let mut reported = Instant::now();
+        for (done, entry) in entries.iter_mut().enumerate() {
+            if reported.elapsed() >= PROGRESS_INTERVAL {
+                tracing::info!(done, credentials, "storing the entries of the credentials file");
+                reported = Instant::now();
+            }
+            match self.apply_entry(entry).await {
+                Ok(is_changed) => unchanged += usize::from(!is_changed),
+                Err(error) => return Err(file_error(format!("entry {}: {error}", entry.number))),
+            }
+        }
+        if !is_verified {
+            self.store_fingerprint(&entries).await.map_err(manage_error)?;
+        }
+        tracing::info!(credentials, unchanged, "loaded the credentials file");
+        Ok(())
+    }
+
+    /// If the fingerprint matches, marks all entries as verified, and returns `true`.
+    async fn verify_by_fingerprint(&self, entries: &mut [Entry]) -> Result<bool, ManageError> {
+        let Some(fingerprint) = self.fingerprint.0.lock().clone() else { return Ok(false) };
+        let stored = entries.iter().map(|entry| self.credentials.find(&entry.draft.value.key()));
+        let Some(stored) = stored.collect::<Option<Vec<_>>>() else { return Ok(false) };
+        let digest = digest_of(entries.iter().map(Entry::password).zip(&stored));
+        if !self.pool.verify(Lane::Administration, None, &fingerprint, digest.as_ref()).await? {
+            return Ok(false);
+        }
+        // Keyed hashes are missing if the login key is new, for example after a restore.
+        let mut rows = Vec::new();
+        for (entry, credential) in entries.iter_mut().zip(stored) {
+            rows.extend(self.keyed_hashes.learn(&credential, entry.password().as_bytes()));
+            entry.verified = Some(credential);
+        }
+        self.store_keyed_hashes(&rows).await?;
+        Ok(true)
+    }
+
+    async fn store_fingerprint(&self, entries: &[Entry]) -> Result<(), ManageError> {
+        let pairs =
+            entries.iter().filter_map(|entry| Some((entry.password(), entry.verified.as_ref()?)));
+        let digest = digest_of(pairs);
+        let value = Some(encode(&self.pool.hash(None, digest.as_ref()).await?));
+        let key = Bytes::from_static(FINGERPRINT_KEY);
+        self.store(vec![Row { table: Table::Settings, key, value }]).await
+    }
+
+    /// Makes the stored credential agree with the entry, and marks the entry as verified. Returns
+    /// whether the credential has changed.
+    async fn apply_entry(&self, entry: &mut Entry) -> Result<bool, ManageError> {
+        let mut draft = entry.draft.clone();
+        let old = self.credentials.find(&draft.value.key());
+        if let Some(old) = &old
+            && (entry.verified.as_ref() == Some(old)
+                || self.has_password(old, entry.password()).await?)
+        {
+            let row = self.keyed_hashes.learn(old, entry.password().as_bytes());
+            self.store_keyed_hashes(row.as_slice()).await?;
+            if has_same_settings(&draft, old) {
+                entry.verified = Some(Arc::clone(old));
+                return Ok(false);
+            }
+            // Keep the stored hash. A new one would have another salt, which counts as a password
+            // change and disconnects the credential's clients on all nodes.
+            draft.password = None;
+        }
+        entry.verified = Some(self.put_draft(None, draft, old).await?);
+        Ok(true)
+    }
+
+    async fn has_password(&self, credential: &Credential, password: &str) -> Result<bool, Busy> {
+        let lane = Lane::Administration;
+        if let CredentialValue::Scram(scram) = &credential.value {
+            let (scram, password) = (scram.clone(), password.to_owned());
+            return self.pool.run(lane, None, move || scram.matches_password(&password)).await;
+        }
+        let Some(hash) = credential.password_hash() else { return Ok(password.is_empty()) };
+        match self.keyed_hashes.look_up(credential, password.as_bytes()) {
+            Lookup::Same => Ok(true),
+            Lookup::Different => Ok(false),
+            Lookup::Unknown => self.pool.verify(lane, None, hash, password.as_bytes()).await,
+        }
+    }
+}
+
+/// Leaves out the entries that a later one would replace, which would happen again at each start.
+fn last_for_each_client(drafts: Vec<CredentialDraft>) -> Vec<Entry> {
+    let mut seen = HashSet::new();
+    let last =
+        drafts.into_iter().enumerate().rev().filter(|(_, draft)| seen.insert(draft.value.key()));
+    let mut entries: Vec<Entry> =
+        last.map(|(index, draft)| Entry { number: index + 1, draft, verified: None }).collect();
+    entries.reverse();
+    entries
+}
+
+/// Combines plain passwords, each with the hash or key that its credential stores.
+fn digest_of<'a>(pairs: impl Iterator<Item = (&'a str, &'a Arc<Credential>)>) -> digest::Digest {
+    let mut context = digest::Context::new(&digest::SHA256);
+    for (password, credential) in pairs {
+        let stored = match &credential.value {
+            CredentialValue::Scram(scram) => &scram.stored_key,
+            CredentialValue::Basic(_) | CredentialValue::Certificate(_) => {
+                credential.password_hash().unwrap_or_default().as_bytes()
+            }
+        };
+        for part in [password.as_bytes(), stored] {
+            context.update(&(part.len() as u64).to_be_bytes());
+            context.update(part);
+        }
+    }
+    context.finish()
+}
+
+/// Whether the file's entry has the name, client type and rules of the stored credential.
+fn has_same_settings(draft: &CredentialDraft, old: &Credential) -> bool {
+    let has_same_rules = match (&draft.value, &old.value) {
+        (CredentialValue::Basic(new), CredentialValue::Basic(basic)) => new.rules == basic.rules,
+        (CredentialValue::Scram(new), CredentialValue::Scram(scram)) => new.rules == scram.rules,
+        _ => false,
+    };
+    has_same_rules && old.client_type == draft.client_type && old.name == draft.name.trim()
+}

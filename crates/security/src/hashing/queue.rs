@@ -1,0 +1,167 @@
+//! Decides which job runs next.
+//!
+//! The [`Lane`]s that have jobs get equal shares of the threads' time. Within a lane, IP addresses
+//! take turns. So neither one address nor a whole fleet can keep the others out.
+
+use std::collections::{HashMap, VecDeque};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use sluice_limits as limits;
+
+/// The purpose of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// The logins and requests of administrators.
+    Administration,
+    /// The signatures of clients' tokens.
+    Tokens,
+    /// The passwords of clients.
+    Passwords,
+}
+
+impl Lane {
+    const ALL: [Lane; 3] = [Lane::Administration, Lane::Tokens, Lane::Passwords];
+}
+
+/// The requester's IP address. All addresses of an IPv6 /64 network count as a single source, and
+/// so do all requesters without an address.
+pub(crate) type JobSource = Option<IpAddr>;
+
+pub(super) struct JobQueue<J> {
+    lanes: [LaneQueue<J>; Lane::ALL.len()],
+    /// The time that the lane of the latest job had used when that job started. A lane that was
+    /// idle continues from here, so that it cannot save up time.
+    virtual_time: Duration,
+}
+
+struct LaneQueue<J> {
+    /// The sources that have jobs, in round-robin order.
+    round_robin: VecDeque<JobSource>,
+    /// None of these lists is empty.
+    jobs: HashMap<JobSource, VecDeque<J>, ahash::RandomState>,
+    len: usize,
+    used: Duration,
+}
+
+impl<J> JobQueue<J> {
+    pub(super) fn new() -> Self {
+        Self { lanes: Lane::ALL.map(|_| LaneQueue::new()), virtual_time: Duration::ZERO }
+    }
+
+    /// Adds a job. If its lane is full, drops the newest job of the source with the most jobs,
+    /// which may be this job.
+    pub(super) fn push(&mut self, lane: Lane, source: JobSource, job: J) {
+        let lane = &mut self.lanes[lane as usize];
+        lane.used = lane.used.max(self.virtual_time);
+        lane.push(source.map(limits::source_of), job);
+    }
+
+    /// Takes the next job. Report its duration with [`Self::charge`].
+    pub(super) fn pop(&mut self) -> Option<(Lane, J)> {
+        let waiting = Lane::ALL.into_iter().zip(&mut self.lanes).filter(|(_, queue)| queue.len > 0);
+        let (lane, queue) = waiting.min_by_key(|(_, queue)| queue.used)?;
+        self.virtual_time = queue.used;
+        Some((lane, queue.pop()?))
+    }
+
+    pub(super) fn charge(&mut self, lane: Lane, time: Duration) {
+        self.lanes[lane as usize].used += time;
+    }
+}
+
+impl<J> LaneQueue<J> {
+    fn new() -> Self {
+        let (round_robin, jobs) = Default::default();
+        Self { round_robin, jobs, len: 0, used: Duration::ZERO }
+    }
+
+    fn push(&mut self, source: JobSource, job: J) {
+        if self.len >= limits::HASHING_QUEUE {
+            let with_job = self.jobs.get(&source).map_or(0, VecDeque::len) + 1;
+            let longest = self.jobs.values_mut().max_by_key(|jobs| jobs.len());
+            let Some(longer) = longest.filter(|jobs| jobs.len() > with_job) else { return };
+            longer.pop_back();
+            self.len -= 1;
+        }
+        let jobs = self.jobs.entry(source).or_default();
+        if jobs.is_empty() {
+            self.round_robin.push_back(source);
+        }
+        jobs.push_back(job);
+        self.len += 1;
+    }
+
+    fn pop(&mut self) -> Option<J> {
+        let source = self.round_robin.pop_front()?;
+        let jobs = self.jobs.get_mut(&source)?;
+        let job = jobs.pop_front();
+        if jobs.is_empty() {
+            self.jobs.remove(&source);
+        } else {
+            self.round_robin.push_back(source);
+        }
+        self.len -= 1;
+        job
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(number: usize) -> JobSource {
+        Some(IpAddr::from((number as u32).to_be_bytes()))
+    }
+
+    fn drain<J>(mut queue: JobQueue<J>) -> Vec<J> {
+        std::iter::from_fn(|| queue.pop()).map(|(_, job)| job).collect()
+    }
+
+    #[test]
+    fn addresses_take_turns_and_the_busiest_one_loses_jobs() {
+        let mut queue = JobQueue::new();
+        for number in std::iter::repeat_n(1, limits::HASHING_QUEUE + 1).chain([2, 3]) {
+            queue.push(Lane::Passwords, address(number), number);
+        }
+        let jobs = drain(queue);
+        assert_eq!(jobs.len(), limits::HASHING_QUEUE);
+        assert_eq!(jobs[..4], [1, 2, 3, 1]);
+    }
+
+    #[test]
+    fn addresses_in_one_ipv6_network_count_as_one_source() {
+        let mut queue = JobQueue::new();
+        for address in ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"] {
+            queue.push(Lane::Passwords, address.parse().ok(), address);
+        }
+        assert_eq!(drain(queue), ["2001:db8::1", "2001:db8:0:1::1", "2001:db8::2"]);
+    }
+
+    #[test]
+    fn an_administrator_does_not_wait_for_a_fleet() {
+        let mut queue = JobQueue::new();
+        for number in 0..2 * limits::HASHING_QUEUE {
+            queue.push(Lane::Passwords, address(number), "device");
+        }
+        queue.push(Lane::Administration, address(0), "administrator");
+        let jobs = drain(queue);
+        assert_eq!((jobs[0], jobs.len()), ("administrator", limits::HASHING_QUEUE + 1));
+    }
+
+    #[test]
+    fn lanes_get_equal_time_and_cannot_save_it_up() {
+        let mut queue = JobQueue::new();
+        let mut run = |added: Lane, cost_ms: u64, jobs: usize| {
+            (0..1000).for_each(|_| queue.push(added, None, Duration::from_millis(cost_ms)));
+            let run_next = |_| {
+                let (lane, cost) = queue.pop().expect("the queue has jobs");
+                queue.charge(lane, cost);
+                lane
+            };
+            (0..jobs).map(run_next).filter(|lane| *lane == Lane::Passwords).count()
+        };
+        assert_eq!(run(Lane::Passwords, 20, 100), 100);
+        assert_eq!(run(Lane::Tokens, 1, 20 + 10 * 21), 10);
+    }
+}
