@@ -1,24 +1,37 @@
 //! A marker row in the settings table, which exists while an import or a cluster restore is
-//! incomplete. Nodes refuse to start if they find it, because clients would find their sessions
-//! without their messages.
+//! incomplete. After an incomplete restore, nodes refuse to start, because clients would find their
+//! sessions without their messages. An incomplete import leaves no such sessions.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::{Position, Row, Table, TableObserver};
+use sluice_storage::{Durability, Position, Row, Table, TableObserver, TableStore, WarnOnFailure};
 
 const KEY: &[u8] = b"incomplete-restore";
 /// The value of the row during an import. During a restore, it is empty.
 const IMPORT: &[u8] = b"import";
 
 /// The command that stored the marker and did not finish.
-#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IncompleteCommand {
-    #[error("a restore is incomplete: repeat `sluice restore` with --overwrite")]
     Restore,
-    #[error("an import is incomplete: repeat `sluice import`")]
     Import,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("a restore is incomplete: repeat `sluice restore` with --overwrite")]
+pub(super) struct IncompleteRestore;
+
+/// Continues with the part that an import has stored. This deletes the marker, which would let the
+/// next import replace sessions without `--overwrite`, although clients have used them since.
+pub(super) fn accept_incomplete_import(tables: &dyn TableStore) {
+    tracing::warn!(
+        "an import is incomplete, so some users, retained messages or sessions are missing; to \
+         import them, stop Sluice and repeat `sluice import` with --overwrite"
+    );
+    let callback = Arc::new(WarnOnFailure("the end of an incomplete import"));
+    tables.put(vec![IncompleteMarker::deletion()], Durability::Durable, callback, 0);
 }
 
 /// Looks for the marker while a node loads the settings table. Passes all other rows to `others`.

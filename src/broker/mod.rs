@@ -35,11 +35,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::admin::{Admin, Api, HttpSocket, Info, MeasuredStorage};
 use crate::config::{Config, EngineKind};
 use deadline::ShutdownDeadline;
+use incomplete_marker::{IncompleteCommand, IncompleteRestore, accept_incomplete_import};
 use startup::Startup;
 use storage::StorageEngine;
 
 pub use folder_owner::{FolderOwner, as_folder_owner};
-pub use import::{import, restore_cluster};
+pub use import::{IncompleteImport, import, restore_cluster};
 pub use node::{LoadedNode, Node};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -144,15 +145,20 @@ impl Broker {
         let startup = Startup::begin(&http, &config.admin, info.clone())?;
         let (engine, stores) = StorageEngine::open(&config, startup.waiting_for()).await?;
         let log = Arc::clone(&stores.log);
+        let tables = Arc::clone(&stores.tables);
         let peers = stores.peers.clone();
         let node_config = config.clone();
         let loaded =
             tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
-        if let Some(incomplete) = loaded.incomplete_import_or_restore() {
-            // Leave the cluster cleanly. Otherwise, the next restore would have to wait until this
-            // node is declared failed.
-            engine.stop(config.service.shutdown_timeout, |_| {}).await?;
-            return Err(incomplete.into());
+        match loaded.incomplete_import_or_restore() {
+            Some(IncompleteCommand::Restore) => {
+                // Leave the cluster cleanly. Otherwise, the next restore would have to wait until
+                // this node is declared failed.
+                engine.stop(config.service.shutdown_timeout, |_| {}).await?;
+                return Err(IncompleteRestore.into());
+            }
+            Some(IncompleteCommand::Import) => accept_incomplete_import(&*tables),
+            None => {}
         }
         let node = engine.unless_fenced(loaded.start()).await?;
 

@@ -154,7 +154,7 @@ impl ConfigFile {
     }
 
     /// Appends the settings, and then calls `store`. In this order, Sluice can never start with the
-    /// imported data but without its settings. If either step fails, the file is restored.
+    /// imported data but without its settings. If nothing was stored, the file is restored.
     pub(super) fn write_and_then<T>(
         &self,
         config: &Config,
@@ -185,6 +185,9 @@ impl ConfigFile {
         let original_len = file.metadata()?.len();
         let appended = self.append(file, config).map_err(|error| failed(&error));
         appended.and_then(|()| store()).map_err(|error| {
+            if error.is::<crate::broker::IncompleteImport>() {
+                return error;
+            }
             let is_new = self.text.is_none();
             let restored =
                 if is_new { fs::remove_file(&self.path) } else { file.set_len(original_len) };

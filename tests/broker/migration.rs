@@ -314,10 +314,9 @@ fn a_session_whose_client_id_is_above_the_limit_stops_the_import() {
     assert!(text(&output).contains("mqtt.max-client-id-bytes"), "{}", text(&output));
 }
 
-/// If the broker started after an interrupted import, clients would find their sessions without
-/// their messages.
+/// No client may find its session without its messages.
 #[test]
-fn the_broker_does_not_start_until_an_interrupted_import_is_repeated() {
+fn an_interrupted_import_leaves_a_broker_that_starts() {
     let Some(mut mosquitto) = start_persistent("") else { return skipped("mosquitto") };
     let connect = Connect::v311("device").persistent();
     let mut client = mosquitto.connect(&connect);
@@ -327,7 +326,10 @@ fn the_broker_does_not_start_until_an_interrupted_import_is_repeated() {
     mosquitto.connect(&Connect::v5("publisher")).publish("t", &payload, 1);
     mosquitto.stop();
 
-    let mut broker = Start::new().env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20).start();
+    let mut broker = Start::new()
+        .env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20)
+        .allow_log("an import is incomplete")
+        .start();
     broker.stop();
     // `ulimit -f` limits files to 2 MiB, so the kernel kills the import as it stores the message.
     let mut command = Command::new("sh");
@@ -338,12 +340,28 @@ fn the_broker_does_not_start_until_an_interrupted_import_is_repeated() {
     let output = command.output().unwrap();
     assert!(!output.status.success(), "{}", text(&output));
 
-    let Err((_, log)) = broker.try_start_again() else { panic!("the broker started") };
-    assert!(log.contains("an import is incomplete"), "{log}");
-    let output = import(&broker, &mosquitto, &[]);
+    broker.start_again();
+    assert!(!Client::connect(&broker, &connect).session_present);
+    broker.stop();
+    assert!(broker.log().contains("an import is incomplete"), "{}", broker.log());
+    // The client now has a session of its own.
+    assert!(text(&import(&broker, &mosquitto, &[])).contains("add --overwrite"));
+    let output = import(&broker, &mosquitto, &["--overwrite"]);
     assert!(output.status.success(), "{}", text(&output));
     broker.start_again();
     assert!(Client::connect(&broker, &connect).recv_and_ack().payload() == payload);
+}
+
+#[test]
+fn a_large_import_is_stored_in_parts_and_shows_its_progress() {
+    let folder = TempDir::new().unwrap();
+    let users: String = (0..2500).map(|number| format!("{number}{}", valid_user())).collect();
+    let mut broker = Broker::start();
+    broker.stop();
+    let output = run_import(&broker, "mosquitto", write_config(folder.path(), &users, ""), &[]);
+    assert!(text(&output).contains("storing users: 1000 of 2500"), "{}", text(&output));
+    broker.start_again();
+    broker.await_metric("mqttClientCredentials", 2500.0);
 }
 
 /// Checks that the folder and everything in it belongs to `nobody`.

@@ -5,6 +5,8 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use sluice_storage::Row;
+
 use super::Security;
 use super::credential::{
     Basic, ClientType, Credential, CredentialKey, CredentialValue, default_name,
@@ -15,7 +17,7 @@ use super::rules::{AuthRules, Rule};
 
 /// A credential with a client ID, a user name or both. If a credential with the same name exists,
 /// [`Security::import_credentials`] keeps the values of omitted fields, and
-/// [`Security::replace_credentials`] does not.
+/// [`Security::check_replacements`] does not.
 #[derive(Default)]
 pub struct ImportedCredential {
     /// `None`: the name consists of the user name and the client ID.
@@ -73,12 +75,19 @@ enum OnConflict {
     Replace,
 }
 
-struct CredentialChange {
+/// A valid credential of an import, which is not stored yet.
+pub struct CredentialChange {
     old: Option<Arc<Credential>>,
     new: Credential,
     key: CredentialKey,
     /// The password that has to be hashed.
     password: Option<String>,
+}
+
+impl CredentialChange {
+    fn is_empty(&self) -> bool {
+        self.old.as_deref() == Some(&self.new)
+    }
 }
 
 impl Security {
@@ -94,27 +103,62 @@ impl Security {
         credentials: Vec<ImportedCredential>,
         check_only: bool,
     ) -> Result<ImportReport, ManageError> {
-        self.import_all(source, credentials, OnConflict::Merge, check_only).await
+        let _guard = self.writes.lock().await;
+        let (mut report, mut changes) = self.check_all(credentials, OnConflict::Merge).await?;
+        if !report.errors.is_empty() {
+            return Ok(report);
+        }
+        if !check_only {
+            let rows = self.rows_of_changes(source, &mut changes).await?;
+            if !rows.is_empty() {
+                self.store(rows).await?;
+                self.apply_credential_changes().await;
+            }
+        }
+        for change in changes {
+            match change.old {
+                None => report.created += 1,
+                Some(_) if change.is_empty() && !check_only => report.unchanged += 1,
+                Some(_) => report.updated += 1,
+            }
+        }
+        Ok(report)
     }
 
-    /// Like [`Self::import_credentials`], but an existing credential keeps only its ID and its
-    /// creation time.
-    pub async fn replace_credentials(
+    /// Validates credentials for a broker that is stopped. An existing credential keeps only its ID
+    /// and its creation time. Unless the report has errors, the caller stores the changes, in parts
+    /// of any size, with [`Self::rows_of_changes`].
+    pub async fn check_replacements(
         &self,
-        credentials: Vec<ImportedCredential>,
-    ) -> Result<ImportReport, ManageError> {
-        let check_only = false;
-        self.import_all(None, credentials, OnConflict::Replace, check_only).await
+        credentials: impl IntoIterator<Item = ImportedCredential>,
+    ) -> Result<(ImportReport, Vec<CredentialChange>), ManageError> {
+        self.check_all(credentials, OnConflict::Replace).await
     }
 
-    async fn import_all(
+    /// Hashes the plain passwords, and returns the rows to store.
+    pub async fn rows_of_changes(
         &self,
         source: Option<IpAddr>,
-        credentials: Vec<ImportedCredential>,
+        changes: &mut [CredentialChange],
+    ) -> Result<Vec<Row>, ManageError> {
+        self.hash_passwords(source, changes).await?;
+        let mut rows = Vec::new();
+        for change in changes {
+            if !change.is_empty() {
+                rows.push(change.new.row());
+            }
+            if let Some(password) = &change.password {
+                rows.extend(self.keyed_hashes.learn(&change.new, password.as_bytes()));
+            }
+        }
+        Ok(rows)
+    }
+
+    async fn check_all(
+        &self,
+        credentials: impl IntoIterator<Item = ImportedCredential>,
         existing: OnConflict,
-        check_only: bool,
-    ) -> Result<ImportReport, ManageError> {
-        let _guard = self.writes.lock().await;
+    ) -> Result<(ImportReport, Vec<CredentialChange>), ManageError> {
         let mut report = ImportReport::default();
         let mut changes: Vec<CredentialChange> = Vec::new();
         let mut position_by_name = HashMap::new();
@@ -140,32 +184,7 @@ impl Security {
                 Err(error) => report.errors.push((index, error.to_string())),
             }
         }
-        if !report.errors.is_empty() {
-            return Ok(report);
-        }
-        if !check_only {
-            self.hash_passwords(source, &mut changes).await?;
-        }
-        let mut rows = Vec::new();
-        for CredentialChange { old, new, password, .. } in changes {
-            if !check_only && let Some(password) = password {
-                rows.extend(self.keyed_hashes.learn(&new, password.as_bytes()));
-            }
-            match old {
-                None => report.created += 1,
-                Some(old) if *old == new && !check_only => {
-                    report.unchanged += 1;
-                    continue;
-                }
-                Some(_) => report.updated += 1,
-            }
-            rows.push(new.row());
-        }
-        if !check_only && !rows.is_empty() {
-            self.store(rows).await?;
-            self.apply_credential_changes().await;
-        }
-        Ok(report)
+        Ok((report, changes))
     }
 
     async fn check_imported(

@@ -73,7 +73,7 @@ pub use config::{AccountsConfig, Anonymous, Config, FastLogin, HashingConfig};
 pub use credential::{
     Basic, Certificate, ClientType, Credential, CredentialKey, CredentialValue, Scram, ScramHash,
 };
-pub use credential_import::{ImportReport, ImportedCredential, ImportedPassword};
+pub use credential_import::{CredentialChange, ImportReport, ImportedCredential, ImportedPassword};
 pub use identity::{
     AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, owner_of_certificate,
     owner_of_user,

@@ -1,41 +1,53 @@
 //! Stores the data of another broker in the configured storage. Sluice must be stopped, on every
 //! node if it is a cluster.
 
+mod progress;
 mod restore;
 mod restored_queues;
 mod writer;
 
 use std::collections::{HashMap, HashSet};
-use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_migration::Import;
 use sluice_routing::SharedSubscriptions;
-use sluice_security::{Block, CredentialDraft, ImportedCredential, Security};
+use sluice_security::{
+    Block, CredentialChange, CredentialDraft, ImportedCredential, ImportedPassword, Security,
+};
 use sluice_storage::cluster::Members;
 use sluice_storage::{Peers, QueueKey, StorageError, Stores, Table};
 use tokio::time::timeout;
 
-use super::incomplete_marker::{IncompleteCommand, IncompleteMarker};
+use super::incomplete_marker::{IncompleteCommand, IncompleteMarker, IncompleteRestore};
 use super::startup::WaitingFor;
 use super::storage::StorageEngine;
-use super::{BoxError, Node, as_folder_owner};
+use super::{BoxError, Node, as_folder_owner, login_key};
 use crate::config::{Config, EngineKind};
+use progress::Progress;
 use writer::ImportWriter;
 
 pub use restore::restore_cluster;
 
 /// The name of this process in a cluster.
 const NODE_NAME: &str = "sluice-import";
-/// How many sessions or retained messages are stored at a time.
+/// How many users, sessions or retained messages are stored at a time.
 const CHUNK_SIZE: usize = 1000;
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the import waits for other nodes to leave the cluster.
 const OTHER_NODES_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// An import has failed after it began to store data.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{0}\nThe import is incomplete. Sluice can start with the part that was stored; to import the rest, \
+     remove the cause and repeat the command."
+)]
+pub struct IncompleteImport(BoxError);
+
 /// Stores the imported data. If some of it already exists and `overwrite` is not set, stores
-/// nothing. If the import is interrupted, no node can start until the import is repeated.
+/// nothing. After an interrupted import, each user, retained message and session is either whole
+/// or missing.
 ///
 /// Returns the names of the existing credentials that are not part of the import.
 pub fn import(config: Config, import: Import, overwrite: bool) -> Result<Vec<String>, BoxError> {
@@ -61,8 +73,10 @@ fn with_stores<T>(
         runtime.block_on(async {
             let (engine, stores) = open(&config).await?;
             let stored = engine.unless_fenced(Box::pin(store(&config, stores))).await;
-            engine.stop(STOP_TIMEOUT, |_| {}).await?;
-            stored?
+            let stopped = engine.stop(STOP_TIMEOUT, |_| {}).await;
+            // If both have failed, the first error is the cause.
+            let stored = stored??;
+            stopped.map(|()| stored)
         })
     };
     match config.storage.engine {
@@ -161,7 +175,7 @@ async fn store(
     let is_repeated = match marker.incomplete() {
         None => false,
         Some(IncompleteCommand::Import) => true,
-        Some(restore @ IncompleteCommand::Restore) => return Err(restore.into()),
+        Some(IncompleteCommand::Restore) => return Err(IncompleteRestore.into()),
     };
     let names = credentials.iter().map(name_of);
     let names = names.chain(other_credentials.iter().map(|draft| draft.name.as_str()));
@@ -186,40 +200,54 @@ async fn store(
         )?;
     }
     refuse_conflicts(&security, &other_credentials)?;
+    let mut users = check_users(config, &security, credentials).await?;
     let mut writer = ImportWriter::new(config, stores);
-    // `process_log` fails if the log still contains unrouted messages. Call it before storing the
-    // marker, because the marker would prevent the broker from starting and routing them.
+    // This fails if the log still contains unrouted messages.
     writer.process_log().await?;
     writer.put(vec![IncompleteMarker::row(IncompleteCommand::Import)]).await?;
-    let names: Vec<String> =
-        credentials.iter().map(|credential| name_of(credential).to_owned()).collect();
-    let report = security.replace_credentials(credentials).await.map_err(add_advice)?;
-    if let Some((index, error)) = report.errors.first() {
-        // This import has stored nothing, so delete the marker to let the broker start. Keep the
-        // marker if an earlier import was interrupted.
-        if !is_repeated {
-            writer.put(vec![IncompleteMarker::deletion()]).await?;
+    let store_all = async {
+        // Blocks come first, so that an incomplete import lets no blocked client in.
+        store_blocks(&security, blocks).await?;
+        let mut progress = Progress::new("storing users", users.len());
+        for users in users.chunks_mut(CHUNK_SIZE) {
+            writer.put(security.rows_of_changes(None, users).await?).await?;
+            progress.advance(users.len());
         }
-        return Err(format!("user {}: {error}", names[*index]).into());
-    }
-    store_credentials_and_blocks(&security, other_credentials, blocks).await.map_err(add_advice)?;
-    writer.process_log().await?;
-    for messages in retained.chunks(CHUNK_SIZE) {
-        writer.store_retained(messages).await?;
-    }
-    for sessions in sessions.chunks(CHUNK_SIZE) {
-        writer.store_sessions(sessions).await?;
-    }
-    writer.finish(IncompleteMarker::deletion()).await?;
+        store_other_credentials(&security, other_credentials).await?;
+        writer.process_log().await?;
+        let mut progress = Progress::new("storing retained messages", retained.len());
+        for messages in retained.chunks(CHUNK_SIZE) {
+            writer.store_retained(messages).await?;
+            progress.advance(messages.len());
+        }
+        let mut progress = Progress::new("storing sessions", sessions.len());
+        for sessions in sessions.chunks(CHUNK_SIZE) {
+            writer.store_sessions(sessions).await?;
+            progress.advance(sessions.len());
+        }
+        writer.finish(IncompleteMarker::deletion()).await
+    };
+    store_all.await.map_err(IncompleteImport)?;
     Ok(not_imported)
 }
 
-/// Tells the operator what to do about an error that leaves the [`IncompleteMarker`] in storage.
-fn add_advice(error: impl Display) -> String {
-    format!(
-        "{error}; Sluice does not start until an import has succeeded: repeat the command, and if \
-         the error remains, correct or delete this entry in the old broker first"
-    )
+/// Validates the users, and loads the login key if any of them has a plain password.
+async fn check_users(
+    config: &Config,
+    security: &Security,
+    users: Vec<ImportedCredential>,
+) -> Result<Vec<CredentialChange>, BoxError> {
+    if users.iter().any(|user| matches!(user.password, Some(ImportedPassword::Plain(_)))) {
+        login_key::load(security, config);
+    }
+    let names: Vec<String> = users.iter().map(|user| name_of(user).to_owned()).collect();
+    let mut progress = Progress::new("checking users", users.len());
+    let users = users.into_iter().inspect(|_| progress.advance(1));
+    let (report, changes) = security.check_replacements(users).await?;
+    match report.errors.first() {
+        Some((index, error)) => Err(format!("user {}: {error}", names[*index]).into()),
+        None => Ok(changes),
+    }
 }
 
 /// Fails if two names differ only in surrounding whitespace. Sluice trims the name of a credential,
@@ -239,7 +267,7 @@ fn refuse_ambiguous_names<'a>(names: impl Iterator<Item = &'a str>) -> Result<()
 }
 
 /// Fails if Sluice has a credential for the same client under another name. This is checked before
-/// anything is stored, so that the operator can still start Sluice and delete that credential.
+/// anything is stored.
 fn refuse_conflicts(security: &Security, drafts: &[CredentialDraft]) -> Result<(), BoxError> {
     let existing: HashMap<_, _> =
         security.credentials().into_iter().map(|old| (old.key(), old)).collect();
@@ -256,19 +284,23 @@ fn refuse_conflicts(security: &Security, drafts: &[CredentialDraft]) -> Result<(
     Ok(())
 }
 
-/// Stores the credentials for certificates and SCRAM, and the blocked clients. A credential
-/// replaces an existing one with the same name.
-async fn store_credentials_and_blocks(
+/// Stores the credentials for certificates and SCRAM. Each replaces an existing one with its name.
+async fn store_other_credentials(
     security: &Security,
-    other_credentials: Vec<CredentialDraft>,
-    blocks: Vec<Block>,
+    drafts: Vec<CredentialDraft>,
 ) -> Result<(), BoxError> {
-    for mut draft in other_credentials {
+    let mut progress = Progress::new("storing other credentials", drafts.len());
+    for mut draft in drafts {
         draft.id = security.credential_by_name(draft.name.trim()).map(|old| old.id.to_string());
         let name = draft.name.clone();
         let stored = security.save_credential(None, draft).await;
         stored.map_err(|error| format!("user {name}: {error}"))?;
+        progress.advance(1);
     }
+    Ok(())
+}
+
+async fn store_blocks(security: &Security, blocks: Vec<Block>) -> Result<(), BoxError> {
     for block in blocks {
         let value = block.value.clone();
         let stored = security.block(block).await;

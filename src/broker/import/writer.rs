@@ -35,6 +35,11 @@ pub(super) const ROW_OVERHEAD: usize = 16;
 const MAX_PENDING_BYTES: usize = 8 << 20;
 /// How long Kafka and Redis may take to make everything durable.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long rows that storage has refused are offered again. Embedded storage refuses rows while
+/// too many await a checkpoint.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
+const NOT_STORED: &str =
+    "the data could not be stored; check that storage is available and not full";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct ImportWriter {
@@ -51,7 +56,13 @@ pub(super) struct ImportWriter {
     now_ms: u64,
     /// QoS 2 messages whose publishers had not sent PUBREL yet. The dispatcher routes them when the
     /// broker starts.
-    unreleased: Vec<Arc<Batch>>,
+    unreleased: Vec<Unreleased>,
+}
+
+/// The messages of one publisher, and the row that then completes its session.
+struct Unreleased {
+    batch: Arc<Batch>,
+    session: Row,
 }
 
 /// Appends that have been submitted, but whose outcome has not been checked yet.
@@ -69,7 +80,7 @@ impl ImportAppends {
             match append.outcome().await {
                 AppendOutcome::Stored(_) => {}
                 AppendOutcome::NotStored | AppendOutcome::InDoubt => {
-                    return Err("the data could not be stored; repeat the command".into());
+                    return Err(NOT_STORED.into());
                 }
             }
         }
@@ -223,9 +234,18 @@ impl ImportWriter {
 
     /// Stores rows in one record, without processing the log.
     pub(super) async fn append_rows(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
-        let (callback, append) = pending_append();
-        self.stores.tables.put(rows, Durability::Durable, callback, 0);
-        ImportAppends { appends: vec![append], bytes: 0 }.wait_until_stored().await
+        let deadline = Instant::now() + REFUSAL_TIMEOUT;
+        loop {
+            let (callback, mut append) = pending_append();
+            self.stores.tables.put(rows.clone(), Durability::Durable, callback, 0);
+            match append.outcome().await {
+                AppendOutcome::Stored(_) => return Ok(()),
+                AppendOutcome::NotStored if Instant::now() < deadline => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                AppendOutcome::NotStored | AppendOutcome::InDoubt => return Err(NOT_STORED.into()),
+            }
+        }
     }
 
     pub(super) async fn store_retained(
@@ -241,7 +261,9 @@ impl ImportWriter {
         self.put(messages.iter().map(row).collect()).await
     }
 
-    /// Stores sessions with their subscriptions, queues and packet IDs.
+    /// Stores sessions with their subscriptions, queues and packet IDs. Until a session is
+    /// complete, its expiry interval is 0. If the import is interrupted, the broker thus ends the
+    /// session, and no client resumes it without its messages.
     pub(super) async fn store_sessions(
         &mut self,
         sessions: &[ImportedSession],
@@ -249,7 +271,8 @@ impl ImportWriter {
         let first_incarnation = self.next_incarnation();
         let numbered: Vec<(u64, &ImportedSession)> = (first_incarnation..).zip(sessions).collect();
         let rows_of = |(incarnation, session): &(u64, &ImportedSession)| {
-            self.session_rows(*incarnation, session)
+            let incomplete = self.session_row(*incarnation, session, Some(0));
+            [vec![incomplete], subscription_rows(*incarnation, session)].concat()
         };
         let rows = numbered.iter().flat_map(rows_of).collect();
         self.put_sessions(rows).await?;
@@ -285,6 +308,7 @@ impl ImportWriter {
         pending.wait_until_stored().await?;
         self.process_log().await?;
 
+        let mut complete = Vec::new();
         for (incarnation, session) in &numbered {
             let in_flight: Vec<ImportedInFlight> =
                 session.queue.iter().map_while(|queued| queued.in_flight).collect();
@@ -295,31 +319,34 @@ impl ImportWriter {
                 &in_flight,
                 &mut pending,
             );
-            if !session.unreleased.is_empty() {
-                self.unreleased.push(self.unreleased_batch(*incarnation, session));
+            let row = self.session_row(*incarnation, session, session.expiry_s);
+            if session.unreleased.is_empty() {
+                complete.push(row);
+            } else {
+                let batch = self.unreleased_batch(*incarnation, session);
+                self.unreleased.push(Unreleased { batch, session: row });
             }
         }
-        pending.wait_until_stored().await
+        pending.wait_until_stored().await?;
+        self.put(complete).await
     }
 
-    fn session_rows(&self, incarnation: u64, session: &ImportedSession) -> Vec<Row> {
-        let ImportedSession { client_id, owner, expiry_s, offline_since_s, subscriptions, .. } =
-            session;
+    fn session_row(
+        &self,
+        incarnation: u64,
+        session: &ImportedSession,
+        expiry_s: Option<u32>,
+    ) -> Row {
+        let ImportedSession { client_id, owner, offline_since_s, .. } = session;
         let offline = OfflineSession {
             incarnation,
-            expiry_s: *expiry_s,
+            expiry_s,
             application: false,
             has_left_group: false,
             offline_since_ms: offline_since_s.map_or(self.now_ms, |since_s| since_s * 1000),
             owner: owner.as_deref().map(Into::into),
         };
-        let mut rows = vec![offline.row(client_id, &self.node)];
-        rows.extend(subscriptions.iter().map(|(filter, options)| {
-            let row = SubscriptionRow { options: *options, incarnation, since: None };
-            let key = SubscriptionRow::key(client_id, filter);
-            Row { table: Table::Subscriptions, key, value: Some(row.encode()) }
-        }));
-        rows
+        offline.row(client_id, &self.node)
     }
 
     fn unreleased_batch(&self, incarnation: u64, session: &ImportedSession) -> Arc<Batch> {
@@ -337,12 +364,12 @@ impl ImportWriter {
             return self.put(vec![last]).await;
         }
         let mut pending = ImportAppends::default();
-        for batch in std::mem::take(&mut self.unreleased) {
+        for Unreleased { batch, .. } in &self.unreleased {
             let (callback, append) = pending_append();
-            self.stores.log.append(Arc::clone(&batch), Durability::Durable, callback, 0);
+            self.stores.log.append(Arc::clone(batch), Durability::Durable, callback, 0);
             pending.appends.push(append);
             // `TableStore` requires the rows of retained messages to follow their batch directly.
-            let messages = (0..batch.len()).map(|index| MessageRef::new(Arc::clone(&batch), index));
+            let messages = (0..batch.len()).map(|index| MessageRef::new(Arc::clone(batch), index));
             let retained = messages.filter(|message| message.view().retain);
             let rows: Vec<Row> = retained.map(|message| retained_row(&message)).collect();
             if !rows.is_empty() {
@@ -353,8 +380,20 @@ impl ImportWriter {
         }
         pending.wait_until_stored().await?;
         // Do not use `put`: it would process the log, but these messages are for the dispatcher.
+        for Unreleased { session, .. } in std::mem::take(&mut self.unreleased) {
+            self.append_rows(vec![session]).await?;
+        }
         self.append_rows(vec![last]).await
     }
+}
+
+fn subscription_rows(incarnation: u64, session: &ImportedSession) -> Vec<Row> {
+    let rows = session.subscriptions.iter().map(|(filter, options)| {
+        let row = SubscriptionRow { options: *options, incarnation, since: None };
+        let key = SubscriptionRow::key(&session.client_id, filter);
+        Row { table: Table::Subscriptions, key, value: Some(row.encode()) }
+    });
+    rows.collect()
 }
 
 /// Restores the packet IDs of the in-flight messages at the head of a queue. The client may have
