@@ -16,7 +16,7 @@ use queue::JobSource;
 use threads::Threads;
 
 pub(super) use queue::Lane;
-pub use threads::Busy;
+pub(super) use threads::Busy;
 
 pub(super) struct HashingPool {
     threads: Threads,
