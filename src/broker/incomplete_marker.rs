@@ -9,27 +9,29 @@ use parking_lot::Mutex;
 use sluice_storage::{Durability, Position, Row, Table, TableObserver, TableStore, WarnOnFailure};
 
 const KEY: &[u8] = b"incomplete-restore";
-/// The value of the row during an import. During a restore, it is empty.
-const IMPORT: &[u8] = b"import";
+/// The values of the row during an import. During a restore, it is empty.
+const IMPORT: &[u8] = b"import of whole sessions";
+const OLDER_IMPORT: &[u8] = b"import";
 
 /// The command that stored the marker and did not finish.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(super) enum IncompleteCommand {
+    #[error("a restore is incomplete: repeat `sluice restore` with --overwrite")]
     Restore,
+    #[error(
+        "an import is incomplete, so some users, retained messages or sessions are missing; to \
+         import them, stop Sluice and repeat `sluice import` with --overwrite"
+    )]
     Import,
+    /// The import of a release that can leave sessions without their messages, like a restore.
+    #[error("an import is incomplete: repeat `sluice import`")]
+    OlderImport,
 }
-
-#[derive(Debug, thiserror::Error)]
-#[error("a restore is incomplete: repeat `sluice restore` with --overwrite")]
-pub(super) struct IncompleteRestore;
 
 /// Continues with the part that an import has stored. This deletes the marker, which would let the
 /// next import replace sessions without `--overwrite`, although clients have used them since.
 pub(super) fn accept_incomplete_import(tables: &dyn TableStore) {
-    tracing::warn!(
-        "an import is incomplete, so some users, retained messages or sessions are missing; to \
-         import them, stop Sluice and repeat `sluice import` with --overwrite"
-    );
+    tracing::warn!("{}", IncompleteCommand::Import);
     let callback = Arc::new(WarnOnFailure("the end of an incomplete import"));
     tables.put(vec![IncompleteMarker::deletion()], Durability::Durable, callback, 0);
 }
@@ -49,6 +51,7 @@ impl IncompleteMarker {
         let value = match command {
             IncompleteCommand::Restore => Bytes::new(),
             IncompleteCommand::Import => Bytes::from_static(IMPORT),
+            IncompleteCommand::OlderImport => Bytes::from_static(OLDER_IMPORT),
         };
         Row { value: Some(value), ..Self::deletion() }
     }
@@ -68,6 +71,7 @@ impl TableObserver for IncompleteMarker {
         if row.key == KEY {
             let command = |value: &Bytes| match &value[..] {
                 IMPORT => IncompleteCommand::Import,
+                OLDER_IMPORT => IncompleteCommand::OlderImport,
                 _ => IncompleteCommand::Restore,
             };
             *self.incomplete.lock() = row.value.as_ref().map(command);

@@ -12,24 +12,35 @@ const DEFAULT_FILE: &str = "login.key";
 
 pub(super) fn load(security: &Security, config: &Config) {
     let default_file = config.storage.embedded.path.join(DEFAULT_FILE);
-    let (file, key) = match (&config.security.fast_login, config.storage.engine) {
-        (FastLogin::Key(key), _) => return security.set_login_key(key),
-        (FastLogin::KeyFile(file), _) => (file, LoginKey::read_or_create(file)),
-        (FastLogin::DefaultKeyFile, EngineKind::Embedded) => {
-            (&default_file, read_or_replace(&default_file))
-        }
-        (FastLogin::DefaultKeyFile, EngineKind::Cluster) => return warn_of_missing_key(security),
-        (FastLogin::Off, EngineKind::Embedded) => return delete(&default_file),
-        (FastLogin::Off, EngineKind::Cluster) => return,
+    let is_embedded = config.storage.engine == EngineKind::Embedded;
+    let key = match &config.security.fast_login {
+        FastLogin::Off => None,
+        FastLogin::Key(key) => Some(key.clone()),
+        FastLogin::KeyFile(file) => read_or_warn(file, LoginKey::read_or_create),
+        FastLogin::DefaultKeyFile if is_embedded => read_or_warn(&default_file, read_or_replace),
+        FastLogin::DefaultKeyFile => return warn_of_missing_key(security),
     };
-    match key {
-        Ok(key) => security.set_login_key(&key),
-        Err(error) => tracing::warn!(
+    if let Some(key) = &key {
+        security.set_login_key(key);
+    }
+    // The keyed hashes of an unused key can stay on the disk for long. Without it, they are useless.
+    if is_embedded
+        && LoginKey::read(&default_file).is_ok_and(|old| Some(old) != key)
+        && let Err(error) = fs::remove_file(&default_file)
+    {
+        tracing::warn!(file = %default_file.display(), %error, "cannot delete the unused login key");
+    }
+}
+
+fn read_or_warn(file: &Path, read: fn(&Path) -> io::Result<LoginKey>) -> Option<LoginKey> {
+    let warn = |error| {
+        tracing::warn!(
             file = %file.display(),
             %error,
             "cannot read or create the login key; the first login of each client is slow"
-        ),
-    }
+        )
+    };
+    read(file).map_err(warn).ok()
 }
 
 fn read_or_replace(file: &Path) -> io::Result<LoginKey> {
@@ -43,16 +54,6 @@ fn read_or_replace(file: &Path) -> io::Result<LoginKey> {
             LoginKey::read_or_create(file)
         }
         result => result,
-    }
-}
-
-/// Deleted keyed hashes stay on the disk until their files are rewritten. Without the key, they
-/// are useless.
-fn delete(file: &Path) {
-    if let Err(error) = fs::remove_file(file)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!(file = %file.display(), %error, "cannot delete the login key");
     }
 }
 

@@ -35,7 +35,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::admin::{Admin, Api, HttpSocket, Info, MeasuredStorage};
 use crate::config::{Config, EngineKind};
 use deadline::ShutdownDeadline;
-use incomplete_marker::{IncompleteCommand, IncompleteRestore, accept_incomplete_import};
+use incomplete_marker::{IncompleteCommand, accept_incomplete_import};
 use startup::Startup;
 use storage::StorageEngine;
 
@@ -151,11 +151,11 @@ impl Broker {
         let loaded =
             tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
         match loaded.incomplete_import_or_restore() {
-            Some(IncompleteCommand::Restore) => {
+            Some(command @ (IncompleteCommand::Restore | IncompleteCommand::OlderImport)) => {
                 // Leave the cluster cleanly. Otherwise, the next restore would have to wait until
                 // this node is declared failed.
                 engine.stop(config.service.shutdown_timeout, |_| {}).await?;
-                return Err(IncompleteRestore.into());
+                return Err(command.into());
             }
             Some(IncompleteCommand::Import) => accept_incomplete_import(&*tables),
             None => {}

@@ -97,6 +97,7 @@ fn with_another_key_only_the_first_login_is_slow() {
         broker.restart();
         assert_eq!(hashes_for_login(&broker, "pump", "one"), expected);
     }
+    assert!(!broker.data().join("login.key").exists());
     assert!(!broker.log().contains(&"x".repeat(32)));
 }
 

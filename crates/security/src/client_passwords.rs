@@ -3,19 +3,16 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use sluice_storage::{Durability, Row, WarnOnFailure};
+use sluice_storage::Row;
 
 use super::Security;
 use super::config::FastLogin;
 use super::credential::Credential;
+use super::durable_put::put_cache_rows;
 use super::hashing::{Busy, Lane};
 use super::keyed_hashes::Lookup;
 use super::login_key::LoginKey;
-use super::management::ManageError;
 use super::providers::BASIC;
-
-/// This many rows of keyed hashes fit into any record of the log.
-const ROWS_PER_WRITE: usize = 500;
 
 impl Security {
     /// Makes keyed hashes valid after a restart, and on all nodes that have this key. Call it once,
@@ -83,8 +80,7 @@ impl Security {
             }
             let is_correct = check.run();
             if is_correct && let Some(row) = keyed_hashes.learn(&credential, check.password()) {
-                let callback = Arc::new(WarnOnFailure("the keyed hash of a password"));
-                tables.put(vec![row], Durability::Durable, callback, 0);
+                put_cache_rows(&*tables, &[row]);
             }
             is_correct
         };
@@ -103,16 +99,9 @@ impl Security {
 
     /// Deletes all keyed hashes if fast logins are off. Otherwise, deletes those without a
     /// credential, which remain if a login coincides with the credential's deletion.
-    pub(super) async fn delete_unused_keyed_hashes(&self) -> Result<(), ManageError> {
+    pub(super) fn delete_unused_keyed_hashes(&self) {
         let is_on = self.config.fast_login != FastLogin::Off;
         let rows = self.keyed_hashes.tombstones(|id| is_on && self.credentials.get(id).is_some());
-        self.store_keyed_hashes(&rows).await
-    }
-
-    pub(super) async fn store_keyed_hashes(&self, rows: &[Row]) -> Result<(), ManageError> {
-        for rows in rows.chunks(ROWS_PER_WRITE) {
-            self.store(rows.to_vec()).await?;
-        }
-        Ok(())
+        put_cache_rows(&*self.tables, &rows);
     }
 }

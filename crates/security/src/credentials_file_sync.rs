@@ -17,6 +17,7 @@ use sluice_storage::{Row, Table};
 use tokio::time::Instant;
 
 use super::credential::{Credential, CredentialValue, decode, encode};
+use super::durable_put::put_cache_rows;
 use super::hashing::{Busy, Lane};
 use super::keyed_hashes::Lookup;
 use super::management::{CredentialDraft, ManageError};
@@ -96,7 +97,7 @@ impl Security {
             rows.extend(self.keyed_hashes.learn(&credential, entry.password().as_bytes()));
             entry.verified = Some(credential);
         }
-        self.store_keyed_hashes(&rows).await?;
+        put_cache_rows(&*self.tables, &rows);
         Ok(true)
     }
 
@@ -106,7 +107,8 @@ impl Security {
         let digest = digest_of(pairs);
         let value = Some(encode(&self.pool.hash(None, digest.as_ref()).await?));
         let key = Bytes::from_static(FINGERPRINT_KEY);
-        self.store(vec![Row { table: Table::Settings, key, value }]).await
+        put_cache_rows(&*self.tables, &[Row { table: Table::Settings, key, value }]);
+        Ok(())
     }
 
     /// Makes the stored credential agree with the entry, and marks the entry as verified. Returns
@@ -119,7 +121,7 @@ impl Security {
                 || self.has_password(old, entry.password()).await?)
         {
             let row = self.keyed_hashes.learn(old, entry.password().as_bytes());
-            self.store_keyed_hashes(row.as_slice()).await?;
+            put_cache_rows(&*self.tables, row.as_slice());
             if has_same_settings(&draft, old) {
                 entry.verified = Some(Arc::clone(old));
                 return Ok(false);

@@ -31,6 +31,9 @@ impl LoginKey {
         match Self::read(path) {
             Ok(_) => Ok(()),
             Err(error) if error.kind() == ErrorKind::NotFound && folder_of(path).is_dir() => Ok(()),
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                Err(format!("{}: {error}; delete the file to get a new key", path.display()))
+            }
             Err(error) => Err(format!("{}: {error}", path.display())),
         }
     }
@@ -52,7 +55,7 @@ impl LoginKey {
         Self::read(path)
     }
 
-    fn read(path: &Path) -> io::Result<Self> {
+    pub fn read(path: &Path) -> io::Result<Self> {
         let mut text = Vec::new();
         File::open(path)?.take(MAX_BYTES as u64 + 1).read_to_end(&mut text)?;
         Self::new(&text).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))

@@ -469,7 +469,7 @@ impl Security {
                 .map_err(security_error)?;
         }
         self.ensure_administrator(show).await.map_err(security_error)?;
-        self.delete_unused_keyed_hashes().await.map_err(security_error)?;
+        self.delete_unused_keyed_hashes();
         self.load_credentials_file().await
     }
 

@@ -6,6 +6,7 @@ mod restore;
 mod restored_queues;
 mod writer;
 
+use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use sluice_storage::cluster::Members;
 use sluice_storage::{Peers, QueueKey, StorageError, Stores, Table};
 use tokio::time::timeout;
 
-use super::incomplete_marker::{IncompleteCommand, IncompleteMarker, IncompleteRestore};
+use super::incomplete_marker::{IncompleteCommand, IncompleteMarker};
 use super::startup::WaitingFor;
 use super::storage::StorageEngine;
 use super::{BoxError, Node, as_folder_owner, login_key};
@@ -39,10 +40,7 @@ const OTHER_NODES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An import has failed after it began to store data.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "{0}\nThe import is incomplete. Sluice can start with the part that was stored; to import the rest, \
-     remove the cause and repeat the command."
-)]
+#[error("{0}\nThe import is incomplete: remove the cause, and repeat the command.")]
 pub struct IncompleteImport(BoxError);
 
 /// Stores the imported data. If some of it already exists and `overwrite` is not set, stores
@@ -56,7 +54,11 @@ pub fn import(config: Config, import: Import, overwrite: bool) -> Result<Vec<Str
         check_queue_length(&config, &queue, longest.queue.len())?;
     }
     check_client_ids(&config, &import)?;
-    with_stores(config, async |config, stores| store(config, stores, import, overwrite).await)
+    let has_begun = Cell::new(false);
+    with_stores(config, async |config, stores| {
+        store(config, stores, import, overwrite, &has_begun).await
+    })
+    .map_err(|error| if has_begun.get() { IncompleteImport(error).into() } else { error })
 }
 
 /// Opens the configured storage, calls `store`, and then shuts the storage down.
@@ -159,11 +161,13 @@ async fn wait_until_only_node(peers: &Peers) -> Result<(), BoxError> {
     }
 }
 
+/// Sets `has_begun` before it stores any of the imported data.
 async fn store(
     config: &Config,
     stores: Stores,
     import: Import,
     overwrite: bool,
+    has_begun: &Cell<bool>,
 ) -> Result<Vec<String>, BoxError> {
     let Import { credentials, other_credentials, blocks, sessions, retained, .. } = import;
     let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
@@ -174,8 +178,8 @@ async fn store(
     security.load(Arc::clone(&marker) as _)?;
     let is_repeated = match marker.incomplete() {
         None => false,
-        Some(IncompleteCommand::Import) => true,
-        Some(IncompleteCommand::Restore) => return Err(IncompleteRestore.into()),
+        Some(IncompleteCommand::Import | IncompleteCommand::OlderImport) => true,
+        Some(restore @ IncompleteCommand::Restore) => return Err(restore.into()),
     };
     let names = credentials.iter().map(name_of);
     let names = names.chain(other_credentials.iter().map(|draft| draft.name.as_str()));
@@ -204,30 +208,30 @@ async fn store(
     let mut writer = ImportWriter::new(config, stores);
     // This fails if the log still contains unrouted messages.
     writer.process_log().await?;
-    writer.put(vec![IncompleteMarker::row(IncompleteCommand::Import)]).await?;
-    let store_all = async {
-        // Blocks come first, so that an incomplete import lets no blocked client in.
-        store_blocks(&security, blocks).await?;
-        let mut progress = Progress::new("storing users", users.len());
-        for users in users.chunks_mut(CHUNK_SIZE) {
-            writer.put(security.rows_of_changes(None, users).await?).await?;
-            progress.advance(users.len());
-        }
-        store_other_credentials(&security, other_credentials).await?;
-        writer.process_log().await?;
-        let mut progress = Progress::new("storing retained messages", retained.len());
-        for messages in retained.chunks(CHUNK_SIZE) {
-            writer.store_retained(messages).await?;
-            progress.advance(messages.len());
-        }
-        let mut progress = Progress::new("storing sessions", sessions.len());
-        for sessions in sessions.chunks(CHUNK_SIZE) {
-            writer.store_sessions(sessions).await?;
-            progress.advance(sessions.len());
-        }
-        writer.finish(IncompleteMarker::deletion()).await
-    };
-    store_all.await.map_err(IncompleteImport)?;
+    if !is_repeated {
+        writer.put(vec![IncompleteMarker::row(IncompleteCommand::Import)]).await?;
+    }
+    has_begun.set(true);
+    // Blocks come first, so that an incomplete import lets no blocked client in.
+    store_blocks(&security, blocks).await?;
+    let mut progress = Progress::new("storing users", users.len());
+    for users in users.chunks_mut(CHUNK_SIZE) {
+        writer.put(security.rows_of_changes(None, users).await?).await?;
+        progress.advance(users.len());
+    }
+    store_other_credentials(&security, other_credentials).await?;
+    writer.process_log().await?;
+    let mut progress = Progress::new("storing retained messages", retained.len());
+    for messages in retained.chunks(CHUNK_SIZE) {
+        writer.store_retained(messages).await?;
+        progress.advance(messages.len());
+    }
+    let mut progress = Progress::new("storing sessions", sessions.len());
+    for sessions in sessions.chunks(CHUNK_SIZE) {
+        writer.store_sessions(sessions, overwrite || is_repeated).await?;
+        progress.advance(sessions.len());
+    }
+    writer.finish(IncompleteMarker::deletion()).await?;
     Ok(not_imported)
 }
 

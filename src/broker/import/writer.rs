@@ -267,15 +267,23 @@ impl ImportWriter {
     pub(super) async fn store_sessions(
         &mut self,
         sessions: &[ImportedSession],
+        may_exist: bool,
     ) -> Result<(), BoxError> {
         let first_incarnation = self.next_incarnation();
         let numbered: Vec<(u64, &ImportedSession)> = (first_incarnation..).zip(sessions).collect();
-        let rows_of = |(incarnation, session): &(u64, &ImportedSession)| {
-            let incomplete = self.session_row(*incarnation, session, Some(0));
-            [vec![incomplete], subscription_rows(*incarnation, session)].concat()
-        };
-        let rows = numbered.iter().flat_map(rows_of).collect();
-        self.put_sessions(rows).await?;
+        let incomplete = numbered
+            .iter()
+            .map(|(incarnation, session)| self.session_row(*incarnation, session, Some(0)));
+        self.put_sessions(incomplete.collect()).await?;
+        if may_exist {
+            // Cluster nodes ignore these rows in the log, because they are not claims. They must be
+            // in their table's topic before the old sessions lose their queues.
+            self.discard_log().await?;
+        }
+        let subscriptions = numbered
+            .iter()
+            .flat_map(|(incarnation, session)| subscription_rows(*incarnation, session));
+        self.put(subscriptions.collect()).await?;
 
         let queues = Arc::clone(&self.stores.queues);
         let keys: Vec<QueueKey> = sessions.iter().map(queue_key).collect();
