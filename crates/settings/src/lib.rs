@@ -8,14 +8,18 @@
 mod comments;
 mod environment;
 mod load;
+mod parse_error;
 mod placeholders;
 mod reader;
 mod setting;
 mod tbmq_compat;
 mod yaml;
+mod yaml_document;
 
 pub use comments::SettingDescription;
 pub use environment::{Env, process_env};
 pub use load::{ConfigErrors, EffectiveSetting, Schema, Settings};
+pub use parse_error::{leading_name, without_values};
 pub use reader::{Reader, host_and_port, items, number};
 pub use setting::{Origin, Setting, redact};
+pub use yaml_document::{parse_yaml, read_text};

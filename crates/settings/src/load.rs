@@ -9,10 +9,12 @@ use std::path::Path;
 use config::{Config, ConfigError};
 
 use super::environment::{Env, TYPO_DISTANCE, hint, misspelled, nearest};
+use super::parse_error::leading_name;
 use super::placeholders::{is_unset_variable, resolve, variables};
-use super::setting::{Origin, Setting, is_secret, redact};
+use super::setting::{Origin, Setting, is_content_of_file, is_secret, redact};
 use super::tbmq_compat;
 use super::yaml::{self, Content, YamlEntry};
+use super::yaml_document::read_text;
 
 const BUILT_IN: &str = include_str!("../../../config/sluice.yml");
 
@@ -70,7 +72,7 @@ impl Schema {
     /// Loads all settings. `file` contains those that differ from the defaults. Fails only if the
     /// file cannot be read or parsed; all other errors are collected in the result.
     pub fn load(&self, file: Option<&Path>, env: &Env) -> Result<Settings, ConfigErrors> {
-        let read = |path| std::fs::read_to_string(path).map_err(|error| file_error(path, error));
+        let read = |path| read_text(path).map_err(|error| file_error(path, error));
         self.load_text(file, &file.map(read).transpose()?.unwrap_or_default(), env)
     }
 
@@ -162,6 +164,12 @@ impl Settings {
                 }
                 // A section whose keys are all commented out looks like a key without a value.
                 Content::Nothing | Content::EmptyMapping if may_be_empty => continue,
+                Content::Nothing if key.starts_with("security.") && defaults.contains_key(&key) => {
+                    self.warnings.push(format!(
+                        "{key} has no value, so it is empty; quote a value that starts with `#`"
+                    ));
+                    String::new()
+                }
                 Content::Nothing | Content::EmptyMapping | Content::InvalidList => String::new(),
             };
             if let Some(earlier) = names_by_key.insert(key.clone(), name.clone()) {
@@ -174,13 +182,13 @@ impl Settings {
                 let (distance, nearest) = nearest(&key, defaults.keys().map(String::as_str));
                 // Report a misspelled setting even if it is in a section that TBMQ also has.
                 if distance > TYPO_DISTANCE && is_unused {
-                    unused.push(key);
+                    unused.push(leading_name(&key));
                 } else if let Some(example) = key_below {
                     let error = format!("{key}: expected keys below it, such as {example}");
                     self.errors.push(error);
                 } else {
                     let hint = hint(&key, distance, nearest);
-                    self.errors.push(format!("{key}: unknown key; {hint}"));
+                    self.errors.push(format!("{}: unknown key; {hint}", leading_name(&key)));
                 }
             }
         }
@@ -192,6 +200,13 @@ impl Settings {
     fn resolve_placeholders(&mut self, env: &Env) {
         for (key, setting) in &mut self.by_key {
             match resolve(&setting.text, env) {
+                // Later errors and log lines would show the value as the name of a file.
+                Ok(resolved) if is_content_of_file(key, &resolved.text) => {
+                    self.errors
+                        .push(format!("{key}: expected the name of a file, not its content"));
+                    setting.text.clone_from(&setting.default);
+                    setting.origin = Origin::Default;
+                }
                 Ok(resolved) => {
                     setting.text = resolved.text;
                     if !resolved.variables.is_empty() {

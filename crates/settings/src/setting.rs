@@ -17,8 +17,19 @@ pub(super) fn is_secret(key: &str, value: &str) -> bool {
     SECRET_SUFFIXES.iter().any(|suffix| key.ends_with(suffix))
         // Properties of Kafka clients, such as `sasl.password`.
         || (key.starts_with("queue.kafka.") && key.ends_with("config"))
-        // A URL with credentials, given by mistake where an address is expected.
-        || (value.contains("://") && value.contains('@'))
+        // `user:password@host`, with or without a scheme, given where an address is expected.
+        || value.rsplit_once('@').is_some_and(|(before, _)| before.contains(':'))
+        || is_content_of_file(key, value)
+}
+
+/// Whether a setting contains a key or a list of credentials, instead of the name of its file.
+pub(super) fn is_content_of_file(key: &str, value: &str) -> bool {
+    // The start of PEM, and the same in base64, as Kubernetes stores it.
+    let is_pem = value.contains("-----BEGIN") || value.starts_with("LS0tLS1CRUdJTi");
+    match key.ends_with("file") {
+        true => is_pem || value.trim().contains('\n'),
+        false => is_pem && key.ends_with("certs"),
+    }
 }
 
 /// Where a value comes from.

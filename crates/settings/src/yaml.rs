@@ -7,6 +7,9 @@ use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_yaml_ng::{Mapping, Value};
 
+use super::parse_error::without_values;
+use super::yaml_document::{parse_yaml, without_byte_order_mark};
+
 /// A dotted key and its content.
 pub(super) type YamlEntry = (String, Content);
 
@@ -31,9 +34,7 @@ impl Content {
 }
 
 pub(super) fn entries(yaml: &str) -> Result<Vec<YamlEntry>, String> {
-    // The parser counts a byte order mark as indentation of the first key.
-    let yaml = yaml.trim_start_matches('\u{feff}');
-    let root = parse(yaml).map_err(|error| describe(&error))?;
+    let root = parse(yaml)?;
     let mut entries = Vec::new();
     match root {
         Value::Null => {}
@@ -44,21 +45,13 @@ pub(super) fn entries(yaml: &str) -> Result<Vec<YamlEntry>, String> {
 }
 
 /// Parses a document, and keeps numbers and booleans as they are written.
-fn parse(yaml: &str) -> Result<Value, serde_yaml_ng::Error> {
-    let mut root: Value = serde_yaml_ng::from_str(yaml)?;
+fn parse(yaml: &str) -> Result<Value, String> {
+    let mut root: Value = parse_yaml(yaml)?;
     if root.is_mapping() {
-        AsWritten(&mut root).deserialize(serde_yaml_ng::Deserializer::from_str(yaml))?;
+        let parser = serde_yaml_ng::Deserializer::from_str(without_byte_order_mark(yaml));
+        AsWritten(&mut root).deserialize(parser).map_err(|error| without_values(&error))?;
     }
     Ok(root)
-}
-
-fn describe(error: &serde_yaml_ng::Error) -> String {
-    let text = error.to_string();
-    // `Value` rejects integers of more than 64 bits. Do not show the number: it may be a password.
-    match text.split_once(": invalid type: integer") {
-        Some((key, _)) => format!("{key}: the number is too large; quote it if it is text"),
-        None => text,
-    }
 }
 
 /// Reads a document a second time, and replaces the numbers and booleans in its parsed value with

@@ -1,0 +1,99 @@
+//! Reads a YAML file that an operator has written, with errors that are safe to log.
+
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+use serde_yaml_ng::Value;
+
+use super::parse_error::without_values;
+
+/// The nesting limit of `serde_yaml_ng`.
+const MAX_DEPTH: usize = 128;
+/// More than [`MAX_DEPTH`] plus the 1024 characters that the parser reads ahead.
+const SUSPICIOUS_BRACKETS: usize = 2048;
+
+/// Reads a file in UTF-8.
+pub fn read_text(path: &Path) -> Result<String, String> {
+    let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
+    String::from_utf8(bytes).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        format!("line {line} is not valid UTF-8; save the file with the encoding UTF-8")
+    })
+}
+
+/// Parses a document. The error contains none of its values.
+pub fn parse_yaml<T: DeserializeOwned>(yaml: &str) -> Result<T, String> {
+    let yaml = without_byte_order_mark(yaml);
+    check_brackets(yaml)?;
+    serde_yaml_ng::from_str(yaml).or_else(|error| {
+        check_depth(yaml)?;
+        Err(describe(&error))
+    })
+}
+
+/// The parser would count the mark as indentation of the first key.
+pub(super) fn without_byte_order_mark(yaml: &str) -> &str {
+    yaml.trim_start_matches('\u{feff}')
+}
+
+/// The parser applies its limit only after it has scanned the whole document, and the time for that
+/// grows with the square of the number of open brackets. So it first gets only the text up to a
+/// place where many are open. Counting alone cannot decide, because brackets can be quoted.
+fn check_brackets(yaml: &str) -> Result<(), String> {
+    let mut open = 0_usize;
+    let mut next_check = SUSPICIOUS_BRACKETS;
+    for (position, byte) in yaml.bytes().enumerate() {
+        match byte {
+            b'[' | b'{' => open += 1,
+            b']' | b'}' => open = open.saturating_sub(1),
+            _ => {}
+        }
+        if open == next_check {
+            check_depth(&yaml[..position])?;
+            next_check *= 2;
+        }
+    }
+    Ok(())
+}
+
+fn check_depth(yaml: &str) -> Result<(), String> {
+    match serde_yaml_ng::from_str::<Value>(yaml) {
+        Err(error) if error.to_string().starts_with("recursion limit exceeded") => {
+            let line = error.location().map_or(1, |location| location.line());
+            Err(format!("line {line} is nested more than {MAX_DEPTH} levels deep"))
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+fn describe(error: &serde_yaml_ng::Error) -> String {
+    let text = without_values(error);
+    // `Value` accepts everything except integers of more than 64 bits.
+    match text.split_once(": expected any YAML value") {
+        Some((key, _)) => format!("{key}: the number is too large; quote it if it is text"),
+        None => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_in_the_error_is_that_of_the_parser() {
+        let nested = |depth| parse_yaml::<Value>(&("[".repeat(depth) + &"]".repeat(depth)));
+        assert!(nested(MAX_DEPTH).is_ok());
+        assert_eq!(
+            nested(MAX_DEPTH + 1).unwrap_err(),
+            "line 1 is nested more than 128 levels deep"
+        );
+    }
+
+    #[test]
+    fn only_brackets_that_nest_are_refused_early() {
+        let brackets = "[".repeat(3 * SUSPICIOUS_BRACKETS);
+        assert!(check_brackets(&format!("a: {brackets}")).is_err());
+        assert!(check_brackets(&format!("a: '{brackets}' # {brackets}")).is_ok());
+    }
+}
