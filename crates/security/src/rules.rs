@@ -11,12 +11,13 @@
 //! clients. Only rules whose text contains `$SYS` apply to them, so that a rule like `.*` does not
 //! reveal them.
 
-use regex::{RegexBuilder, RegexSet, RegexSetBuilder};
+use regex::RegexBuilder;
 use serde::{Deserialize, Serialize};
 use sluice_limits as limits;
 use sluice_mqtt::{TopicFilter, is_client_event};
 
 use super::credential::unsupported_expression;
+use super::expression::Expression;
 use super::template::PlaceholderTemplate;
 
 /// The rules of a credential, as they are stored and as the REST API shows them. `publish` and
@@ -87,28 +88,42 @@ struct OperationRules(Option<RuleList>);
 
 #[derive(Debug)]
 struct RuleList {
-    ordered: Vec<(Action, Levels)>,
-    expressions: RegexSet,
-    /// TBMQ users often write an MQTT filter where a regular expression is expected. Such
-    /// expressions are also matched as filters.
-    filters: Vec<Levels>,
-}
-
-/// A filter, split into levels. The value of a placeholder is always plain text, never a wildcard
-/// (ACL-5).
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Levels(Vec<Level>);
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Level {
-    /// `+`
-    SingleWildcard,
-    /// `#`
-    MultiWildcard,
-    Text(Box<str>),
+    /// The ordered rules, followed by the regular expressions that are written like filters, as
+    /// TBMQ users often do.
+    filters: Box<[(Action, Box<str>)]>,
+    expressions: Box<[Expression]>,
 }
 
 impl AuthRules {
+    /// Denies an operation for which there are no rules, instead of allowing all its topics.
+    pub(super) fn deny_by_default(&mut self) {
+        self.rules.get_or_insert_default();
+    }
+
+    /// Whether an operation has no rules, or has `#` or `.*` without a denial before it.
+    pub(super) fn allows_all(&self, operation: Operation) -> bool {
+        for rule in self.rules.iter().flatten().filter(|rule| rule.applies_to(operation)) {
+            match rule.action {
+                Action::Allow if rule.filter == "#" => return true,
+                Action::Allow => {}
+                Action::Deny => return false,
+            }
+        }
+        match if operation == Operation::Publish { &self.publish } else { &self.subscribe } {
+            Some(expressions) => expressions.iter().any(|text| text == ".*" || text == "#"),
+            None => self.rules.is_none(),
+        }
+    }
+
+    /// Whether checking the rules may compile a regular expression, which can be slow.
+    pub(super) fn has_expressions(&self) -> bool {
+        let is_topic = |text: &str| {
+            fill_with_dummy(text).is_ok_and(|plain| !plain.contains(|c| c == '+' || is_special(c)))
+        };
+        let mut texts = self.publish.iter().chain(&self.subscribe).flatten();
+        texts.any(|text| !is_topic(text) && as_filter(text).is_none())
+    }
+
     /// Returns why the rules are invalid, or `None` if they are valid. Compiling valid rules can
     /// still fail for a particular client (see [`Permissions::compile`]).
     pub fn invalid_reason(&self) -> Option<String> {
@@ -139,8 +154,14 @@ impl AuthRules {
     }
 }
 
+impl Rule {
+    fn applies_to(&self, operation: Operation) -> bool {
+        self.operation == operation || self.operation == Operation::All
+    }
+}
+
 /// Fills in the same value for all placeholders, to check the syntax.
-fn fill_with_dummy(text: &str) -> Result<String, String> {
+pub(super) fn fill_with_dummy(text: &str) -> Result<String, String> {
     PlaceholderTemplate::parse(text, &PLACEHOLDERS)?.fill(|_| Ok("x".to_owned()))
 }
 
@@ -168,7 +189,7 @@ impl PlaceholderValues<'_> {
     }
 }
 
-fn expression_error(text: &str) -> Option<String> {
+pub(super) fn expression_error(text: &str) -> Option<String> {
     if text.len() > limits::RULE_BYTES {
         return Some(format!("a regular expression is longer than {} bytes", limits::RULE_BYTES));
     }
@@ -221,15 +242,15 @@ impl Permissions {
     }
 
     pub fn may_publish(&self, topic: &str) -> bool {
-        self.publish.allows_topic(topic)
+        self.publish.allows(topic)
     }
 
     /// Whether a message with this topic may be delivered.
     pub fn may_receive(&self, topic: &str) -> bool {
         if is_client_event(topic) {
-            return self.client_events.as_ref().is_some_and(|rules| rules.allows_topic(topic));
+            return self.client_events.as_ref().is_some_and(|rules| rules.allows(topic));
         }
-        self.subscribe.allows_topic(topic)
+        self.subscribe.allows(topic)
     }
 
     /// Whether the client may subscribe to a filter (without `$share`). The first ordered rule that
@@ -238,9 +259,9 @@ impl Permissions {
     /// [`Self::may_receive`] still checks the topic of each message.
     pub fn may_subscribe(&self, filter: &str) -> bool {
         if is_client_event(filter) {
-            return self.client_events.as_ref().is_some_and(|rules| rules.allows_filter(filter));
+            return self.client_events.as_ref().is_some_and(|rules| rules.allows(filter));
         }
-        self.subscribe.allows_filter(filter)
+        self.subscribe.allows(filter)
     }
 
     pub fn restricts_publish(&self) -> bool {
@@ -282,55 +303,36 @@ impl OperationRules {
         if expressions.is_none() && rules.is_none() {
             return Ok(Self(None));
         }
-        let mut ordered = Vec::new();
-        for rule in rules.unwrap_or_default() {
-            if rule.operation == operation || rule.operation == Operation::All {
-                ordered.push((rule.action, Levels::fill(&rule.filter, values)?));
+        let fill = |filter: &str| values.fill(filter, str::to_owned).map(String::into_boxed_str);
+        let mut filters = Vec::new();
+        for rule in rules.unwrap_or_default().iter().filter(|rule| rule.applies_to(operation)) {
+            filters.push((rule.action, fill(&rule.filter)?));
+        }
+        let mut compiled = Vec::new();
+        // The limit applies to each of the two automata of an expression: forward and reverse.
+        let mut bytes_left = 2 * limits::EXPRESSIONS_BYTES;
+        for text in expressions.unwrap_or_default() {
+            match as_filter(text) {
+                Some(filter) => filters.push((Action::Allow, fill(&filter)?)),
+                None => {
+                    let text = values.fill(text, regex::escape)?;
+                    compiled.extend(Expression::compile(&text, &mut bytes_left)?);
+                }
             }
         }
-        let mut filled = Vec::new();
-        let mut filters = Vec::new();
-        for text in expressions.unwrap_or_default() {
-            filled.push(format!("^(?:{})$", values.fill(text, regex::escape)?));
-            filters.extend(as_filter(text).map(|text| Levels::fill(&text, values)).transpose()?);
-        }
-        let expressions = RegexSetBuilder::new(filled)
-            .size_limit(limits::EXPRESSIONS_BYTES)
-            .dfa_size_limit(limits::EXPRESSIONS_BYTES)
-            // `^(?:…)$` adds two nesting levels.
-            .nest_limit(limits::EXPRESSION_NESTING + 2)
-            .build()
-            .map_err(|error| format!("the regular expressions are too large: {error}"))?;
-        Ok(Self(Some(RuleList { ordered, expressions, filters })))
+        Ok(Self(Some(RuleList { filters: filters.into(), expressions: compiled.into() })))
     }
 
-    fn allows_topic(&self, topic: &str) -> bool {
-        self.0.as_ref().is_none_or(|rules| rules.allows_topic(topic))
-    }
-
-    fn allows_filter(&self, filter: &str) -> bool {
-        self.0.as_ref().is_none_or(|rules| rules.allows_filter(filter))
+    fn allows(&self, topic_or_filter: &str) -> bool {
+        self.0.as_ref().is_none_or(|rules| rules.allows(topic_or_filter))
     }
 }
 
 impl RuleList {
-    fn allows_topic(&self, topic: &str) -> bool {
-        match self.ordered.iter().find(|(_, levels)| levels.matches(topic)) {
+    fn allows(&self, topic_or_filter: &str) -> bool {
+        match self.filters.iter().find(|(_, filter)| covers(filter, topic_or_filter)) {
             Some((action, _)) => *action == Action::Allow,
-            None => {
-                self.expressions.is_match(topic)
-                    || self.filters.iter().any(|levels| levels.matches(topic))
-            }
-        }
-    }
-
-    fn allows_filter(&self, filter: &str) -> bool {
-        match self.ordered.iter().find(|(_, levels)| levels.covers(filter)) {
-            Some((action, _)) => *action == Action::Allow,
-            None => {
-                self.expressions.is_match(filter)
-                    || self.filters.iter().any(|levels| levels.covers(filter))
-            }
+            None => self.expressions.iter().any(|expression| expression.matches(topic_or_filter)),
         }
     }
 }
@@ -341,63 +343,30 @@ pub fn as_filter(expression: &str) -> Option<String> {
     let text = expression.replace("\\+", "+");
     // An escaped dot is plain text. An unescaped dot matches any character, so it is special.
     let plain = fill_with_dummy(&text.replace("\\.", "x")).ok()?;
-    let special = |c: char| "\\^$.|?*()[]{}".contains(c);
     let has_wildcard = plain.split('/').any(|level| level == "+" || level == "#");
-    (has_wildcard && !plain.contains(special) && TopicFilter::new(&plain).is_ok())
+    (has_wildcard && !plain.contains(is_special) && TopicFilter::new(&plain).is_ok())
         .then(|| text.replace("\\.", "."))
 }
 
-impl Levels {
-    fn fill(text: &str, values: &PlaceholderValues<'_>) -> Result<Self, String> {
-        let levels = text.split('/').map(|level| {
-            Ok(match level {
-                "+" => Level::SingleWildcard,
-                "#" => Level::MultiWildcard,
-                text => Level::Text(values.fill(text, str::to_owned)?.into_boxed_str()),
-            })
-        });
-        levels.collect::<Result<_, String>>().map(Self)
-    }
+/// Whether a character has a meaning in regular expressions, but none in filters.
+fn is_special(character: char) -> bool {
+    "\\^$.|?*()[]{}".contains(character)
+}
 
-    fn begins_with_wildcard(&self) -> bool {
-        matches!(self.0.first(), Some(Level::SingleWildcard | Level::MultiWildcard))
+/// Whether the filter `rule` matches a topic, or every topic that another filter matches.
+fn covers(rule: &str, topic_or_filter: &str) -> bool {
+    if topic_or_filter.starts_with('$') && rule.starts_with(['+', '#']) {
+        return false;
     }
-
-    /// The same as `sluice_mqtt::matches`, for a filter that is already split into levels.
-    fn matches(&self, topic: &str) -> bool {
-        if topic.starts_with('$') && self.begins_with_wildcard() {
-            return false;
+    let is_slash = |byte: &u8| *byte == b'/';
+    let mut levels = topic_or_filter.as_bytes().split(is_slash);
+    for rule_level in rule.as_bytes().split(is_slash) {
+        match (rule_level, levels.next()) {
+            (b"#", _) => return true,
+            (b"+", Some(level)) if level != b"#" => {}
+            (text, Some(level)) if text == level => {}
+            _ => return false,
         }
-        let mut levels = topic.split('/');
-        for rule_level in &self.0 {
-            match (rule_level, levels.next()) {
-                (Level::MultiWildcard, _) => return true,
-                (Level::SingleWildcard, Some(_)) => {}
-                (Level::Text(text), Some(level)) if **text == *level => {}
-                (Level::SingleWildcard | Level::Text(_), _) => return false,
-            }
-        }
-        levels.next().is_none()
     }
-
-    /// Whether this filter matches every topic that `filter` matches.
-    fn covers(&self, filter: &str) -> bool {
-        if filter.starts_with('$') && self.begins_with_wildcard() {
-            return false;
-        }
-        let mut levels = filter.split('/');
-        for rule_level in &self.0 {
-            match (rule_level, levels.next()) {
-                (Level::MultiWildcard, _) => return true,
-                (Level::SingleWildcard, Some(level)) if level != "#" => {}
-                (Level::Text(text), Some(level)) => {
-                    if matches!(level, "+" | "#") || **text != *level {
-                        return false;
-                    }
-                }
-                (Level::SingleWildcard, _) | (Level::Text(_), None) => return false,
-            }
-        }
-        levels.next().is_none()
-    }
+    levels.next().is_none()
 }

@@ -195,3 +195,54 @@ proptest! {
         }
     }
 }
+
+/// The rules of a second device, which differ from those of the first in the device's name.
+#[test]
+fn the_rules_of_a_connection_take_less_than_one_kib() {
+    let compile = |text: &str, client_id: &str| {
+        let text = text.replace("NAME", client_id);
+        let list = Some(vec![text.clone()]);
+        let ordered = ["up/${clientId}/#", "down/+/x"].map(|filter| rule(Action::Allow, filter));
+        let rules =
+            AuthRules { publish: list.clone(), subscribe: list, rules: Some(ordered.into()) };
+        Box::new(Permissions::compile(&rules, &PlaceholderValues { client_id, ..CLIENT }).unwrap())
+    };
+    for text in [
+        "meters/NAME",
+        "meters/+/${clientId}/+",
+        ".*[+#].*",
+        "^meters/NAME/.*$",
+        "meters/${clientId}/.*",
+        ".*/${clientId}",
+        r"(up|down)/\w+/${clientId}/.+",
+        "up/NAME/.*|down/NAME/.*",
+    ] {
+        let _first = compile(text, "meter-1");
+        let mut second = None;
+        let memory = allocation_counter::measure(|| second = Some(compile(text, "meter-2")));
+        assert!(memory.bytes_current < 1024, "{text}: {memory:?}");
+    }
+}
+
+#[test]
+fn a_filter_in_a_csv_file_allows_the_same_as_an_ordered_rule() {
+    for name in ["a", "spBv1.0", "$SYS", "hall (north)", "a[", "*", "1.${clientId}"] {
+        let shapes = ["N/#", "+/N", "N/+/x", "+/+/N/#", "N/+"];
+        let probes = ["N", "N/", "N/y/x", "y/N", "$y/N", "/N", "y/z/N/x", "#", "Nx/y", "spBv1x0/y"];
+        for filter in shapes.map(|shape| shape.replace('N', name)) {
+            let subscribe = Some(super::expressions_for(&filter));
+            let rules = AuthRules { subscribe, ..AuthRules::default() };
+            assert_eq!(rules.invalid_reason(), None);
+            let actual = Permissions::compile(&rules, &CLIENT).unwrap();
+            let expected = permissions_from(vec![rule(Action::Allow, &filter)]);
+            for probe in shapes.iter().chain(&probes) {
+                let probe = probe.replace('N', name).replace("${clientId}", "c1");
+                let is_allowed = expected.may_subscribe(&probe);
+                assert_eq!(actual.may_subscribe(&probe), is_allowed, "{rules:?}: {probe}");
+            }
+        }
+    }
+    for expression in ["a/.*", "a/[0-9]+", "(a|b)/c", r"a\.b/#", "a/+/b", "a.b"] {
+        assert_eq!(super::expressions_for(expression), [expression]);
+    }
+}
