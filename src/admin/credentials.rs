@@ -9,15 +9,13 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sluice_security::{
-    AuthRules, Basic, Certificate, ClientType, Credential, CredentialDraft, CredentialKey,
-    CredentialValue, Scram, ScramHash,
-};
+use sluice_security::{ClientType, Credential, CredentialKey, CredentialValue, OpenAccess};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Viewer};
+use super::credential_body::CredentialBody;
 use super::error::{ApiError, ErrorBody};
 use super::page::{PageData, PageParams, Pager, SortKey, contains, is_listed};
 use super::{Api, blocking};
@@ -28,68 +26,6 @@ pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(list_v2))
         .routes(routes!(totals))
         .routes(routes!(show, delete, change_password))
-}
-
-/// A credential in a request.
-#[derive(Deserialize, ToSchema)]
-#[serde(rename_all = "camelCase")]
-struct CredentialBody {
-    /// The credential to change. Omit it to create a new one.
-    id: Option<String>,
-    name: String,
-    /// `DEVICE` or `APPLICATION`.
-    #[schema(value_type = String)]
-    #[serde(default)]
-    client_type: ClientType,
-    /// `MQTT_BASIC`, `SCRAM` or `X_509`.
-    #[serde(default = "default_credentials_type")]
-    credentials_type: String,
-    /// A JSON object. As in TBMQ, it can also be encoded as a string.
-    ///
-    /// - MQTT_BASIC: clientId, userName, password, authRules.
-    /// - SCRAM: userName, password, algorithm (SHA-256 or SHA-512), authRules.
-    /// - X_509: certCnPattern, certCnIsRegex, authRulesMapping.
-    ///
-    /// authRules contains pubAuthRulePatterns and subAuthRulePatterns: lists of regular expressions
-    /// (omitted: everything is allowed; empty: nothing). It can also contain rules: a list of
-    /// objects with action (allow or deny), operation (publish, subscribe or all) and filter.
-    ///
-    /// authRulesMapping maps keywords to authRules objects. A client gets the rules of the longest
-    /// keyword that occurs in its certificate's common name.
-    #[schema(value_type = Object)]
-    credentials_value: Value,
-}
-
-fn default_credentials_type() -> String {
-    "MQTT_BASIC".into()
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct BasicValue {
-    client_id: Option<String>,
-    user_name: Option<String>,
-    password: Option<String>,
-    auth_rules: Option<AuthRules>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ScramValue {
-    user_name: String,
-    password: Option<String>,
-    algorithm: String,
-    auth_rules: Option<AuthRules>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct CertificateValue {
-    cert_cn_pattern: String,
-    #[serde(default)]
-    cert_cn_is_regex: bool,
-    #[serde(default)]
-    auth_rules_mapping: BTreeMap<String, AuthRules>,
 }
 
 /// A credential in a response.
@@ -106,6 +42,9 @@ pub(super) struct CredentialView {
     /// `ssl|…` (the common name of a certificate).
     credentials_id: String,
     has_password: bool,
+    /// What its clients can do without restriction: `connect with any password`,
+    /// `publish to all topics` or `subscribe to all topics`.
+    open_access: Vec<&'static str>,
     /// A JSON object that is encoded as a string, as in TBMQ. It does not contain the password.
     credentials_value: String,
 }
@@ -149,59 +88,8 @@ struct CredentialPasswordBody {
     new_password: String,
 }
 
-/// Parses `credentialsValue`, which is a JSON object or a string that contains one.
-fn parse_value<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, ApiError> {
-    let invalid =
-        |error: serde_json::Error| ApiError::invalid(format!("credentialsValue: {error}"));
-    match value {
-        Value::String(text) => serde_json::from_str(&text).map_err(invalid),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => {
-            serde_json::from_value(value).map_err(invalid)
-        }
-    }
-}
-
-impl CredentialBody {
-    fn into_draft(self) -> Result<CredentialDraft, ApiError> {
-        let value = self.credentials_value;
-        let (value, password) = match self.credentials_type.as_str() {
-            "MQTT_BASIC" => {
-                let value: BasicValue = parse_value(value)?;
-                let rules = value.auth_rules.unwrap_or_default();
-                let basic = Basic::new(value.client_id, value.user_name, rules);
-                (CredentialValue::Basic(basic), value.password)
-            }
-            "SCRAM" => {
-                let value: ScramValue = parse_value(value)?;
-                let hash = match value.algorithm.as_str() {
-                    "SHA-256" | "SHA_256" => ScramHash::Sha256,
-                    "SHA-512" | "SHA_512" => ScramHash::Sha512,
-                    _ => return Err(ApiError::invalid("algorithm must be SHA-256 or SHA-512")),
-                };
-                let rules = value.auth_rules.unwrap_or_default();
-                (CredentialValue::Scram(Scram::new(value.user_name, hash, rules)), value.password)
-            }
-            "X_509" => {
-                let value: CertificateValue = parse_value(value)?;
-                let certificate = Certificate {
-                    cn: value.cert_cn_pattern,
-                    is_expression: value.cert_cn_is_regex,
-                    rules: value.auth_rules_mapping.into_iter().collect(),
-                };
-                (CredentialValue::Certificate(certificate), None)
-            }
-            _ => {
-                let message = "credentialsType must be MQTT_BASIC, SCRAM or X_509";
-                return Err(ApiError::invalid(message));
-            }
-        };
-        let Self { id, name, client_type, .. } = self;
-        Ok(CredentialDraft { id, name, client_type, value, password })
-    }
-}
-
-impl From<&Credential> for CredentialView {
-    fn from(credential: &Credential) -> Self {
+impl CredentialView {
+    fn new(api: &Api, credential: &Credential) -> Self {
         let (has_password, value) = match &credential.value {
             CredentialValue::Basic(basic) => {
                 let value = json!({ "clientId": basic.client_id, "userName": basic.username,
@@ -228,6 +116,7 @@ impl From<&Credential> for CredentialView {
             credentials_type: credentials_type(credential),
             credentials_id: credentials_id(&credential.key()),
             has_password,
+            open_access: api.security.open_access(credential).map(OpenAccess::text).collect(),
             credentials_value: value.to_string(),
         }
     }
@@ -241,7 +130,7 @@ fn credentials_type(credential: &Credential) -> &'static str {
     }
 }
 
-fn credentials_id(key: &CredentialKey) -> String {
+pub(super) fn credentials_id(key: &CredentialKey) -> String {
     match key {
         CredentialKey::ClientId(client_id) => format!("client_id|{client_id}"),
         CredentialKey::Username(username) => format!("username|{username}"),
@@ -263,11 +152,12 @@ async fn save(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
     ClientAddress(address): ClientAddress,
-    JsonBody(body): JsonBody<CredentialBody>,
+    JsonBody(body): JsonBody<Value>,
 ) -> Result<Json<CredentialView>, ApiError> {
-    let saved = api.security.save_credential(address, body.into_draft()?).await?;
+    let draft = CredentialBody::parse(&body).map_err(ApiError::invalid)?;
+    let saved = api.security.save_credential(address, draft).await?;
     administrator.log_change("credential saved", &saved.name);
-    Ok(Json((&*saved).into()))
+    Ok(Json(CredentialView::new(&api, &saved)))
 }
 
 /// Lists credentials. With `name`, returns the credential with this name.
@@ -284,7 +174,7 @@ async fn list(
         Some(name) => {
             let found = api.security.credential_by_name(&name);
             let found = found.ok_or_else(|| ApiError::not_found("credential"))?;
-            Json(CredentialView::from(&*found)).into_response()
+            Json(CredentialView::new(&api, &found)).into_response()
         }
         None => {
             let found = blocking(api, move |api| page(api, &paging, |_| true)).await??;
@@ -342,7 +232,7 @@ fn page(
             pager.push(credential.id.to_string(), credential);
         }
     }
-    Ok(pager.finish().map(|credential| (&*credential).into()))
+    Ok(pager.finish().map(|credential| CredentialView::new(api, &credential)))
 }
 
 /// Returns the number of credentials by client type.
@@ -374,7 +264,7 @@ async fn show(
     Path(id): Path<String>,
 ) -> Result<Json<CredentialView>, ApiError> {
     let found = api.security.credential(&id).ok_or_else(|| ApiError::not_found("credential"))?;
-    Ok(Json((&*found).into()))
+    Ok(Json(CredentialView::new(&api, &found)))
 }
 
 /// Deletes a credential. Clients that use it are disconnected with 0x87 (Not authorized).
@@ -409,5 +299,5 @@ async fn change_password(
     let new = &body.new_password;
     let changed = api.security.change_credential_password(address, &id, current, new).await?;
     administrator.log_change("credential password changed", &changed.name);
-    Ok(Json((&*changed).into()))
+    Ok(Json(CredentialView::new(&api, &changed)))
 }

@@ -149,6 +149,22 @@ pub enum CredentialKey {
 }
 
 impl CredentialValue {
+    /// All its topic rules. A certificate credential has one set for each keyword.
+    pub(super) fn rule_sets(&self) -> Vec<&AuthRules> {
+        match self {
+            Self::Basic(Basic { rules, .. }) | Self::Scram(Scram { rules, .. }) => vec![rules],
+            Self::Certificate(Certificate { rules, .. }) => {
+                rules.iter().map(|(_, rules)| rules).collect()
+            }
+        }
+    }
+
+    /// Whether checking it may compile a regular expression, which can be slow.
+    pub(super) fn has_expressions(&self) -> bool {
+        matches!(self, Self::Certificate(Certificate { is_expression: true, .. }))
+            || self.rule_sets().into_iter().any(AuthRules::has_expressions)
+    }
+
     pub fn key(&self) -> CredentialKey {
         match self {
             CredentialValue::Basic(Basic { client_id, username, .. }) => {

@@ -11,6 +11,7 @@ use super::credential::{
 };
 use super::hashing::hash_error;
 use super::management::{ManageError, check_password_length};
+use super::open_access::OpenAccess;
 use super::rules::{AuthRules, Rule};
 
 /// A credential with a client ID, a user name or both. If a credential with the same name exists,
@@ -31,6 +32,8 @@ pub struct ImportedCredential {
     pub subscribe: Option<Vec<String>>,
     /// Ordered rules. An empty list denies all topics that no regular expression allows.
     pub rules: Option<Vec<Rule>>,
+    /// Requires a password, and denies an operation for which there are no rules.
+    pub strict: bool,
 }
 
 pub enum ImportedPassword {
@@ -64,6 +67,18 @@ pub struct ImportReport {
     pub unchanged: usize,
     /// The index of each invalid credential in the import, and the error message.
     pub errors: Vec<(usize, String)>,
+    /// The valid credentials, if the import was only a check.
+    pub checked: Vec<CheckedCredential>,
+}
+
+/// A credential that an import would store.
+#[derive(Debug)]
+pub struct CheckedCredential {
+    /// Its index in the import.
+    pub index: usize,
+    pub name: String,
+    pub key: CredentialKey,
+    pub open_access: Vec<OpenAccess>,
 }
 
 /// What an import does with an existing credential of the same name.
@@ -83,8 +98,8 @@ struct CredentialChange {
 
 impl Security {
     /// Imports all credentials, or none if one of them is invalid. If several have the same name,
-    /// the last one wins. `source` is the address of the requester; the hashing threads are shared
-    /// fairly between addresses.
+    /// they must be for the same client, and the last one wins. `source` is the address of the
+    /// requester; the hashing threads are shared fairly between addresses.
     ///
     /// With `check_only`, nothing is imported. Passwords are then not compared with the stored
     /// hashes, so existing credentials are reported as updated even if they would not change.
@@ -122,18 +137,21 @@ impl Security {
         for (index, imported) in credentials.into_iter().enumerate() {
             match self.check_imported(imported, existing).await {
                 Ok(change) => {
+                    if check_only {
+                        report.checked.push(self.describe(index, &change));
+                    }
                     let name = change.new.name.clone();
                     let position = *position_by_name.entry(name).or_insert(changes.len());
-                    if let Some(earlier) = changes.get(position) {
-                        keys.remove(&earlier.key);
-                    }
-                    if !keys.insert(change.key.clone()) {
-                        let error = "an earlier credential is for the same client";
-                        report.errors.push((index, error.to_owned()));
-                    }
+                    let mut refuse = |error: &str| report.errors.push((index, error.to_owned()));
                     match changes.get_mut(position) {
-                        Some(earlier) => *earlier = change,
-                        None => changes.push(change),
+                        Some(earlier) if earlier.key == change.key => *earlier = change,
+                        Some(_) => refuse("an earlier credential has the same name"),
+                        None => {
+                            if !keys.insert(change.key.clone()) {
+                                refuse("an earlier credential is for the same client");
+                            }
+                            changes.push(change);
+                        }
                     }
                 }
                 Err(ManageError::Busy) => return Err(ManageError::Busy),
@@ -145,6 +163,9 @@ impl Security {
         }
         if !check_only {
             self.hash_passwords(source, &mut changes).await?;
+        }
+        if !check_only && existing == OnConflict::Merge {
+            self.log_open_access(changes.iter().map(|change| &change.new));
         }
         let mut rows = Vec::new();
         for CredentialChange { old, new, .. } in changes {
@@ -163,6 +184,13 @@ impl Security {
             self.apply_credential_changes().await;
         }
         Ok(report)
+    }
+
+    fn describe(&self, index: usize, change: &CredentialChange) -> CheckedCredential {
+        let CredentialChange { new, key, password, .. } = change;
+        let applies = |open: &OpenAccess| open.applies_to(&new.value, password.as_deref());
+        let open_access = self.config.possible_open_access().filter(applies).collect();
+        CheckedCredential { index, name: new.name.clone(), key: key.clone(), open_access }
     }
 
     async fn check_imported(
@@ -207,6 +235,12 @@ impl Security {
                 password = Some(plain);
             }
             Some(ImportedPassword::Plain(_)) | None => {}
+        }
+        if imported.strict {
+            if password.is_none() && basic.password.is_none() {
+                return Err(ManageError::Invalid("a strict import requires a password".into()));
+            }
+            basic.rules.deny_by_default();
         }
         let old_type = old.as_ref().filter(|_| merges).map(|old| old.client_type);
         let client_type = imported.client_type.or(old_type).unwrap_or_default();

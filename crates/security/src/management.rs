@@ -99,7 +99,9 @@ impl Security {
             Some(id) => Some(self.credentials.get(id).ok_or(ManageError::NotFound)?),
             None => None,
         };
-        self.put_draft(address, draft, old).await
+        let saved = self.put_draft(address, draft, old).await?;
+        self.log_open_access(std::iter::once(&*saved));
+        Ok(saved)
     }
 
     /// Stores a draft in place of `old`, or as a new credential. Ignores `draft.id`. The caller
@@ -134,11 +136,13 @@ impl Security {
             client_type,
             value,
         };
-        // The check compiles regular expressions, which would block a Tokio worker. Every thread
-        // that compiles them retains several megabytes, so use the few threads of the hashing pool
-        // rather than `spawn_blocking`.
+        // Compiling regular expressions would block a Tokio worker. Every thread that compiles them
+        // retains several megabytes, so use the few threads of the hashing pool rather than
+        // `spawn_blocking`.
+        let is_slow = credential.value.has_expressions();
         let check = move || credential.invalid_reason().map_or(Ok(credential), Err);
-        let credential = self.pool.run(None, check).await?.map_err(ManageError::Invalid)?;
+        let checked = if is_slow { self.pool.run(None, check).await? } else { check() };
+        let credential = checked.map_err(ManageError::Invalid)?;
         self.check_conflicts(&credential)?;
         Ok(credential)
     }
@@ -184,7 +188,11 @@ impl Security {
                     (Some(password), _) if password.is_empty() => None,
                     (Some(password), _) => Some(self.hash(address, &password).await?),
                     (None, Some(CredentialValue::Basic(old))) => old.password.clone(),
-                    (None, _) => None,
+                    (None, Some(CredentialValue::Scram(_) | CredentialValue::Certificate(_))) => {
+                        let error = "password is required, because the credential's type changes";
+                        return Err(ManageError::Invalid(error.into()));
+                    }
+                    (None, None) => None,
                 };
             }
             CredentialValue::Scram(scram) => {
@@ -452,7 +460,9 @@ impl Security {
                 .map_err(security_error)?;
         }
         self.ensure_administrator(show).await.map_err(security_error)?;
-        self.load_credentials_file().await
+        self.load_credentials_file().await?;
+        self.log_open_access(self.credentials.all().iter().map(Arc::as_ref));
+        Ok(())
     }
 
     /// Creates the initial administrator if there is none. A configured password is applied at

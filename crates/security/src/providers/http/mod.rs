@@ -2,6 +2,7 @@
 //! the clients that reach this provider, and only for a limited time.
 
 mod request;
+mod response;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use parking_lot::Mutex;
 use request::RequestTemplate;
-use serde::Deserialize;
+use response::{Decision, decision};
 use sha2::Sha256;
 use sluice_limits::{self as limits, KB};
 use sluice_outbound::{
@@ -22,18 +23,18 @@ use sluice_outbound::{
 };
 use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
-use sluice_telemetry::{Throttle, clock, metrics};
+use sluice_telemetry::{Throttle, metrics};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
 use crate::Security;
-use crate::credential::{ClientType, random};
+use crate::credential::random;
 use crate::hashing::Busy;
 use crate::identity::{
     ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_certificate, owner_of_user,
 };
-use crate::rules::AuthRules;
+use crate::open_access::MissingRules;
 
 const ENABLED: &str = "security.mqtt.http.enabled";
 
@@ -46,6 +47,8 @@ inventory::submit!(Provider {
 });
 
 static FAILURE_LOG: Throttle = Throttle::per_minute();
+static MISSING_RULES: MissingRules =
+    MissingRules { setting: "security.mqtt.http.require-rules", log: Throttle::per_minute() };
 
 /// Settings of the service.
 #[derive(Default)]
@@ -61,6 +64,7 @@ struct HttpConfig {
     max_parallel: usize,
     /// How long a success or a rejection is cached for the same client with the same credentials.
     cache_ttl: Duration,
+    require_rules: bool,
 }
 
 fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
@@ -93,6 +97,7 @@ fn read_config(r: &mut Reader<'_>) -> HttpConfig {
         content_type: text(r, "security.mqtt.http.content-type"),
         max_parallel,
         cache_ttl: r.millis("security.mqtt.http.cache-ttl-ms", 0..=86_400_000),
+        require_rules: r.flag(MISSING_RULES.setting),
         service: HttpClientConfig {
             url: text(r, "security.mqtt.http.url"),
             basic: username.map(|username| (username.to_owned(), password.to_owned())),
@@ -113,6 +118,7 @@ fn read_config(r: &mut Reader<'_>) -> HttpConfig {
 struct HttpAuthenticator {
     client: HttpClient,
     template: RequestTemplate,
+    require_rules: bool,
     /// One permit for each simultaneous request.
     permits: Semaphore,
     waiting: Mutex<WaitingClients>,
@@ -166,33 +172,6 @@ enum CircuitBreaker {
 /// The circuit breaker has refused a request.
 struct CircuitOpen;
 
-/// The JSON body of a response. Unknown fields are ignored.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ResponseBody {
-    result: String,
-    client_type: Option<String>,
-    #[serde(default)]
-    auth_rules: AuthRules,
-    /// The MQTT client is disconnected after this time. Sluice adds this field to the response
-    /// format of TBMQ, another MQTT broker.
-    expires_in_seconds: Option<u64>,
-}
-
-/// The decision of the service.
-#[derive(Clone, Debug)]
-enum Decision {
-    Success { client_type: ClientType, rules: AuthRules, expires_at_ms: Option<u64> },
-    Failure(String),
-    Skipped(String),
-}
-
-impl Decision {
-    fn has_expired(&self) -> bool {
-        matches!(self, Self::Success { expires_at_ms: Some(end), .. } if *end <= clock::wall_ms())
-    }
-}
-
 impl Authenticator for HttpAuthenticator {
     fn authenticate<'a>(
         &'a self,
@@ -212,6 +191,7 @@ impl HttpAuthenticator {
         Ok(Self {
             client: HttpClient::new(&config.service).map_err(|error| error.to_string())?,
             template,
+            require_rules: config.require_rules,
             permits: Semaphore::new(config.max_parallel),
             waiting: Mutex::default(),
             cache: Mutex::default(),
@@ -243,7 +223,10 @@ impl HttpAuthenticator {
         drop((probe_permit, waiting_client));
         Ok(match result {
             Ok(response) => {
-                let decision = decision(&response);
+                let mut decision = decision(&response);
+                if let Decision::Success { rules, .. } = &mut decision {
+                    MISSING_RULES.deny_or_log(rules, self.require_rules, attempt.client_id);
+                }
                 self.add_to_cache(key, &decision);
                 outcome(decision, attempt)
             }
@@ -355,46 +338,6 @@ impl HttpAuthenticator {
     }
 }
 
-/// Interprets a response as TBMQ does: a status other than 2xx leaves the decision to the next
-/// provider, and an empty body accepts the client. In addition, Sluice rejects the client if the
-/// body is invalid.
-fn decision(response: &HttpResponse) -> Decision {
-    if !(200..300).contains(&response.status) {
-        return Decision::Skipped(format!("the service responded with status {}", response.status));
-    }
-    if response.body.is_empty() {
-        let client_type = ClientType::Device;
-        let rules = AuthRules::default();
-        return Decision::Success { client_type, rules, expires_at_ms: None };
-    }
-    let Ok(body) = serde_json::from_slice::<ResponseBody>(&response.body) else {
-        return Decision::Failure("the service sent an invalid response".into());
-    };
-    match body.result.to_ascii_lowercase().as_str() {
-        "success" => body.success(),
-        "failure" => Decision::Failure("rejected by the service".into()),
-        "skipped" => Decision::Skipped("skipped by the service".into()),
-        _ => Decision::Failure("the service sent an unknown result".into()),
-    }
-}
-
-impl ResponseBody {
-    fn success(self) -> Decision {
-        if let Some(reason) = self.auth_rules.invalid_reason() {
-            return Decision::Failure(format!("the service sent invalid rules: {reason}"));
-        }
-        let is_application = |text: &str| text.eq_ignore_ascii_case("APPLICATION");
-        let client_type = match self.client_type.as_deref() {
-            Some(text) if is_application(text) => ClientType::Application,
-            Some(_) | None => ClientType::Device,
-        };
-        let lifetime_ms = self.expires_in_seconds.map(|seconds| seconds.saturating_mul(1000));
-        // At least 1, because a `Grant` stores 0 for "never expires".
-        let expires_at_ms = lifetime_ms.map(|ms| clock::wall_ms().saturating_add(ms).max(1));
-        Decision::Success { client_type, rules: self.auth_rules, expires_at_ms }
-    }
-}
-
 fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
     if decision.has_expired() {
         return AuthOutcome::Failure("the service's decision has expired".into());
@@ -419,10 +362,13 @@ fn outcome(decision: Decision, attempt: &ConnectAttempt<'_>) -> AuthOutcome {
 
 #[cfg(test)]
 mod tests {
+    use sluice_telemetry::clock;
     use tokio::io::AsyncReadExt;
 
     use super::*;
+    use crate::credential::ClientType;
     use crate::identity::PeerIdentity;
+    use crate::rules::AuthRules;
 
     fn decide(status: u16, body: &str) -> Decision {
         decision(&HttpResponse {

@@ -1,6 +1,7 @@
 //! Authenticates clients with a JSON Web Token in the password field. A token is only verified with
 //! keys of the type that its algorithm requires: a public key is never used as a shared secret.
 
+mod claims;
 mod key_set;
 mod public_key;
 
@@ -13,17 +14,18 @@ use jsonwebtoken::{Algorithm, DecodingKey, Header, Validation, decode};
 use key_set::{JwksKey, KeySet};
 use public_key::KeyWithAlgorithms;
 use serde_json::{Map, Value};
-use sluice_limits::{self as limits, KB};
+use sluice_limits::KB;
 use sluice_outbound::{HttpClientConfig, OutboundTlsConfig, Pem};
 use sluice_settings::Reader;
 use sluice_storage::BoxFuture;
-use sluice_telemetry::clock;
+use sluice_telemetry::{Throttle, clock};
 
 use super::{AuthOutcome, Authenticator, Provider, check_client_certificate, checked};
 use crate::Security;
 use crate::credential::ClientType;
 use crate::hashing::Busy;
 use crate::identity::{ConnectAttempt, Identity, OWNER_CLIENT_ID, owner_of_user};
+use crate::open_access::MissingRules;
 use crate::raw_value_key;
 use crate::rules::AuthRules;
 
@@ -36,6 +38,9 @@ inventory::submit!(Provider {
     settings: None,
     create,
 });
+
+static MISSING_RULES: MissingRules =
+    MissingRules { setting: "security.mqtt.jwt.require-rules", log: Throttle::per_minute() };
 
 const KEY_SET_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_KEY_SET_BYTES: usize = 256 * KB;
@@ -74,6 +79,7 @@ struct JwtConfig {
     client_type_claim: Option<Arc<str>>,
     publish_claim: Option<Arc<str>>,
     subscribe_claim: Option<Arc<str>>,
+    require_rules: bool,
 }
 
 fn create(r: &mut Reader<'_>, enabled: bool) -> Option<Arc<dyn Authenticator>> {
@@ -106,6 +112,7 @@ fn read_config(r: &mut Reader<'_>) -> JwtConfig {
         client_type_claim: r.text("security.mqtt.jwt.client-type-claim").map(Arc::from),
         publish_claim: r.text("security.mqtt.jwt.pub-rules-claim").map(Arc::from),
         subscribe_claim: r.text("security.mqtt.jwt.sub-rules-claim").map(Arc::from),
+        require_rules: r.flag(MISSING_RULES.setting),
     }
 }
 
@@ -253,7 +260,7 @@ impl TokenVerifier {
         let header = decode_header(token).map_err(|error| error.to_string())?;
         let claims = self.verified_claims(set, token, &header)?;
         let matches = |claim: &Option<Arc<str>>, value: Option<&str>| match claim {
-            Some(claim) => claims.get(&**claim).and_then(Value::as_str) == value,
+            Some(claim) => claims::find(&claims, claim).and_then(Value::as_str) == value,
             None => true,
         };
         if !matches(&self.config.client_id_claim, Some(client_id)) {
@@ -264,6 +271,11 @@ impl TokenVerifier {
         {
             return Err("issued for another user name".into());
         }
+        for name in ["exp", "nbf"] {
+            if claims.get(name).is_some_and(|time| !time.is_number()) {
+                return Err(format!("the claim {name} is not a number"));
+            }
+        }
         let expires_at_s = claims.get("exp").and_then(Value::as_f64);
         // At least 1, because a `Grant` stores 0 for "never expires".
         let expires_at_ms = expires_at_s.map(|seconds| (seconds * 1000.0).max(1.0) as u64);
@@ -271,10 +283,7 @@ impl TokenVerifier {
             // `jsonwebtoken` has checked `exp` too, but only compares whole seconds.
             return Err("expired".into());
         }
-        let rules = self.rules(&claims)?;
-        if let Some(reason) = rules.invalid_reason() {
-            return Err(format!("invalid rules: {reason}"));
-        }
+        let rules = self.rules(&claims, client_id)?;
         let subject = match claims.get("sub") {
             Some(Value::String(name)) => Some(name.clone()),
             // RFC 7519 requires a string, but many issuers send a numeric user ID.
@@ -346,28 +355,24 @@ impl TokenVerifier {
     }
 
     fn client_type(&self, claims: &Map<String, Value>) -> ClientType {
-        let claim = self.config.client_type_claim.as_deref().and_then(|name| claims.get(name));
+        let claim =
+            self.config.client_type_claim.as_deref().and_then(|path| claims::find(claims, path));
         match claim.and_then(Value::as_str) {
             Some(text) if text.eq_ignore_ascii_case("APPLICATION") => ClientType::Application,
             Some(_) | None => ClientType::Device,
         }
     }
 
-    /// Reads the topic rules. If a claim is missing, all topics are allowed for its operation. If a
-    /// claim is not a list of strings, or has too many entries, the token is rejected.
-    fn rules(&self, claims: &Map<String, Value>) -> Result<AuthRules, String> {
-        let list = |claim: &Option<Arc<str>>| {
-            let Some(value) = claim.as_deref().and_then(|name| claims.get(name)) else {
-                return Ok(None);
-            };
-            let texts = value.as_array().filter(|list| list.len() <= limits::RULES_PER_LIST);
-            let texts = texts.map(|list| list.iter().map(|v| v.as_str().map(str::to_owned)));
-            let texts = texts.and_then(|texts| texts.collect::<Option<Vec<String>>>());
-            texts.map(Some).ok_or("a rules claim is not a list of strings, or is too long")
-        };
-        let publish = list(&self.config.publish_claim)?;
-        let subscribe = list(&self.config.subscribe_claim)?;
-        Ok(AuthRules { publish, subscribe, rules: None })
+    fn rules(&self, claims: &Map<String, Value>, client_id: &str) -> Result<AuthRules, String> {
+        let list = |path: Option<&str>| path.map_or(Ok(None), |path| claims::rules(claims, path));
+        let publish = list(self.config.publish_claim.as_deref())?;
+        let subscribe = list(self.config.subscribe_claim.as_deref())?;
+        let mut rules = AuthRules { publish, subscribe, rules: None };
+        if let Some(reason) = rules.invalid_reason() {
+            return Err(format!("invalid rules: {reason}"));
+        }
+        MISSING_RULES.deny_or_log(&mut rules, self.config.require_rules, client_id);
+        Ok(rules)
     }
 }
 

@@ -1,0 +1,129 @@
+//! Tells operators what a credential, a token or the HTTP service leaves unrestricted.
+
+use sluice_telemetry::Throttle;
+
+use super::Security;
+use super::credential::{Credential, CredentialValue};
+use super::providers::BASIC;
+use super::rules::{AuthRules, Operation};
+
+/// The number of credentials that a log line names.
+const EXAMPLES: usize = 3;
+
+/// A restriction that is missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OpenAccess {
+    AnyPassword,
+    PublishToAll,
+    SubscribeToAll,
+}
+
+impl OpenAccess {
+    pub(super) const ALL: [Self; 3] = [Self::AnyPassword, Self::PublishToAll, Self::SubscribeToAll];
+
+    /// Completes the sentence "Clients can …".
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::AnyPassword => "connect with any password",
+            Self::PublishToAll => "publish to all topics",
+            Self::SubscribeToAll => "subscribe to all topics",
+        }
+    }
+
+    fn operation(self) -> Option<Operation> {
+        match self {
+            Self::AnyPassword => None,
+            Self::PublishToAll => Some(Operation::Publish),
+            Self::SubscribeToAll => Some(Operation::Subscribe),
+        }
+    }
+
+    /// `new_password` is a password that is about to be hashed and stored in `value`.
+    pub(super) fn applies_to(self, value: &CredentialValue, new_password: Option<&str>) -> bool {
+        match (value, self.operation()) {
+            (CredentialValue::Basic(basic), None) => {
+                basic.password.is_none() && new_password.is_none_or(str::is_empty)
+            }
+            (CredentialValue::Scram(_) | CredentialValue::Certificate(_), None) => false,
+            (_, Some(operation)) => {
+                let rule_sets = value.rule_sets();
+                rule_sets.is_empty() || rule_sets.iter().any(|rules| rules.allows_all(operation))
+            }
+        }
+    }
+
+    /// Describes the credentials with these names, which all lack this restriction.
+    pub(super) fn summary<'a>(self, mut names: impl Iterator<Item = &'a str>) -> Option<String> {
+        let examples: Vec<_> =
+            names.by_ref().take(EXAMPLES).map(|name| format!("{name:?}")).collect();
+        let others = match names.count() {
+            0 => String::new(),
+            count => format!(" and {count} more"),
+        };
+        let examples = examples.join(", ");
+        (!examples.is_empty())
+            .then(|| format!("open access: clients of {examples}{others} can {}", self.text()))
+    }
+}
+
+impl super::Config {
+    /// The kinds of open access that these settings permit.
+    pub(super) fn possible_open_access(&self) -> impl Iterator<Item = OpenAccess> {
+        let is_possible = |open: &_| *open != OpenAccess::AnyPassword || !self.require_password;
+        OpenAccess::ALL.into_iter().filter(is_possible)
+    }
+}
+
+impl Security {
+    pub fn open_access(&self, credential: &Credential) -> impl Iterator<Item = OpenAccess> {
+        self.config.possible_open_access().filter(|open| open.applies_to(&credential.value, None))
+    }
+
+    /// Logs at most one line for each kind of open access.
+    pub(super) fn log_open_access<'a>(
+        &self,
+        credentials: impl Iterator<Item = &'a Credential> + Clone,
+    ) {
+        for open in self.config.possible_open_access() {
+            let affected = credentials.clone().filter(|found| open.applies_to(&found.value, None));
+            let Some(summary) = open.summary(affected.map(|found| &*found.name)) else { continue };
+            if open == OpenAccess::AnyPassword && self.enabled_providers().contains(BASIC) {
+                tracing::warn!(
+                    "{summary}; to refuse them, set SECURITY_MQTT_BASIC_REQUIRE_PASSWORD=true"
+                );
+            } else {
+                tracing::info!("{summary}");
+            }
+        }
+    }
+}
+
+/// Decides what happens if a token or the HTTP service has no rules for an operation.
+pub(super) struct MissingRules {
+    /// The provider's setting that denies such an operation.
+    pub(super) setting: &'static str,
+    pub(super) log: Throttle,
+}
+
+impl MissingRules {
+    pub(super) fn deny_or_log(&self, rules: &mut AuthRules, require_rules: bool, client: &str) {
+        if require_rules {
+            return rules.deny_by_default();
+        }
+        let operations = match (&rules.rules, &rules.publish, &rules.subscribe) {
+            (None, None, None) => "publish and subscribe",
+            (None, None, Some(_)) => "publish",
+            (None, Some(_), None) => "subscribe",
+            (None, Some(_), Some(_)) | (Some(_), _, _) => return,
+        };
+        if let Some(suppressed) = self.log.ready() {
+            tracing::info!(
+                client,
+                suppressed,
+                "open access: a client without rules can {operations} to all topics; to deny this, \
+                 set {} to true",
+                self.setting
+            );
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Interprets the response of the HTTP authentication service.
+
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use sluice_outbound::HttpResponse;
+use sluice_settings::leading_name;
+use sluice_telemetry::clock;
+
+use crate::credential::ClientType;
+use crate::definition::{Field, RulesDefinition, parse_json};
+use crate::raw_value_key;
+use crate::rules::AuthRules;
+
+/// The JSON body of a response.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ResponseBody {
+    result: String,
+    client_type: Option<String>,
+    #[serde(default)]
+    auth_rules: Field<RulesDefinition>,
+    /// The MQTT client is disconnected after this time. Sluice adds this field to the response
+    /// format of TBMQ, another MQTT broker.
+    #[serde(default)]
+    expires_in_seconds: Field<u64>,
+    /// Ignored, unless they contain a [`misplaced_restriction`].
+    #[serde(flatten)]
+    others: Map<String, Value>,
+}
+
+/// The decision of the service.
+#[derive(Clone, Debug)]
+pub(super) enum Decision {
+    Success { client_type: ClientType, rules: AuthRules, expires_at_ms: Option<u64> },
+    Failure(String),
+    Skipped(String),
+}
+
+impl Decision {
+    pub(super) fn has_expired(&self) -> bool {
+        matches!(self, Self::Success { expires_at_ms: Some(end), .. } if *end <= clock::wall_ms())
+    }
+}
+
+/// Interprets a response as TBMQ does: a status other than 2xx leaves the decision to the next
+/// provider, and an empty body accepts the client. In addition, Sluice rejects the client if the
+/// body is invalid.
+pub(super) fn decision(response: &HttpResponse) -> Decision {
+    if !(200..300).contains(&response.status) {
+        return Decision::Skipped(format!("the service responded with status {}", response.status));
+    }
+    if response.body.is_empty() {
+        let client_type = ClientType::Device;
+        let rules = AuthRules::default();
+        return Decision::Success { client_type, rules, expires_at_ms: None };
+    }
+    parse(&response.body).unwrap_or_else(|error| {
+        Decision::Failure(format!("the service sent an invalid response: {error}"))
+    })
+}
+
+fn parse(json: &[u8]) -> Result<Decision, String> {
+    if raw_value_key::is_in_json(json) {
+        return Err(format!("it contains the text {}", raw_value_key::KEY));
+    }
+    let body: ResponseBody = parse_json(json)?;
+    match body.result.to_ascii_lowercase().as_str() {
+        "success" => body.success(),
+        "failure" => Ok(Decision::Failure("rejected by the service".into())),
+        "skipped" => Ok(Decision::Skipped("skipped by the service".into())),
+        _ => Err("result must be success, failure or skipped".into()),
+    }
+}
+
+impl ResponseBody {
+    fn success(self) -> Result<Decision, String> {
+        if let Some(path) = misplaced_restriction(&self.others) {
+            return Err(format!("{} is misspelled or misplaced", leading_name(&path)));
+        }
+        let rules = self.auth_rules.not_null("authRules")?;
+        let rules =
+            rules.map(|rules| rules.into_rules("authRules")).transpose()?.unwrap_or_default();
+        if let Some(reason) = rules.invalid_reason() {
+            return Err(format!("invalid rules: {reason}"));
+        }
+        let is_application = |text: &str| text.eq_ignore_ascii_case("APPLICATION");
+        let client_type = match self.client_type.as_deref() {
+            Some(text) if is_application(text) => ClientType::Application,
+            Some(_) | None => ClientType::Device,
+        };
+        let lifetime_s = self.expires_in_seconds.not_null("expiresInSeconds")?;
+        let lifetime_ms = lifetime_s.map(|seconds| seconds.saturating_mul(1000));
+        // At least 1, because a `Grant` stores 0 for "never expires".
+        let expires_at_ms = lifetime_ms.map(|ms| clock::wall_ms().saturating_add(ms).max(1));
+        Ok(Decision::Success { client_type, rules, expires_at_ms })
+    }
+}
+
+/// Returns the path of a field, at any depth, whose name shows that it should restrict the client.
+fn misplaced_restriction(fields: &Map<String, Value>) -> Option<String> {
+    fields.iter().find_map(|(key, value)| {
+        let name = key.replace(['_', '-'], "").to_ascii_lowercase();
+        let is_restriction = match name.as_str() {
+            "rules" => value.is_array(),
+            "operation" => value == "publish" || value == "subscribe",
+            other => other == "expiresinseconds" || other.contains("authrule"),
+        };
+        if is_restriction {
+            return Some(key.clone());
+        }
+        Some(format!("{key}.{}", misplaced_restriction(value.as_object()?)?))
+    })
+}

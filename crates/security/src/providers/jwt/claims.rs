@@ -1,0 +1,49 @@
+//! Finds the claims that the settings name, and reads topic rules from them.
+
+use serde_json::{Map, Value};
+
+type Claims = Map<String, Value>;
+
+/// Returns the claim at a path such as `realm_access.roles`. A name can itself contain dots, as in
+/// `https://example.com/roles`, so the whole path is tried as a name first.
+pub(super) fn find<'a>(claims: &'a Claims, path: &str) -> Option<&'a Value> {
+    claims.get(path).or_else(|| {
+        parents(claims, path).find_map(|(parent, rest)| find(parent.as_object()?, rest))
+    })
+}
+
+/// The claims with which `path` can begin, each with the rest of the path.
+fn parents<'a, 'p>(
+    claims: &'a Claims,
+    path: &'p str,
+) -> impl Iterator<Item = (&'a Value, &'p str)> {
+    path.match_indices('.')
+        .filter_map(|(dot, _)| Some((claims.get(&path[..dot])?, &path[dot + 1..])))
+}
+
+/// Reads a list of regular expressions. `None`: the token does not restrict the operation.
+pub(super) fn rules(claims: &Claims, path: &str) -> Result<Option<Vec<String>>, String> {
+    if let Some(value) = find(claims, path) {
+        let texts =
+            |list: &Vec<Value>| list.iter().map(|text| Some(text.as_str()?.into())).collect();
+        let texts = value.as_array().and_then(texts);
+        return texts.map(Some).ok_or_else(|| format!("the claim {path} is not a list of strings"));
+    }
+    // An empty list allows nothing.
+    Ok(has_trace(claims, path).then(Vec::new))
+}
+
+fn last_name(path: &str) -> &str {
+    path.rsplit_once('.').map_or(path, |(_, name)| name)
+}
+
+/// Whether the start of the path, or a list with its last name, occurs at any depth. The issuer of
+/// such a token does assign rules, even though they are not where the settings expect them.
+fn has_trace(claims: &Claims, path: &str) -> bool {
+    let is_trace = |(key, value): (&String, &Value)| match value {
+        Value::Array(_) => last_name(key).eq_ignore_ascii_case(last_name(path)),
+        Value::Object(inner) => inner.contains_key(path) || has_trace(inner, path),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => false,
+    };
+    parents(claims, path).next().is_some() || claims.iter().any(is_trace)
+}

@@ -1,0 +1,81 @@
+//! The documented forms of open access work, are reported, and have strict alternatives.
+
+use serde_json::json;
+
+use crate::access_mistakes::{
+    CREDENTIALS, excess_access, token, try_connect, with_service, with_tokens,
+};
+use crate::ctl_command::Ctl;
+use crate::http_service::HttpService;
+use crate::operator::{self, Operator};
+use crate::third_party_clients::text;
+
+#[test]
+fn open_access_is_logged_and_can_be_turned_off() {
+    let service = HttpService::start(|_| (204, String::new()));
+    for is_strict in [false, true] {
+        let broker = with_service(with_tokens(operator::setup_basic()), &service)
+            .env("SECURITY_MQTT_BASIC_REQUIRE_PASSWORD", is_strict)
+            .env("SECURITY_MQTT_JWT_REQUIRE_RULES", is_strict)
+            .env("SECURITY_MQTT_HTTP_REQUIRE_RULES", is_strict)
+            .start();
+        Operator::login(&broker).credential("gate", &json!({ "userName": "gate" }));
+        for (user, password, logged) in [
+            ("gate", "any", r#""gate" can connect with any password"#),
+            ("by-token", &token(&json!({})), "jwt.require-rules"),
+            ("by-service", "any", "http.require-rules"),
+        ] {
+            let excess = excess_access(try_connect(&broker, user, user, password));
+            assert_eq!(excess.len(), if is_strict { 0 } else { 2 }, "{user}: {excess:?}");
+            broker.eventually(logged, |broker| broker.log().contains(logged) != is_strict);
+        }
+    }
+}
+
+#[test]
+fn ctl_says_what_a_new_credential_leaves_open() {
+    let broker = operator::setup_basic().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    let create = |name: &str, options: &[&str]| {
+        let command = ["credentials", "create", name, "--username", name, "--publish", "mine/x"];
+        text(&ctl.run_with(&[&command, options].concat(), "pw\n"))
+    };
+    let excess = |name| excess_access(Some(try_connect(&broker, name, name, "pw").unwrap()));
+    assert!(create("a", &[]).contains("can subscribe to all topics; --strict"));
+    assert_eq!(excess("a"), ["subscribe"]);
+    assert!(!create("b", &["--strict"]).contains("note"));
+    assert!(excess("b").is_empty());
+    assert!(create("c", &["--password", ""]).contains("the password is empty"));
+    assert!(create("c", &["--no-password"]).contains("can connect with any password"));
+    assert_eq!(excess("c"), ["subscribe"]);
+    assert!(ctl.run(&["credentials", "list"]).contains("connect with any password"));
+}
+
+#[test]
+fn responses_and_the_requests_of_tbmq_are_accepted() {
+    let broker = operator::setup_basic().start();
+    let operator = Operator::login(&broker);
+    let tbmq = json!({ "clientId": "c", "userName": "", "password": null,
+        "authRules": { "pubAuthRulePatterns": [".*"], "subAuthRulePatterns": [".*"] } });
+    for (kind, value) in [
+        ("MQTT_BASIC", json!({ "userName": "u", "password": "pw" })),
+        ("MQTT_BASIC", json!({ "userName": "u", "authRules": { "rules": [] } })),
+        ("MQTT_BASIC", tbmq.to_string().into()),
+        ("SCRAM", json!({ "userName": "u", "password": "pw", "algorithm": "SHA_256" })),
+        ("X_509", json!({ "certCnPattern": "c" })),
+    ] {
+        let body = json!({ "name": "n", "credentialsType": kind, "credentialsValue": value,
+            "additionalInfo": { "description": "" } });
+        let mut saved = operator.post(CREDENTIALS, &body).ok();
+        assert_eq!(operator.post(CREDENTIALS, &saved).ok(), saved);
+        // A copy lacks the password, and must not accept any password instead.
+        operator.delete(&format!("{CREDENTIALS}/{}", saved["id"].take().as_str().unwrap())).ok();
+        let copy = operator.post(CREDENTIALS, &saved);
+        if saved["hasPassword"] == true {
+            copy.refused(400);
+        } else {
+            operator.delete(&format!("{CREDENTIALS}/{}", copy.ok()["id"].as_str().unwrap())).ok();
+        }
+    }
+}
