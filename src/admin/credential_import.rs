@@ -4,17 +4,20 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use serde::de::IntoDeserializer;
-use serde::de::value::{self, StrDeserializer};
 use serde::{Deserialize, Serialize};
 use sluice_limits::IMPORTED_CREDENTIALS;
-use sluice_security::{ClientType, ImportedCredential, ImportedPassword};
+use sluice_security::{
+    CheckedCredential, ClientType, ImportedCredential, ImportedPassword, OpenAccess,
+    expressions_for,
+};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Api;
 use super::access::{Administrator, ClientAddress, JsonBody};
+use super::credential_columns::{self, Column, ColumnType};
+use super::credentials::credentials_id;
 use super::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
@@ -27,7 +30,13 @@ struct ImportBody {
     /// CSV with up to 1000 credentials, one per line. Fields can be quoted. Blank lines and spaces
     /// around fields are ignored, but spaces inside quotation marks are kept.
     file: String,
-    mapping: Mapping,
+    mapping: Option<Mapping>,
+    /// Instead of `mapping`: the line that names the columns, which `file` must then not contain.
+    /// The delimiter is a semicolon, tab, `|` or comma. Semicolons separate the rules in a field.
+    header_line: Option<String>,
+    /// Require a password, and deny publishing or subscribing if there are no rules for it.
+    #[serde(default)]
+    strict: bool,
     /// The line number that error messages use for the first line of `file`. Set it if `file` is
     /// part of a larger file. Default: 1.
     #[serde(default = "default_first_line")]
@@ -44,7 +53,7 @@ fn default_first_line() -> usize {
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 struct Mapping {
-    columns: Vec<Column>,
+    columns: Vec<ColumnName>,
     /// The character between two fields.
     delimiter: char,
     /// The character between two regular expressions in one field.
@@ -54,27 +63,11 @@ struct Mapping {
 }
 
 #[derive(Deserialize, ToSchema)]
-struct Column {
-    // Parsed by `Column::kind` instead of serde, to give a readable error for an unknown column.
-    // That error is common, because the name usually comes from the header of the user's file.
+#[schema(as = Column)]
+struct ColumnName {
     #[serde(rename = "type")]
     #[schema(value_type = ColumnType)]
     name: String,
-}
-
-/// `PASSWORD_HASH` is an Argon2 hash in PHC format, or a bcrypt hash. `DESCRIPTION` is ignored.
-#[derive(Clone, Copy, Deserialize, ToSchema)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum ColumnType {
-    Name,
-    Description,
-    ClientType,
-    ClientId,
-    Username,
-    Password,
-    PasswordHash,
-    SubAuthRulePatterns,
-    PubAuthRulePatterns,
 }
 
 #[derive(Default, Serialize, ToSchema)]
@@ -88,14 +81,26 @@ struct ImportResult {
     errors: usize,
     /// For example `Line 7: expected 3 fields, found 2`.
     errors_list: Vec<String>,
+    ignored_columns: Vec<String>,
+    /// With `checkOnly`, and if there are no errors: the credential of each line.
+    checked: Vec<CheckedLine>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct CheckedLine {
+    line: usize,
+    name: String,
+    credentials_id: String,
+    open_access: Vec<&'static str>,
 }
 
 /// Creates or changes credentials of type MQTT_BASIC. The name identifies a credential, and
 /// defaults to a combination of the user name and the client ID. If several lines have the same
-/// name, the last one wins. Empty fields do not change existing values, except in the columns
-/// `PUB_AUTH_RULE_PATTERNS` and `SUB_AUTH_RULE_PATTERNS`. There, an empty field removes the list of
-/// regular expressions, which allows all topics unless the credential has `rules`. If a line is
-/// invalid, nothing is imported.
+/// name, they must be for the same client, and the last one wins. Empty fields do not change
+/// existing values, except in the columns `PUB_AUTH_RULE_PATTERNS` and `SUB_AUTH_RULE_PATTERNS`.
+/// There, an empty field removes the list of regular expressions, which allows all topics unless
+/// the credential has `rules` or the import is `strict`. If a line is invalid, nothing is imported.
 ///
 /// Each password takes 20 to 30 ms to hash, so send at most 100 plain-text passwords in one
 /// request. `sluice ctl credentials import` splits large files.
@@ -108,20 +113,25 @@ async fn import(
     ClientAddress(address): ClientAddress,
     JsonBody(body): JsonBody<ImportBody>,
 ) -> Result<Json<ImportResult>, ApiError> {
-    let columns = body.mapping.columns.iter().map(Column::kind);
-    let columns = columns.collect::<Result<Vec<ColumnType>, ApiError>>()?;
+    let mapping = match (body.mapping, body.header_line) {
+        (Some(mapping), None) => mapping,
+        (None, Some(line)) => Mapping::of_header(&line).map_err(ApiError::invalid)?,
+        _ => return Err(ApiError::invalid("expected either mapping or headerLine")),
+    };
+    let names: Vec<String> = mapping.columns.iter().map(|column| column.name.clone()).collect();
+    let columns = credential_columns::recognize(&names).map_err(ApiError::invalid)?;
     // Some spreadsheet programs end lines with CR only, which `str::lines` does not recognize.
     let file = body.file.replace("\r\n", "\n").replace('\r', "\n");
-    let lines = file.lines().enumerate().skip(usize::from(body.mapping.header));
+    let lines = file.lines().enumerate().skip(usize::from(mapping.header));
     let mut line_numbers = Vec::new();
     let mut credentials = Vec::new();
     let mut errors = Vec::new();
-    for (index, line) in lines.filter(|(_, line)| !line.trim().is_empty()) {
+    for (index, line) in lines.filter(|(_, line)| !mapping.is_empty_row(line)) {
         let number = body.first_line.saturating_add(index);
-        match body.mapping.parse_line(&columns, line) {
+        match mapping.parse_line(&columns, line) {
             Ok(credential) => {
                 line_numbers.push(number);
-                credentials.push(credential);
+                credentials.push(ImportedCredential { strict: body.strict, ..credential });
             }
             Err(error) => errors.push((number, error)),
         }
@@ -147,27 +157,58 @@ async fn import(
         administrator
             .log_change("credentials imported", &format!("{created} new, {updated} changed"));
     }
-    Ok(Json(ImportResult { created, updated, unchanged, ..ImportResult::default() }))
-}
-
-impl Column {
-    fn kind(&self) -> Result<ColumnType, ApiError> {
-        let name: StrDeserializer<'_, value::Error> = self.name.as_str().into_deserializer();
-        let kind = ColumnType::deserialize(name);
-        kind.map_err(|error| ApiError::invalid(format!("invalid column: {error}")))
-    }
+    let checked_line = |CheckedCredential { index, name, key, open_access }| CheckedLine {
+        line: line_numbers[index],
+        name,
+        credentials_id: credentials_id(&key),
+        open_access: open_access.into_iter().map(OpenAccess::text).collect(),
+    };
+    Ok(Json(ImportResult {
+        created,
+        updated,
+        unchanged,
+        ignored_columns: columns.into_iter().filter_map(Column::into_ignored_name).collect(),
+        checked: report.checked.into_iter().map(checked_line).collect(),
+        ..ImportResult::default()
+    }))
 }
 
 impl Mapping {
-    fn parse_line(&self, columns: &[ColumnType], line: &str) -> Result<ImportedCredential, String> {
-        let fields = split_fields(line, self.delimiter).ok_or("the quotation marks are invalid")?;
+    /// Chooses the delimiter that divides the header into the most columns.
+    fn of_header(line: &str) -> Result<Self, &'static str> {
+        let split = |delimiter| Some((delimiter, split_fields(line, delimiter)?));
+        let candidates = ['|', '\t', ';', ','].into_iter().filter_map(split);
+        let best = candidates.max_by_key(|(_, names)| names.len());
+        let (delimiter, names) = best.ok_or("the quotation marks in the first line are invalid")?;
+        let columns = names.into_iter().map(|name| ColumnName { name }).collect();
+        Ok(Self { columns, delimiter, auth_rules_delimiter: ';', header: false })
+    }
+
+    fn is_empty_row(&self, line: &str) -> bool {
+        split_fields(line, self.delimiter).is_some_and(|fields| fields.concat().is_empty())
+    }
+
+    fn parse_line(&self, columns: &[Column], line: &str) -> Result<ImportedCredential, String> {
+        let fields = split_fields(line, self.delimiter)
+            .ok_or("the quotation marks are invalid, or a field contains a line break")?;
         if fields.len() != columns.len() {
             return Err(format!("expected {} fields, found {}", columns.len(), fields.len()));
+        }
+        // It would create the user `username` with the password `password`.
+        if credential_columns::is_header(columns, &fields) {
+            return Err("this line names the columns; remove it".into());
         }
         let mut credential = ImportedCredential::default();
         for (column, field) in columns.iter().zip(fields) {
             let non_empty = |field: String| Some(field).filter(|field| !field.is_empty());
-            match column {
+            let kind = match column {
+                Column::Known(kind) => kind,
+                Column::Ignored(name) => {
+                    credential_columns::check_ignored(name, &field)?;
+                    continue;
+                }
+            };
+            match kind {
                 ColumnType::Name => credential.name = non_empty(field),
                 ColumnType::ClientId => credential.client_id = non_empty(field),
                 ColumnType::Username => credential.username = non_empty(field),
@@ -184,9 +225,11 @@ impl Mapping {
                 ColumnType::PasswordHash => {
                     credential.password = Some(ImportedPassword::Hash(field));
                 }
-                ColumnType::PubAuthRulePatterns => credential.publish = Some(self.patterns(&field)),
+                ColumnType::PubAuthRulePatterns => {
+                    credential.publish = Some(self.patterns(&field, "pub_auth_rule_patterns")?);
+                }
                 ColumnType::SubAuthRulePatterns => {
-                    credential.subscribe = Some(self.patterns(&field));
+                    credential.subscribe = Some(self.patterns(&field, "sub_auth_rule_patterns")?);
                 }
                 ColumnType::Description => {}
             }
@@ -194,9 +237,15 @@ impl Mapping {
         Ok(credential)
     }
 
-    fn patterns(&self, field: &str) -> Vec<String> {
-        let patterns = field.split(self.auth_rules_delimiter).map(str::trim);
-        patterns.filter(|pattern| !pattern.is_empty()).map(str::to_owned).collect()
+    fn patterns(&self, field: &str, column: &str) -> Result<Vec<String>, String> {
+        let entries = field.split(self.auth_rules_delimiter).map(str::trim);
+        let entries = entries.filter(|entry| !entry.is_empty());
+        let patterns: Vec<String> = entries.flat_map(expressions_for).collect();
+        // Only a field that is completely empty removes the restriction.
+        if patterns.is_empty() && !field.is_empty() {
+            return Err(format!("{column} contains only separators or spaces"));
+        }
+        Ok(patterns)
     }
 }
 

@@ -23,6 +23,8 @@ mod clients;
 mod config;
 mod connection;
 mod console;
+mod credential_body;
+mod credential_columns;
 mod credential_import;
 mod credentials;
 mod dropped_messages;

@@ -19,13 +19,13 @@ use crate::support::{Broker, Client, Connect, TIMEOUT};
 use crate::third_party_clients::text;
 
 /// Runs `sluice ctl` against one broker, with a temporary folder for the stored logins.
-struct Ctl {
-    folder: TempDir,
+pub(crate) struct Ctl {
+    pub(crate) folder: TempDir,
     url: String,
 }
 
 impl Ctl {
-    fn new(broker: &Broker) -> Self {
+    pub(crate) fn new(broker: &Broker) -> Self {
         Self { folder: TempDir::new().unwrap(), url: format!("http://{}", broker.http_address()) }
     }
 
@@ -43,7 +43,7 @@ impl Ctl {
     }
 
     /// Runs a command with this text on standard input.
-    fn run_with(&self, arguments: &[&str], input: &str) -> Output {
+    pub(crate) fn run_with(&self, arguments: &[&str], input: &str) -> Output {
         let mut child = self.command(arguments).spawn().unwrap();
         // The command may exit without reading its input.
         let _written = child.stdin.take().expect("stdin is a pipe").write_all(input.as_bytes());
@@ -52,7 +52,7 @@ impl Ctl {
 
     /// Expects success, and returns what the command prints.
     #[track_caller]
-    fn run(&self, arguments: &[&str]) -> String {
+    pub(crate) fn run(&self, arguments: &[&str]) -> String {
         let output = self.run_with(arguments, "");
         assert!(output.status.success(), "{arguments:?}: {}", text(&output));
         String::from_utf8(output.stdout).unwrap()
@@ -75,7 +75,7 @@ impl Ctl {
     }
 
     #[track_caller]
-    fn log_in(&self) {
+    pub(crate) fn log_in(&self) {
         let output = self.run_with(&["login", "--url", &self.url], &format!("{PASSWORD}\n"));
         assert!(output.status.success(), "{}", text(&output));
     }

@@ -313,6 +313,10 @@ pub(crate) struct ImportCredentialsArgs {
     /// CSV file whose first line names the columns: name, username, client_id, password,
     /// password_hash, client_type, pub_auth_rule_patterns, sub_auth_rule_patterns.
     pub(crate) file: PathBuf,
+    /// Require a password, and deny publishing or subscribing if there are no rules for it. By
+    /// default, all topics are then allowed.
+    #[arg(long)]
+    pub(crate) strict: bool,
     /// Check the file for errors, but import nothing.
     #[arg(long)]
     pub(crate) check: bool,
@@ -334,6 +338,12 @@ pub(crate) struct CreateCredentialArgs {
     /// If omitted, the password is prompted for or read from standard input.
     #[arg(long, env = "SLUICE_CLIENT_PASSWORD", hide_env_values = true)]
     pub(crate) password: Option<String>,
+    /// Let the client connect with any password, or none.
+    #[arg(long, conflicts_with = "password")]
+    pub(crate) no_password: bool,
+    /// Deny all topics that --publish and --subscribe do not allow, even if one of them is omitted.
+    #[arg(long)]
+    pub(crate) strict: bool,
     /// Let the client publish to the topics that match this MQTT filter. Can be repeated. By
     /// default, it may publish to all topics.
     #[arg(long = "publish", value_name = "FILTER")]

@@ -487,16 +487,25 @@ fn credentials(client: &mut Client, command: CredentialsCommand, output: &Output
         CredentialsCommand::List(limit) => {
             let page = client.get(PATH, &[("pageSize", &limit.limit.to_string())])?;
             let time = |credential: &Value| output.time(&credential["createdTime"]);
-            let columns: [TableColumn<'_>; 4] = [
+            let columns: [TableColumn<'_>; 5] = [
                 ("NAME", &field("name")),
                 ("TYPE", &field("credentialsType")),
                 ("KEY", &field("credentialsId")),
                 ("CREATED", &time),
+                ("OPEN ACCESS", &open_access),
             ];
             output.table(&page, &columns)
         }
         CredentialsCommand::Create(args) => {
+            let omits_rules =
+                !args.strict && (args.publish.is_empty() || args.subscribe.is_empty());
             let created = client.post(PATH, &credential_body(args)?)?;
+            let open = open_access(&created);
+            if !open.is_empty() {
+                let hint =
+                    if omits_rules { "; --strict allows only the listed topics" } else { "" };
+                output.note(&format!("clients of this credential can {open}{hint}"))?;
+            }
             output.value(&created, |output| output.line("created"))
         }
         CredentialsCommand::Import(args) => import_credentials(client, &args, output),
@@ -508,6 +517,12 @@ fn credentials(client: &mut Client, command: CredentialsCommand, output: &Output
     }
 }
 
+/// Lists what the clients of a credential can do without restriction.
+fn open_access(credential: &Value) -> String {
+    let kinds = credential["openAccess"].as_array().into_iter().flatten();
+    kinds.map(text).collect::<Vec<_>>().join(", ")
+}
+
 /// Returns a rule that allows an operation on all topics that match a filter.
 fn allow(operation: &str, filter: &str) -> Value {
     json!({ "action": "allow", "operation": operation, "filter": filter })
@@ -516,13 +531,19 @@ fn allow(operation: &str, filter: &str) -> Value {
 fn credential_body(args: CreateCredentialArgs) -> Result<Value> {
     let password = match args.password {
         Some(password) => password,
+        None if args.no_password => String::new(),
         None => read_password(&format!("Password for {}", args.name))?,
     };
+    if password.is_empty() && !args.no_password {
+        let error = "the password is empty; to accept any password, use --no-password";
+        return Err(CtlError::Other(error.into()));
+    }
     // A credential with rules denies everything that they do not allow. If only one of `--publish`
     // and `--subscribe` is given, the other operation therefore needs a rule for `#`.
-    let or_all_topics =
-        |filters: Vec<String>| if filters.is_empty() { vec!["#".to_owned()] } else { filters };
-    let is_restricted = !args.publish.is_empty() || !args.subscribe.is_empty();
+    let or_all_topics = |filters: Vec<String>| {
+        if filters.is_empty() && !args.strict { vec!["#".to_owned()] } else { filters }
+    };
+    let is_restricted = args.strict || !args.publish.is_empty() || !args.subscribe.is_empty();
     let rules: Option<Vec<Value>> = is_restricted.then(|| {
         let publish =
             or_all_topics(args.publish).into_iter().map(|filter| allow("publish", &filter));
@@ -534,6 +555,7 @@ fn credential_body(args: CreateCredentialArgs) -> Result<Value> {
     Ok(json!({
         "name": args.name,
         "credentialsType": "MQTT_BASIC",
+        "hasPassword": !args.no_password,
         "credentialsValue": {
             "userName": args.username,
             "clientId": args.client_id,

@@ -32,6 +32,11 @@ impl Output {
         if self.json { Ok(()) } else { self.line(text) }
     }
 
+    /// Prints a remark on standard error, so that it does not disturb scripts.
+    pub(crate) fn note(&self, text: &str) -> Result<(), CtlError> {
+        Ok(writeln!(io::stderr(), "note: {}", printable(text))?)
+    }
+
     /// Prints a streamed value as one line of JSON in JSON mode, and calls `print` otherwise.
     pub(crate) fn streamed_value(
         &self,

@@ -4,13 +4,15 @@
 import { request } from '../api.js';
 import { h, render } from '../dom.js';
 import { number } from '../format.js';
-import { ask } from '../forms.js';
-import { field, input, prose } from '../ui.js';
+import { ask, show } from '../forms.js';
+import { field, input, notice, prose } from '../ui.js';
 
 /** On a slow or busy machine, 100 passwords would take longer than the request timeout. */
 const PART_LINES = 20;
 /** Characters per part. This is below the broker's limit in bytes, because a character can take several. */
 const PART_LENGTH = 20_000;
+/** The longest line that fits into a request, after JSON escaping. */
+const LINE_BYTES = 63 * 1024;
 /** Limits the list of errors, because every line has one if the columns are wrong. */
 const SHOWN_ERRORS = 100;
 
@@ -23,21 +25,28 @@ export function importCredentials(onDone) {
       h('p', prose('The first line names the columns, for example `username,password`. Other columns are `name`, '
         + '`client_id`, `client_type`, `password_hash`, `pub_auth_rule_patterns` and `sub_auth_rule_patterns`.')),
       h('p', 'Credentials with existing names are updated. A large file takes a few minutes: keep this dialog open.'),
+      h('label.check', h('input', { type: 'checkbox', name: 'strict' }),
+        'Strict: require a password, and deny publishing or subscribing if there are no rules for it'),
       progress,
     ],
     submit: 'Import',
     async run(form) {
-      const text = await form.get('file').text();
-      const [header, ...lines] = text.replace(/\r\n?/g, '\n').replace(/\n$/, '').split('\n');
-      const parts = split(lines);
+      const lines = await readLines(form.get('file'));
+      // Skips empty rows, and Excel's `sep=;`.
+      const header = lines.findIndex((line) => /[\p{L}\p{N}]/u.test(line.replace(/^sep=/, '')));
+      if (header < 0) throw new Error('The file is empty.');
+      const parts = split(lines.slice(header + 1), header + 2);
+      const options = { headerLine: lines[header], strict: form.has('strict') };
       const send = ({ firstLine, lines: some }, checkOnly) => {
         const doing = checkOnly ? 'Checking' : 'Importing';
-        render(progress, `${doing} line ${number(firstLine)} of ${number(lines.length + 1)}`);
-        const body = { file: some.join('\n'), mapping: mapping(header), firstLine, checkOnly };
+        render(progress, `${doing} line ${number(firstLine)} of ${number(lines.length)}`);
+        const body = { file: some.join('\n'), firstLine, checkOnly, ...options };
         return request('POST', 'mqtt/client/credentials/bulk_import', {}, body);
       };
-      const errors = [];
-      for (const part of parts) errors.push(...(await send(part, true)).errorsList);
+      const checks = [];
+      for (const part of parts) checks.push(await send(part, true));
+      const checked = checks.flatMap((check) => check.checked);
+      const errors = checks.flatMap((check) => check.errorsList).concat(conflicts(checked));
       if (errors.length) {
         const shown = errors.slice(0, SHOWN_ERRORS).join('\n');
         throw new Error(`Nothing was imported. Invalid lines: ${number(errors.length)}\n${shown}`);
@@ -53,26 +62,71 @@ export function importCredentials(onDone) {
         for (const name of Object.keys(total)) total[name] += result[name];
       }
       onDone();
-      return `${number(total.created)} created, ${number(total.updated)} updated, ${number(total.unchanged)} unchanged`;
+      const summary = Object.entries(total).map(([name, count]) => `${number(count)} ${name}`).join(', ');
+      const ignored = (checks[0]?.ignoredColumns ?? []).map((name) => `The column “${name}” is ignored.`);
+      const notes = [...ignored, ...openAccess(checked)];
+      if (!notes.length) return summary;
+      return show('Imported credentials', h('p', summary), notes.map((note) => notice('warning', note)));
     },
   });
 }
 
-/** Describes the columns as TBMQ does. */
-function mapping(header) {
-  const delimiter = [';', '\t', '|'].find((character) => header.includes(character)) ?? ',';
-  const columns = header.split(delimiter).map((name) => ({ type: name.replaceAll('"', '').trim().toUpperCase() }));
-  return { columns, delimiter, authRulesDelimiter: ';', header: false };
+/** @typedef {{line: number, name: string, credentialsId: string, openAccess: string[]}} CheckedLine */
+
+/**
+ * Reads UTF-8, or UTF-16 with a byte order mark. Guessing another encoding could change names and passwords.
+ * @param {File} file
+ * @returns {Promise<string[]>}
+ */
+async function readLines(file) {
+  const bytes = new Uint8Array(await file.arrayBuffer());
+  const encoding = { 0xfffe: 'utf-16le', 0xfeff: 'utf-16be' }[bytes[0] * 256 + bytes[1]] ?? 'utf-8';
+  const lines = new TextDecoder(encoding).decode(bytes).replace(/\r\n?/g, '\n').replace(/\n$/, '').split('\n');
+  const encoder = new TextEncoder();
+  lines.forEach((line, index) => {
+    if (/[\ufffd\0]/.test(line)) throw new Error(`Line ${index + 1} is not valid UTF-8. Save the file as “CSV UTF-8”.`);
+    if (encoder.encode(JSON.stringify(line)).length > LINE_BYTES) {
+      throw new Error(`Line ${index + 1} is longer than ${number(LINE_BYTES)} bytes.`);
+    }
+  });
+  return lines;
+}
+
+/**
+ * Finds the conflicts between lines of different parts, which the broker cannot see.
+ * @param {CheckedLine[]} checked
+ * @returns {string[]}
+ */
+function conflicts(checked) {
+  const firstLines = (key) => new Map(checked.toReversed().map((one) => [one[key], one.line]));
+  const [names, clients] = [firstLines('name'), firstLines('credentialsId')];
+  return checked.flatMap(({ line, name, credentialsId }) => {
+    const [byName, byClient] = [names.get(name), clients.get(credentialsId)];
+    if (byName < byClient) return [`Line ${line}: line ${byName} has the same name`];
+    return byClient < byName ? [`Line ${line}: line ${byClient} is for the same client`] : [];
+  });
+}
+
+/**
+ * Returns one sentence for each kind of open access.
+ * @param {CheckedLine[]} checked
+ * @returns {string[]}
+ */
+function openAccess(checked) {
+  return [...new Set(checked.flatMap((one) => one.openAccess))].map((access) => {
+    const [first, ...others] = checked.filter((one) => one.openAccess.includes(access));
+    return `Clients of line ${first.line}${others.length ? ` and ${number(others.length)} more` : ''} can ${access}.`;
+  });
 }
 
 /** Splits the lines after the header into parts that fit into a request. */
-function split(lines) {
+function split(lines, firstLine) {
   const parts = [];
   let length = 0;
   lines.forEach((line, index) => {
     length += line.length;
     if (!parts.length || parts.at(-1).lines.length === PART_LINES || length > PART_LENGTH) {
-      parts.push({ firstLine: index + 2, lines: [] });
+      parts.push({ firstLine: firstLine + index, lines: [] });
       length = line.length;
     }
     parts.at(-1).lines.push(line);

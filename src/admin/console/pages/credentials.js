@@ -5,7 +5,7 @@ import { count, quote } from '../format.js';
 import { live } from '../live.js';
 import { table } from '../table.js';
 import {
-  action, ago, brokerOptions, button, command, empty, field, input, link, notice, prose, select,
+  action, ago, badge, brokerOptions, button, command, empty, field, input, link, notice, prose, select,
 } from '../ui.js';
 import { importCredentials } from './credential-import.js';
 
@@ -29,7 +29,8 @@ export function credentials() {
       { title: 'Name', sort: 'name', cell: ({ name }) => name },
       { title: 'For', cell: subject },
       { title: 'Topics', class: 'wide', cell: topics },
-      { title: 'Type', class: 'wide', cell: ({ credentialsType }) => TYPES[credentialsType] },
+      { title: 'Type', class: 'wide', cell: kind },
+      { title: 'Open access', cell: ({ openAccess }) => openAccess.map((access) => h('div', `Can ${access}`)) },
       { title: 'Created', class: 'wide', sort: 'createdTime', cell: ({ createdTime }) => ago(createdTime) },
       canChange() && { title: 'Actions', class: 'buttons', cell: (row) => [
         row.credentialsType !== 'X_509' && button('Edit', () => edit(row, list.refresh)),
@@ -47,6 +48,13 @@ const passwordWarning = () => live(0, () => get('mqtt/auth/providers'), ({ data 
     'Passwords are not checked. To use credentials, ', link(['access', 'providers'], {}, 'turn on passwords'), '.'));
 
 const valueOf = (credential) => JSON.parse(credential.credentialsValue);
+
+/** @param {{credentialsType: string, hasPassword: boolean}} credential */
+const kind = ({ credentialsType, hasPassword }) =>
+  (credentialsType === 'MQTT_BASIC' && !hasPassword ? badge('warning', 'No password') : TYPES[credentialsType]);
+
+/** @param {{openAccess: string[]}} credential */
+const openAccessOf = ({ openAccess }) => (openAccess.length ? `Its clients can ${openAccess.join(', and ')}.` : '');
 
 function subject(credential) {
   const { userName, clientId, certCnPattern } = valueOf(credential);
@@ -70,15 +78,16 @@ function topics(credential) {
   return publish ? 'subscribe only' : 'publish only';
 }
 
-/** An empty list of rules allows nothing, and a missing one allows everything. */
-const hasEmptyRules = ({ authRules }) => authRules?.rules?.length === 0;
-
-/** Without rules, an operation is unrestricted unless it has a list of regular expressions, even an empty one. */
-function accessWithoutRules(value) {
-  const { pubAuthRulePatterns: publish, subAuthRulePatterns: subscribe } = value.authRules ?? {};
-  if (hasEmptyRules(value) || (publish && subscribe)) return null;
-  if (!publish && !subscribe) return 'Without rules, the client can use all topics. ';
-  return `Without rules, the client can ${publish ? 'subscribe' : 'publish'} to all topics. `;
+/**
+ * Without a list of rules, an operation is unrestricted unless it has a list of regular expressions. This is a
+ * choice of its own, so that removing the last rule does not allow all topics.
+ * @param {{authRules?: {rules?: object[], pubAuthRulePatterns?: string[], subAuthRulePatterns?: string[]}}} value
+ */
+function accessWithoutRules({ authRules }) {
+  const open = Object.keys(PATTERN_LISTS).filter((list) => !authRules?.[list]).map((list) => PATTERN_LISTS[list]);
+  return open.length > 0 && h('label.check',
+    h('input', { type: 'checkbox', name: 'openWithoutRules', checked: !authRules?.rules }),
+    `Without rules, the client can ${open.join(' and ')} to all topics`);
 }
 
 function generatePassword() {
@@ -102,8 +111,11 @@ function edit(credential, onDone) {
         'If empty, the user name is enough.'),
       field('Password', input('password', { value: credential ? '' : generatePassword() }),
         credential ? 'Leave it empty to keep the current one.' : 'This password was randomly generated.'),
+      !credential && h('label.check', h('input', { type: 'checkbox', name: 'anyPassword' }),
+        'Accept any password instead'),
       h('fieldset', h('legend', 'Topics'),
-        h('p', accessWithoutRules(value), 'The first matching rule wins.'),
+        accessWithoutRules(value),
+        h('p', 'The first matching rule wins.'),
         rules,
         button('Add a rule', () => rules.append(ruleRow({}))),
         patterns.length > 0 && [
@@ -115,10 +127,13 @@ function edit(credential, onDone) {
     submit: credential ? 'Save' : 'Create',
     async run(form) {
       const saved = draft(form, type, value, credential);
-      await request('POST', 'mqtt/client/credentials', {}, saved);
+      if (!credential && !saved.credentialsValue.password && !form.has('anyPassword')) {
+        throw new Error('Enter a password, or choose to accept any password.');
+      }
+      const openAccess = openAccessOf(await request('POST', 'mqtt/client/credentials', {}, saved));
       onDone();
-      if (credential) return `${saved.name} is saved`;
-      return showCommand(saved);
+      if (credential) return `${saved.name} is saved. ${openAccess}`;
+      return showCommand(saved, openAccess);
     },
   });
 }
@@ -137,7 +152,7 @@ const patternRow = (list, pattern) => h('div.rule.pattern',
 function draft(form, credentialsType, value, credential) {
   const [actions, operations, filters] = ['action', 'operation', 'filter'].map((name) => form.getAll(name));
   const rules = filters.map((filter, index) => ({ action: actions[index], operation: operations[index], filter }));
-  const authRules = { rules: rules.length || hasEmptyRules(value) ? rules : undefined };
+  const authRules = rules.length || !form.has('openWithoutRules') ? { rules } : {};
   // A list stays even if its last regular expression is removed, because a missing list can allow all topics.
   for (const list of Object.keys(PATTERN_LISTS)) {
     if (value.authRules?.[list]) authRules[list] = form.getAll(list);
@@ -151,20 +166,21 @@ function draft(form, credentialsType, value, credential) {
     credentialsValue: {
       userName: text('userName'),
       clientId: text('clientId'),
-      password: text('password'),
+      password: form.has('anyPassword') ? undefined : text('password'),
       algorithm: value.algorithm,
-      authRules,
+      authRules: Object.keys(authRules).length ? authRules : undefined,
     },
   };
 }
 
-function showCommand({ name, credentialsValue: { userName, clientId, password, authRules } }) {
+function showCommand({ name, credentialsValue: { userName, clientId, password, authRules } }, openAccess) {
   const id = clientId ?? 'my-client';
-  const rule = authRules.rules?.find((one) => one.action === 'allow' && one.operation !== 'subscribe');
+  const rule = authRules?.rules?.find((one) => one.action === 'allow' && one.operation !== 'subscribe');
   const topic = (rule?.filter ?? 'test/hello').replace('#', 'hello').replaceAll('+', 'x')
     .replaceAll('${clientId}', id).replaceAll('${username}', userName ?? '');
   const login = [userName && `-u ${quote(userName)}`, password && `-P ${quote(password)}`].filter(Boolean);
   show(`${name} is ready`,
+    openAccess && notice('warning', openAccess),
     h('p', 'Try it. The password is not shown again.'),
     command(`mosquitto_pub ${brokerOptions()} -i ${quote(id)} ${login.join(' ')} -t ${quote(topic)} -q 1 -m hello`));
 }

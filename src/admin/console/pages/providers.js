@@ -20,6 +20,12 @@ const ANONYMOUS = {
   false: 'Clients without credentials are refused.',
 };
 
+const WITHOUT_PROVIDER = {
+  true: 'Everybody can then connect with any password, and use all topics.',
+  loopback: 'Only clients on the same machine can then connect. They need no password, and can use all topics.',
+  false: 'No client can then connect.',
+};
+
 export function providers() {
   const load = () => Promise.all([get('mqtt/auth/providers'), get('settings')]);
   const list = live(0, load, ([{ data }, settings]) => {
@@ -37,10 +43,11 @@ export function providers() {
     return [
       h('p', 'The broker tries the providers in this order. The first one that accepts or refuses a client decides.'),
       h('ol.providers',
-        data.map((provider) => configured(provider, enabled, select)),
+        data.map((provider) => configured(provider, enabled, anonymous, select)),
         missing.map(incomplete)),
       canChange() && data.some((provider) => provider.enabled !== provider.enabledBySettings)
-        && notice('info', 'This selection overrides the settings. ', button('Use the settings', reset)),
+        && notice('info', 'This selection overrides the settings. ',
+          button('Use the settings', () => useSettings(data, anonymous, reset))),
       notice(anonymous === 'true' ? 'warning' : 'info',
         ANONYMOUS[anonymous], prose(' This is `security.allow-anonymous`.')),
     ];
@@ -48,7 +55,7 @@ export function providers() {
   return list;
 }
 
-function configured({ type, enabled: isOn }, enabled, select) {
+function configured({ type, enabled: isOn }, enabled, anonymous, select) {
   const [title, description] = PROVIDERS[type] ?? [type, ''];
   const others = enabled.filter((other) => other !== type);
   const position = enabled.indexOf(type);
@@ -57,7 +64,7 @@ function configured({ type, enabled: isOn }, enabled, select) {
     h('p', description),
     canChange() && h('div',
       isOn
-        ? button('Turn off', () => turnOff(title, () => select(others)))
+        ? button('Turn off', () => turnOff(title, !others.length && WITHOUT_PROVIDER[anonymous], () => select(others)))
         : button('Turn on', () => select([...enabled, type])), ' ',
       position > 0 && type !== 'SCRAM' && button('Ask earlier', () => select(earlier))));
 }
@@ -68,9 +75,10 @@ const incomplete = (type) => {
     h('p', description, prose(` To use it, set its values in \`${section}\` and restart the node.`)));
 };
 
-const turnOff = (title, disable) => ask({
+const turnOff = (title, consequence, disable) => ask({
   title: `Turn off “${title}”?`,
-  content: h('p', 'Clients that have logged in this way are disconnected, and cannot connect again.'),
+  content: h('p', 'Clients that have logged in this way are disconnected, and cannot log in this way again. ',
+    consequence),
   submit: 'Turn off',
   danger: true,
   async run() {
@@ -78,3 +86,27 @@ const turnOff = (title, disable) => ask({
     return `“${title}” is off`;
   },
 });
+
+/**
+ * Says what the settings would change, and asks before it applies them.
+ * @param {{type: string, enabled: boolean, enabledBySettings: boolean}[]} states
+ * @param {string} anonymous The value of `security.allow-anonymous`.
+ * @param {() => Promise<void>} reset
+ */
+function useSettings(states, anonymous, reset) {
+  const changes = states.filter(({ enabled, enabledBySettings }) => enabled !== enabledBySettings);
+  ask({
+    title: 'Use the settings?',
+    content: [
+      changes.map(({ type, enabled }) => h('p', `“${PROVIDERS[type]?.[0] ?? type}” is turned `,
+        enabled ? 'off. Clients that have logged in this way are disconnected.' : 'on.')),
+      !states.some(({ enabledBySettings }) => enabledBySettings) && h('p', WITHOUT_PROVIDER[anonymous]),
+    ],
+    submit: 'Use the settings',
+    danger: changes.some(({ enabled }) => enabled),
+    async run() {
+      await reset();
+      return 'The settings apply';
+    },
+  });
+}

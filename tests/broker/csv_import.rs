@@ -1,0 +1,88 @@
+//! `sluice ctl credentials import`, with files as spreadsheet programs save them.
+
+use crate::access_mistakes::{excess_access, try_connect};
+use crate::ctl_command::Ctl;
+use crate::operator;
+use crate::support::Broker;
+use crate::third_party_clients::text;
+
+fn start() -> (Broker, Ctl) {
+    let broker = operator::setup_basic().start();
+    let ctl = Ctl::new(&broker);
+    ctl.log_in();
+    (broker, ctl)
+}
+
+#[track_caller]
+fn import(ctl: &Ctl, file: impl AsRef<[u8]>, options: &[&str], expected: &str) {
+    let path = ctl.folder.path().join("devices.csv");
+    std::fs::write(&path, file).unwrap();
+    let command = ["credentials", "import", path.to_str().unwrap()];
+    let output = text(&ctl.run_with(&[&command, options].concat(), ""));
+    assert!(output.contains(expected), "{output}");
+}
+
+#[test]
+fn a_spreadsheet_is_imported() {
+    let (broker, ctl) = start();
+    let file = "Client ID,User name,Password,Location,\ngate-1,gate,pw,North,\n,,,,\n";
+    import(&ctl, file, &[], "the column \"Location\" is ignored");
+    assert!(try_connect(&broker, "gate-1", "gate", "pw").is_some());
+    let file = "\u{feff}sep=;\n;;\n\"Username\"; PASSWORD;\"a,b,c,d\"\nKüche;pw;\n";
+    let utf16: Vec<u8> = file.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    import(&ctl, utf16, &[], "clients of line 4 can publish to all topics");
+    assert!(try_connect(&broker, "k", "Küche", "pw").is_some());
+}
+
+#[test]
+fn a_filter_with_a_dot_allows_its_topics() {
+    let (broker, ctl) = start();
+    import(
+        &ctl,
+        "username,password,pub_auth_rule_patterns\ne,pw,spBv1.0/plant/#",
+        &[],
+        "1 created",
+    );
+    let mut client = try_connect(&broker, "e", "e", "pw").unwrap();
+    assert_eq!(client.publish("spBv1.0/plant/NBIRTH/e1", "m", 1), 0);
+    assert_eq!(client.publish("spBv1x0/plant/NBIRTH/e1", "m", 1), 0x87);
+}
+
+#[test]
+fn an_error_names_its_line_or_column() {
+    let (_broker, ctl) = start();
+    let (gap, long) = ("\n".repeat(200), "x".repeat(100_000));
+    for (file, expected) in [
+        (
+            "name,username,password\nm,a,pw\nm,b,pw",
+            "Line 3: an earlier credential has the same name",
+        ),
+        (&format!("name,username\nm,a{gap}m,b"), "Line 202: line 2 has the same name"),
+        (&format!("name,username\nm,a{gap}n,a"), "Line 202: line 2 is for the same client"),
+        (&format!("username\na\n{long}\nb"), "Line 3: the line is longer than 64512 bytes"),
+        ("username,password\na,pw\nusername,password", "Line 3: this line names the columns"),
+        ("", "the file is empty"),
+        ("username,Kennwort\na,pw", "unknown column \"Kennwort\""),
+        ("username,password,Topics\na,pw,t", "unknown column \"Topics\""),
+        ("username,password,Themen\na,pw,t/#", "unknown column \"Themen\""),
+    ] {
+        import(&ctl, file, &[], expected);
+    }
+    import(&ctl, b"username\nK\xfcche", &[], "line 2 is not valid UTF-8; save the file as");
+    assert_eq!(ctl.run(&["credentials", "list"]), "none found\n");
+}
+
+#[test]
+fn a_strict_import_leaves_nothing_open() {
+    let (broker, ctl) = start();
+    import(&ctl, "username\na", &["--strict"], "Line 2: a strict import requires a password");
+    import(&ctl, "username,password,pub_auth_rule_patterns\na,pw,", &["--strict"], "1 created");
+    assert!(excess_access(Some(try_connect(&broker, "a", "a", "pw").unwrap())).is_empty());
+}
+
+#[test]
+fn a_large_import_shows_progress_without_a_terminal() {
+    let (_broker, ctl) = start();
+    let lines: String = (0..600).map(|number| format!("device-{number}\n")).collect();
+    import(&ctl, format!("client_id\n{lines}"), &[], "imported 501 of 601 lines");
+}
