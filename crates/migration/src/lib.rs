@@ -101,5 +101,8 @@ fn sudo_hint(error: &std::io::Error) -> &'static str {
 }
 
 fn read_text(path: &Path) -> Result<String, ImportError> {
-    std::fs::read_to_string(path).map_err(|error| ImportError::Read { path: path.into(), error })
+    let text = std::fs::read_to_string(path);
+    let text = text.map_err(|error| ImportError::Read { path: path.into(), error })?;
+    // A byte order mark would hide the first setting, which may be the one that restricts access.
+    Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
 }

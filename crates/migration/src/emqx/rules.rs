@@ -44,6 +44,7 @@ impl Rules {
     /// Translates the rules in `archive`, and adds notes for those that are not imported.
     pub(super) fn read(archive: &Archive, notes: &mut Vec<String>) -> Result<Self, String> {
         let config = &archive.config["authorization"];
+        check_types(config)?;
         let sources = config["sources"].as_array();
         let mut default_allow = match config["no_match"].as_str() {
             Some(action) => action == "allow",
@@ -102,6 +103,12 @@ impl Rules {
             notes.push(format!(
                 "topic rules that Sluice does not support, so check who may use their topics: {}",
                 translation.unsupported.join("; ")
+            ));
+        }
+        if !translation.malformed.is_empty() {
+            notes.push(format!(
+                "topic rules that cannot be read, and now deny all topics: {}",
+                translation.malformed.join("; ")
             ));
         }
         translation.adapt_to_name_overrides(archive, notes);
@@ -164,6 +171,20 @@ impl Rules {
     }
 }
 
+/// A setting of the wrong type must not count as missing, because the defaults allow all topics.
+fn check_types(authorization: &Value) -> Result<(), String> {
+    let problem = if !authorization.is_null() && !authorization.is_object() {
+        "authorization must be an object"
+    } else if authorization.get("sources").is_some_and(|sources| !sources.is_array()) {
+        "authorization.sources must be a list"
+    } else if authorization.get("no_match").is_some_and(|action| !action.is_string()) {
+        "authorization.no_match must be allow or deny"
+    } else {
+        return Ok(());
+    };
+    Err(format!("cluster.hocon: {problem}"))
+}
+
 /// Whether a listener, authenticator or source of rules is enabled, which is the default.
 pub(super) fn is_enabled(config: &Value) -> bool {
     // A default listener that was deleted remains in the configuration as this string.
@@ -180,6 +201,8 @@ struct Translation {
     rules: Vec<(Principal, Rule)>,
     /// Rules that Sluice does not support, in `acl.conf` syntax.
     unsupported: Vec<String>,
+    /// Rules and rows that cannot be read.
+    malformed: Vec<String>,
     /// See [`Rules::has_skipped_restriction`].
     has_skipped_restriction: bool,
 }
@@ -194,8 +217,7 @@ impl Translation {
             Principal::Everybody => 2,
         };
         for row in rows.iter().filter(|row| table_row(row).is_none()) {
-            self.unsupported.push(row.to_string());
-            self.has_skipped_restriction = true;
+            self.add_malformed(&Principal::Everybody, row);
         }
         let mut rows: Vec<(Principal, &[Term])> = rows.iter().filter_map(table_row).collect();
         rows.sort_by_key(|(principal, _)| rank(principal));
@@ -236,10 +258,20 @@ impl Translation {
         }
     }
 
+    /// Denies all topics in place of a term that may have been meant to deny any of them.
+    fn add_malformed(&mut self, principal: &Principal, term: &Term) {
+        let denial = Rule { action: Action::Deny, operation: Operation::All, filter: "#".into() };
+        self.rules.push((principal.clone(), denial));
+        self.malformed.push(term.to_string());
+    }
+
     fn add(&mut self, principal: &Principal, rule: &Term) {
         for rule in split_by_topic(rule) {
             match (translate(principal, &rule), principal) {
                 (Some(translated), _) => self.rules.push(translated),
+                (None, _) if is_malformed_restriction(&rule) => {
+                    self.add_malformed(principal, &rule)
+                }
                 (None, Principal::Everybody) => {
                     self.unsupported.push(rule.to_string());
                     self.has_skipped_restriction |= may_restrict(&rule);
@@ -272,6 +304,24 @@ fn may_restrict(rule: &Term) -> bool {
     }
 }
 
+/// Whether a rule with a single topic is neither an allow rule nor a well-formed deny rule.
+fn is_malformed_restriction(rule: &Term) -> bool {
+    let is_condition = |term: &Term| term.is_atom("all") || term.as_tuple().len() >= 2;
+    let is_action = |term: &Term| operation(term.as_tuple().first().unwrap_or(term)).is_some();
+    let is_topic = |term: &Term| {
+        let text = term.as_tuple().last().unwrap_or(term).as_text();
+        term.is_atom("all") || text.is_some_and(|text| !text.is_empty())
+    };
+    match rule.as_tuple() {
+        [permission, ..] if permission.is_atom("allow") => false,
+        [permission, ..] if !permission.is_atom("deny") => true,
+        [_, condition] => !is_condition(condition),
+        [_, action, topic] => !(is_action(action) && is_topic(topic)),
+        [_, who, action, topic] => !(is_condition(who) && is_action(action) && is_topic(topic)),
+        _ => true,
+    }
+}
+
 /// Returns one rule for each topic, so that an unsupported topic does not affect the others.
 fn split_by_topic(rule: &Term) -> Vec<Term> {
     let Some((Term::List(topics), fields)) = rule.as_tuple().split_last() else {
@@ -285,14 +335,14 @@ fn split_by_topic(rule: &Term) -> Vec<Term> {
 
 /// Reads `{emqx_acl, Who, Rules}`. `Who` is `0` (everybody), `{1, UserName}` or `{2, ClientId}`.
 fn table_row(row: &Term) -> Option<(Principal, &[Term])> {
-    let [_, principal, rules] = row.as_tuple() else { return None };
+    let [_, principal, Term::List(rules)] = row.as_tuple() else { return None };
     let principal = match principal.as_tuple() {
-        [] => Principal::Everybody,
+        [] if principal.as_integer() == Some(0) => Principal::Everybody,
         [Term::Integer(1), name] => Principal::Username(name.as_text()?),
         [Term::Integer(2), id] => Principal::ClientId(id.as_text()?),
         _ => return None,
     };
-    Some((principal, rules.as_list()))
+    Some((principal, rules))
 }
 
 /// Translates `{Permission, all}`, `{Permission, Action, Topic}` or
@@ -320,7 +370,8 @@ fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
         }
         _ => return None,
     };
-    let effect = if permission.is_atom("deny") { Action::Deny } else { Action::Allow };
+    let effects = [("allow", Action::Allow), ("deny", Action::Deny)];
+    let (_, effect) = effects.into_iter().find(|(name, _)| permission.is_atom(name))?;
     // Sluice cannot combine the rule's principal with a different one in its condition, and using
     // only the condition would give other clients access.
     if effect == Action::Allow && *principal != Principal::Everybody && applies_to != *principal {
@@ -540,5 +591,27 @@ mod tests {
             {deny, all, subscribe, ["$SYS/#", {eq, "#"}, {eq, "+/#"}]}.
             {allow, all}."##;
         assert!(!read(rules, "deny").0.restricts_anonymous_clients());
+    }
+
+    #[test]
+    fn a_damaged_deny_rule_denies_all_topics() {
+        for field in 0..4 {
+            for mistake in ["dny", "null", "5", r#""""#] {
+                let mut fields = ["deny", "all", "publish", r#"["a"]"#];
+                fields[field] = mistake;
+                let (rules, notes) = read(&format!("{{{}}}.", fields.join(", ")), "allow");
+                assert_eq!(shown(rules.for_client(Some("u"), None))[0], "Deny All #", "{fields:?}");
+                assert!(notes[0].contains("cannot be read"), "{notes:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_setting_of_the_wrong_type_is_an_error() {
+        for settings in [json!("deny"), json!({ "sources": {} }), json!({ "no_match": ["deny"] })] {
+            let config = json!({ "authorization": settings });
+            let archive = Archive { config, ..Archive::default() };
+            assert!(Rules::read(&archive, &mut Vec::new()).is_err(), "{settings}");
+        }
     }
 }

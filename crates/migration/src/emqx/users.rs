@@ -34,8 +34,11 @@ fn enabled_authenticators(archive: &Archive) -> impl Iterator<Item = &Value> {
     let config = &archive.config["authentication"];
     let list = match config {
         Value::Array(list) => list.as_slice(),
-        Value::Object(_) => std::slice::from_ref(config),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => &[],
+        Value::Null => &[],
+        // A value of the wrong type counts as an unknown authenticator, and not as none.
+        Value::Object(_) | Value::Bool(_) | Value::Number(_) | Value::String(_) => {
+            std::slice::from_ref(config)
+        }
     };
     list.iter().filter(|config| is_enabled(config))
 }

@@ -149,6 +149,10 @@ impl AclEntry {
     /// Parses `[read|write|readwrite|deny] FILTER`.
     fn parse(text: &str) -> Result<Self, String> {
         let (permission, filter) = match text.split_once(' ') {
+            // Mosquitto would allow a topic with this name, and deny nothing.
+            None if text.split_whitespace().next() == Some("deny") => {
+                return Err("expected a space and a topic after deny".into());
+            }
             None => (Permission::Allow(Operation::All), text),
             Some(("read", filter)) => (Permission::Allow(Operation::Subscribe), filter),
             Some(("write", filter)) => (Permission::Allow(Operation::Publish), filter),
@@ -254,5 +258,12 @@ mod tests {
     fn a_denial_restricts_anonymous_clients() {
         let acl = parse("topic readwrite #\ntopic deny secret/#").expect("the file is valid");
         assert!(acl.restricts_anonymous_clients());
+    }
+
+    #[test]
+    fn a_denial_without_a_topic_is_an_error() {
+        for line in ["topic deny", "pattern deny ", "topic deny\tsecret/#"] {
+            assert!(Acl::default().add(line, &mut None).is_err(), "{line}");
+        }
     }
 }

@@ -27,6 +27,11 @@ const SINGLE_WORDS: [&str; 7] = [
     "tls_version",
 ];
 
+/// If one of these settings were overlooked, clients would get more access than they had.
+const ACCESS_SETTINGS: [&str; 3] = ["acl_file", "password_file", "require_certificate"];
+/// The number of edits up to which an unknown name counts as a typing mistake.
+const TYPO_DISTANCE: usize = 2;
+
 /// A line with a setting. The value is empty if there is none.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ConfigLine {
@@ -78,6 +83,9 @@ fn parse(path: &Path, text: &str) -> Result<Vec<ConfigLine>, ImportError> {
         }
         let (key, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
         let word = rest.split_whitespace().next().unwrap_or_default();
+        if let Some(problem) = access_mistake(key, word) {
+            return Err(ImportError::Line { path: path.into(), line, problem });
+        }
         let value = match (BOOLEANS.contains(&key), word) {
             (true, "true" | "1") => "true",
             (true, "false" | "0") => "false",
@@ -93,6 +101,14 @@ fn parse(path: &Path, text: &str) -> Result<Vec<ConfigLine>, ImportError> {
         settings.push(ConfigLine { path: path.into(), line, key: key.into(), value: value.into() });
     }
     Ok(settings)
+}
+
+/// Other unknown settings only cause a note in the report.
+fn access_mistake(key: &str, value: &str) -> Option<String> {
+    let written = key.split(['=', ':']).next()?.to_ascii_lowercase();
+    let is_meant = |name: &&str| strsim::levenshtein(name, &written) <= TYPO_DISTANCE;
+    let name = ACCESS_SETTINGS.into_iter().find(is_meant)?;
+    (name != key || value.is_empty()).then(|| format!("expected {name}, a space and a value"))
 }
 
 /// The files that end with `.conf`, in Mosquitto's order: `A`, `a`, `B`, `b`.
@@ -116,5 +132,20 @@ impl ConfigLine {
     /// Returns the file, line number and key. The value is omitted, because it may be a password.
     pub(super) fn location(&self) -> String {
         format!("{}:{}: {}", self.path.display(), self.line, self.key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mistake_in_a_setting_that_restricts_access_is_an_error() {
+        for line in ["acl_file", "acl_fle acl", "acl_file=acl", "ACL-file acl", "acl_file: acl"] {
+            let error = parse("conf".as_ref(), line).expect_err(line).to_string();
+            assert!(error.starts_with("conf:1: expected acl_file"), "{error}");
+        }
+        let similar = "cafile a\ncrlfile a\npsk_file a\npid_file a\nkeyfile a\npassword a";
+        assert!(parse("conf".as_ref(), similar).is_ok());
     }
 }

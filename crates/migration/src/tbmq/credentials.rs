@@ -6,7 +6,9 @@ use std::path::Path;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
+use sluice_security::definition::{no_value, parse_json};
 use sluice_security::{
     AuthRules, Certificate, ClientType, CredentialDraft, CredentialValue, ImportedCredential,
     ImportedPassword, Scram, ScramHash, as_filter,
@@ -35,10 +37,12 @@ struct TbmqCredential {
     credentials_value: String,
     #[serde(default)]
     additional_info: Value,
+    #[serde(flatten)]
+    others: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct TbmqBasicValue {
     client_id: Option<String>,
     user_name: Option<String>,
@@ -144,14 +148,19 @@ fn add(credential: TbmqCredential, import: &mut Import, skipped: &mut Skipped) {
 }
 
 impl TbmqCredential {
-    fn value<'a, T: Deserialize<'a>>(&'a self) -> Result<T, String> {
-        serde_json::from_str(&self.credentials_value).map_err(|error| json_problem(&error))
+    fn value<T: DeserializeOwned>(&self) -> Result<T, String> {
+        let restrictions = ["clientId", "userName", "password"];
+        if let Some(name) = restrictions.iter().find(|name| self.others.contains_key(**name)) {
+            return Err(format!("{name} belongs in credentialsValue"));
+        }
+        parse_json(self.credentials_value.as_bytes())
     }
 
     /// Returns `None` if the credential has a password, but TBMQ did not return its hash.
     fn basic(self) -> Result<Option<ImportedCredential>, String> {
         let value: TbmqBasicValue = self.value()?;
-        if value.password.is_none() && self.additional_info["mqttBasicPasswordIsSet"] == true {
+        let is_set = self.additional_info.get("mqttBasicPasswordIsSet");
+        if value.password.is_none() && is_set.is_some_and(|is_set| is_set != false) {
             return Ok(None);
         }
         let rules = translate_rules(value.auth_rules)?;
@@ -170,6 +179,7 @@ impl TbmqCredential {
             // `ImportedCredential`, it does so only if `rules` is `Some`. So in that case, set
             // `rules` to an empty list.
             rules: has_empty_list.then(Vec::new),
+            strict: false,
         }))
     }
 
@@ -196,6 +206,9 @@ impl TbmqCredential {
     fn certificate(self) -> Result<CredentialDraft, String> {
         let value: TbmqCertificateValue = self.value()?;
         let pattern = value.cert_cn_pattern;
+        if pattern.is_empty() {
+            return Err(no_value("certCnPattern"));
+        }
         let is_expression = value.cert_cn_is_regex;
         let certificate = Certificate {
             // In TBMQ, the expression can match any part of the name. In Sluice, it must match the
@@ -343,5 +356,33 @@ mod tests {
         std::fs::write(file.path(), Value::String(row.to_string()).to_string()).expect("writes");
         let error = read_file(file.path(), &mut import).expect_err("the row is a string");
         assert!(!error.to_string().contains("secret"), "{error}");
+    }
+
+    #[test]
+    fn a_damaged_credential_is_not_imported() {
+        let user = json!({ "userName": "u" });
+        let any_name = json!({ "certCnPattern": "", "certCnIsRegex": true,
+            "authRulesMapping": { "a": {} } });
+        let unclear = json!({ "additionalInfo": { "mqttBasicPasswordIsSet": "true" } });
+        for (kind, value, mut row, named) in [
+            ("MQTT_BASIC", &json!({ "userName": "u", "pasword": "p" }), json!({}), "pasword"),
+            ("MQTT_BASIC", &json!({ "userName": "u", "password": 5 }), json!({}), "password"),
+            ("MQTT_BASIC", &user, json!({ "password": "p" }), "password"),
+            ("MQTT_BASIC", &user, unclear, "password"),
+            ("X_509", &any_name, json!({}), "certCnPattern"),
+        ] {
+            row["name"] = "n".into();
+            row["clientType"] = "DEVICE".into();
+            row["credentialsType"] = kind.into();
+            row["credentialsValue"] = value.to_string().into();
+            let (mut import, mut skipped) = Default::default();
+            add(serde_json::from_value(row).unwrap(), &mut import, &mut skipped);
+            skipped.add_notes(&mut import);
+            assert!(
+                import.credentials.is_empty() && import.other_credentials.is_empty(),
+                "{value}"
+            );
+            assert!(import.notes.concat().contains(named), "{:?}", import.notes);
+        }
     }
 }
