@@ -30,16 +30,23 @@ pub(super) struct ClusterStorage {
     node_name: String,
 }
 
+pub(super) fn kafka_settings(config: &Config) -> KafkaSettings {
+    let mut settings = KafkaSettings::new(config.storage.kafka.clone());
+    settings.node = config.service.id.to_string();
+    settings.max_packet_bytes = max_packet_bytes(&config.listener);
+    settings.max_record_bytes = max_record_bytes(&config.listener);
+    settings
+}
+
 impl ClusterStorage {
     pub(super) async fn open(
         config: &Config,
         waiting_for: &WaitingFor,
     ) -> Result<(Self, Stores), BoxError> {
         let node_name = config.service.id.to_string();
-        let mut kafka_settings = KafkaSettings::new(config.storage.kafka.clone());
-        kafka_settings.node.clone_from(&node_name);
-        kafka_settings.max_packet_bytes = max_packet_bytes(&config.listener);
-        kafka_settings.max_record_bytes = max_record_bytes(&config.listener);
+        let kafka_settings = kafka_settings(config);
+        let unchecked = kafka_settings.clone();
+        tokio::task::spawn_blocking(move || unchecked.check()).await??;
         let mut redis_settings = config.storage.redis.clone();
         redis_settings.queue_limit = config.storage.device_queue_messages as u64;
         redis_settings.queue_ttl = config.storage.device_message_ttl;

@@ -2,6 +2,7 @@
 //! storage engine (INV-9).
 
 mod access;
+mod check;
 #[cfg(feature = "cluster")]
 mod cluster;
 mod deadline;
@@ -37,6 +38,7 @@ use deadline::ShutdownDeadline;
 use startup::Startup;
 use storage::StorageEngine;
 
+pub use check::check;
 pub use folder_owner::{FolderOwner, as_folder_owner};
 pub use import::{import, restore_cluster};
 pub use node::{LoadedNode, Node};

@@ -21,6 +21,7 @@ mod accumulator;
 mod admin;
 mod application;
 mod blocking_writer;
+mod check;
 mod checkpointer;
 mod consumer_queue;
 #[cfg(test)]

@@ -130,6 +130,16 @@ fn create_client(
     }
 }
 
+impl RedisSettings {
+    /// Reads the certificates and the key, if there are any, without connecting.
+    pub fn check_certificates(&self) -> Result<(), StorageError> {
+        let Some(tls) = &self.tls else { return Ok(()) };
+        let unused = RedisAddress { host: "localhost".into(), port: 0 };
+        let client = create_client(self, &unused, None, None, Some(read_certificates(tls)?));
+        client.map(drop).map_err(|error| failed(&error))
+    }
+}
+
 fn read_certificates(tls: &RedisTls) -> Result<TlsCertificates, StorageError> {
     let read = |path: &Path| {
         std::fs::read(path)
