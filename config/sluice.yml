@@ -845,6 +845,9 @@ security:
     basic:
       # [true or false, default false] Check user names, client IDs and passwords.
       enabled: "${SECURITY_MQTT_BASIC_ENABLED:false}"
+      # [true or false, default false] Refuse the clients of a credential that has no password.
+      # Otherwise, they can connect with any password.
+      require-password: "${SECURITY_MQTT_BASIC_REQUIRE_PASSWORD:false}"
     ssl:
       # [true or false, default false] Authenticate clients by the common name in a certificate that
       # a TLS listener has verified.
@@ -900,11 +903,15 @@ security:
       client-type-claim: "${SECURITY_MQTT_JWT_CLIENT_TYPE_CLAIM:}"
       # [text, default empty] Claim that contains a list of regular expressions for the topics to
       # which the client can publish. If empty, or if the token has no such claim, the client can
-      # publish to all topics.
+      # publish to all topics, unless `require-rules` is set. Name a nested claim with dots, as in
+      # `realm_access.roles`.
       pub-rules-claim: "${SECURITY_MQTT_JWT_PUB_RULES_CLAIM:}"
       # [text, default empty] Like `pub-rules-claim`, but for the topics to which the client can
       # subscribe.
       sub-rules-claim: "${SECURITY_MQTT_JWT_SUB_RULES_CLAIM:}"
+      # [true or false, default false] Deny publishing or subscribing if the token has no rules for
+      # it. Otherwise, all topics are allowed.
+      require-rules: "${SECURITY_MQTT_JWT_REQUIRE_RULES:false}"
     http:
       # [true or false, default false] Ask an HTTP service whether a client can connect. Requires
       # `url`.
@@ -948,6 +955,9 @@ security:
       # [KB, 1 to 1024, default 64] Maximum response size. Sluice ignores larger responses, as if
       # the service had not answered.
       max-response-size-kb: "${SECURITY_MQTT_HTTP_MAX_RESPONSE_SIZE_KB:64}"
+      # [true or false, default false] Deny publishing or subscribing if the response has no rules
+      # for it. Otherwise, all topics are allowed.
+      require-rules: "${SECURITY_MQTT_HTTP_REQUIRE_RULES:false}"
       # [ms, 0 to 86400000, default 30000] How long a decision is reused for the same client ID,
       # credentials and IP address. The cache holds 10,000 clients. 0 disables the cache.
       cache-ttl-ms: "${SECURITY_MQTT_HTTP_CACHE_TTL_MS:30000}"

@@ -123,8 +123,16 @@ fn completion(shell: Shell) -> ExitCode {
 }
 
 fn check_config(loaded: &LoadedConfig) -> ExitCode {
+    // This checks `RUST_LOG`.
+    if let Err(error) = sluice_telemetry::init_logging(loaded.config.telemetry.log_format) {
+        return fail(EXIT_INVALID_CONFIG, &error);
+    }
+    let warnings = match broker::check(&loaded.config) {
+        Ok(warnings) => warnings,
+        Err(errors) => return fail(EXIT_INVALID_CONFIG, &errors),
+    };
     let mut text = String::from("OK\n");
-    for warning in &loaded.warnings {
+    for warning in loaded.warnings.iter().chain(&warnings) {
         text.push_str(&format!("warning: {warning}\n"));
     }
     for changed in loaded.changed() {

@@ -36,6 +36,7 @@ pub(super) fn read(r: &mut Reader<'_>) -> sluice_security::Config {
         anonymous_by_listener,
         providers: read_providers(r),
         scram: r.flag("security.mqtt.scram.enabled"),
+        require_password: r.flag("security.mqtt.basic.require-password"),
         credentials_file: r.text("security.credentials-file").map(PathBuf::from),
         hashing: HashingConfig {
             threads: r.number("security.password-hashing.threads", "threads", 0..=64),

@@ -9,6 +9,7 @@
 
 mod support;
 
+mod access_mistakes;
 mod acl;
 mod administration;
 mod application_clients;
@@ -20,6 +21,7 @@ mod bench_command;
 mod bridge;
 mod browser;
 mod certificate_authority;
+mod check_config;
 mod client_certificates;
 mod client_origin;
 mod clock;
@@ -27,6 +29,7 @@ mod compatibility;
 mod connect;
 mod console;
 mod console_api;
+mod csv_import;
 mod ctl_command;
 mod data_folder;
 mod deployment;
@@ -51,6 +54,7 @@ mod migration_from_tbmq;
 mod migration_in_one_command;
 mod monitoring;
 mod mosquitto;
+mod open_access;
 mod openapi;
 mod operations;
 mod operator;

@@ -17,6 +17,8 @@ pub struct Config {
     pub providers: Vec<ConfiguredProvider>,
     /// Whether clients may authenticate with SCRAM, unless an administrator has changed this.
     pub scram: bool,
+    /// Whether a credential without a password refuses its clients, instead of accepting any.
+    pub require_password: bool,
     pub anonymous: Anonymous,
     /// Per-listener overrides of `anonymous`.
     pub anonymous_by_listener: BTreeMap<ListenerKind, Anonymous>,
@@ -83,6 +85,7 @@ impl Default for Config {
         Self {
             providers: Vec::new(),
             scram: false,
+            require_password: false,
             anonymous: Anonymous::Loopback,
             anonymous_by_listener: BTreeMap::new(),
             credentials_file: None,

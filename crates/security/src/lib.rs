@@ -22,14 +22,18 @@ mod credential;
 mod credential_import;
 mod credential_store;
 mod credentials_file;
+pub mod definition;
 mod durable_put;
 mod enhanced;
+mod expression;
+mod filter_expression;
 mod hashing;
 mod identity;
 mod imported_hashes;
 mod management;
 #[cfg(test)]
 mod management_tests;
+mod open_access;
 mod provider_selection;
 mod providers;
 pub mod raw_value_key;
@@ -67,12 +71,17 @@ pub use config::{AccountsConfig, Anonymous, Config, HashingConfig};
 pub use credential::{
     Basic, Certificate, ClientType, Credential, CredentialKey, CredentialValue, Scram, ScramHash,
 };
-pub use credential_import::{ImportReport, ImportedCredential, ImportedPassword};
+pub use credential_import::{
+    CheckedCredential, ImportReport, ImportedCredential, ImportedPassword,
+};
+pub use credentials_file::check_credentials_file;
+pub use filter_expression::expressions_for;
 pub use identity::{
     AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, owner_of_certificate,
     owner_of_user,
 };
 pub use management::{CredentialDraft, FirstAdministrator, ManageError};
+pub use open_access::OpenAccess;
 pub use provider_selection::{EnabledProviders, ProviderState};
 pub use providers::{ConfiguredProvider, provider_settings, read_providers};
 pub use rules::{Action, AuthRules, Operation, Permissions, Rule, as_filter};

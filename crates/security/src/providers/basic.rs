@@ -49,7 +49,7 @@ async fn check(attempt: &ConnectAttempt<'_>, security: &Security) -> Result<Auth
         let CredentialValue::Basic(basic) = &credential.value else { continue };
         has_credential = true;
         let is_correct = match (&basic.password, attempt.password) {
-            (None, _) => true,
+            (None, _) => !security.config.require_password,
             (Some(_), None) => false,
             (Some(hash), Some(password)) => security.pool.verify(address, hash, password).await?,
         };
