@@ -2,6 +2,7 @@
 //! storage engine (INV-9).
 
 mod access;
+mod check;
 #[cfg(feature = "cluster")]
 mod cluster;
 mod deadline;
@@ -39,6 +40,7 @@ use incomplete_marker::{IncompleteCommand, accept_incomplete_import};
 use startup::Startup;
 use storage::StorageEngine;
 
+pub use check::check;
 pub use folder_owner::{FolderOwner, as_folder_owner};
 pub use import::{IncompleteImport, import, restore_cluster};
 pub use node::{LoadedNode, Node};

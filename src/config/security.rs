@@ -38,6 +38,7 @@ pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_secu
         anonymous_by_listener,
         providers: read_providers(r),
         scram: r.flag("security.mqtt.scram.enabled"),
+        require_password: r.flag("security.mqtt.basic.require-password"),
         credentials_file: r.text("security.credentials-file").map(PathBuf::from),
         hashing: hashing(r, memory_bytes),
         fast_login: fast_login(r),

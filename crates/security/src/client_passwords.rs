@@ -33,8 +33,11 @@ impl Security {
         candidates: &'a [Arc<Credential>],
         password: Option<&[u8]>,
     ) -> Result<Option<&'a Arc<Credential>>, Busy> {
+        let mut candidates = candidates.iter().filter(|candidate| {
+            candidate.password_hash().is_some() || !self.config.require_password
+        });
         let Some(password) = password else {
-            return Ok(candidates.iter().find(|candidate| candidate.password_hash().is_none()));
+            return Ok(candidates.find(|candidate| candidate.password_hash().is_none()));
         };
         let mut different = Vec::new();
         for candidate in candidates {

@@ -6,7 +6,6 @@
 //! If it matches, neither have changed. It needs no login key, and to crack it, one has to guess
 //! all passwords at once.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,8 +40,6 @@ impl Fingerprint {
 
 /// An entry of the file.
 struct Entry {
-    /// Its place in the file, from 1.
-    number: usize,
     draft: CredentialDraft,
     /// A version of the stored credential that is known to have the entry's password.
     verified: Option<Arc<Credential>>,
@@ -59,7 +56,9 @@ impl Security {
         let Some(path) = &self.config.credentials_file else { return Ok(()) };
         let file_error = |error: String| SecurityError(format!("{}: {error}", path.display()));
         let manage_error = |error: ManageError| file_error(error.to_string());
-        let mut entries = last_for_each_client(credentials_file::read(path).map_err(file_error)?);
+        let drafts = credentials_file::read(path).map_err(file_error)?;
+        let mut entries: Vec<_> =
+            drafts.into_iter().map(|draft| Entry { draft, verified: None }).collect();
         let _guard = self.writes.lock().await;
         let is_verified = self.verify_by_fingerprint(&mut entries).await.map_err(manage_error)?;
         let credentials = entries.len();
@@ -72,7 +71,9 @@ impl Security {
             }
             match self.apply_entry(entry).await {
                 Ok(is_changed) => unchanged += usize::from(!is_changed),
-                Err(error) => return Err(file_error(format!("entry {}: {error}", entry.number))),
+                Err(error) => {
+                    return Err(file_error(format!("entry {:?}: {error}", entry.draft.name)));
+                }
             }
         }
         if !is_verified {
@@ -147,17 +148,6 @@ impl Security {
             Lookup::Unknown => self.pool.verify(lane, None, hash, password.as_bytes()).await,
         }
     }
-}
-
-/// Leaves out the entries that a later one would replace, which would happen again at each start.
-fn last_for_each_client(drafts: Vec<CredentialDraft>) -> Vec<Entry> {
-    let mut seen = HashSet::new();
-    let last =
-        drafts.into_iter().enumerate().rev().filter(|(_, draft)| seen.insert(draft.value.key()));
-    let mut entries: Vec<Entry> =
-        last.map(|(index, draft)| Entry { number: index + 1, draft, verified: None }).collect();
-    entries.reverse();
-    entries
 }
 
 /// Combines plain passwords, each with the hash or key that its credential stores.

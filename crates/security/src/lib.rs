@@ -24,8 +24,11 @@ mod credential_import;
 mod credential_store;
 mod credentials_file;
 mod credentials_file_sync;
+pub mod definition;
 mod durable_put;
 mod enhanced;
+mod expression;
+mod filter_expression;
 mod hashing;
 mod identity;
 mod imported_hashes;
@@ -34,6 +37,7 @@ mod login_key;
 mod management;
 #[cfg(test)]
 mod management_tests;
+mod open_access;
 mod provider_selection;
 mod providers;
 pub mod raw_value_key;
@@ -73,13 +77,18 @@ pub use config::{AccountsConfig, Anonymous, Config, FastLogin, HashingConfig};
 pub use credential::{
     Basic, Certificate, ClientType, Credential, CredentialKey, CredentialValue, Scram, ScramHash,
 };
-pub use credential_import::{CredentialChange, ImportReport, ImportedCredential, ImportedPassword};
+pub use credential_import::{
+    CheckedCredential, CredentialChange, ImportReport, ImportedCredential, ImportedPassword,
+};
+pub use credentials_file::check_credentials_file;
+pub use filter_expression::expressions_for;
 pub use identity::{
     AuthError, ClientCertificate, ConnectAttempt, Grant, PeerIdentity, owner_of_certificate,
     owner_of_user,
 };
 pub use login_key::LoginKey;
 pub use management::{CredentialDraft, FirstAdministrator, ManageError};
+pub use open_access::OpenAccess;
 pub use provider_selection::{EnabledProviders, ProviderState};
 pub use providers::{ConfiguredProvider, provider_settings, read_providers};
 pub use rules::{Action, AuthRules, Operation, Permissions, Rule, as_filter};

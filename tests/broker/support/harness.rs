@@ -31,6 +31,8 @@ const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
 /// This warning is always allowed: on a fast machine, any test that fills queues in Redis can
 /// cause it.
 const HIGH_WRITE_RATE_WARNING: &str = "write rate is too high to replay all recent writes";
+/// This warning is always allowed, because many tests create credentials without a password.
+const NO_PASSWORD_WARNING: &str = "can connect with any password";
 
 /// This warning is always allowed, too: a test sees the refusal in the CONNACK.
 const REFUSED_LOGIN_WARNING: &str = "client rejected";
@@ -461,6 +463,7 @@ impl Broker {
             let panicked = line.contains("panicked at");
             let allowed = line.contains(HIGH_WRITE_RATE_WARNING)
                 || line.contains(REFUSED_LOGIN_WARNING)
+                || line.contains(NO_PASSWORD_WARNING)
                 || self.start.allowed.iter().any(|text| line.contains(text));
             (level || panicked) && !allowed
         };
