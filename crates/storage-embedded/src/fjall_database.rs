@@ -15,13 +15,15 @@ use sluice_storage::{StorageError, Table};
 use sluice_storage_io::{Database, Rows, Space, Visit, Write, WriteBatch};
 use tokio::time::Instant;
 
-use super::{long_keys, torn_journal};
+use super::long_keys;
+use super::state_files::{StateFiles, io_error};
 
 /// The maximum number of files that the state database keeps open.
 pub const STATE_FILES: usize = 200;
 
-/// Each space has its own keyspace. The names are stored on disk, so they must not change.
-const KEYSPACES: [(Space, &str); 11] = [
+/// Each space has its own keyspace. The names are stored on disk, so they must not change. Add
+/// new ones at the end: if the names are unreadable, a repair relies on this order.
+pub(super) const KEYSPACES: [(Space, &str); 11] = [
     (Space::Meta, "meta"),
     (Space::Queues, "queues"),
     (Space::Entries, "entries"),
@@ -96,12 +98,41 @@ impl std::fmt::Debug for DatabaseState {
 }
 
 impl FjallDatabase {
+    /// Opens the database, and creates it if necessary. The journal of an existing database must
+    /// have no gaps: see [`Self::open_checked`].
     pub(super) fn open(path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
         if fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             create(path, cache_bytes)?;
         }
         let state = RwLock::new(DatabaseState::Open(OpenDatabase::new(path, cache_bytes)?));
         Ok(Self { path: path.to_path_buf(), cache_bytes, state, unsynced: Mutex::new(None) })
+    }
+
+    /// Opens an existing database after a check has shown that its journal can be trimmed.
+    pub(super) fn open_checked(
+        path: &Path,
+        files: StateFiles,
+        cache_bytes: u64,
+    ) -> Result<Self, StorageError> {
+        files.journal.trim()?;
+        drop(files);
+        // This file has no contents, but fjall does not create it again.
+        let lock = path.join("lock");
+        File::options().create(true).append(true).open(&lock).map_err(io_error(&lock))?;
+        Self::open(path, cache_bytes)
+    }
+
+    /// Opens the database after a failed write. Returns `None` if committed batches are lost.
+    fn reopen(&self) -> Result<Option<OpenDatabase>, StorageError> {
+        let journal = StateFiles::read(&self.path)?.journal;
+        // Only a start can tell whether the log replaces the batches after a gap.
+        if journal.kept.end < journal.len() {
+            return Ok(None);
+        }
+        journal.trim()?;
+        let open = OpenDatabase::new(&self.path, self.cache_bytes)?;
+        let is_complete = open.highest_seqno() >= *self.unsynced.lock();
+        Ok(is_complete.then_some(open))
     }
 
     fn with_open<T>(
@@ -170,14 +201,13 @@ fn storage_error(path: &Path, error: &fjall::Error) -> StorageError {
             StorageError::Unavailable(text)
         }
         // The enum is non-exhaustive. Treat unknown errors as damage.
-        _ => StorageError::Damaged(text),
+        _ => StorageError::Damaged(format!("{text}; stop the broker, and run `sluice repair`")),
     }
 }
 
 impl OpenDatabase {
     fn new(path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
         let storage_error = |error: fjall::Error| storage_error(path, &error);
-        torn_journal::truncate(path).map_err(|error| storage_error(error.into()))?;
         // Use one worker: with several, one of them spins in a busy loop while another compacts.
         let builder = fjall::Database::builder(path)
             .cache_size(cache_bytes)
@@ -208,7 +238,9 @@ impl OpenDatabase {
     /// Requests that all memtables are written to disk. fjall does this in the background.
     fn flush_memtables(&self) -> Result<(), fjall::Error> {
         self.unflushed.store(0, Ordering::Relaxed);
-        self.keyspaces.values().try_for_each(|keyspace| keyspace.rotate_memtable().map(drop))
+        // The single worker flushes in this order, and `Space::Meta` comes last. A checkpoint in a
+        // table file thus proves that the journal before it is no longer needed.
+        self.keyspaces.values().rev().try_for_each(|keyspace| keyspace.rotate_memtable().map(drop))
     }
 
     fn is_flushed(&self) -> bool {
@@ -347,9 +379,7 @@ impl Database for FjallDatabase {
         }
         let mut state = self.state.write();
         if matches!(*state, DatabaseState::Failed) {
-            let open = OpenDatabase::new(&self.path, self.cache_bytes)?;
-            let is_complete = open.highest_seqno() >= *self.unsynced.lock();
-            *state = if is_complete { DatabaseState::Open(open) } else { DatabaseState::Lost };
+            *state = self.reopen()?.map_or(DatabaseState::Lost, DatabaseState::Open);
         }
         if matches!(*state, DatabaseState::Lost) {
             return Err(unavailable(LOST_CHANGES_ERROR));

@@ -7,28 +7,32 @@ use std::path::Path;
 
 use sluice_storage::{DataFormat, StorageError};
 
+use crate::state_files::{if_exists, io_error};
+
 const NAME: &str = "FORMAT";
 
-/// Fails if the data has a format that is too new for this release. Otherwise, creates or updates
-/// the file if this release writes a newer format than the file states. Call this before anything
+/// Fails if the data has a format that is too new for this release. Otherwise, returns whether the
+/// file must be written, because it is missing or states an older format. Call this before anything
 /// else in the folder is read or written.
-pub(super) fn check_and_update(folder: &Path) -> Result<(), StorageError> {
-    let location = folder.join(NAME).display().to_string();
-    let failed =
-        |error: io::Error| StorageError::Unavailable(format!("cannot use {location}: {error}"));
+pub(super) fn check(folder: &Path) -> Result<bool, StorageError> {
+    let path = folder.join(NAME);
+    let Some(bytes) = if_exists(fs::read(&path)).map_err(io_error(&path))? else { return Ok(true) };
+    let location = path.display().to_string();
+    let found = DataFormat::decode(&String::from_utf8_lossy(&bytes), &location)?;
     let current = DataFormat::current();
-    match fs::read_to_string(folder.join(NAME)) {
-        Ok(text) => {
-            let found = DataFormat::decode(&text, &location)?;
-            found.check(&folder.display().to_string())?;
-            if found.number >= current.number {
-                return Ok(());
-            }
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(failed(error)),
+    let checked = found.check(&folder.display().to_string());
+    // The file has no checksum, but only a newer release can have written a newer format.
+    let releases = version(&found.release).zip(version(&current.release));
+    if checked.is_err() && releases.is_some_and(|(found, current)| found <= current) {
+        let DataFormat { number, release } = found;
+        let text = format!("{location} states format {number}, which Sluice {release} never wrote");
+        return Err(StorageError::Damaged(text));
     }
-    write(folder, &current).map_err(failed)
+    checked.map(|()| found.number < current.number)
+}
+
+fn version(release: &str) -> Option<Vec<u32>> {
+    release.split('.').map(|number| number.parse().ok()).collect()
 }
 
 /// Replaces the file atomically and durably.

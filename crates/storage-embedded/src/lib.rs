@@ -7,6 +7,7 @@
 
 mod applier;
 mod backup;
+mod check;
 mod checkpoint;
 mod chunks;
 mod cold_read;
@@ -29,14 +30,15 @@ mod queues;
 mod ranges;
 mod records;
 mod relocated;
+mod repair;
 mod retention;
 mod settings;
 mod start;
 mod startup_progress;
+mod state_files;
 mod tables;
 #[cfg(test)]
 mod tests;
-mod torn_journal;
 pub mod wal;
 
 use std::path::Path;
@@ -52,7 +54,10 @@ pub use self::backup::{
 pub use self::driver::Driver;
 pub use self::event_files::EventFiles;
 pub use self::fjall_database::STATE_FILES;
+pub use self::repair::Repair;
 pub use self::settings::EmbeddedSettings;
+#[cfg(any(test, feature = "test-util"))]
+pub use self::state_files::parse_as_state_files;
 pub use self::wal::SyncMode;
 
 use self::checkpoint::{CheckpointKind, Checkpointer};

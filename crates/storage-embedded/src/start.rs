@@ -9,13 +9,14 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_storage::{LocalBucket, Position, StorageError, Stores};
+use sluice_storage::{DataFormat, LocalBucket, Position, StorageError, Stores};
 use sluice_storage_io::{Database, Disk, Space, WriteBatch};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::applier::{FrameApplier, replay};
 use super::backup::finish_restore;
+use super::check::{CheckedFolder, check_log, replay_from, with_advice};
 use super::checkpoint::{CheckpointDelays, CheckpointKind, CheckpointProgress, Checkpointer};
 use super::chunks::{Chunk, MessageLocation};
 use super::cold_read::visit_stored_chunks;
@@ -26,10 +27,12 @@ use super::format::{read_addressed_frame, read_key};
 use super::publish_log::{EmbeddedLog, GroupDecisions};
 use super::queues::Queues;
 use super::records::{CHECKPOINT_KEY, Checkpoint, chunk_list_key, read_chunk_list, read_queue};
+use super::repair::replace::refuse_unfinished_repair;
 use super::retention::RetentionProgress;
 use super::startup_progress::StartupProgress;
+use super::state_files::io_error;
 use super::tables::{EmbeddedTables, Tables};
-use super::wal::{FolderLock, FrameKind, RealDisk, Wal};
+use super::wal::{CheckedLog, FolderLock, FrameKind, Wal};
 use super::{Driver, Embedded, EmbeddedSettings, format_file};
 
 /// Unless the next checkpoint is urgent, the pause after a checkpoint is at least its duration
@@ -54,19 +57,36 @@ struct RecoveredEngine {
 }
 
 impl Embedded {
-    /// Opens the folder, and creates it if necessary. Fails if another process uses it.
+    /// Opens the folder, and creates it if necessary. Fails if another process uses it. If the
+    /// folder has damage that needs a [`Repair`](super::Repair), fails without changing it.
     pub fn open(path: &Path, settings: EmbeddedSettings) -> Result<(Self, Stores), StorageError> {
         let lock = FolderLock::take(path)?;
-        format_file::check_and_update(path)?;
-        lock.begin_use(path)?;
+        refuse_unfinished_repair(path)?;
+        let is_format_outdated = format_file::check(path).map_err(with_advice)?;
+        lock.check_not_copied(path)?;
         finish_restore(path).map_err(|error| {
             StorageError::Unavailable(format!("cannot finish the restore of a backup: {error}"))
         })?;
-        let startup = StartupProgress::watch("opening the state database");
-        let database = FjallDatabase::open(&path.join("state"), settings.cache_bytes)?;
-        let disk = RealDisk::open(&path.join("log"))?;
-        let (embedded, stores) =
-            build(disk, Arc::new(database), settings, Driver::Thread, &startup)?;
+        let startup = StartupProgress::watch("checking the data folder");
+        let checked = CheckedFolder::check(path).map_err(with_advice)?;
+        for description in checked.ignored() {
+            tracing::warn!(description, "ignoring damaged or incomplete data");
+        }
+        // Everything above only reads, apart from completing a restore.
+        if is_format_outdated {
+            format_file::write(path, &DataFormat::current()).map_err(io_error(path))?;
+        }
+        lock.mark_in_use().map_err(io_error(path))?;
+        startup.step("opening the state database");
+        let CheckedFolder { state, log, disk } = checked;
+        let database = match state {
+            Some(files) => {
+                FjallDatabase::open_checked(&path.join("state"), files, settings.cache_bytes)
+            }
+            None => FjallDatabase::open(&path.join("state"), settings.cache_bytes),
+        }?;
+        let recovered = recover(&disk, Some(log), &database, &settings, &startup)?;
+        let (embedded, stores) = start(recovered, Arc::new(database), settings, Driver::Thread)?;
         *embedded.lock.lock() = Some(lock);
         Ok((embedded, stores))
     }
@@ -84,6 +104,7 @@ impl Embedded {
 }
 
 /// Recovers the engine from `disk` and `database`, and starts its background loops.
+#[cfg(any(test, feature = "test-util"))]
 pub(super) fn build(
     disk: Arc<dyn Disk>,
     database: Arc<dyn Database>,
@@ -91,7 +112,17 @@ pub(super) fn build(
     driver: Driver,
     startup: &StartupProgress,
 ) -> Result<(Embedded, Stores), StorageError> {
-    let recovered = recover(disk, &*database, &settings, startup)?;
+    let recovered = recover(&disk, None, &*database, &settings, startup)?;
+    start(recovered, database, settings, driver)
+}
+
+/// Starts the background loops.
+fn start(
+    recovered: RecoveredEngine,
+    database: Arc<dyn Database>,
+    settings: EmbeddedSettings,
+    driver: Driver,
+) -> Result<(Embedded, Stores), StorageError> {
     let RecoveredEngine { wal, tables, queues, checkpoint, decided } = recovered;
     let end = wal.end();
     // If the dispatcher has never committed, it starts at the first segment.
@@ -102,7 +133,7 @@ pub(super) fn build(
         Arc::new(ConsumerBuffer::new(settings.clone(), wal.incarnation(), committed, state, end));
     let synced = Instant::now();
     let synced_to = checkpoint.applied;
-    let replay_from = checkpoint.applied.min(checkpoint.committed);
+    let replay_from = replay_from(&checkpoint);
     let retention = RetentionProgress::new(replay_from, database.bytes(Space::Relocated));
     let progress = CheckpointProgress {
         last: checkpoint,
@@ -260,9 +291,10 @@ async fn write_checkpoints(checkpointer: Arc<Checkpointer>, interval: Duration) 
 }
 
 /// Loads the last checkpoint, and replays the log from there, or from the dispatcher's stored
-/// commit if that is earlier.
+/// commit if that is earlier. `checked` saves checking the log a second time.
 fn recover(
-    disk: Arc<dyn Disk>,
+    disk: &Arc<dyn Disk>,
+    checked: Option<CheckedLog>,
     database: &dyn Database,
     settings: &EmbeddedSettings,
     startup: &StartupProgress,
@@ -274,18 +306,14 @@ fn recover(
     let queues = Arc::new(load_queues(database, settings)?);
     let checkpoint = stored_checkpoint.clone().unwrap_or_default();
     let applied = checkpoint.applied;
-    let from = applied.min(checkpoint.committed);
+    let checked = match checked.filter(|log| log.replay_from() == replay_from(&checkpoint)) {
+        Some(checked) => checked,
+        None => check_log(disk, stored_checkpoint.as_ref())?,
+    };
     let mut decided = GroupDecisions::new();
     startup.step("replaying the log");
-    let wal = Wal::open(disk, settings.wal.clone(), from, &mut |offset, kind, metadata, body| {
+    let wal = Wal::recover(checked, settings.wal.clone(), &mut |offset, kind, metadata, body| {
         startup.add_read_bytes((metadata.len() + body.len()) as u64);
-        if stored_checkpoint.is_none() {
-            // The checkpoint record is written before the first frame, so if the log has a frame,
-            // the state database must have been lost.
-            let text =
-                format!("the log contains a record at {offset}, but there is no state folder");
-            return Err(StorageError::Damaged(text));
-        }
         // Collect the dispatcher's decisions about which member of a shared group got a message.
         // The dispatcher must not choose again when it routes these messages a second time.
         if kind == FrameKind::Addressed && offset >= checkpoint.committed {
@@ -300,16 +328,11 @@ fn recover(
         }
         replay(&tables, &queues, offset, kind, &metadata, &body, &checkpoint)
     })?;
-    if stored_checkpoint.as_ref().is_some_and(|stored| stored.log != wal.incarnation()) {
-        let text = "the log and the state folder do not belong together: one of them was deleted \
-                    or replaced";
-        return Err(StorageError::Damaged(text.into()));
-    }
     if !checkpoint.clean {
         queues.recover_after_crash();
     }
     // Clear the `clean` flag, so that the next startup detects a crash. Also store the log's
-    // incarnation before the first frame is written, for the check above.
+    // incarnation before the first frame is written, for `check_log`.
     let log = wal.incarnation();
     let checkpoint = Checkpoint { log, clean: false, ..checkpoint };
     let mut changes = WriteBatch::default();

@@ -33,7 +33,7 @@ pub use self::file::{BackupError, BackupInfo};
 pub use self::read::{BackupReader, Contents};
 
 pub(super) use self::hold::LogHold;
-pub(super) use self::restore::finish_restore;
+pub(super) use self::restore::{finish_restore, has_unfinished_restore, unmovable_part};
 
 /// Makes backups.
 #[derive(Clone, Debug)]
@@ -123,7 +123,15 @@ impl Backup {
             let next = self.segments.get(index + 1);
             let wal = &self.source.checkpointer.wal;
             let is_last = next.is_none();
-            let (name, file, length) = wal.open_segment(segment, is_last)?;
+            let is_replayed = next.is_none_or(|next| next.base > self.replay_from);
+            let (name, file, length) = match wal.open_segment(segment, is_last) {
+                Err(StorageError::Damaged(missing)) if !is_replayed => {
+                    self.hold.check()?;
+                    self.source.checkpointer.damage.report(&missing);
+                    continue;
+                }
+                opened => opened?,
+            };
             out.block(BlockKind::File, format!("log/{name}").as_bytes())?;
             let (mut offset, mut buffer) = (0, vec![0; BATCH_BYTES]);
             while offset < length {
@@ -137,11 +145,10 @@ impl Backup {
                 out.block(BlockKind::Data, &buffer[..count])?;
                 offset += count as u64;
             }
-            // The restored broker reads the segment that contains `replay_from` and all later ones
-            // in full. It refuses to start if one is damaged, so check them now. Damage in older
-            // segments only loses the affected messages.
-            if next.is_none_or(|next| next.base > self.replay_from) {
-                wal.check_segment(segment, next)?;
+            // The restored broker refuses to start if a frame that it must replay is damaged, so
+            // check those now. Earlier damage only loses the affected messages.
+            if is_replayed {
+                wal.check_segment(segment, next, self.replay_from)?;
             }
         }
         self.hold.release_below(u64::MAX);

@@ -19,6 +19,7 @@ use super::read::{BackupReader, BackupSink, Contents};
 use crate::checkpoint::BATCH_BYTES;
 use crate::fjall_database::FjallDatabase;
 use crate::format_file;
+use crate::repair::replace::refuse_unfinished_repair;
 use crate::wal::FolderLock;
 
 const RESTORING: &str = "restoring";
@@ -41,6 +42,7 @@ impl<R: Read> BackupReader<R> {
         format.check("the backup")?;
         check_replaceable(folder)?;
         let lock = FolderLock::take(folder)?;
+        refuse_unfinished_repair(folder)?;
         finish_restore(folder)?;
         if !overwrite && PARTS.iter().any(|part| folder.join(part).exists()) {
             return Err(BackupError::new(format!(
@@ -93,6 +95,16 @@ impl<R: Read> BackupReader<R> {
 /// the data on a different disk than the operator chose. Replacing a mount point would delete its
 /// contents and then fail.
 fn check_replaceable(folder: &Path) -> Result<(), BackupError> {
+    let Some(path) = unmovable_part(folder)? else { return Ok(()) };
+    Err(BackupError::new(format!(
+        "{} is a symbolic link or a mount point, which a restore cannot replace; restore into an \
+         empty folder, and move its contents into place",
+        path.display()
+    )))
+}
+
+/// The first of the [`PARTS`] that is a symbolic link or a mount point.
+pub(crate) fn unmovable_part(folder: &Path) -> io::Result<Option<PathBuf>> {
     for part in PARTS {
         let path = folder.join(part);
         let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
@@ -101,14 +113,10 @@ fn check_replaceable(folder: &Path) -> Result<(), BackupError> {
             || statx(CWD, &path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())
                 .is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
         if metadata.is_symlink() || is_mount_point {
-            return Err(BackupError::new(format!(
-                "{} is a symbolic link or a mount point, which a restore cannot replace; restore \
-                 into an empty folder, and move its contents into place",
-                path.display()
-            )));
+            return Ok(Some(path));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 struct RestoredFolder {
@@ -159,6 +167,10 @@ impl BackupSink for RestoredFolder {
         }
         Ok(())
     }
+}
+
+pub(crate) fn has_unfinished_restore(folder: &Path) -> bool {
+    folder.join(RESTORED).exists()
 }
 
 /// Replaces the data with a completely restored backup, if there is one. A crash can interrupt this

@@ -19,7 +19,7 @@ use crate::{Embedded, EmbeddedSettings};
 const SEGMENT_HEADER_BLOCK: u64 = 4096;
 
 /// Tests hold this lock while they count unreadable messages, because they share the counter.
-static DAMAGE_COUNTER_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+pub(super) static DAMAGE_COUNTER_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 async fn create_folder(path: &Path) {
     let (embedded, stores) = Embedded::open(path, EmbeddedSettings::default()).expect("opens");

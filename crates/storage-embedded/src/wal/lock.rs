@@ -1,7 +1,7 @@
 //! A lock that prevents two processes from using the same folder.
 
 use std::fs::{DirBuilder, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
@@ -57,16 +57,12 @@ impl FolderLock {
 /// detected. While the folder is in use, `LOCK` therefore contains its own creation time. A copied
 /// `LOCK` has a later creation time, whereas a crash or a file system snapshot preserves it.
 impl FolderLock {
-    /// Marks the folder as in use, and fails if it was copied while in use. Call this before
-    /// reading the data.
-    pub fn begin_use(&self, folder: &Path) -> Result<(), StorageError> {
-        let unavailable = |error: io::Error| {
-            StorageError::Unavailable(format!("cannot write to {}: {error}", folder.display()))
-        };
-        let mut found = Vec::new();
-        (&self.file).read_to_end(&mut found).map_err(unavailable)?;
-        let Some(in_use) = self.in_use_text() else { return Ok(()) };
-        if found == in_use.as_bytes() {
+    /// Fails if the folder was copied while in use. Call this before reading the data.
+    pub fn check_not_copied(&self, folder: &Path) -> Result<(), StorageError> {
+        let found = self.read().map_err(|error| {
+            StorageError::Unavailable(format!("cannot read {}/LOCK: {error}", folder.display()))
+        })?;
+        if self.in_use_text().is_none_or(|in_use| found == in_use.as_bytes()) {
             return Ok(());
         }
         // A power failure during a write can leave other contents, such as zeros. Only a complete
@@ -79,7 +75,15 @@ impl FolderLock {
                 folder.display()
             )));
         }
-        self.write(&in_use).map_err(unavailable)
+        Ok(())
+    }
+
+    /// Marks the folder as in use. Call this before writing any data.
+    pub fn mark_in_use(&self) -> io::Result<()> {
+        match self.in_use_text() {
+            Some(in_use) if self.read()? != in_use.as_bytes() => self.write(&in_use),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Clears the in-use mark, so that the folder can be copied. Call this when all data is
@@ -94,6 +98,13 @@ impl FolderLock {
         let created = self.file.metadata().and_then(|metadata| metadata.created()).ok()?;
         let since_1970 = created.duration_since(UNIX_EPOCH).ok()?;
         Some(format!("{IN_USE}{}\n", since_1970.as_nanos()))
+    }
+
+    fn read(&self) -> io::Result<Vec<u8>> {
+        let (mut file, mut found) = (&self.file, Vec::new());
+        file.rewind()?;
+        file.read_to_end(&mut found)?;
+        Ok(found)
     }
 
     fn write(&self, text: &str) -> io::Result<()> {

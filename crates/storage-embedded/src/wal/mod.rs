@@ -18,6 +18,7 @@ mod next_segment;
 mod read_errors;
 mod real_disk;
 mod recover;
+mod salvage;
 mod segment_reader;
 mod segments;
 mod sequential_read;
@@ -47,6 +48,8 @@ use super::driver::{Driver, LoopHandle};
 
 pub use lock::FolderLock;
 pub use real_disk::RealDisk;
+pub(crate) use recover::CheckedLog;
+pub(crate) use salvage::{LogLoss, LogPlan, SalvagedLog};
 pub use types::{
     Applier, Decoded, Frame, FrameKind, SegmentDamage, SegmentInfo, SyncMode, WalConfig,
 };
@@ -90,16 +93,26 @@ impl Wal {
     /// Blocks.
     ///
     /// A torn tail (a write that a crash has interrupted) is removed. With [`SyncMode::Always`],
-    /// all replayed frames are durable when this function returns. Fails if a segment that must be
-    /// replayed is damaged, is missing, or has an unknown version. Damage in older segments is
-    /// reported by [`Self::damage`].
+    /// all replayed frames are durable when this function returns. Fails if the part that must be
+    /// replayed is damaged, is missing, or has an unknown version. Older segments that are missing
+    /// or have a damaged header are reported by [`Self::damage`].
     pub fn open(
         disk: Arc<dyn Disk>,
         config: WalConfig,
         replay_from: u64,
         replay: ReplayCallback<'_>,
     ) -> Result<Wal, StorageError> {
-        let recovered = recover::recover(&disk, &config, replay_from, replay)?;
+        Self::recover(CheckedLog::check(&disk, replay_from)?, config, replay)
+    }
+
+    /// Like [`Self::open`], for a log that has already been checked.
+    pub(crate) fn recover(
+        log: CheckedLog,
+        config: WalConfig,
+        replay: ReplayCallback<'_>,
+    ) -> Result<Wal, StorageError> {
+        let recovered = recover::recover(log, &config, replay)?;
+        let disk = Arc::clone(recovered.segments.disk());
         let problem = Arc::new(Mutex::new(None));
         let segments = recovered.segments;
         let retry_after = config.retry_after;
@@ -237,14 +250,15 @@ impl Wal {
         self.inner.segments.open_file(segment, is_last)
     }
 
-    /// Fails if a segment has damage that would keep [`Self::open`] from replaying it. `next` is
-    /// the following segment, or `None` if `segment` is still being written. Blocks.
+    /// Fails if a segment has damage that would keep [`Self::open`] from replaying it from
+    /// `replay_from`. `next` is the following segment, or `None` for the last one. Blocks.
     pub fn check_segment(
         &self,
         segment: &SegmentInfo,
         next: Option<&SegmentInfo>,
+        replay_from: u64,
     ) -> Result<(), StorageError> {
-        recover::check_segment(self.inner.segments.disk(), segment, next)
+        recover::check_segment(self.inner.segments.disk(), segment, next, replay_from)
     }
 
     /// Removes each segment whose successor starts at or below `offset`. The next `open` must not

@@ -1,7 +1,8 @@
 //! Recovers the log: checks and replays its segments, removes a torn tail, and creates a new
 //! segment above all offsets that were ever used.
 //!
-//! An unreadable frame counts as a torn tail (a write that a crash has interrupted), unless the
+//! The check comes first, and only reads. It skips unreadable frames that need no replay. Any other
+//! unreadable frame counts as a torn tail (a write that a crash has interrupted), unless the
 //! `synced` field of a later frame or segment header shows that it was already durable. In that
 //! case, the log refuses to open, and reports the file and the offset. With `SyncMode::Always`,
 //! replayed frames are made durable before the log opens, because after a process crash or a failed
@@ -31,33 +32,165 @@ pub(super) struct RecoveredLog {
     /// Damage in segments that were not replayed.
     pub(super) damage: Vec<SegmentDamage>,
     /// For each segment without a *seal* (the frame that ends a complete segment), the offsets
-    /// between its last valid frame and the next segment.
+    /// between its last valid frame and the next segment. Also the skipped frames that were not
+    /// known to be durable.
     pub(super) lost_tails: Vec<Range<u64>>,
 }
 
-pub(super) fn recover(
-    disk: &Arc<dyn Disk>,
-    config: &WalConfig,
+/// A log that can be replayed from a given offset.
+pub(crate) struct CheckedLog {
+    disk: Arc<dyn Disk>,
     replay_from: u64,
+    incarnation: Option<u64>,
+    /// No segment has reserved this offset or a higher one.
+    next_base: u64,
+    valid: Vec<SegmentReader>,
+    abandoned: Vec<SegmentReader>,
+    /// The readable frames, beginning with the segment that contains `replay_from`.
+    runs: Vec<Run>,
+    damage: Vec<SegmentDamage>,
+    ignored: Vec<String>,
+}
+
+/// Consecutive readable frames.
+struct Run {
+    /// An index into the valid segments.
+    segment: usize,
+    start: u64,
+    stop: Stop,
+}
+
+impl CheckedLog {
+    pub(crate) fn check(disk: &Arc<dyn Disk>, replay_from: u64) -> Result<Self, StorageError> {
+        let mut found = open_segments(disk)?;
+        let (unused, unused_problem) = take_unused(&mut found, replay_from)?.unzip();
+        let (mut all, problems): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+        let mut damage = reconstruct_headers(&mut all, problems, replay_from)?;
+        let incarnation = incarnation(&all)?;
+        let reserved_ends = all.iter().chain(&unused).map(|segment| segment.header.capacity_end());
+        let next_base = reserved_ends.max().unwrap_or(format::FIRST_BASE);
+        if replay_from > next_base || (all.is_empty() && replay_from > 0) {
+            return Err(StorageError::Damaged(format!(
+                "the log in {} ends before the expected offset {replay_from}: segment \
+                 files are missing",
+                disk.location()
+            )));
+        }
+        let (valid, mut abandoned) = link_segments(all, replay_from, &mut damage)?;
+        abandoned.extend(unused);
+        let mut log = Self {
+            disk: Arc::clone(disk),
+            replay_from,
+            incarnation,
+            next_base,
+            valid,
+            abandoned,
+            runs: Vec::new(),
+            damage,
+            ignored: unused_problem.into_iter().collect(),
+        };
+        log.check_segments()?;
+        Ok(log)
+    }
+
+    /// The base of the oldest segment file, or 0 if there is none.
+    pub(crate) fn first_offset(disk: &dyn Disk) -> Result<u64, StorageError> {
+        Ok(list(disk)?.iter().filter_map(|name| format::base_of(name)).min().unwrap_or(0))
+    }
+
+    pub(crate) fn replay_from(&self) -> u64 {
+        self.replay_from
+    }
+
+    /// `None` if there are no segments.
+    pub(crate) fn incarnation(&self) -> Option<u64> {
+        self.incarnation
+    }
+
+    pub(crate) fn has_frames(&self) -> bool {
+        self.runs.iter().any(|run| run.start < run.stop.at)
+    }
+
+    /// Describes the unreadable data that recovery skips or removes.
+    pub(crate) fn ignored(&self) -> &[String] {
+        &self.ignored
+    }
+
+    /// Checks all segments from the one that contains `replay_from`, and abandons those after the
+    /// end of the log.
+    fn check_segments(&mut self) -> Result<(), StorageError> {
+        let from = self.replay_from;
+        let first_after = self.valid.partition_point(|segment| segment.header.base <= from);
+        for index in first_after.saturating_sub(1)..self.valid.len() {
+            let next = self.valid.get(index + 1).map(|next| next.header);
+            let limit = valid_end(&self.valid[index], next);
+            let stop = self.find_runs(index, limit)?;
+            let segment = &self.valid[index];
+            match stop.reason {
+                StopReason::Limit => {}
+                StopReason::Sealed if next.is_some() => {}
+                StopReason::Sealed => {
+                    let name = format::file_name(segment.header.capacity_end());
+                    let problem = format!("the next segment, {name}, is missing or damaged");
+                    return Err(segment.damaged(stop.at, &problem));
+                }
+                StopReason::Closed | StopReason::Broken if next.is_some() && limit <= from => {}
+                StopReason::Closed | StopReason::Broken => {
+                    let needed = Stop { at: stop.at.max(from), ..stop };
+                    let has_later_frames = check_torn_tail(&self.valid[index..], needed)?;
+                    if stop.reason == StopReason::Broken
+                        && (has_later_frames || segment.has_remains(stop.at, next.is_some())?)
+                    {
+                        let problem = "the log ends here, because the next frame is unreadable";
+                        self.ignored.push(segment.describe(stop.at, problem));
+                    }
+                    self.abandoned.extend(self.valid.drain(index + 1..));
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a segment up to `limit`, and skips unreadable frames below `replay_from`.
+    fn find_runs(&mut self, index: usize, limit: u64) -> Result<Stop, StorageError> {
+        let (segment, from) = (&self.valid[index], self.replay_from);
+        let mut start = segment.header.base;
+        loop {
+            let stop = segment.walk_range(start..limit, &mut |offset, end, _, _, _| {
+                if end > limit || (offset < from && from < end) {
+                    let problem = "a frame crosses the end of a valid range";
+                    return Err(segment.damaged(offset, problem));
+                }
+                Ok(())
+            })?;
+            self.runs.push(Run { segment: index, start, stop });
+            let Some(next) = segment.frame_after(stop, limit.min(from + 1))? else {
+                return Ok(stop);
+            };
+            self.ignored.push(segment.describe(stop.at, "an old frame is unreadable"));
+            start = next;
+        }
+    }
+}
+
+pub(super) fn recover(
+    log: CheckedLog,
+    config: &WalConfig,
     replay: ReplayCallback<'_>,
 ) -> Result<RecoveredLog, StorageError> {
-    let (all, mut damage) = find_segments(disk, replay_from)?;
-    let incarnation = incarnation(&all, config)?;
-    let reserved_end = all.iter().map(|segment| segment.header.capacity_end()).max();
-    let base = reserved_end.unwrap_or(format::FIRST_BASE);
-    if replay_from > base || (all.is_empty() && replay_from > 0) {
-        return Err(StorageError::Damaged(format!(
-            "the log in {} ends before the expected offset {replay_from}: segment \
-             files are missing",
-            disk.location()
-        )));
+    let CheckedLog { ref disk, replay_from, mut valid, mut abandoned, runs, damage, .. } = log;
+    let base = log.next_base;
+    let incarnation = log.incarnation.or(config.incarnation).unwrap_or_else(random_incarnation);
+    for run in &runs {
+        valid[run.segment].replay(run.start.max(replay_from)..run.stop.at, replay)?;
     }
-    let (mut valid, mut abandoned) = link_segments(&**disk, all, replay_from, &mut damage)?;
-    let stops = replay_segments(&mut valid, &mut abandoned, replay_from, replay)?;
+    remove_temporary_files(&**disk)?;
+    let synced = runs.iter().map(|run| run.stop.synced).max().unwrap_or(0);
     if config.sync == SyncMode::Always {
-        make_durable(&valid[valid.len() - stops.len()..], &stops)?;
+        make_durable(&valid, &runs, synced)?;
     }
-    let frames_end = stops.last().map(|stop| stop.at);
+    let frames_end = runs.last().map(|run| run.stop.at);
     let mut header = SegmentHeader {
         base,
         capacity: config.segment_bytes,
@@ -82,9 +215,12 @@ pub(super) fn recover(
     // frames that were lost in a crash. The end of the log must not be below the checkpoint.
     segments.set_end(end.max(replay_from));
     let successors = valid.iter().skip(1).map(|segment| &segment.header).chain([&header]);
+    let neighbours = runs.windows(2).filter(|pair| pair[0].segment == pair[1].segment);
+    let skipped = neighbours.map(|pair| pair[0].stop.at..pair[1].start);
     let lost_tails = successors
         .filter(|next| next.previous_end != 0)
         .map(|next| next.previous_end..next.base)
+        .chain(skipped.filter(|offsets| offsets.start >= synced))
         .collect();
     Ok(RecoveredLog { segments, prepared, damage, lost_tails })
 }
@@ -114,27 +250,44 @@ fn create_segment(disk: &dyn Disk, header: SegmentHeader) -> Result<PreparedSegm
     })
 }
 
-/// Returns all segments in order of their base offset, and the damage in their headers. Removes
-/// unfinished files, and those that were kept for reuse.
-fn find_segments(
+fn list(disk: &dyn Disk) -> Result<Vec<String>, StorageError> {
+    disk.list().map_err(|error| unavailable(disk, "cannot list the log", &error))
+}
+
+/// Returns all segments in order of their base offset, and what is wrong with their headers.
+pub(super) fn open_segments(
     disk: &Arc<dyn Disk>,
-    replay_from: u64,
-) -> Result<(Vec<SegmentReader>, Vec<SegmentDamage>), StorageError> {
-    let names = disk.list().map_err(|error| unavailable(&**disk, "cannot list the log", &error))?;
-    let mut found = Vec::new();
-    for name in names {
+) -> Result<Vec<(SegmentReader, Option<String>)>, StorageError> {
+    let mut bases: Vec<_> =
+        list(&**disk)?.iter().filter_map(|name| format::base_of(name)).collect();
+    bases.sort_unstable();
+    bases.into_iter().map(|base| SegmentReader::open(disk, base)).collect()
+}
+
+/// Removes unfinished files, and those that were kept for reuse.
+fn remove_temporary_files(disk: &dyn Disk) -> Result<(), StorageError> {
+    for name in list(disk)? {
         if name.strip_suffix(format::TEMPORARY_SUFFIX).and_then(format::base_of).is_some() {
             disk.remove(&name).map_err(|error| {
-                unavailable(&**disk, "cannot remove an unfinished segment", &error)
+                unavailable(disk, "cannot remove an unfinished segment", &error)
             })?;
-        } else if let Some(base) = format::base_of(&name) {
-            found.push(SegmentReader::open(disk, base)?);
         }
     }
-    found.sort_by_key(|(segment, _)| segment.header.base);
-    let (mut all, problems): (Vec<_>, Vec<_>) = found.into_iter().unzip();
-    let damage = reconstruct_headers(&mut all, problems, replay_from)?;
-    Ok((all, damage))
+    Ok(())
+}
+
+/// Takes the last segment if its header is damaged, but it was only created in advance.
+fn take_unused(
+    found: &mut Vec<(SegmentReader, Option<String>)>,
+    replay_from: u64,
+) -> Result<Option<(SegmentReader, String)>, StorageError> {
+    let [.., (previous, None), (last, Some(_))] = found.as_mut_slice() else { return Ok(None) };
+    let base = last.header.base;
+    last.header = SegmentHeader { base, ..previous.header };
+    if base <= replay_from || last.max_synced_from(base)?.is_some() {
+        return Ok(None);
+    }
+    Ok(found.pop().and_then(|(segment, problem)| Some((segment, problem?))))
 }
 
 /// Reconstructs unreadable headers of old segments in memory. Their frames can be read without a
@@ -164,20 +317,18 @@ fn reconstruct_headers(
     Ok(damage)
 }
 
-/// The incarnation that all segments share, or a new one if there are no segments.
-fn incarnation(all: &[SegmentReader], config: &WalConfig) -> Result<u64, StorageError> {
-    let Some(first) = all.first() else {
-        return Ok(config.incarnation.unwrap_or_else(random_incarnation));
-    };
+/// The incarnation that all segments share.
+fn incarnation(all: &[SegmentReader]) -> Result<Option<u64>, StorageError> {
+    let Some(first) = all.first() else { return Ok(None) };
     let incarnation = first.header.incarnation;
     match all.iter().find(|segment| segment.header.incarnation != incarnation) {
         Some(other) => Err(other.damaged(other.header.base, "the segment belongs to another log")),
-        None => Ok(incarnation),
+        None => Ok(Some(incarnation)),
     }
 }
 
 /// Returns a random number other than 0. The standard library seeds each hasher randomly.
-fn random_incarnation() -> u64 {
+pub(super) fn random_incarnation() -> u64 {
     use std::hash::{BuildHasher, Hasher};
     std::hash::RandomState::new().build_hasher().finish().max(1)
 }
@@ -185,7 +336,6 @@ fn random_incarnation() -> u64 {
 /// Follows the `previous` links in the headers to separate the valid segments from those that an
 /// earlier recovery has abandoned but not removed. Returns both lists, the valid segments first.
 fn link_segments(
-    disk: &dyn Disk,
     all: Vec<SegmentReader>,
     replay_from: u64,
     damage: &mut Vec<SegmentDamage>,
@@ -200,15 +350,9 @@ fn link_segments(
             }
         }
         let linked = valid.last().map_or(0, |last| last.header.base) == header.previous;
-        let needed_from = if header.previous_end == 0 { header.base } else { header.previous_end };
         if !linked {
-            let problem = format!(
-                "{}: segment {} is missing before {}",
-                disk.location(),
-                format::file_name(header.previous),
-                format::file_name(header.base)
-            );
-            if replay_from < needed_from {
+            let problem = segment.missing_predecessor();
+            if replay_from < predecessor_end(&header) {
                 return Err(StorageError::Damaged(problem));
             }
             if let Some(last) = valid.last() {
@@ -223,57 +367,21 @@ fn link_segments(
 
 /// Whether the segment continues the log after the seal of its predecessor. Otherwise, it is the
 /// first segment, or the log continued in it after a restart or a write error.
-fn follows_seal(header: &SegmentHeader) -> bool {
+pub(super) fn follows_seal(header: &SegmentHeader) -> bool {
     header.previous != 0 && header.previous_end == 0
 }
 
-/// Replays all segments from the one that contains `replay_from`, and moves invalid ones to
-/// `abandoned`. Returns where the frames of each replayed segment end.
-fn replay_segments(
-    valid: &mut Vec<SegmentReader>,
-    abandoned: &mut Vec<SegmentReader>,
-    replay_from: u64,
-    replay: ReplayCallback<'_>,
-) -> Result<Vec<Stop>, StorageError> {
-    let first_after = valid.partition_point(|segment| segment.header.base <= replay_from);
-    let mut stops = Vec::new();
-    for index in first_after.saturating_sub(1)..valid.len() {
-        let segment = &valid[index];
-        let next = valid.get(index + 1).map(|next| next.header);
-        let limit = valid_end(segment, next);
-        let stop = segment.walk(limit, &mut |offset, end, kind, metadata, body| {
-            if end > limit || (offset < replay_from && replay_from < end) {
-                let problem = "a frame crosses the end of a valid range";
-                return Err(segment.damaged(offset, problem));
-            }
-            if offset >= replay_from { replay(offset, kind, metadata, body) } else { Ok(()) }
-        })?;
-        stops.push(stop);
-        match stop.reason {
-            StopReason::Limit => {}
-            StopReason::Sealed if next.is_some() => {}
-            StopReason::Sealed => {
-                let problem = "the next segment is missing";
-                return Err(segment.damaged(stop.at, problem));
-            }
-            StopReason::Closed | StopReason::Broken => {
-                check_torn_tail(&valid[index..], stop)?;
-                abandoned.extend(valid.drain(index + 1..));
-                break;
-            }
-        }
-    }
-    Ok(stops)
+/// The offset below which the frames of all earlier segments lie.
+pub(super) fn predecessor_end(header: &SegmentHeader) -> u64 {
+    if header.previous_end == 0 { header.base } else { header.previous_end }
 }
 
-/// Rewrites and syncs the replayed frames that are not known to be durable. `stops` has one entry
-/// per segment.
-fn make_durable(replayed: &[SegmentReader], stops: &[Stop]) -> Result<(), StorageError> {
-    let synced = stops.iter().map(|stop| stop.synced).max().unwrap_or(0);
-    for (segment, stop) in replayed.iter().zip(stops) {
+/// Rewrites and syncs the frames from `synced` on, which are not known to be durable.
+fn make_durable(valid: &[SegmentReader], runs: &[Run], synced: u64) -> Result<(), StorageError> {
+    for run in runs {
         // The seal must survive too. Recovery keeps the next segment even if it is empty, and that
         // segment's header does not say where this segment ends.
-        segment.make_durable(synced.max(segment.header.base)..stop.end_with_seal())?;
+        valid[run.segment].make_durable(synced.max(run.start)..run.stop.end_with_seal())?;
     }
     Ok(())
 }
@@ -291,6 +399,7 @@ pub(super) fn check_segment(
     disk: &Arc<dyn Disk>,
     segment: &SegmentInfo,
     next: Option<&SegmentInfo>,
+    replay_from: u64,
 ) -> Result<(), StorageError> {
     let open = |segment: &SegmentInfo| match SegmentReader::open(disk, segment.base)? {
         (reader, None) => Ok(reader),
@@ -301,7 +410,7 @@ pub(super) fn check_segment(
         Some(next) => valid_end(&reader, Some(open(next)?.header)),
         None => segment.end,
     };
-    let stop = reader.walk(limit, &mut |_, _, _, _, _| Ok(()))?;
+    let stop = reader.check_range(segment.base.max(replay_from)..limit)?;
     match stop.reason {
         StopReason::Limit | StopReason::Sealed => Ok(()),
         StopReason::Closed | StopReason::Broken => {
@@ -311,12 +420,15 @@ pub(super) fn check_segment(
 }
 
 /// Returns an error if the `synced` field of a later frame or segment header shows that the frame
-/// at `stop` was durable. `rest` starts with the segment that contains `stop`.
-fn check_torn_tail(rest: &[SegmentReader], stop: Stop) -> Result<(), StorageError> {
-    let mut synced = 0;
+/// at `stop` was durable. `rest` starts with the segment that contains `stop`. Returns whether
+/// there are frame headers at or after `stop`.
+fn check_torn_tail(rest: &[SegmentReader], stop: Stop) -> Result<bool, StorageError> {
+    let (mut synced, mut has_frames) = (0, false);
     for (index, segment) in rest.iter().enumerate() {
         let from = if index == 0 { stop.at } else { segment.header.base };
-        synced = synced.max(segment.max_synced_from(from)?);
+        let found = segment.max_synced_from(from)?;
+        has_frames |= found.is_some();
+        synced = synced.max(found.unwrap_or(0));
         if index > 0 {
             synced = synced.max(segment.header.synced);
         }
@@ -325,7 +437,7 @@ fn check_torn_tail(rest: &[SegmentReader], stop: Stop) -> Result<(), StorageErro
         let problem = format!("a frame is damaged: the log was durable up to {synced}");
         return Err(rest[0].damaged(stop.at, &problem));
     }
-    Ok(())
+    Ok(has_frames)
 }
 
 /// Links the new segment to the last valid one. If that one is empty, the new segment takes its

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use sluice_storage::StorageError;
 use sluice_storage_io::{Disk, DiskFile};
 
+use super::ReplayCallback;
 use super::format::{self, BadHeader, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::frame_reader::{FrameRead, FrameReader};
 use super::staging::write_all;
@@ -118,6 +119,11 @@ impl SegmentReader {
         Ok(self.file.get_or_init(|| file))
     }
 
+    /// Closes the file until its next use.
+    pub(super) fn close(&mut self) {
+        self.file.take();
+    }
+
     /// Writes the bytes at these log offsets again, unchanged, and syncs the segment. A sync alone
     /// is not enough: after a failed sync, the kernel can keep data in the page cache that it will
     /// never write. The range must start at a frame boundary.
@@ -133,7 +139,23 @@ impl SegmentReader {
         file.sync().map_err(|error| self.unavailable("cannot sync", &error))?;
         // Check the frames again: the kernel may have evicted unwritten data from the page cache
         // between the replay and the rewrite.
-        let stop = self.walk_range(offsets.clone(), &mut |_, _, _, _, _| Ok(()))?;
+        let stop = self.check_range(offsets.clone())?;
+        self.expect_unchanged(&offsets, stop)
+    }
+
+    /// Reads frames that have already been checked.
+    pub(super) fn replay(
+        &self,
+        offsets: Range<u64>,
+        replay: ReplayCallback<'_>,
+    ) -> Result<(), StorageError> {
+        let stop = self.walk_range(offsets.clone(), &mut |offset, _, kind, metadata, body| {
+            replay(offset, kind, metadata, body)
+        })?;
+        self.expect_unchanged(&offsets, stop)
+    }
+
+    fn expect_unchanged(&self, offsets: &Range<u64>, stop: Stop) -> Result<(), StorageError> {
         if stop.end_with_seal() < offsets.end {
             return Err(StorageError::Unavailable(format!(
                 "{}: unsynced data at offset {} was lost during recovery; start the broker again",
@@ -151,11 +173,19 @@ impl SegmentReader {
             .map_err(|error| self.unavailable("cannot truncate", &error))
     }
 
-    /// Creates an error that names the file, the log offset, and its byte position in the file.
     pub(super) fn damaged(&self, offset: u64, problem: &str) -> StorageError {
+        StorageError::Damaged(self.describe(offset, problem))
+    }
+
+    /// Names the file, the log offset, and its byte position in the file.
+    pub(super) fn describe(&self, offset: u64, problem: &str) -> String {
         let byte = offset.saturating_sub(self.header.base).saturating_add(HEADER_BLOCK);
-        let file = self.location();
-        StorageError::Damaged(format!("{file} at byte {byte} (offset {offset}): {problem}"))
+        format!("{} at byte {byte} (offset {offset}): {problem}", self.location())
+    }
+
+    pub(super) fn missing_predecessor(&self) -> String {
+        let [missing, own] = [self.header.previous, self.header.base].map(format::file_name);
+        format!("{}/{missing} is missing before {own}", self.disk.location())
     }
 
     fn unreadable(&self, error: &io::Error) -> StorageError {
@@ -171,17 +201,13 @@ impl SegmentReader {
         StorageError::Unavailable(format!("{failure} {}: {cause}", self.location()))
     }
 
-    /// Calls `visit` for each complete frame that starts below the log offset `limit`. The
-    /// arguments are the start offset, end offset, kind, metadata and body of the frame.
-    pub(super) fn walk(
-        &self,
-        limit: u64,
-        visit: &mut dyn FnMut(u64, u64, FrameKind, Bytes, Bytes) -> Result<(), StorageError>,
-    ) -> Result<Stop, StorageError> {
-        self.walk_range(self.header.base..limit, visit)
+    pub(super) fn check_range(&self, offsets: Range<u64>) -> Result<Stop, StorageError> {
+        self.walk_range(offsets, &mut |_, _, _, _, _| Ok(()))
     }
 
-    fn walk_range(
+    /// Calls `visit` for each complete frame that starts within `offsets`. The arguments are the
+    /// start offset, end offset, kind, metadata and body of the frame.
+    pub(super) fn walk_range(
         &self,
         offsets: Range<u64>,
         visit: &mut dyn FnMut(u64, u64, FrameKind, Bytes, Bytes) -> Result<(), StorageError>,
@@ -217,27 +243,87 @@ impl SegmentReader {
     }
 
     /// Returns the highest `synced` value (the offset up to which the log was durable) in any frame
-    /// header at or after `from`. Looks for a header every 8 bytes, because the frame boundaries
-    /// after a damaged frame are unknown. `from` must be a frame boundary: frames are aligned
-    /// relative to the segment's base, which can be any number.
-    pub(super) fn max_synced_from(&self, from: u64) -> Result<u64, StorageError> {
+    /// header at or after `from`, or `None` if there is no such header.
+    pub(super) fn max_synced_from(&self, from: u64) -> Result<Option<u64>, StorageError> {
         let mut frames = self.frames()?;
-        let mut synced = 0;
-        let mut offset = from.max(self.header.base);
-        loop {
-            let bytes = frames.bytes(offset, FRAME_HEADER);
-            let bytes = bytes.map_err(|error| self.unreadable(&error))?;
-            if bytes.len() < FRAME_HEADER {
-                return Ok(synced);
-            }
-            let positions = (bytes.len() - FRAME_HEADER) / 8 + 1;
-            for position in 0..positions {
-                let at = offset + position as u64 * 8;
-                let header =
-                    FrameHeader::decode(&bytes[position * 8..], at, self.header.incarnation);
-                synced = header.map_or(synced, |header| synced.max(header.synced));
-            }
-            offset += positions as u64 * 8;
+        let (mut at, mut synced) = (from.max(self.header.base), None);
+        while let Some((offset, header)) = self.find_header(&mut frames, at..u64::MAX)? {
+            synced = synced.max(Some(header.synced));
+            at = offset + header.frame_len();
         }
+        Ok(synced)
+    }
+
+    /// If reading stopped at an unreadable frame, returns the next readable one below `limit`.
+    pub(super) fn frame_after(&self, stop: Stop, limit: u64) -> Result<Option<u64>, StorageError> {
+        if stop.reason != StopReason::Broken {
+            return Ok(None);
+        }
+        let (mut frames, mut at) = (self.frames()?, stop.at);
+        while let Some((offset, header)) = self.find_header(&mut frames, at..limit)? {
+            let frame = frames.frame(offset).map_err(|error| self.unreadable(&error))?;
+            if !matches!(frame, FrameRead::Invalid(_)) {
+                return Ok(Some(offset));
+            }
+            at = offset + header.frame_len();
+        }
+        Ok(None)
+    }
+
+    /// Looks for a header every 8 bytes, because the frame boundaries after a damaged frame are
+    /// unknown. `offsets` must start at a frame boundary: frames are aligned relative to the
+    /// segment's base, which can be any number.
+    fn find_header(
+        &self,
+        frames: &mut FrameReader,
+        offsets: Range<u64>,
+    ) -> Result<Option<(u64, FrameHeader)>, StorageError> {
+        let mut at = offsets.start;
+        while at < offsets.end {
+            let bytes = frames.bytes(at, FRAME_HEADER);
+            let mut bytes = bytes.map_err(|error| self.unreadable(&error))?;
+            if bytes.len() < FRAME_HEADER {
+                break;
+            }
+            while bytes.len() >= FRAME_HEADER && at < offsets.end {
+                if let Some(header) = FrameHeader::decode(bytes, at, self.header.incarnation) {
+                    return Ok(Some((at, header)));
+                }
+                (bytes, at) = (&bytes[8..], at + 8);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the remains of a frame are at `at`, rather than unused space. Unused space can
+    /// contain anything, because files are reused. It may also be absent, unless the writer has
+    /// created a successor, which means that the file had room for its seal.
+    pub(super) fn has_remains(&self, at: u64, has_successor: bool) -> Result<bool, StorageError> {
+        let mut frames = self.frames()?;
+        let bytes = frames.bytes(at, FRAME_HEADER).map_err(|error| self.unreadable(&error))?;
+        let Some(header) = bytes.first_chunk::<FRAME_HEADER>() else {
+            return Ok(has_successor || self.file()?.len != at - self.header.base + HEADER_BLOCK);
+        };
+        let is_header =
+            |bytes: &[u8]| FrameHeader::decode(bytes, at, self.header.incarnation).is_some();
+        let is_header_but_for = |bit: usize| {
+            let mut corrected = *header;
+            corrected[bit / 8] ^= 1 << (bit % 8);
+            is_header(&corrected)
+        };
+        Ok(is_header(header) || (0..FRAME_HEADER * 8).any(is_header_but_for))
+    }
+
+    /// Whether all frames at `offsets` have a readable header, and contain messages.
+    pub(super) fn has_only_messages(&self, offsets: Range<u64>) -> Result<bool, StorageError> {
+        let (mut frames, mut at) = (self.frames()?, offsets.start);
+        while at < offsets.end
+            && let Some((_, header)) = self.find_header(&mut frames, at..at + 1)?
+            && let Some(FrameKind::Publishes | FrameKind::Addressed) =
+                FrameKind::from_u8(header.kind)
+        {
+            at += header.frame_len();
+        }
+        Ok(at == offsets.end)
     }
 }

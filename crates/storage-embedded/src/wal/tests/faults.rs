@@ -222,10 +222,9 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
             }
             other => panic!("append {append_id}: {:?}", other.map(|opened| append_ids(&opened.1))),
         }
-        // Replaying from a later offset fails only if that offset is in the damaged segment.
-        let after_damage = callback.offset(29);
-        let opened = open_at(&image.disk(), small_segments(), after_damage);
-        assert_eq!(opened.is_ok(), segment.base < segments[segments.len() - 1].base);
+        // The damage does not matter if the replay begins after it, even in the same segment.
+        let opened = open_at(&image.disk(), small_segments(), callback.offset(29));
+        assert_eq!(append_ids(&opened.expect("opens").1), [29]);
     }
     // Nothing shows that the last frame was durable, so it is discarded as a torn write.
     let image = disk.crash();
