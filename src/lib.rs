@@ -11,6 +11,7 @@
 //! * [`config`] combines the settings into the configuration of each module
 //! * [`broker`] opens storage, starts all tasks and stops them in order
 //! * [`backup`] makes and restores backups on the command line
+//! * [`repair`] repairs a damaged data folder on the command line
 //! * [`cluster_backup`] writes the tables and queues of a running cluster into a backup
 //! * [`import`] imports the data of another broker
 //!
@@ -27,5 +28,7 @@ pub mod config;
 pub mod broker;
 
 pub mod backup;
+
+pub mod repair;
 
 pub mod cluster_backup;

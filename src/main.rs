@@ -12,6 +12,7 @@ use sluice::backup::{self, BackupArgs, RestoreArgs};
 use sluice::config::{self, Config, LoadedConfig};
 use sluice::import::{self, ImportArgs};
 use sluice::plan::{self, PlanArgs};
+use sluice::repair::{self, RepairArgs};
 use sluice::{admin, broker};
 use sluice_allocator as _;
 use sluice_ctl::CtlArgs;
@@ -66,6 +67,13 @@ enum Command {
         #[command(flatten)]
         config: ConfigArgs,
     },
+    /// Repair the damaged data folder of a stopped broker, and report what was lost.
+    Repair {
+        #[command(flatten)]
+        args: RepairArgs,
+        #[command(flatten)]
+        config: ConfigArgs,
+    },
     /// Print a shell completion script.
     Completion { shell: Shell },
     /// Write the manual pages into a folder.
@@ -88,6 +96,10 @@ fn main() -> ExitCode {
         Command::Restore { args, config } => {
             with_config(file(config), |loaded| backup::restore(&args, loaded.config))
         }
+        Command::Repair { args, config } => with_config(file(config), |loaded| {
+            let repaired = repair::run(&args, &loaded.config, &mut io::stdout());
+            repaired.map_or_else(|error| fail(EXIT_FAILURE, &error), |()| ExitCode::SUCCESS)
+        }),
         Command::Completion { shell } => completion(shell),
         Command::Manual { folder } => match clap_mangen::generate_to(Cli::command(), folder) {
             Ok(()) => ExitCode::SUCCESS,

@@ -58,7 +58,7 @@ pub(crate) fn succeeds(output: &Output) {
 }
 
 #[track_caller]
-fn fails(output: &Output, message: &str) {
+pub(crate) fn fails(output: &Output, message: &str) {
     assert_eq!(output.status.code(), Some(1), "{}", text(output));
     assert!(text(output).contains(message), "no `{message}` in: {}", text(output));
 }
@@ -275,12 +275,24 @@ fn a_backup_fails_if_it_would_not_be_restorable() {
 
     let (file, data) = (broker.folder().join("backup"), broker.folder().join("restored"));
     damage_payload(&broker, "in an old segment");
-    succeeds(&back_up(&broker, &file));
     damage_payload(&broker, "in the active segment");
-    fails(&back_up(&broker, &file), "a frame is damaged");
+    // Until the dispatcher has committed the message, a restored broker would have to replay it.
+    broker.eventually("a backup", |broker| back_up(broker, &file).status.success());
+    // A broker cannot replay a segment without its header.
+    for entry in fs::read_dir(broker.data().join("log")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "wal") {
+            fs::File::options().write(true).open(path).unwrap().write_all_at(b"!", 0).unwrap();
+        }
+    }
+    fails(&back_up(&broker, &file), "the segment header is damaged");
     // The earlier backup is still there.
     succeeds(&restore(&file, &data, &[]));
-    start.env("STORAGE_EMBEDDED_PATH", data.display()).start();
+    let restored = start.env("STORAGE_EMBEDDED_PATH", data.display()).start();
+    let mut client = Client::connect(&restored, &session(0));
+    let payloads = std::iter::repeat_with(|| client.recv_and_ack().payload());
+    assert_eq!(payloads.take_while(|payload| payload != "end").count(), 25);
+    assert_eq!(restored.dropped("Storage damaged"), 2);
 }
 
 /// The backup is first written to a temporary file, `backup.part`. Another user may have put a

@@ -1,0 +1,75 @@
+//! `sluice repair`: repairs the data folder of a single node, and prints what was lost.
+
+use std::error::Error;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Write};
+use std::path::Path;
+
+use clap::Args;
+use sluice_storage_embedded::Repair;
+
+use crate::broker;
+use crate::config::{Config, EngineKind};
+
+#[derive(Debug, Args)]
+pub struct RepairArgs {
+    /// Only report the damage and what a repair would lose.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub fn run(
+    args: &RepairArgs,
+    config: &Config,
+    out: &mut dyn Write,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let folder = match config.storage.engine {
+        EngineKind::Embedded => &config.storage.embedded.path,
+        EngineKind::Cluster => return Err("only a single node has a data folder to repair".into()),
+    };
+    // `as_folder_owner` would create the folder.
+    if !folder.is_dir() {
+        return Err(format!("no folder {}; check storage.embedded.path", folder.display()).into());
+    }
+    broker::as_folder_owner(folder, |path| {
+        let repair = Repair::plan(path)?;
+        // The report comes first, so that nothing changes unless it could be shown.
+        out.write_all(repair.report().as_bytes())?;
+        if let Err(error) = report_unreadable_events(&path.join("events"), out) {
+            writeln!(out, "Cannot read the event files: {error}")?;
+        }
+        out.flush()?;
+        if !repair.is_needed() {
+            writeln!(out, "No repair is needed. Nothing was changed.")?;
+        } else if args.dry_run {
+            writeln!(out, "Nothing was changed. To repair, run the command without --dry-run.")?;
+        } else {
+            let originals = folder.join(repair.apply()?.strip_prefix(path)?);
+            let originals = originals.display();
+            writeln!(out, "Repaired. The replaced files and this report are in {originals}.")?;
+        }
+        Ok(())
+    })
+}
+
+/// Event files need no repair, because the broker skips lines that are not JSON.
+fn report_unreadable_events(folder: &Path, out: &mut dyn Write) -> io::Result<()> {
+    if !folder.exists() {
+        return Ok(());
+    }
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if !path.is_file() || path.extension().is_none_or(|extension| extension != "jsonl") {
+            continue;
+        }
+        let mut unreadable = 0;
+        for line in BufReader::new(File::open(&path)?).split(b'\n') {
+            let event = serde_json::from_slice::<serde::de::IgnoredAny>(&line?);
+            unreadable += u64::from(event.is_err());
+        }
+        if unreadable > 0 {
+            writeln!(out, "{}: {unreadable} event(s) are unreadable.", path.display())?;
+        }
+    }
+    Ok(())
+}
