@@ -61,6 +61,7 @@ mod qos;
 mod quota;
 mod random_sequences;
 mod rate_limits;
+mod repair;
 mod resource_limits;
 mod restart;
 mod retained;

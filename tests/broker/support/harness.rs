@@ -31,6 +31,8 @@ const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
 /// This warning is always allowed: on a fast machine, any test that fills queues in Redis can
 /// cause it.
 const HIGH_WRITE_RATE_WARNING: &str = "write rate is too high to replay all recent writes";
+/// This warning is always allowed too: any kill can interrupt a write.
+const INCOMPLETE_WRITE_WARNING: &str = "ignoring damaged or incomplete data";
 
 /// Options for starting a broker process. The process inherits only `PATH` from the environment.
 #[derive(Clone, Default)]
@@ -451,6 +453,7 @@ impl Broker {
                 line.split_whitespace().take(4).any(|word| matches!(word, "WARN" | "ERROR"));
             let panicked = line.contains("panicked at");
             let allowed = line.contains(HIGH_WRITE_RATE_WARNING)
+                || line.contains(INCOMPLETE_WRITE_WARNING)
                 || self.start.allowed.iter().any(|text| line.contains(text));
             (level || panicked) && !allowed
         };

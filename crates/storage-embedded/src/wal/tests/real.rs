@@ -112,7 +112,8 @@ fn an_incomplete_lock_file_is_not_mistaken_for_a_copy() {
     for contents in [&[0; 39][..], &[0xff; 39], b"in use, created at 17"] {
         std::fs::write(folder.path().join("LOCK"), contents).expect("writes");
         let lock = FolderLock::take(folder.path()).expect("is not locked");
-        lock.begin_use(folder.path()).expect("is not a copy");
+        lock.check_not_copied(folder.path()).expect("is not a copy");
+        lock.mark_in_use().expect("writes");
     }
 }
 
