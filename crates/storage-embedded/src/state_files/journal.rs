@@ -5,7 +5,7 @@
 //! refuses to open, truncates the file, or allocates as much memory as a damaged length field says.
 //!
 //! ```text
-//! | batches that the table files contain | flushed checkpoint | batches that only the journal has |
+//! | batches that the table files contain | flushed checkpoint | batches only in the journal |
 //!   a gap: drop all of them                                     a gap: drop the batches after it
 //! ```
 //! Dropping batches after a gap returns the database to an earlier checkpoint. This is safe only if
