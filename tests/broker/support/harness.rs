@@ -36,6 +36,8 @@ const NO_PASSWORD_WARNING: &str = "can connect with any password";
 
 /// This warning is always allowed, too: a test sees the refusal in the CONNACK.
 const REFUSED_LOGIN_WARNING: &str = "client rejected";
+/// This warning is always allowed too: any kill can interrupt a write.
+const INCOMPLETE_WRITE_WARNING: &str = "ignoring damaged or incomplete data";
 
 /// Options for starting a broker process. The process inherits only `PATH` from the environment.
 #[derive(Clone, Default)]
@@ -464,6 +466,7 @@ impl Broker {
             let allowed = line.contains(HIGH_WRITE_RATE_WARNING)
                 || line.contains(REFUSED_LOGIN_WARNING)
                 || line.contains(NO_PASSWORD_WARNING)
+                || line.contains(INCOMPLETE_WRITE_WARNING)
                 || self.start.allowed.iter().any(|text| line.contains(text));
             (level || panicked) && !allowed
         };
