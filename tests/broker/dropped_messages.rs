@@ -99,3 +99,15 @@ fn dropped_messages_are_counted_without_the_list() {
     let reply = dropped_messages(&broker, "");
     assert_eq!(rows(&reply), [row("", "", 1)], "{reply}");
 }
+
+#[test]
+fn a_retained_message_without_subscribers_is_not_counted_as_dropped() {
+    let broker = crate::support::Broker::start();
+    let mut client = Client::connect(&broker, &Connect::v5("c"));
+    client.subscribe("last", 0);
+    client.retain("stored", "m");
+    client.publish("lost", "m", 1);
+    client.publish("last", "m", 1);
+    client.recv_and_ack();
+    broker.await_dropped("No subscribers", 1);
+}

@@ -116,7 +116,9 @@ impl Dispatcher {
         tracing::trace!(step = 8, %client, topic = view.topic, position = position.offset, copies,
             "matched");
         // If no member of a group can take the message, `pick_recipient` counts the drop.
-        if copies == 0 && !has_group && self.counts_unmatched() && !self.is_replay(position) {
+        // A retained message is not lost: it is stored for later subscribers.
+        let is_lost = copies == 0 && !has_group && !view.retain;
+        if is_lost && self.counts_unmatched() && !self.is_replay(position) {
             let reason = DropReason::NoSubscribers;
             let client = client.as_str();
             sluice_telemetry::record_dropped(reason, Direction::Inbound, client, view.topic, 1);

@@ -262,7 +262,9 @@ fn the_documentation_lists_all_metrics() {
 
 fn meaning(reason: DropReason) -> &'static str {
     match reason {
-        DropReason::NoSubscribers => "No subscription matched the topic.",
+        DropReason::NoSubscribers => {
+            "No subscription matched the topic, and the message was not retained."
+        }
         DropReason::RateLimits => "A rate limit or the throughput quota was exceeded.",
         DropReason::PacketTooLarge => {
             "The message is too large for the subscriber, or for the publish log."
