@@ -23,6 +23,7 @@ mod order_of_syncs;
 mod polling;
 mod publisher;
 mod shared_state;
+mod shared_syncs;
 mod state_checker;
 mod subscriber;
 

@@ -250,6 +250,19 @@ pub(super) struct EmbeddedTables {
     pub(super) max_dirty_bytes: u64,
 }
 
+impl EmbeddedTables {
+    /// Returns `None` if the rows are durable, and too many others await a checkpoint.
+    fn frame(&self, rows: Vec<Row>, durability: Durability) -> Option<Frame> {
+        let unsynced = durability == Durability::Unsynced;
+        if !unsynced && self.tables.dirty_bytes() > self.max_dirty_bytes {
+            return None;
+        }
+        let (metadata, body) = rows_frame(&rows, unsynced);
+        let decoded = Some(Decoded::Rows(rows.into()));
+        Some(Frame { kind: FrameKind::Rows, metadata, body, decoded })
+    }
+}
+
 impl TableStore for EmbeddedTables {
     /// `Unsynced` rows are written to the log too, so their positions are unique and ordered with
     /// durable rows of the same key. Recovery ignores them.
@@ -260,15 +273,23 @@ impl TableStore for EmbeddedTables {
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let unsynced = durability == Durability::Unsynced;
-        if !unsynced && self.tables.dirty_bytes() > self.max_dirty_bytes {
-            callback.on_complete(append_id, AppendOutcome::NotStored);
-            return;
+        match self.frame(rows, durability) {
+            Some(frame) => self.wal.submit(frame, durability, callback, append_id),
+            None => callback.on_complete(append_id, AppendOutcome::NotStored),
         }
-        let (metadata, body) = rows_frame(&rows, unsynced);
-        let decoded = Some(Decoded::Rows(rows.into()));
-        let frame = Frame { kind: FrameKind::Rows, metadata, body, decoded };
-        self.wal.submit(frame, durability, callback, append_id);
+    }
+
+    /// The rows become durable with the next sync of the log, or of a checkpoint.
+    fn put_and_sync_later(
+        &self,
+        rows: Vec<Row>,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        match self.frame(rows, Durability::Durable) {
+            Some(frame) => self.wal.submit(frame, Durability::Unsynced, callback, append_id),
+            None => callback.on_complete(append_id, AppendOutcome::NotStored),
+        }
     }
 
     fn load(

@@ -428,6 +428,17 @@ pub trait TableStore: Send + Sync {
         append_id: u64,
     );
 
+    /// Like a durable `put`, but may complete before the rows are synced. They survive a crash of
+    /// the process at once, and a power failure after a few seconds.
+    fn put_and_sync_later(
+        &self,
+        rows: Vec<Row>,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        self.put(rows, Durability::Durable, callback, append_id);
+    }
+
     fn load(
         &self,
         table: Table,

@@ -425,6 +425,7 @@ async fn an_unsubscribe_after_a_take_over_is_not_reported_as_a_storage_failure()
         a_storage.set_faults(LinkFaults::default());
         new
     };
-    let (result, _new) = tokio::join!(handler.unsubscribe(packet), take_over);
+    let packets = [packet];
+    let (result, _new) = tokio::join!(handler.unsubscribe(&packets), take_over);
     assert!(matches!(result, Err(EndReason::TakenOver)), "{result:?}");
 }

@@ -126,6 +126,15 @@ impl LargePackets {
     }
 }
 
+/// The Reason String for a refusal: `text`, or the limit if the packet is too large.
+pub(super) fn reason_string(reason: ReasonCode, text: &str, max_packet_bytes: u32) -> String {
+    if reason == ReasonCode::PacketTooLarge {
+        format!("packet exceeds the Maximum Packet Size of {max_packet_bytes} bytes")
+    } else {
+        text.to_owned()
+    }
+}
+
 /// Logs the packet that exceeds the size limit, and the setting for this limit.
 pub(super) fn log_too_large(conn: &Conn, unread: &[u8], limit: u32) {
     let (size, topic) = codec::peek_size_and_topic(unread);

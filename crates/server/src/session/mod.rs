@@ -62,6 +62,7 @@ mod orphan_topics;
 mod overload;
 mod overview;
 mod ownership;
+mod pipelined;
 mod read_buffer;
 mod readiness;
 mod registry;

@@ -34,8 +34,9 @@ use super::handshake;
 use super::handshake_stream::{HandshakeStream, LAST_PACKET_TIMEOUT, linger};
 use super::inbound::{Inbound, PublishResult};
 use super::incoming::IncomingConnection;
-use super::large_packets::{PacketMemory, log_too_large, must_reserve_memory};
+use super::large_packets::{PacketMemory, log_too_large, must_reserve_memory, reason_string};
 use super::lifecycle;
+use super::pipelined::{self, SubscriptionChange};
 use super::read_buffer::ReadBuffer;
 use super::subscribe::SubscribeHandler;
 use crate::history::ClientEventKind;
@@ -379,8 +380,14 @@ impl SessionTask {
                 tokio::task::yield_now().await;
                 Ok(())
             }
-            DecodeStop::Subscribe(packet) => self.subscribe_handler().subscribe(packet).await,
-            DecodeStop::Unsubscribe(packet) => self.subscribe_handler().unsubscribe(packet).await,
+            DecodeStop::Subscribe(packet) => {
+                let packets = self.take_pipelined(packet);
+                self.subscribe_handler().subscribe(&packets).await
+            }
+            DecodeStop::Unsubscribe(packet) => {
+                let packets = self.take_pipelined(packet);
+                self.subscribe_handler().unsubscribe(&packets).await
+            }
             DecodeStop::Auth(packet) => {
                 let pending = &mut self.reauthentication;
                 reauthenticate(&self.context.security, &self.conn, pending, &packet)
@@ -555,6 +562,10 @@ impl SessionTask {
         Inbound::get_or_create(&mut self.inbound, &self.context, &self.conn)
     }
 
+    fn take_pipelined<P: SubscriptionChange>(&mut self, first: P) -> Vec<P> {
+        pipelined::take(first, &mut self.buffer, self.conn.version, self.max_packet_bytes)
+    }
+
     fn subscribe_handler(&self) -> SubscribeHandler<'_> {
         SubscribeHandler { context: &self.context, conn: &self.conn }
     }
@@ -578,7 +589,8 @@ impl SessionTask {
         let last_packet = end.reason().filter(|_| self.conn.version.is_v5()).map(|reason| {
             let mut disconnect = Disconnect::new(reason);
             if let EndReason::ProtocolError(error) = end {
-                disconnect.reason_string = Some(error.detail.to_owned());
+                disconnect.reason_string =
+                    Some(reason_string(reason, error.detail, self.max_packet_bytes));
             }
             Packet::Disconnect(disconnect)
         });

@@ -20,6 +20,7 @@ use super::config::TopicRestriction;
 use super::conn::{Conn, EndReason};
 use super::context::Context;
 use super::groups;
+use super::pipelined::SubscriptionChange;
 use super::registry::Locked;
 use super::retained_replay::replay;
 
@@ -31,7 +32,7 @@ const _: () = assert!(FILTERS_PER_PACKET == sluice_mqtt::codec::MAX_FILTERS);
 const SHARES_DISABLED: DecodeError = DecodeError::protocol("shared subscriptions are disabled")
     .with_reason(ReasonCode::SharedSubscriptionsNotSupported);
 
-/// The filters that one packet has added or deleted so far.
+/// The filters that the current packets have added or deleted so far.
 type HandledFilters<'a> = HashSet<&'a TopicFilter, ahash::RandomState>;
 
 /// How many more subscriptions the client may add, and how much more memory they may use.
@@ -83,56 +84,64 @@ impl SubscribeHandler<'_> {
         if locked.is_current(self.conn) { Ok(locked) } else { Err(EndReason::TakenOver) }
     }
 
-    /// Stores the subscriptions, sends SUBACK, and starts to send retained messages.
-    pub(super) async fn subscribe(&self, packet: Subscribe) -> Result<(), EndReason> {
+    /// Stores the subscriptions in one write, answers each packet with a SUBACK, and starts to send
+    /// retained messages. No filter may occur in two of the packets.
+    pub(super) async fn subscribe(&self, packets: &[Subscribe]) -> Result<(), EndReason> {
         let _locked = self.lock().await?;
-        let mut filters =
-            packet.filters.iter().filter_map(|requested| requested.filter.as_ref().ok());
         let is_v5 = self.conn.version == ProtocolVersion::V5;
-        if is_v5 && !self.context.config.shared_subscriptions && filters.any(|f| f.is_shared()) {
-            return Err(EndReason::ProtocolError(SHARES_DISABLED));
-        }
+        let forbids_shares = is_v5 && !self.context.config.shared_subscriptions;
+        let is_allowed = |packet: &&Subscribe| {
+            !(forbids_shares && packet.filters().flatten().any(TopicFilter::is_shared))
+        };
         let handle = self.context.session_handles.ensure(self.client_id());
-        let mut codes = Vec::with_capacity(packet.filters.len());
+        let mut answers = Vec::with_capacity(packets.len());
         let mut rows = Vec::new();
-        let mut retained_filters = Vec::new();
         let mut new_filters = HashSet::default();
         let mut allowance = self.allowance(&handle);
         let mut new_groups = self.context.groups.reserve_new_groups(handle.id());
-        for requested in &packet.filters {
-            let checked =
-                self.check(requested, &handle, &mut new_filters, &mut allowance, &mut new_groups);
-            codes.push(match checked {
-                Ok(filter) => {
-                    rows.push(self.row(requested, filter, &handle));
-                    retained_filters.extend(self.retained_filter(requested, filter, &handle));
-                    granted_code(requested.options.qos)
-                }
-                Err(reason) => reason,
-            });
-        }
-        let mut retained_sender =
-            (!retained_filters.is_empty()).then(|| self.conn.outbox.begin_retained_replay());
-        if !rows.is_empty() && !self.put(rows).await {
-            retained_sender = None;
-            for code in codes.iter_mut().filter(|code| !code.is_error()) {
-                *code = ReasonCode::UnspecifiedError;
+        for packet in packets.iter().take_while(is_allowed) {
+            let mut codes = Vec::with_capacity(packet.filters.len());
+            let mut retained_filters = Vec::new();
+            for requested in &packet.filters {
+                let checked = self.check(
+                    requested,
+                    &handle,
+                    &mut new_filters,
+                    &mut allowance,
+                    &mut new_groups,
+                );
+                codes.push(match checked {
+                    Ok(filter) => {
+                        rows.push(self.row(requested, filter, &handle));
+                        retained_filters.extend(self.retained_filter(requested, filter, &handle));
+                        granted_code(requested.options.qos)
+                    }
+                    Err(reason) if is_v5 => reason,
+                    // MQTT 3.x has only one failure code, 0x80.
+                    Err(_) => ReasonCode::UnspecifiedError,
+                });
             }
+            let retained = (!retained_filters.is_empty())
+                .then(|| (retained_filters, self.conn.outbox.begin_retained_replay()));
+            answers
+                .push((Suback { packet_id: packet.packet_id, codes, properties: None }, retained));
         }
+        let is_stored = rows.is_empty() || self.put(rows).await;
         drop(new_groups);
         self.context.update_group_gauge(self.conn);
-        let packet_id = packet.packet_id;
-        if !is_v5 {
-            // MQTT 3.x has only one failure code, 0x80.
-            for code in codes.iter_mut().filter(|code| code.is_error()) {
-                *code = ReasonCode::UnspecifiedError;
+        let all_are_allowed = answers.len() == packets.len();
+        for (mut suback, retained) in answers {
+            if !is_stored {
+                for code in suback.codes.iter_mut().filter(|code| !code.is_error()) {
+                    *code = ReasonCode::UnspecifiedError;
+                }
+            }
+            self.conn.outbox.control(&Packet::Suback(suback));
+            if let Some((filters, sender)) = retained.filter(|_| is_stored) {
+                replay(self.context, self.conn, handle.id(), filters, sender);
             }
         }
-        self.conn.outbox.control(&Packet::Suback(Suback { packet_id, codes, properties: None }));
-        if let Some(retained_sender) = retained_sender {
-            replay(self.context, self.conn, handle.id(), retained_filters, retained_sender);
-        }
-        Ok(())
+        if all_are_allowed { Ok(()) } else { Err(EndReason::ProtocolError(SHARES_DISABLED)) }
     }
 
     fn allowance(&self, handle: &SessionHandle) -> Allowance {
@@ -300,14 +309,14 @@ impl SubscribeHandler<'_> {
         }
     }
 
-    /// Deletes the subscriptions, and sends UNSUBACK.
-    pub(super) async fn unsubscribe(&self, packet: Unsubscribe) -> Result<(), EndReason> {
+    /// Deletes the subscriptions in one write, and answers each packet with an UNSUBACK.
+    pub(super) async fn unsubscribe(&self, packets: &[Unsubscribe]) -> Result<(), EndReason> {
         let mut locked = self.lock().await?;
         let handle = self.context.session_handles.ensure(self.client_id());
         let mut rows = Vec::new();
         let mut deleted = HandledFilters::default();
-        let mut codes = Vec::with_capacity(packet.filters.len());
-        for filter in &packet.filters {
+        let mut codes = Vec::new();
+        for filter in packets.iter().flat_map(|packet| &packet.filters) {
             codes.push(match filter {
                 Err(_) => ReasonCode::TopicFilterInvalid,
                 Ok(filter) if self.context.subscriptions.get(handle.id(), filter).is_none() => {
@@ -344,12 +353,12 @@ impl SubscribeHandler<'_> {
             }
         }
         self.context.update_group_gauge(self.conn);
-        let packet_id = packet.packet_id;
-        self.conn.outbox.control(&Packet::Unsuback(Unsuback {
-            packet_id,
-            codes,
-            properties: None,
-        }));
+        let mut remaining_codes = codes.into_iter();
+        for packet in packets {
+            let codes = remaining_codes.by_ref().take(packet.filters.len()).collect();
+            let unsuback = Unsuback { packet_id: packet.packet_id, codes, properties: None };
+            self.conn.outbox.control(&Packet::Unsuback(unsuback));
+        }
         Ok(())
     }
 }

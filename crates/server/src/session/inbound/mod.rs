@@ -596,7 +596,7 @@ impl Inbound {
         if retained.is_empty() {
             self.context.log.append(batch, durability, callback, append_id);
         } else {
-            self.append_with_retained(batch, &retained, callback, append_id);
+            self.append_with_retained(batch, &retained, durability, callback, append_id);
         }
     }
 
@@ -650,6 +650,7 @@ impl Inbound {
         &self,
         batch: Arc<Batch>,
         retained: &[usize],
+        durability: Durability,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
@@ -662,8 +663,13 @@ impl Inbound {
             messages_at(&batch, retained).map(|message| retained_row(&message)).collect();
         // The lock keeps subscriptions from entering the log between the batch and its rows.
         context.retained.with_shared_order_lock(|| {
-            context.log.append(batch, Durability::Durable, Arc::clone(&callback), append_id);
-            context.tables.put(rows, Durability::Durable, callback, append_id);
+            context.log.append(batch, durability, Arc::clone(&callback), append_id);
+            match durability {
+                Durability::Durable => context.tables.put(rows, durability, callback, append_id),
+                Durability::Unsynced => {
+                    context.tables.put_and_sync_later(rows, callback, append_id)
+                }
+            }
         });
     }
 
