@@ -6,16 +6,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Query, Request};
 use axum::http::StatusCode;
-use axum::http::header::AUTHORIZATION;
+use axum::http::header::{AUTHORIZATION, CONNECTION};
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, RequestPartsExt};
 use serde::de::DeserializeOwned;
-use sluice_limits::ADMIN_CONNECTIONS;
+use sluice_limits::{ADMIN_BODY_BYTES, ADMIN_CONNECTIONS};
 use sluice_security::{Account, Role, raw_value_key};
 use sluice_server::history::History;
 use sluice_telemetry::task;
@@ -90,9 +90,15 @@ pub(super) async fn buffer_request(
     next: Next,
 ) -> Response {
     let (head, body) = request.into_parts();
+    if body.size_hint().lower() > ADMIN_BODY_BYTES as u64 {
+        return refuse_large_body(&connection);
+    }
     let read = Bytes::from_request(Request::from_parts(head.clone(), body), &()).await;
     let body = match read {
         Ok(body) => body,
+        Err(error) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => {
+            return refuse_large_body(&connection);
+        }
         Err(error) => return ApiError::new(error.status(), error.body_text()).into_response(),
     };
     let _guard = connection.start_request();
@@ -102,6 +108,12 @@ pub(super) async fn buffer_request(
     let must_complete = !head.method.is_safe() && head.uri.path() != "/api/auth/login";
     let response = next.run(Request::from_parts(head, Body::from(body)));
     if must_complete { run_to_completion(response).await } else { response.await }
+}
+
+fn refuse_large_body(connection: &ConnectionInfo) -> Response {
+    connection.drain_before_closing();
+    let message = format!("the request body exceeds the limit of {ADMIN_BODY_BYTES} bytes");
+    ([(CONNECTION, "close")], ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message)).into_response()
 }
 
 /// Runs a handler to completion even if the client disconnects. Otherwise, a change could be stored

@@ -16,7 +16,7 @@ use axum::serve::{IncomingStream, Listener};
 use parking_lot::Mutex;
 use sluice_limits::{self as limits, source_of};
 use sluice_security::Role;
-use sluice_server::listener::{TlsServer, Transport};
+use sluice_server::listener::{TlsServer, Transport, poll_drain};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -157,6 +157,8 @@ struct ActivityState {
     /// When `requests` last changed.
     since: Instant,
     requester: Requester,
+    /// The client may still be sending a body that was refused.
+    must_drain: bool,
 }
 
 /// Who has sent the current request, in the order in which connections are evicted.
@@ -171,7 +173,12 @@ enum Requester {
 impl Default for Activity {
     fn default() -> Self {
         let since = Instant::now();
-        Self(Mutex::new(ActivityState { requests: 0, since, requester: Requester::Anonymous }))
+        Self(Mutex::new(ActivityState {
+            requests: 0,
+            since,
+            requester: Requester::Anonymous,
+            must_drain: false,
+        }))
     }
 }
 
@@ -218,6 +225,11 @@ impl ConnectionInfo {
     pub(super) fn start_request(&self) -> RequestGuard {
         self.activity.update_requests(|requests| requests + 1);
         RequestGuard(Arc::clone(&self.activity))
+    }
+
+    /// Discards the client's remaining input after the response, within [`REQUEST_TIMEOUT`].
+    pub(super) fn drain_before_closing(&self) {
+        self.activity.0.lock().must_drain = true;
     }
 
     /// Marks the current request as authenticated. Until the request ends, a connection from
@@ -338,7 +350,10 @@ impl AsyncWrite for HttpConnection {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let result = Pin::new(&mut self.stream).poll_shutdown(cx);
+        let mut result = Pin::new(&mut self.stream).poll_shutdown(cx);
+        if result.is_ready() && self.guard.activity.get().must_drain {
+            result = poll_drain(&mut self.stream, cx);
+        }
         self.check_write(cx, result)
     }
 }

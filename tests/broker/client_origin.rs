@@ -76,7 +76,8 @@ fn the_address_from_the_proxy_protocol_is_used_everywhere() {
         .env("MQTT_PROXY_PROTOCOL_ENABLED", true)
         .env("RUST_LOG", "info,sluice_server::listener=debug")
         .env("MQTT_CONNECT_TIMEOUT_MS", LONG_CONNECT_TIMEOUT_MS)
-        .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 1);
+        .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 1)
+        .allow_log("connection limit reached");
     let listeners = Listeners::start(start);
     let operator = Operator::login(&listeners.broker);
     operator.credential("u", &json!({ "userName": "u", "password": "p" }));
@@ -131,7 +132,8 @@ fn the_address_from_x_forwarded_for_is_used_everywhere() {
     let start = operator::setup_basic()
         .env("LISTENER_WS_FORWARDED_ENABLED", true)
         .env("MQTT_CONNECT_TIMEOUT_MS", LONG_CONNECT_TIMEOUT_MS)
-        .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 1);
+        .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 1)
+        .allow_log("connection limit reached");
     let header = format!("X-Forwarded-For: 203.0.113.5, {REMOTE}, 10.1.2.3");
     let open = |listeners: &Listeners| {
         let mut stream = listeners.socket(Transport::Ws);

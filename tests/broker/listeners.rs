@@ -175,7 +175,8 @@ fn connections_per_address_are_limited() {
         .env("MQTT_PROXY_PROTOCOL_ENABLED", true)
         .env("SECURITY_ALLOW_ANONYMOUS", true)
         .allow_log("anonymous access")
-        .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 2);
+        .env("LISTENER_MAX_CONNECTIONS_PER_ADDRESS", 2)
+        .allow_log("connection limit reached");
     let listeners = Listeners::start(start);
     let header = |last: u8| proxy_v2(0x21, &[192, 0, 2, last, 10, 0, 0, 1, 0, 9, 7, 91]);
     let connect = |id: &str| Connect::v5(id);
@@ -207,7 +208,9 @@ fn connections_per_address_are_limited() {
 /// affected.
 #[test]
 fn connections_per_listener_are_limited() {
-    let listeners = Listeners::start(Start::new().env("LISTENER_SSL_MAX_CONNECTIONS", 1));
+    let listeners = Listeners::start(
+        Start::new().env("LISTENER_SSL_MAX_CONNECTIONS", 1).allow_log("connection limit reached"),
+    );
     let connected = listeners.client(Transport::Tls, b"", &Connect::v5("connected"));
     let waiting = std::thread::scope(|scope| {
         let waiting =

@@ -29,6 +29,7 @@ fn idle_connections_leave_file_descriptors_for_the_broker() {
         .ulimit("-n 400")
         .env("MQTT_CONNECT_TIMEOUT_MS", 600_000)
         .allow_log("the open file limit is low")
+        .allow_log("connection limit reached")
         .start();
     let idle: Vec<TcpStream> =
         (0..450).map(|_| TcpStream::connect(broker.address()).unwrap()).collect();

@@ -107,7 +107,8 @@ fn packets(stream: &mut TcpStream, count: usize) -> Vec<Packet> {
 /// Expects a close frame with this code, followed by the end of the stream.
 fn assert_closed(stream: &mut TcpStream, code: u16) {
     let (first, payload) = read_frame(stream);
-    assert_eq!((first, payload), (0x88, code.to_be_bytes().to_vec()));
+    let reason = if code == 1009 { "frame exceeds the limit of 10485760 bytes" } else { "" };
+    assert_eq!((first, payload), (0x88, [&code.to_be_bytes(), reason.as_bytes()].concat()));
     let mut rest = Vec::new();
     // The connection can be reset, because the broker did not read the last bytes.
     let _end = stream.read_to_end(&mut rest);

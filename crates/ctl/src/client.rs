@@ -19,6 +19,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// cluster can be silent for several minutes.
 const READ_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
+/// A larger body is announced first, so that the broker can refuse it before it is sent.
+const LARGE_BODY_BYTES: usize = 64 << 10;
+
 /// Why a command has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CtlError {
@@ -174,6 +177,9 @@ impl Client {
         let text = body.map(Value::to_string).unwrap_or_default();
         if body.is_some() {
             request = request.header("Content-Type", "application/json");
+        }
+        if text.len() > LARGE_BODY_BYTES {
+            request = request.header("Expect", "100-continue");
         }
         let invalid = |error: ureq::http::Error| CtlError::Other(format!("{url}: {error}"));
         let request = request.body(text).map_err(invalid)?;

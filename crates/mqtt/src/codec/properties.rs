@@ -152,7 +152,7 @@ impl<'a> PropertyReader<'a> {
     /// Reads a User Property, and adds it to `list`.
     pub(super) fn user_property(&mut self, list: &mut Vec<UserProperty>) -> Result<()> {
         if list.len() >= MAX_USER_PROPERTIES {
-            return Err(DecodeError::protocol("too many User Properties in one packet")
+            return Err(DecodeError::protocol("more than 1024 User Properties in one packet")
                 .with_reason(ReasonCode::QuotaExceeded));
         }
         list.push((self.text()?, self.text()?));

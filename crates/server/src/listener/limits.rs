@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_limits::{HANDSHAKE_GRACE_MS, source_of};
-use sluice_telemetry::{ListenerKind, RejectReason};
+use sluice_telemetry::{ListenerKind, RejectReason, Throttle};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
@@ -18,14 +18,45 @@ use super::rate::ConnectionRate;
 /// A connection that has not sent its CONNECT cannot be evicted until it is this old.
 const GRACE: Duration = Duration::from_millis(HANDSHAKE_GRACE_MS);
 
-fn semaphore(limit: Option<usize>) -> Semaphore {
-    Semaphore::new(limit.unwrap_or(Semaphore::MAX_PERMITS).min(Semaphore::MAX_PERMITS))
+/// A limit at which new connections wait.
+#[derive(Debug)]
+struct Permits {
+    free: Semaphore,
+    limit: usize,
+    /// The setting that determines `limit`.
+    setting: String,
+    warning: Throttle,
+}
+
+impl Permits {
+    fn new(limit: Option<usize>, setting: String) -> Self {
+        let limit = limit.unwrap_or(Semaphore::MAX_PERMITS).min(Semaphore::MAX_PERMITS);
+        Self { free: Semaphore::new(limit), limit, setting, warning: Throttle::per_minute() }
+    }
+
+    /// Takes a permit without keeping a guard. Dropping the [`ConnectionPermit`] adds it back.
+    async fn acquire(&self) {
+        if self.free.available_permits() == 0
+            && let Some(suppressed) = self.warning.ready()
+        {
+            tracing::warn!(
+                limit = self.limit,
+                setting = self.setting,
+                suppressed,
+                "connection limit reached; new clients wait until another connection ends"
+            );
+        }
+        // Acquiring fails only if the semaphore is closed, which never happens.
+        if let Ok(permit) = self.free.acquire().await {
+            permit.forget();
+        }
+    }
 }
 
 /// Connection limits shared by all listeners.
 #[derive(Debug)]
 pub(super) struct ConnectionLimits {
-    connections: Semaphore,
+    connections: Permits,
     handshakes: Arc<HandshakeLimit>,
     addresses: Option<Arc<AddressLimit>>,
     rate: ConnectionRate,
@@ -41,7 +72,7 @@ impl ConnectionLimits {
         let handshakes =
             HandshakeLimit { limit: config.max_handshakes.min(half), ..HandshakeLimit::default() };
         Self {
-            connections: semaphore(config.max_connections),
+            connections: Permits::new(config.max_connections, "listener.max_connections".into()),
             handshakes: Arc::new(handshakes),
             addresses,
             rate: ConnectionRate::new(&config.connection_rate),
@@ -70,7 +101,7 @@ impl ConnectionLimits {
 pub(super) struct ListenerLimit {
     kind: ListenerKind,
     shared: Arc<ConnectionLimits>,
-    connections: Semaphore,
+    connections: Permits,
 }
 
 impl ListenerLimit {
@@ -79,29 +110,22 @@ impl ListenerLimit {
         shared: Arc<ConnectionLimits>,
         max_connections: Option<usize>,
     ) -> Self {
-        Self { kind, shared, connections: semaphore(max_connections) }
+        let setting = format!("listener.{}.max_connections", kind.text());
+        Self { kind, shared, connections: Permits::new(max_connections, setting) }
     }
 
     /// Waits until this listener may accept another connection, and takes a permit for it.
     pub(super) async fn reserve(&self) {
-        acquire(&self.connections).await;
+        self.connections.acquire().await;
     }
 
     /// Admits an accepted connection. Waits while the total limit is reached or no handshake permit
     /// is free. Call [`Self::reserve`] first.
     pub(super) async fn admit(self: &Arc<Self>) -> (ConnectionPermit, HandshakePermit) {
-        acquire(&self.shared.connections).await;
+        self.shared.connections.acquire().await;
         self.kind.connection_accepted();
         let permit = ConnectionPermit(Arc::clone(self));
         (permit, self.shared.handshakes.acquire().await)
-    }
-}
-
-/// Takes a permit without keeping a guard. Dropping the [`ConnectionPermit`] adds the permit back.
-async fn acquire(semaphore: &Semaphore) {
-    // Acquiring fails only if the semaphore is closed, which never happens.
-    if let Ok(permit) = semaphore.acquire().await {
-        permit.forget();
     }
 }
 
@@ -112,8 +136,8 @@ pub(super) struct ConnectionPermit(Arc<ListenerLimit>);
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.kind.connection_closed();
-        self.0.connections.add_permits(1);
-        self.0.shared.connections.add_permits(1);
+        self.0.connections.free.add_permits(1);
+        self.0.shared.connections.free.add_permits(1);
     }
 }
 
@@ -227,6 +251,17 @@ impl AddressLimit {
         let mut connections = self.connections.lock();
         let count = connections.entry(address).or_default();
         if *count >= self.limit {
+            drop(connections);
+            static WARNING: Throttle = Throttle::per_minute();
+            if let Some(suppressed) = WARNING.ready() {
+                tracing::warn!(
+                    %address,
+                    limit = self.limit,
+                    setting = "listener.max_connections_per_address",
+                    suppressed,
+                    "connection limit reached; closing new connections from this address"
+                );
+            }
             return Err(RejectReason::AddressLimit);
         }
         *count += 1;
@@ -303,14 +338,14 @@ mod tests {
         };
         let listener = listener(&config);
         let (permit, _handshake_permit) = accept(&listener).await;
-        assert_eq!(listener.shared.connections.available_permits(), 0);
+        assert_eq!(listener.shared.connections.free.available_permits(), 0);
         let check = |address: &str| listener.shared.check_address(Some(address.parse().unwrap()));
         let address_permit = check("192.0.2.7:1").unwrap();
         assert!(check("192.0.2.7:2").is_err());
         assert!(check("192.0.2.8:2").is_ok());
         assert!(listener.shared.check_address(None).is_ok_and(|permit| permit.is_none()));
         drop((permit, address_permit));
-        assert_eq!(listener.shared.connections.available_permits(), 1);
+        assert_eq!(listener.shared.connections.free.available_permits(), 1);
         assert!(check("192.0.2.7:3").is_ok());
     }
 

@@ -11,6 +11,7 @@
 mod batch_io;
 mod bind;
 mod config;
+mod drain;
 mod hibernation;
 mod limits;
 mod networks;
@@ -39,6 +40,7 @@ pub use config::{
     ClientAuth, ListenerConfig, Secret, TcpListenerConfig, TlsConfig, TlsIdentity, TlsVersion,
     UnixListenerConfig, WsConfig,
 };
+pub use drain::poll_drain;
 pub use networks::Networks;
 pub use pending::Transport;
 pub use rate::ConnectionRateConfig;

@@ -22,6 +22,7 @@ use super::conn::Conn;
 use super::context::Context;
 use super::handshake_stream::{HandshakeStream, NoPacket};
 use super::incoming::{Evicted, IncomingConnection, PeerInfo};
+use super::large_packets::reason_string;
 use super::read_buffer::ReadBuffer;
 use super::request::ConnectRequest;
 use super::rows::{NEVER, WillRow};
@@ -82,7 +83,8 @@ where
         }
     };
     metrics::CONNECTION_REFUSED.inc();
-    stream.close(connack.map(ErrorConnack::encode)).await;
+    let connack = connack.map(|connack| connack.encode(stream.max_bytes()));
+    stream.close(connack).await;
     None
 }
 
@@ -446,11 +448,12 @@ struct ErrorConnack {
 
 impl ErrorConnack {
     /// Encodes the packet for the client's protocol version. Returns no bytes if the packet exceeds
-    /// the client's Maximum Packet Size.
-    fn encode(self) -> Vec<u8> {
+    /// the client's Maximum Packet Size. `max_bytes` is the broker's limit for a CONNECT.
+    fn encode(self, max_bytes: u32) -> Vec<u8> {
         let Self { version, reason, maximum_packet_size } = self;
         let code = if version.is_v5() { reason.byte() } else { connack_v3_code(reason) };
-        let reason_string = version.is_v5().then(|| reason.text().to_owned());
+        let reason_string =
+            version.is_v5().then(|| reason_string(reason, reason.text(), max_bytes));
         let properties = ConnackProperties { reason_string, ..ConnackProperties::default() };
         let connack = Connack { session_present: false, code, properties };
         let limits = EncodeLimits {

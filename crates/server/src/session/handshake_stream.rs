@@ -15,8 +15,8 @@ use super::read_buffer::ReadBuffer;
 pub(super) const LAST_PACKET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// After the last packet, at most this many bytes are read and discarded before the socket is
-/// closed.
-const LINGER_BYTES: usize = 1 << 20;
+/// closed. A client may read why its packet is too large only after it has sent all of it.
+const LINGER_BYTES: usize = codec::MAX_PACKET_SIZE as usize;
 
 pub(super) struct HandshakeStream<R, W> {
     pub(super) read: R,
@@ -40,7 +40,7 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
         &mut self,
         version: Option<ProtocolVersion>,
     ) -> Result<usize, NoPacket> {
-        let max_bytes = self.max_packet_bytes.min(CONNECT_BYTES);
+        let max_bytes = self.max_bytes();
         let mut packet_len = 0;
         loop {
             let unread = self.buffer.unread();
@@ -56,6 +56,11 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> HandshakeStream<R, W> {
                 Ok(_) | Err(_) => return Err(NoPacket::Closed),
             }
         }
+    }
+
+    /// The size limit for packets during the handshake.
+    pub(super) fn max_bytes(&self) -> u32 {
+        self.max_packet_bytes.min(CONNECT_BYTES)
     }
 
     /// Sends the last packet, if there is one, and closes the stream, including its WebSocket or
@@ -91,4 +96,18 @@ pub(super) async fn linger(read: &mut (impl AsyncRead + Unpin)) {
         }
     };
     drop(timeout(LAST_PACKET_TIMEOUT, drain).await);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_can_finish_sending_an_oversized_packet() {
+        let (mut client, mut broker) = tokio::io::duplex(1 << 16);
+        let packet = vec![0; 20 << 20];
+        let close = async move { linger(&mut broker).await };
+        let (sent, ()) = tokio::join!(client.write_all(&packet), close);
+        sent.expect("the connection stays open");
+    }
 }

@@ -10,8 +10,9 @@ use crate::{ProtocolVersion, QoS, ReasonCode, SubscriptionOptions, TopicError, T
 /// short filter needs many times its size in memory.
 pub const MAX_FILTERS: usize = 4096;
 
-const TOO_MANY_FILTERS: DecodeError = DecodeError::protocol("too many topic filters in one packet")
-    .with_reason(ReasonCode::QuotaExceeded);
+const TOO_MANY_FILTERS: DecodeError =
+    DecodeError::protocol("more than 4096 topic filters in one packet")
+        .with_reason(ReasonCode::QuotaExceeded);
 
 pub(super) fn subscribe(
     reader: &mut PacketReader<'_>,

@@ -183,6 +183,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Ws<S> {
         // the client's close frame. Closing a socket with unread data would reset the connection.
         let payload = match &self.close_cause {
             Some(CloseCause::Closed(payload)) => payload.clone(),
+            Some(CloseCause::Error(code::TOO_BIG)) => {
+                let limit = self.decoder.max_payload_bytes;
+                let reason = format!("frame exceeds the limit of {limit} bytes");
+                [&code::TOO_BIG.to_be_bytes(), reason.as_bytes()].concat()
+            }
             Some(CloseCause::Error(code)) => code.to_be_bytes().to_vec(),
             None => code::NORMAL.to_be_bytes().to_vec(),
         };
@@ -296,7 +301,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Ws<S> {
             this.queue_close();
             ready!(this.poll_send_control(cx))?;
         }
-        Pin::new(&mut this.io).poll_shutdown(cx)
+        ready!(Pin::new(&mut this.io).poll_shutdown(cx))?;
+        if matches!(this.close_cause, Some(CloseCause::Error(code::TOO_BIG))) {
+            return super::poll_drain(&mut this.io, cx);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -43,10 +43,11 @@ const ORIGIN_NOT_ALLOWED: ErrorResponse = ErrorResponse(
     "",
     "Web pages from this origin are not allowed to connect (allowed_origins).\n",
 );
+const _: () = assert!(UPGRADE_HEAD_BYTES == 8192 && UPGRADE_HEADERS == 64, "update TOO_LARGE");
 const TOO_LARGE: ErrorResponse = ErrorResponse(
     "431 Request Header Fields Too Large",
     "",
-    "The request headers are too large.\n",
+    "The request headers exceed the limit of 8192 bytes or 64 fields.\n",
 );
 
 /// A valid upgrade request.

@@ -58,7 +58,7 @@ pub(super) struct DecodeOutcome {
 /// Decodes frames. It buffers only frame headers and the payloads of control frames.
 #[derive(Debug)]
 pub(super) struct Decoder {
-    max_payload_bytes: u64,
+    pub(super) max_payload_bytes: u64,
     /// The header of the current frame: two bytes, up to eight for the length, and four for the
     /// mask.
     head: [u8; 14],
