@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use sluice_storage::{Batch, LogItem, Row, StorageError, Table};
 
-use super::checkpoint::{CheckpointTrigger, EARLY_CHECKPOINT_BYTES};
+use super::checkpoint::CheckpointTrigger;
 use super::consumer_buffer::{BufferedItem, ConsumerBuffer, PendingItem, item_bytes};
 use super::format::{read_addressed_frame, read_rows, read_unsynced_flag};
 use super::queues::Queues;
@@ -120,10 +120,17 @@ impl Applier for FrameApplier {
     }
 
     fn frames_applied(&mut self, end: u64) {
-        self.applied.store(end, Ordering::Release);
-        if self.tables.dirty_bytes() > EARLY_CHECKPOINT_BYTES {
+        let start = self.applied.swap(end, Ordering::AcqRel);
+        let settings = &self.consumer_buffer.settings;
+        if self.tables.dirty_bytes() > settings.max_unsaved_row_bytes / 8
+            || settings.is_sync_due(start, end)
+        {
             self.checkpoint_trigger.request_now();
         }
+    }
+
+    fn needs_space(&mut self) {
+        self.checkpoint_trigger.request_now();
     }
 
     fn appends_completed(&mut self, end: u64) {

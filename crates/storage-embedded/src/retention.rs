@@ -20,6 +20,7 @@ use super::backup::LogHold;
 use super::checkpoint::{BATCH_BYTES, Checkpointer};
 use super::chunks::MessageLocation;
 use super::cold_read::{MessageReader, visit_stored_chunks};
+use super::database_size::CompactedSizes;
 use super::queue::Queue;
 use super::relocated::{read_relocated, relocated_key, relocated_offset, relocated_record};
 use super::wal::SegmentInfo;
@@ -31,7 +32,8 @@ const COPY_BYTES: u64 = 2 << 20;
 /// the log does not grow faster than it shrinks.
 const EXCESS_DIVISOR: u64 = 16;
 /// A sweep starts when the total size of the relocated messages has doubled since the last one, and
-/// has grown by at least this many bytes.
+/// has grown by at least this many bytes, or by `max_garbage_bytes` on a small disk. While the disk
+/// is full, one sweep follows another.
 const MIN_SWEEP_GROWTH_BYTES: u64 = 64 << 20;
 /// How many bytes of relocated messages one checkpoint sweeps.
 const SWEEP_STEP_BYTES: usize = 4 << 20;
@@ -44,6 +46,7 @@ pub(super) struct RetentionProgress {
     pub(super) checkpointed_below: u64,
     copying: Option<SegmentCopy>,
     sweep: RelocatedSweep,
+    pub(super) compacted: CompactedSizes,
     /// While a backup is running, this protects the segments that it needs.
     pub(super) hold: Weak<LogHold>,
 }
@@ -73,7 +76,13 @@ struct RelocatedSweep {
 impl RetentionProgress {
     pub(super) fn new(checkpointed_below: u64, relocated_bytes: u64) -> Self {
         let sweep = RelocatedSweep { added_bytes: relocated_bytes, ..RelocatedSweep::default() };
-        Self { checkpointed_below, copying: None, sweep, hold: Weak::new() }
+        Self {
+            checkpointed_below,
+            copying: None,
+            sweep,
+            compacted: CompactedSizes::new(),
+            hold: Weak::new(),
+        }
     }
 
     /// Makes the next checkpoint copy the current segment from the beginning. After an error,
@@ -83,11 +92,20 @@ impl RetentionProgress {
         self.copying = None;
     }
 
+    /// An upper bound for the size of the relocated messages. Unknown during a sweep.
+    pub(super) fn relocated_bytes(&self) -> Option<u64> {
+        self.sweep.resume_at.is_none().then_some(self.sweep.kept_bytes + self.sweep.added_bytes)
+    }
+
     /// No segment that ends above this offset can be removed.
     fn removable_below(&self) -> u64 {
         let needed_from = self.hold.upgrade().map_or(u64::MAX, |hold| hold.needed_from());
         self.checkpointed_below.min(needed_from)
     }
+}
+
+fn max_copy_bytes(excess: u64) -> u64 {
+    COPY_BYTES.max(excess / EXCESS_DIVISOR)
 }
 
 fn total_bytes(segments: &[SegmentInfo]) -> u64 {
@@ -103,10 +121,11 @@ impl Checkpointer {
         checkpoint_synced: bool,
     ) -> Result<(), StorageError> {
         let mut database_synced = checkpoint_synced;
+        let added_before = retention.sweep.added_bytes;
+        let max_log_bytes = if self.wal.reserve().is_reached() { 0 } else { self.max_log_bytes };
         // Raise the limit by the size of the largest integration queue. Such a queue often contains
         // most of the messages in the log, so relocating them would free no space.
-        let max_bytes =
-            self.max_log_bytes.saturating_add(self.queues.largest_integration_queue_bytes());
+        let max_bytes = max_log_bytes.saturating_add(self.queues.largest_integration_queue_bytes());
         loop {
             let segments = self.wal.segments();
             let excess = total_bytes(&segments).saturating_sub(max_bytes);
@@ -131,7 +150,9 @@ impl Checkpointer {
             self.wal.remove_before(end)?;
             retention.copying = None;
             let was_removed = self.wal.first() != segments[0].base;
-            if !was_removed {
+            // Small segments are copied in one step each. Limit their total, too.
+            let copied = retention.sweep.added_bytes - added_before;
+            if !was_removed || copied >= max_copy_bytes(excess) {
                 break;
             }
         }
@@ -156,7 +177,7 @@ impl Checkpointer {
             if !self.may_point_into(&range) {
                 return Ok(true);
             }
-            if excess == 0 {
+            if excess == 0 || !self.wal.reserve().allows_relocation() {
                 return Ok(false);
             }
             let mut remaining = self.needed_messages(&range)?;
@@ -164,7 +185,7 @@ impl Checkpointer {
             retention.copying = Some(SegmentCopy { end: range.end, remaining });
         }
         let Some(copying) = &mut retention.copying else { return Ok(true) };
-        let max_bytes = COPY_BYTES.max(excess / EXCESS_DIVISOR);
+        let max_bytes = max_copy_bytes(excess);
         let copied = self.relocate(range.start, &mut copying.remaining, max_bytes)?;
         retention.sweep.added_bytes += copied;
         if copied > 0 {
@@ -289,8 +310,13 @@ impl Checkpointer {
     /// Deletes relocated messages that no queue points to. Each call continues the sweep for about
     /// [`SWEEP_STEP_BYTES`] bytes.
     fn sweep_relocated(&self, sweep: &mut RelocatedSweep) -> Result<(), StorageError> {
-        let due = sweep.added_bytes >= MIN_SWEEP_GROWTH_BYTES.max(sweep.kept_bytes);
-        let Some(from) = sweep.resume_at.or_else(|| due.then_some(sweep.deleted_below)) else {
+        let min_growth = self.settings().max_garbage_bytes.unwrap_or(MIN_SWEEP_GROWTH_BYTES);
+        let due = sweep.added_bytes >= min_growth.max(sweep.kept_bytes)
+            || self.wal.reserve().is_reached();
+        // `delete_below` may have left messages behind, which matters only on a small disk.
+        let first =
+            if self.settings().max_garbage_bytes.is_some() { 0 } else { sweep.deleted_below };
+        let Some(from) = sweep.resume_at.or_else(|| due.then_some(first)) else {
             return Ok(());
         };
         if sweep.resume_at.is_none() {

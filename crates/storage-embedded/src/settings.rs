@@ -7,6 +7,9 @@ use sluice_storage::Window;
 use super::wal::WalConfig;
 
 const SECONDS_PER_WEEK: u64 = 7 * 24 * 3600;
+const MIB: u64 = 1 << 20;
+/// With this much disk space or more, no limit is lowered.
+const AMPLE_DISK_BYTES: u64 = 4 << 30;
 
 #[derive(Clone, Debug)]
 pub struct EmbeddedSettings {
@@ -15,6 +18,14 @@ pub struct EmbeddedSettings {
     pub checkpoint_every: Duration,
     /// How often a checkpoint also syncs the database.
     pub sync_every: Duration,
+    /// Each time the log has grown by this size, a checkpoint starts early and syncs the database.
+    /// Only then can segments be removed, and reusing their files is cheaper than creating new ones.
+    pub sync_bytes: u64,
+    /// Above this size, a checkpoint empties the database's journal and memtables.
+    pub max_journal_bytes: u64,
+    /// How much a part of the database may grow beyond twice its compacted size before a checkpoint
+    /// compacts it. `None`: the database decides, and may keep hundreds of MiB of deleted rows.
+    pub max_garbage_bytes: Option<u64>,
     /// Limits for the messages that wait for the dispatcher in memory. An item is one append to the
     /// log, usually a batch. Above either limit, the oldest items are read from the log instead.
     pub consumer_buffer_bytes: usize,
@@ -43,7 +54,8 @@ pub struct EmbeddedSettings {
     /// yet: above it, a checkpoint starts early.
     pub max_queue_memory_bytes: u64,
     /// Size limit for table rows that no checkpoint has stored yet. Above it, further durable rows
-    /// are rejected (`NotStored`) until a checkpoint succeeds.
+    /// are rejected (`NotStored`) until a checkpoint succeeds. Above an eighth of it, a checkpoint
+    /// starts early.
     pub max_unsaved_row_bytes: u64,
     /// Size limit of the log. Above it, messages that queues still need are copied out of the
     /// oldest segments, which are then removed. Messages that have not been dispatched yet always
@@ -64,6 +76,9 @@ impl Default for EmbeddedSettings {
             wal: WalConfig::default(),
             checkpoint_every: Duration::from_millis(250),
             sync_every: Duration::from_secs(5),
+            sync_bytes: 128 << 20,
+            max_journal_bytes: 12 << 20,
+            max_garbage_bytes: None,
             consumer_buffer_bytes: 32 << 20,
             consumer_buffer_items: 65_536,
             batch_bytes: 1 << 20,
@@ -81,5 +96,35 @@ impl Default for EmbeddedSettings {
             quota_windows: Vec::new(),
             device_rate_windows: Vec::new(),
         }
+    }
+}
+
+impl EmbeddedSettings {
+    /// Lowers the limits on disk usage, so that the engine can run in `bytes` of space.
+    pub fn fit_disk(&mut self, bytes: u64) {
+        let share = |divisor: u64| (bytes / divisor / MIB).max(1) * MIB;
+        self.wal.segment_bytes = self.wal.segment_bytes.min(share(64));
+        self.wal.reserved_bytes = (bytes / 6).min(64 * MIB);
+        self.max_log_bytes = self.max_log_bytes.min(share(4));
+        self.sync_bytes = self.sync_bytes.min(share(24));
+        self.max_journal_bytes = self.max_journal_bytes.min(share(48));
+        self.max_garbage_bytes = (bytes < AMPLE_DISK_BYTES).then(|| share(48));
+    }
+
+    /// Lowers the limits on buffers for a process that may use `bytes` of memory.
+    pub fn fit_memory(&mut self, bytes: u64) {
+        let share = |divisor: u64| usize::try_from(bytes / divisor).unwrap_or(usize::MAX);
+        self.consumer_buffer_bytes = self.consumer_buffer_bytes.min(share(32));
+        self.consumer_buffer_items = self.consumer_buffer_items.min(share(8192));
+        // A subscriber that has just stopped reading can be left with one batch in its buffer.
+        self.batch_bytes = self.batch_bytes.min(share(1024));
+        self.max_queue_memory_bytes = self.max_queue_memory_bytes.min(bytes / 16);
+        self.max_unsaved_row_bytes = self.max_unsaved_row_bytes.min(bytes / 4);
+        self.max_journal_bytes = self.max_journal_bytes.min(bytes / 32);
+    }
+
+    /// Whether the log has passed a multiple of `sync_bytes` between these offsets.
+    pub(super) fn is_sync_due(&self, from: u64, to: u64) -> bool {
+        from / self.sync_bytes < to / self.sync_bytes
     }
 }

@@ -99,6 +99,17 @@ pub trait Database: Send + Sync + fmt::Debug {
     /// Approximate size on disk.
     fn bytes(&self, space: Space) -> u64;
 
+    /// If recent changes take more than `max_bytes` in the journal or in memory, tries to move them
+    /// to their final files. This also frees the files that `compact` and `delete_below` have left.
+    fn trim_journal(&self, _max_bytes: u64) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// Rewrites a space without its deleted and replaced rows. Needs room for the remaining ones.
+    fn compact(&self, _space: Space) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Makes the database usable again if a write has failed, and otherwise does nothing. After a
     /// failed write, reads may return `Unavailable` until this call or the next write. If committed
     /// changes were lost, this call always fails.

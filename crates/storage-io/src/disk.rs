@@ -18,6 +18,10 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
     fn sync_dir(&self) -> io::Result<()>;
+    /// The free space of the volume, or `None` if it is unknown.
+    fn free_bytes(&self) -> Option<u64> {
+        None
+    }
     /// The path of the folder, for error messages.
     fn location(&self) -> String;
 }

@@ -53,13 +53,10 @@ fn initialize(
     Ok(PreparedSegment { header, file })
 }
 
-fn create_or_reuse(
-    disk: &dyn Disk,
-    spare: Option<&str>,
-    header: SegmentHeader,
-) -> io::Result<PreparedSegment> {
-    match spare {
-        Some(spare) => reuse_spare(disk, spare, header).or_else(|_| create(disk, header)),
+fn create_or_reuse(segments: &Segments, header: SegmentHeader) -> io::Result<PreparedSegment> {
+    let disk = &**segments.disk();
+    match segments.take_spare(header.capacity) {
+        Some(spare) => reuse_spare(disk, &spare, header).or_else(|_| create(disk, header)),
         None => create(disk, header),
     }
 }
@@ -86,7 +83,6 @@ fn write_header(file: &dyn DiskFile, header: &SegmentHeader, position: u64) -> i
 /// Creates at most one segment in advance.
 #[derive(Debug)]
 pub(super) struct NextSegment {
-    disk: Arc<dyn Disk>,
     segments: Arc<Segments>,
     /// Whether a background thread creates segments in advance. Simulations create them when
     /// needed.
@@ -102,8 +98,8 @@ enum NextSegmentState {
 }
 
 impl NextSegment {
-    pub(super) fn new(disk: Arc<dyn Disk>, segments: Arc<Segments>) -> Self {
-        Self { disk, segments, in_background: false, state: NextSegmentState::Nothing }
+    pub(super) fn new(segments: Arc<Segments>) -> Self {
+        Self { segments, in_background: false, state: NextSegmentState::Nothing }
     }
 
     pub(super) fn create_segments_in_background(&mut self) {
@@ -116,10 +112,9 @@ impl NextSegment {
         if !self.in_background {
             return;
         }
-        let disk = Arc::clone(&self.disk);
-        let spare = self.segments.take_spare();
+        let segments = Arc::clone(&self.segments);
         let builder = std::thread::Builder::new().name("sluice-log-next".into());
-        let work = move || create_or_reuse(&*disk, spare.as_deref(), header);
+        let work = move || create_or_reuse(&segments, header);
         if let Ok(handle) = builder.spawn(work) {
             self.state = NextSegmentState::Creating(handle);
         }
@@ -134,10 +129,7 @@ impl NextSegment {
         };
         match prepared {
             Some(prepared) if prepared.header.base == header.base => Ok(prepared),
-            Some(_) | None => {
-                let spare = self.segments.take_spare();
-                create_or_reuse(&*self.disk, spare.as_deref(), header)
-            }
+            Some(_) | None => create_or_reuse(&self.segments, header),
         }
     }
 

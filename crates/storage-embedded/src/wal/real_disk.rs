@@ -95,6 +95,12 @@ impl Disk for RealDisk {
         self.dir.sync_all()
     }
 
+    fn free_bytes(&self) -> Option<u64> {
+        // Some network and FUSE file systems report a size of 0.
+        let volume = rustix::fs::fstatvfs(&self.dir).ok().filter(|volume| volume.f_blocks > 0)?;
+        Some(volume.f_bavail.saturating_mul(volume.f_frsize))
+    }
+
     fn location(&self) -> String {
         self.folder.display().to_string()
     }

@@ -34,7 +34,7 @@ pub(super) struct Segments {
     disk: Arc<dyn Disk>,
     incarnation: u64,
     /// Only files of this size can be reused.
-    spare_file_bytes: u64,
+    spare_file_bytes: AtomicU64,
     /// Names of the files that are kept for reuse. After a restart, recovery removes these files.
     spares: Mutex<Vec<String>>,
     list: Mutex<List>,
@@ -68,7 +68,7 @@ impl Segments {
         Self {
             disk,
             incarnation,
-            spare_file_bytes: HEADER_BLOCK + segment_bytes,
+            spare_file_bytes: AtomicU64::new(HEADER_BLOCK + segment_bytes),
             spares: Mutex::default(),
             list: Mutex::default(),
             end: AtomicU64::new(0),
@@ -177,7 +177,7 @@ impl Segments {
     fn retire(&self, base: u64, pending_spares: usize) -> io::Result<Option<String>> {
         let name = format::file_name(base);
         let keep_file = self.spares.lock().len() + pending_spares < SPARES_MAX
-            && self.disk.open(&name)?.size()? == self.spare_file_bytes;
+            && self.disk.open(&name)?.size()? == self.spare_file_bytes.load(Ordering::Relaxed);
         if !keep_file {
             return self.disk.remove(&name).map(|()| None);
         }
@@ -186,8 +186,25 @@ impl Segments {
         Ok(Some(spare))
     }
 
-    pub(super) fn take_spare(&self) -> Option<String> {
+    /// Returns the name of a file for a segment of this capacity. From now on, only files of that
+    /// size are kept.
+    pub(super) fn take_spare(&self, capacity: u64) -> Option<String> {
+        let file_bytes = HEADER_BLOCK + capacity;
+        if self.spare_file_bytes.load(Ordering::Relaxed) != file_bytes {
+            // A removal that is in progress may still add files of the previous size.
+            let _removing = self.removing.lock();
+            self.spare_file_bytes.store(file_bytes, Ordering::Relaxed);
+            self.delete_spares();
+        }
         self.spares.lock().pop()
+    }
+
+    pub(super) fn delete_spares(&self) {
+        let spares = std::mem::take(&mut *self.spares.lock());
+        for spare in spares {
+            // If this fails, recovery removes the file.
+            drop(self.disk.remove(&spare));
+        }
     }
 
     pub(super) fn read(&self, offset: u64) -> Result<(FrameKind, Bytes, Bytes), StorageError> {

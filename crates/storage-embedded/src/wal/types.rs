@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sluice_storage::{Batch, LogItem, Row};
+use sluice_storage::{Batch, LogItem, Row, Table};
 
 /// The type of a [`Frame`] (a log record). The numbers are part of the file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -53,6 +53,15 @@ pub struct Frame {
     pub decoded: Option<Decoded>,
 }
 
+impl Frame {
+    /// Whether the frame contains newly published messages, or their retained copies.
+    pub(super) fn has_new_messages(&self) -> bool {
+        let retains = |row: &Row| row.table == Table::Retained && row.value.is_some();
+        self.kind == FrameKind::Publishes
+            || matches!(&self.decoded, Some(Decoded::Rows(rows)) if rows.iter().any(retains))
+    }
+}
+
 /// The contents of a frame that is being appended. They are kept to avoid parsing the frame.
 #[derive(Clone, Debug)]
 pub enum Decoded {
@@ -74,6 +83,9 @@ pub trait Applier: Send {
 
     /// Called when the callbacks of all frames below `end` have received their outcomes.
     fn appends_completed(&mut self, _end: u64) {}
+
+    /// Called repeatedly while the log waits for old segments to be removed.
+    fn needs_space(&mut self) {}
 }
 
 /// When the log syncs its files.
@@ -89,8 +101,10 @@ pub enum SyncMode {
 
 #[derive(Clone, Debug)]
 pub struct WalConfig {
-    /// The size of a segment. A larger frame gets a segment of its own.
+    /// The size of a segment under heavy traffic. A larger frame gets a segment of its own.
     pub segment_bytes: u64,
+    /// The free disk space that new messages must not use. 0: they may fill the disk.
+    pub reserved_bytes: u64,
     pub sync: SyncMode,
     /// The interval between syncs while messages arrive steadily. Zero: sync at once, without
     /// waiting for more messages.
@@ -105,6 +119,7 @@ impl Default for WalConfig {
     fn default() -> Self {
         Self {
             segment_bytes: 64 << 20,
+            reserved_bytes: 0,
             sync: SyncMode::Always,
             group_commit: Duration::from_millis(1),
             incarnation: None,

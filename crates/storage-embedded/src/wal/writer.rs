@@ -9,9 +9,13 @@
 //!    └─write or sync failed─▶ segment abandoned; the next segment's header records where the
 //!                             valid data ends ──▶ writing
 //! ```
+//!
+//! If only the [`Reserve`] is left on the disk, the writer first waits for a checkpoint to remove
+//! segments. If that does not help, it rejects new messages, but still writes other frames.
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::{AppendCallback, AppendOutcome, Durability, Position};
@@ -22,6 +26,8 @@ use tokio::time::Instant;
 use super::completion::{Completion, CompletionRunner};
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK, SegmentHeader};
 use super::next_segment::{self, NextSegment, PreparedSegment};
+use super::reserve::Reserve;
+use super::segment_size;
 use super::segments::Segments;
 use super::staging::{Staging, WriteFailed};
 use super::types::{Applier, Frame, SyncMode, WalConfig};
@@ -31,6 +37,10 @@ use super::types::{Applier, Frame, SyncMode, WalConfig};
 const WRITE_BYTES_MAX: u64 = 8 << 20;
 /// Space reserved at the end of a segment for the frame that ends it.
 const SEAL_BYTES: u64 = FRAME_HEADER as u64;
+/// How long the writer waits for disk space before it rejects messages. Fast publishers can fill a
+/// small disk between two checkpoints, and should only be slowed down.
+const SPACE_WAIT: Duration = Duration::from_secs(2);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A frame that was submitted, and the callback that receives its outcome.
 #[derive(Debug)]
@@ -104,11 +114,12 @@ struct ActiveSegment {
     at: u64,
     /// Set after a failed write or sync. The segment is valid only below this offset.
     valid_end: Option<u64>,
+    started: Instant,
 }
 
 impl ActiveSegment {
     fn new(PreparedSegment { header, file }: PreparedSegment) -> Self {
-        Self { at: header.base, header, file, valid_end: None }
+        Self { at: header.base, header, file, valid_end: None, started: Instant::now() }
     }
 }
 
@@ -120,6 +131,13 @@ pub(super) struct Writer {
     problem: Arc<Mutex<Option<String>>>,
     active: ActiveSegment,
     next: NextSegment,
+    /// The capacity of the next segment.
+    next_bytes: u64,
+    reserve: Arc<Reserve>,
+    /// Zero unless the writer has a thread of its own, which it may block.
+    space_wait: Duration,
+    /// While new messages are rejected to protect the reserve: the time of the next check.
+    full_until: Option<Instant>,
     /// Everything below this offset is durable. Stays 0 if syncing is disabled.
     synced: u64,
     /// After an error: the time of the next attempt.
@@ -140,11 +158,15 @@ impl Writer {
         let synced = if config.sync == SyncMode::Always { prepared.header.base } else { 0 };
         segments.push_active(prepared.header.base, Arc::clone(&prepared.file));
         let active = ActiveSegment::new(prepared);
-        let next = NextSegment::new(Arc::clone(&disk), Arc::clone(&segments));
+        let next = NextSegment::new(Arc::clone(&segments));
         let staging = Staging::default();
         let completion_runner = CompletionRunner::default();
         let retry_at = None;
         Self {
+            next_bytes: segment_size::first(config.segment_bytes),
+            reserve: Arc::new(Reserve::new(Arc::clone(&segments), config.reserved_bytes)),
+            space_wait: Duration::ZERO,
+            full_until: None,
             disk,
             config,
             segments,
@@ -158,8 +180,14 @@ impl Writer {
         }
     }
 
-    /// From now on, a background thread creates the next segment in advance.
+    pub(super) fn reserve(&self) -> Arc<Reserve> {
+        Arc::clone(&self.reserve)
+    }
+
+    /// From now on, a background thread creates the next segment in advance, and the writer may
+    /// block while it waits for disk space.
     pub(super) fn create_segments_in_background(&mut self) {
+        self.space_wait = SPACE_WAIT;
         self.next.create_segments_in_background();
         self.next.request(self.next_header());
     }
@@ -172,9 +200,11 @@ impl Writer {
 
     /// Writes and applies all frames of `group`, reports their outcomes, and clears it.
     pub(super) fn write_group(&mut self, group: &mut Vec<Submission>, applier: &mut dyn Applier) {
+        self.recheck_space();
         let mut from = 0;
         while from < group.len() {
-            if self.ensure_capacity(&group[from]) {
+            self.check_space(&group[from], applier);
+            if self.accepts(&group[from].frame) && self.ensure_capacity(&group[from]) {
                 let to = from + self.stage_frames(&group[from..]);
                 self.write_frames(&mut group[from..to], applier);
                 from = to;
@@ -198,7 +228,7 @@ impl Writer {
             let len = header.frame_len();
             let fits_segment = at + len + SEAL_BYTES <= self.active.header.capacity_end();
             let fits_write = self.staging.bytes() + len <= WRITE_BYTES_MAX;
-            if index > 0 && !(fits_segment && fits_write && fits_format(&submission.frame)) {
+            if index > 0 && !(fits_segment && fits_write && self.accepts(&submission.frame)) {
                 return index;
             }
             self.staging.push(&header, &submission.frame, at, incarnation);
@@ -286,13 +316,48 @@ impl Writer {
         Ok(())
     }
 
+    // === disk space ===
+
+    fn accepts(&self, frame: &Frame) -> bool {
+        fits_format(frame) && !(self.full_until.is_some() && frame.has_new_messages())
+    }
+
+    /// Starts to reject messages if they would begin a segment while only the reserve is free.
+    fn check_space(&mut self, submission: &Submission, applier: &mut dyn Applier) {
+        let bytes = submission.frame_len() + SEAL_BYTES;
+        let ActiveSegment { at, header, .. } = self.active;
+        let begins_segment = at == header.base || at + bytes > header.capacity_end();
+        if !begins_segment || self.full_until.is_some() {
+            return;
+        }
+        let deadline = Instant::now() + self.space_wait;
+        while !self.reserve.check(bytes.max(self.next_bytes)) {
+            applier.needs_space();
+            if Instant::now() >= deadline {
+                self.full_until = Some(Instant::now() + self.config.retry_after);
+                self.report_problem("no room for messages", &io::ErrorKind::StorageFull.into());
+                return;
+            }
+            std::thread::sleep(SPACE_CHECK_INTERVAL);
+        }
+    }
+
+    /// Accepts messages again if space has become free.
+    fn recheck_space(&mut self) {
+        if self.full_until.is_some_and(|until| Instant::now() >= until) {
+            // Ask for more than `check_space`, so that the state does not flip with every file.
+            let is_full = !self.reserve.check(2 * self.next_bytes);
+            self.full_until = is_full.then(|| Instant::now() + self.config.retry_after);
+            if !self.needs_retry() {
+                self.report_resumed();
+            }
+        }
+    }
+
     // === switching segments ===
 
     /// Returns whether the frame can be written. Switches to the next segment if necessary.
     fn ensure_capacity(&mut self, submission: &Submission) -> bool {
-        if !fits_format(&submission.frame) {
-            return false;
-        }
         let needed_bytes = submission.frame_len() + SEAL_BYTES;
         let free_bytes = self.active.header.capacity_end() - self.active.at;
         if self.active.valid_end.is_none() && needed_bytes <= free_bytes {
@@ -320,7 +385,7 @@ impl Writer {
     fn next_header(&self) -> SegmentHeader {
         SegmentHeader {
             base: self.active.header.capacity_end(),
-            capacity: self.config.segment_bytes,
+            capacity: self.next_bytes,
             incarnation: self.active.header.incarnation,
             previous: self.active.header.base,
             previous_end: 0,
@@ -347,6 +412,12 @@ impl Writer {
             Err((error, SegmentState::Unknown)) => return Err(error),
         }
         self.segments.push_active(prepared.header.base, Arc::clone(&prepared.file));
+        self.next_bytes = if self.needs_retry() {
+            segment_size::first(self.config.segment_bytes)
+        } else {
+            let lasted = self.active.started.elapsed();
+            segment_size::next(self.next_bytes, lasted, self.config.segment_bytes)
+        };
         self.active = ActiveSegment::new(prepared);
         if self.config.sync == SyncMode::Always {
             self.synced = self.active.at;
@@ -421,6 +492,10 @@ impl Writer {
 
     fn report_failure(&mut self, failure: &str, error: &io::Error) {
         self.retry_at = Some(Instant::now() + self.config.retry_after);
+        self.report_problem(failure, error);
+    }
+
+    fn report_problem(&self, failure: &str, error: &io::Error) {
         let full = error.kind() == io::ErrorKind::StorageFull;
         let cause = if full { "the disk is full".to_owned() } else { error.to_string() };
         let text = format!("write-ahead log in {}: {failure}: {cause}", self.disk.location());
@@ -436,19 +511,24 @@ impl Writer {
 
     fn report_resumed(&mut self) {
         self.retry_at = None;
-        if self.problem.lock().take().is_some() {
+        if self.full_until.is_none() && self.problem.lock().take().is_some() {
             tracing::info!(folder = %self.disk.location(), "writes to the log have resumed");
         }
     }
 
     /// Whether [`Self::retry`] must be called later, even without new frames.
     pub(super) fn needs_retry(&self) -> bool {
+        self.has_failed() || self.full_until.is_some()
+    }
+
+    fn has_failed(&self) -> bool {
         self.retry_at.is_some() || self.active.valid_end.is_some()
     }
 
     /// After an error, checks whether a new segment can be used, and if so clears the problem.
     pub(super) fn retry(&mut self) {
-        if !self.needs_retry() || self.retry_at.is_some_and(|at| Instant::now() < at) {
+        self.recheck_space();
+        if !self.has_failed() || self.retry_at.is_some_and(|at| Instant::now() < at) {
             return;
         }
         if self.active.valid_end.is_some() {

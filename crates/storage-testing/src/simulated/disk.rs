@@ -362,6 +362,11 @@ impl SimDisk {
 }
 
 impl Disk for SimDisk {
+    fn free_bytes(&self) -> Option<u64> {
+        let state = self.state.lock();
+        state.faults.bytes_max.map(|max| max.saturating_sub(state.used_bytes()))
+    }
+
     fn list(&self) -> io::Result<Vec<String>> {
         Ok(self.state.lock().names.keys().cloned().collect())
     }

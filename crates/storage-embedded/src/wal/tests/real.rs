@@ -143,7 +143,7 @@ fn a_full_disk_at_startup_is_reported_with_advice() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk = RealDisk::open_limited(folder.path(), 10_000).expect("opens");
     let error = open_at(&disk, WalConfig::default(), 0).expect_err("the disk is full").to_string();
-    assert!(error.contains("free at least 65 MiB") && error.contains("do not delete"), "{error}");
+    assert!(error.contains("free at least 5 MiB") && error.contains("do not delete"), "{error}");
 }
 
 #[test]

@@ -1,0 +1,54 @@
+//! Keeps the state database small. On its own, the database frees the space of old data in steps
+//! that are larger than a small disk.
+
+use std::collections::BTreeMap;
+
+use sluice_storage::{StorageError, Table};
+use sluice_storage_io::Space;
+
+use super::checkpoint::Checkpointer;
+use super::retention::RetentionProgress;
+
+/// A larger space is left to the database's background compaction, which rewrites about this much
+/// at a time. Compacting it as a whole would delay checkpoints for too long.
+const MAX_COMPACTION_BYTES: u64 = 128 << 20;
+
+/// The size of each space after its last compaction.
+pub(super) type CompactedSizes = BTreeMap<Space, u64>;
+
+fn spaces() -> impl Iterator<Item = Space> {
+    let others = [Space::Meta, Space::Queues, Space::Entries, Space::Relocated];
+    others.into_iter().chain(Table::ALL.map(Space::Table))
+}
+
+impl Checkpointer {
+    /// Frees the space of old data, and tells the log how much room the next compaction may need.
+    pub(super) fn shrink_database(
+        &self,
+        retention: &mut RetentionProgress,
+    ) -> Result<(), StorageError> {
+        let (settings, reserve) = (self.settings(), self.wal.reserve());
+        let max_journal_bytes = if reserve.is_reached() { 0 } else { settings.max_journal_bytes };
+        self.database.trim_journal(max_journal_bytes)?;
+        let mut largest = 0;
+        for space in spaces() {
+            let mut bytes = self.database.bytes(space);
+            // Deleted messages add nothing to the size, so only a sweep can tell how much is left.
+            let swept = retention.relocated_bytes().filter(|_| space == Space::Relocated);
+            let max_live_bytes = swept.map_or(bytes, |swept| swept.min(bytes));
+            let compacted = retention.compacted.entry(space).or_default();
+            *compacted = max_live_bytes.min(*compacted);
+            // Waiting until the size has doubled limits how often a row is rewritten.
+            let is_due = settings.max_garbage_bytes.is_some_and(|max| bytes > 2 * *compacted + max);
+            if is_due && max_live_bytes <= MAX_COMPACTION_BYTES && reserve.has_free(max_live_bytes)
+            {
+                self.database.compact(space)?;
+                bytes = self.database.bytes(space);
+                *compacted = bytes;
+            }
+            largest = largest.max(bytes);
+        }
+        reserve.set_compaction_bytes(largest.min(MAX_COMPACTION_BYTES));
+        Ok(())
+    }
+}
