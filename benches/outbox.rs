@@ -71,6 +71,7 @@ fn outboxes(socket: &Arc<NullSocket>) -> Vec<Arc<Outbox>> {
         delayed_messages: 0,
         delayed_bytes: 1 << 20,
         delayed_memory: DelayedMemory::new(1 << 20),
+        backlog_memory: sluice_delivery::BacklogMemory::new(usize::MAX),
         delayed_ttl: Duration::ZERO,
         topic_alias_max: 0,
         topic_alias_min_bytes: 0,

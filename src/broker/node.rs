@@ -196,6 +196,7 @@ fn dispatcher(
     let routing = &config.routing;
     let log_end = stores.log.end(PARTITION).offset;
     let (dedup, group_state) = decode_dispatcher_state(committed, log_end)?;
+    group_state.limit_unacknowledged(config.routing.shared_unacknowledged_bytes);
     let shared =
         SharedSubscriptions::new(routing.shared_policy, routing.shared_skip_non_writable_apps);
     let subscriptions =

@@ -4,6 +4,7 @@
 //! is used, search for its key in `src/config`. Each setting is read into a field of one module's
 //! configuration. The crate `sluice_settings` looks up the value in the file and the environment.
 
+mod auto;
 mod kafka;
 mod listeners;
 mod memory;
@@ -11,6 +12,7 @@ mod modules;
 mod redis;
 mod security;
 mod storage;
+mod volume;
 
 #[cfg(test)]
 mod documentation_tests;

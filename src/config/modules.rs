@@ -3,15 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sluice_delivery::{BacklogMemory, DelayedMemory};
 use sluice_integrations::TargetRestrictions;
-use sluice_limits::{DataLimit, KB};
+use sluice_limits::{
+    DEFAULT_DELAYED_BYTES, DEFAULT_DELAYED_TOTAL_BYTES, DEFAULT_INBOUND_BUDGET_BYTES, DataLimit, KB,
+};
 use sluice_server::history;
 use sluice_server::session::{self, TotalRate};
-use sluice_settings::{Reader, number};
+use sluice_settings::Reader;
 use sluice_telemetry::LogFormat;
 
 use super::storage::PIB;
-use super::{Config, EngineKind, ServiceConfig, listeners, memory, security, storage};
+use super::{Config, EngineKind, ServiceConfig, auto, listeners, memory, security, storage};
 use crate::admin;
 
 /// A water mark above this value was probably given in bytes instead of KB (OUT-1).
@@ -19,17 +22,20 @@ const MAX_PLAUSIBLE_WATERMARK_KB: usize = 16_384;
 
 pub(super) fn read(r: &mut Reader<'_>) -> Config {
     let memory_bytes = memory::bytes(Path::new("/"));
+    let storage = storage::read(r);
+    let log_volume_bytes =
+        storage.embedded.volume_bytes.filter(|_| storage.engine == EngineKind::Embedded);
     let config = Config {
         service: service(r, memory_bytes),
-        listener: listeners::read(r),
+        listener: listeners::read(r, memory_bytes),
         security: security::read(r),
-        session: session(r, memory_bytes),
-        routing: routing(r, memory_bytes),
-        delivery: delivery(r),
-        storage: storage::read(r),
+        session: session(r, memory_bytes, log_volume_bytes),
+        routing: routing(r, memory_bytes, log_volume_bytes),
+        delivery: delivery(r, memory_bytes),
+        storage,
         admin: admin(r),
         telemetry: telemetry(r),
-        history: history(r),
+        history: history(r, memory_bytes),
         integrations: TargetRestrictions {
             files_dir: r.text("integrations.files.path").map(PathBuf::from),
             only_public_addresses: !r.flag("integrations.allow-local-network-hosts"),
@@ -66,19 +72,30 @@ fn host_name() -> Arc<str> {
     }
 }
 
-fn session(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> session::Config {
+fn session(
+    r: &mut Reader<'_>,
+    memory_bytes: Option<u64>,
+    log_volume_bytes: Option<u64>,
+) -> session::Config {
     // Rate limits are read, and their format checked, even if they are disabled (LIM-3).
     let incoming_rate = r.rate("mqtt.rate-limits.incoming-publish.client-config");
     let total_rate = r.message_rate("mqtt.rate-limits.total.config");
+    let read_ahead_bytes = r.number("listener.read_ahead_bytes", "bytes", 1024..=1 << 30);
+    let inbound_budget_bytes =
+        auto::read(r, "listener.inbound_budget_bytes", "bytes", 1 << 20..=1 << 40).unwrap_or_else(
+            || auto::share(memory_bytes, 16, DEFAULT_INBOUND_BUDGET_BYTES).max(read_ahead_bytes),
+        );
     session::Config {
         claim_timeout: r.millis("mqtt.connect.claim-timeout-ms", 1..=600_000),
         disconnect_wait: r.millis("mqtt.connect.disconnect-wait-ms", 0..=60_000),
         pre_connect_packets: r.number("mqtt.pre-connect-queue.max-size", "packets", 0..=65_535),
         read_ahead_messages: r.number("listener.read_ahead", "messages", 1..=1_000_000),
-        read_ahead_bytes: r.number("listener.read_ahead_bytes", "bytes", 1024..=1 << 30),
-        inbound_budget_bytes: r.number("listener.inbound_budget_bytes", "bytes", 1 << 20..=1 << 40),
+        read_ahead_bytes,
+        inbound_budget_bytes,
+        integration_buffer_bytes: auto::share(memory_bytes, 32, 32 << 20),
         append_timeout: r.millis("queue.append-timeout-ms", 1..=3_600_000),
-        dispatch_lag_max_bytes: r.number("queue.dispatch-lag.max-bytes", "bytes", 1..=PIB),
+        dispatch_lag_max_bytes: auto::read(r, "queue.dispatch-lag.max-bytes", "bytes", 1..=PIB)
+            .unwrap_or_else(|| auto::share(log_volume_bytes, 4, 1 << 30) as u64),
         dispatch_lag_max_age: r.seconds("queue.dispatch-lag.max-seconds", 1..=86_400),
         receive_maximum: r.number("mqtt.max-in-flight-msgs", "messages", 1..=u16::MAX),
         max_keep_alive_secs: r.limit("mqtt.keep-alive.max-keep-alive", "s", u16::MAX),
@@ -142,7 +159,11 @@ fn session(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> session::Config {
     }
 }
 
-fn routing(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_routing::Config {
+fn routing(
+    r: &mut Reader<'_>,
+    memory_bytes: Option<u64>,
+    log_volume_bytes: Option<u64>,
+) -> sluice_routing::Config {
     let retained_bytes = memory_bytes.map(|bytes| bytes / 8);
     let retained_count = retained_bytes.map(|bytes| bytes / sluice_limits::RETAINED_MESSAGE_BYTES);
     let policies = sluice_routing::Policy::NAMES.map(|(name, _)| name).join(", ");
@@ -156,6 +177,11 @@ fn routing(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_routing::Con
         shared_skip_non_writable_apps: r
             .flag("mqtt.shared-subscriptions.app-leave-when-non-writable"),
         shared_skip_non_writable: r.flag("mqtt.shared-subscriptions.skip-non-writable"),
+        shared_unacknowledged_bytes: auto::share(
+            memory_bytes.into_iter().chain(log_volume_bytes).min(),
+            256,
+            usize::MAX,
+        ),
         retained_expiry_period: r
             .millis("mqtt.retain-msg.expiry-processing-period-ms", 100..=86_400_000),
         retained_max_count: limit_or_auto(
@@ -180,14 +206,14 @@ fn limit_or_auto(
     unit: &str,
     auto_total: Option<u64>,
 ) -> Option<DataLimit> {
-    let limit = r.read(key, format!("{unit}, 0 to {PIB}, or auto"), |text| match text {
-        "auto" => Some(auto_total.map(|total| DataLimit { total, per_client: total / 2 })),
-        text => number(text, &(0..=PIB)).map(|total| Some(DataLimit { total, per_client: total })),
-    });
+    let limit = match auto::read(r, key, unit, 0..=PIB) {
+        Some(total) => Some(DataLimit { total, per_client: total }),
+        None => auto_total.map(|total| DataLimit { total, per_client: total / 2 }),
+    };
     limit.filter(|limit| limit.total > 0)
 }
 
-fn delivery(r: &mut Reader<'_>) -> sluice_delivery::DeliveryConfig {
+fn delivery(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> sluice_delivery::DeliveryConfig {
     if !r.flag("mqtt.flow-control.enabled") {
         r.warnings.push(
             "mqtt.flow-control.enabled is false, but Sluice always respects the Receive Maximum of \
@@ -214,11 +240,8 @@ fn delivery(r: &mut Reader<'_>) -> sluice_delivery::DeliveryConfig {
             "bytes",
             1024..=u32::MAX as usize,
         ),
-        delayed_memory: sluice_delivery::DelayedMemory::new(r.number(
-            "mqtt.flow-control.delayed-queue-total-bytes",
-            "bytes",
-            0..=1 << 40,
-        )),
+        delayed_memory: delayed_memory(r, memory_bytes),
+        backlog_memory: BacklogMemory::new(auto::share(memory_bytes, 8, usize::MAX)),
         delayed_ttl: r.seconds("mqtt.flow-control.ttl", 1..=u32::MAX.into()),
         topic_alias_max: r.number("mqtt.topic.alias-max", "aliases", 0..=u16::MAX),
         topic_alias_min_bytes: r.number(
@@ -227,6 +250,16 @@ fn delivery(r: &mut Reader<'_>) -> sluice_delivery::DeliveryConfig {
             0..=65_535,
         ),
         outgoing_rate: r.flag("mqtt.rate-limits.outgoing-publish.enabled").then_some(outgoing_rate),
+    }
+}
+
+fn delayed_memory(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> DelayedMemory {
+    match auto::read(r, "mqtt.flow-control.delayed-queue-total-bytes", "bytes", 0..=1 << 40) {
+        Some(bytes) => DelayedMemory::new(bytes),
+        None => DelayedMemory::with_headroom(
+            auto::share(memory_bytes, 8, DEFAULT_DELAYED_TOTAL_BYTES),
+            auto::share(memory_bytes, 16, DEFAULT_DELAYED_BYTES),
+        ),
     }
 }
 
@@ -256,10 +289,11 @@ fn admin(r: &mut Reader<'_>) -> admin::Config {
     }
 }
 
-fn history(r: &mut Reader<'_>) -> history::Config {
+fn history(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> history::Config {
     let ttl_days: u64 = r.number("history.ttl-days", "days", 1..=365);
     history::Config {
-        max_events: r.number("history.max-events", "events", 1..=100_000_000),
+        max_events: auto::read(r, "history.max-events", "events", 1..=100_000_000)
+            .unwrap_or_else(|| auto::share(memory_bytes, 4096, 200_000)),
         ttl_ms: ttl_days * 24 * 3600 * 1000,
     }
 }

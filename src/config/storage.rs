@@ -8,7 +8,7 @@ use sluice_settings::Reader;
 use sluice_storage_cluster::{KafkaConfig, RedisSettings, TopicConfig};
 use sluice_storage_embedded::SyncMode;
 
-use super::{kafka, redis};
+use super::{auto, kafka, redis, volume};
 
 /// 1 PiB: the maximum for settings that have no natural upper limit.
 pub(super) const PIB: u64 = 1 << 50;
@@ -56,19 +56,32 @@ pub struct EmbeddedConfig {
     pub sync: SyncMode,
     /// While messages arrive steadily, the log collects them for this long and syncs them together.
     pub group_commit: Duration,
-    /// Size of a log segment, which is allocated in advance.
+    /// Maximum size of a log segment, which is allocated in advance.
     pub segment_bytes: u64,
     /// Interval between checkpoints. A restart replays the log from the last one.
     pub checkpoint_period: Duration,
     /// The node reports the status DOWN if the free disk space falls below this. 0: no check.
     pub min_free_bytes: u64,
+    /// The size of the volume that holds the data folder; `None`: unknown.
+    pub volume_bytes: Option<u64>,
+}
+
+impl EmbeddedConfig {
+    /// Measures the size that the data folder can reach. Blocks.
+    pub fn usable_bytes(&self) -> Option<u64> {
+        volume::usable_bytes(&self.path)
+    }
 }
 
 pub(super) fn read(r: &mut Reader<'_>) -> StorageConfig {
     let engines = [("embedded", EngineKind::Embedded), ("cluster", EngineKind::Cluster)];
     let sync = [("always", SyncMode::Always), ("never", SyncMode::Never)];
     let kafka = kafka::read(r);
-    let min_free_bytes = r.number("storage.embedded.min-free-bytes", "bytes", 0..=PIB);
+    let path: PathBuf =
+        r.read("storage.embedded.path", "folder", |text| (!text.is_empty()).then(|| text.into()));
+    let volume_bytes = volume::total_bytes(&path);
+    let min_free_bytes = auto::read(r, "storage.embedded.min-free-bytes", "bytes", 0..=PIB)
+        .unwrap_or_else(|| auto::share(volume_bytes, 20, 256 << 20) as u64);
     let checks_free_space = r.flag("management.health.diskspace.enabled");
     StorageConfig {
         engine: r.choice("storage.type", &engines),
@@ -77,9 +90,8 @@ pub(super) fn read(r: &mut Reader<'_>) -> StorageConfig {
         kafka,
         redis: redis::read(r),
         embedded: EmbeddedConfig {
-            path: r.read("storage.embedded.path", "folder", |text| {
-                (!text.is_empty()).then(|| text.into())
-            }),
+            path,
+            volume_bytes,
             sync: r.choice("storage.embedded.sync", &sync),
             group_commit: r.millis("storage.embedded.group-commit-ms", 0..=20),
             segment_bytes: r.number("storage.embedded.segment-bytes", "bytes", 1 << 20..=1 << 32),

@@ -77,6 +77,7 @@ fn the_defaults_apply_without_a_file_or_environment_variables() {
     let loaded = load(None, &Env::new()).unwrap();
     assert_eq!(loaded.warnings, [""; 0]);
     assert_eq!(loaded.changed(), Vec::<&EffectiveSetting>::new());
+    let memory_bytes = loaded.config.service.memory_bytes.unwrap() as usize;
     let Config { listener, session, delivery, storage, admin, .. } = loaded.config;
     assert_eq!(listener.ws.unwrap().bind.to_string(), "0.0.0.0:8084");
     assert_eq!((listener.ssl, listener.wss, listener.unix), (None, None, None));
@@ -86,7 +87,10 @@ fn the_defaults_apply_without_a_file_or_environment_variables() {
     assert_eq!(admin.bind.to_string(), "0.0.0.0:8083");
     assert_eq!(session.read_ahead_messages, limits::DEFAULT_READ_AHEAD_MESSAGES);
     assert_eq!(session.read_ahead_bytes, limits::DEFAULT_READ_AHEAD_BYTES);
-    assert_eq!(session.inbound_budget_bytes, limits::DEFAULT_INBOUND_BUDGET_BYTES);
+    assert_eq!(
+        session.inbound_budget_bytes,
+        limits::DEFAULT_INBOUND_BUDGET_BYTES.min(memory_bytes / 16)
+    );
     assert_eq!(session.pre_connect_packets, limits::DEFAULT_PRE_CONNECT_PACKETS);
     assert_eq!(usize::from(session.receive_maximum), limits::DEFAULT_RECEIVE_MAXIMUM);
     assert_eq!(usize::from(session.topic_alias_max), limits::DEFAULT_TOPIC_ALIASES);
@@ -98,7 +102,10 @@ fn the_defaults_apply_without_a_file_or_environment_variables() {
     assert_eq!(delivery.write_buffer_low_bytes, limits::DEFAULT_WRITE_BUFFER_LOW_BYTES);
     assert_eq!(delivery.delayed_messages, limits::DEFAULT_DELAYED_MESSAGES);
     assert_eq!(delivery.delayed_bytes, limits::DEFAULT_DELAYED_BYTES);
-    let memory = DelayedMemory::new(limits::DEFAULT_DELAYED_TOTAL_BYTES);
+    let memory = DelayedMemory::with_headroom(
+        limits::DEFAULT_DELAYED_TOTAL_BYTES.min(memory_bytes / 8),
+        limits::DEFAULT_DELAYED_BYTES.min(memory_bytes / 16),
+    );
     assert_eq!(delivery.delayed_memory, memory);
     assert_eq!(storage.device_queue_messages, limits::DEFAULT_QUEUE_MESSAGES);
     assert_eq!(storage.embedded.sync, SyncMode::Always);

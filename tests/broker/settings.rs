@@ -14,9 +14,9 @@ fn numeric_settings() -> Vec<(String, String)> {
     let setting = |line: &str| {
         let (key, value) = line.trim().split_once(": \"${")?;
         let (name, default) = value.strip_suffix("}\"")?.split_once(':')?;
-        default.parse::<u64>().ok()?;
+        let is_numeric = default == "auto" || default.parse::<u64>().is_ok();
         // The tests choose the ports themselves.
-        (!name.ends_with("_PORT")).then(|| (name.to_owned(), key.to_owned()))
+        (is_numeric && !name.ends_with("_PORT")).then(|| (name.to_owned(), key.to_owned()))
     };
     let settings: Vec<(String, String)> = file.lines().filter_map(setting).collect();
     assert!(settings.len() > 30, "only {} numeric settings in {path}", settings.len());

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sluice_limits::RateWindows;
 
-use super::DelayedMemory;
+use super::{BacklogMemory, DelayedMemory};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliveryConfig {
@@ -27,6 +27,8 @@ pub struct DeliveryConfig {
     /// the budget is exhausted, further messages above that mark are dropped as described for
     /// [`Self::delayed_messages`].
     pub delayed_memory: DelayedMemory,
+    /// A memory budget for what all connections hold apart from [`Self::delayed_memory`].
+    pub backlog_memory: BacklogMemory,
     /// How long a message may be delayed (RM-2) before it is dropped as `Inflight window exceeded`.
     /// Does not apply to messages from a shared group's backlog.
     pub delayed_ttl: Duration,

@@ -10,6 +10,7 @@
 mod ack_batch;
 mod ack_timer;
 mod alias;
+mod backlog_memory;
 mod client_acks;
 mod config;
 mod connection_metrics;
@@ -38,6 +39,8 @@ mod direct_write_tests;
 #[cfg(test)]
 mod interleave;
 #[cfg(test)]
+mod stalled_tests;
+#[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
@@ -46,6 +49,7 @@ use sluice_mqtt::{ClientId, Delivery, ProtocolVersion};
 use sluice_storage::Batch;
 
 pub use ack_batch::AckBatch;
+pub use backlog_memory::BacklogMemory;
 pub use client_acks::{ClientAck, WrongAck};
 pub use config::DeliveryConfig;
 pub use delayed::DelayedMemory;

@@ -377,7 +377,7 @@ impl Outbox {
         let can_send = !state.closing
             && state.watermark.is_writable()
             && state.delayed_count() == 0
-            && !state.unacked_group_messages.is_full();
+            && !state.unacked_group_messages.is_full(&state.backlog);
         if can_send { state.credit.left() } else { 0 }
     }
 

@@ -59,7 +59,10 @@ impl WriteState {
                 let (slices, count) = out.slices();
                 socket.try_write(&slices[..count])
             };
-            let Ok(written @ 1..) = written else { break };
+            let Ok(written @ 1..) = written else {
+                self.socket_is_full = true;
+                break;
+            };
             should_wake |= self.advance_output(written);
         }
         should_wake

@@ -35,6 +35,7 @@ pub(super) fn config() -> Arc<DeliveryConfig> {
         delayed_messages: 10,
         delayed_bytes: 1 << 20,
         delayed_memory: DelayedMemory::new(1 << 20),
+        backlog_memory: crate::BacklogMemory::new(usize::MAX),
         delayed_ttl: Duration::from_secs(600),
         topic_alias_max: 0,
         topic_alias_min_bytes: 50,
@@ -59,7 +60,12 @@ pub(super) fn batch(count: usize, qos: QoS, retain: bool) -> Arc<Batch> {
     batch_with_payload(count, qos, retain, PAYLOAD_BYTES)
 }
 
-fn batch_with_payload(count: usize, qos: QoS, retain: bool, payload_bytes: usize) -> Arc<Batch> {
+pub(super) fn batch_with_payload(
+    count: usize,
+    qos: QoS,
+    retain: bool,
+    payload_bytes: usize,
+) -> Arc<Batch> {
     let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 1 };
     let mut builder = BatchBuilder::new(Arc::new(publisher), sluice_telemetry::clock::wall_ms());
     for number in 0..count {

@@ -8,6 +8,7 @@ use sluice_mqtt::{PacketId, QoS};
 use sluice_storage::{Batch, DecisionKey, MessageRef};
 
 use super::Outgoing;
+use super::backlog_memory::BacklogShare;
 
 /// Once a connection's unacknowledged messages have this size, further QoS 1 and 2 messages of
 /// shared groups wait as if the client had no credit. The last message may exceed the limit, so a
@@ -54,8 +55,12 @@ impl UnackedGroupMessages {
         unacked.bytes += held_bytes(copy.batch, copy.index);
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.0.as_ref().is_some_and(|unacked| unacked.bytes >= MAX_BYTES)
+    pub(super) fn bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, |unacked| unacked.bytes)
+    }
+
+    pub(super) fn is_full(&self, backlog: &BacklogShare) -> bool {
+        self.bytes() >= MAX_BYTES || backlog.is_too_large(self.bytes())
     }
 
     pub(super) fn acknowledged(&mut self, id: PacketId) {
@@ -82,9 +87,14 @@ pub(super) fn held_bytes(batch: &Batch, index: usize) -> usize {
     batch.message_bytes(index) + batch.publisher().client_id.as_str().len()
 }
 
-/// Returns a reference that can be held for a long time. A reference keeps its whole batch in
-/// memory, so a message that is only a small part of its batch is copied.
+/// Whether a reference to this message keeps much more memory alive than the budgets count for it.
+/// A reference keeps its whole batch in memory.
+pub(super) fn pins_other_messages(batch: &Batch, index: usize) -> bool {
+    batch.len() > 1 && batch.body().len() > held_bytes(batch, index) * 3 / 2
+}
+
+/// Returns a reference that can be held for a long time. Copies the message if necessary.
 pub(super) fn message_ref(batch: &Arc<Batch>, index: usize) -> MessageRef {
     let message = MessageRef::new(Arc::clone(batch), index);
-    if batch.is_much_larger_than(batch.message_bytes(index)) { message.detached() } else { message }
+    if pins_other_messages(batch, index) { message.detached() } else { message }
 }

@@ -45,6 +45,13 @@ impl Watermark {
         Crossing::None
     }
 
+    /// Makes the connection non-writable below the high-water mark. Some bytes must be buffered,
+    /// because only [`Self::remove`] makes it writable again.
+    #[must_use]
+    pub(super) fn stop_early(&mut self) -> Crossing {
+        if std::mem::take(&mut self.writable) { Crossing::High } else { Crossing::None }
+    }
+
     #[must_use]
     pub(super) fn remove(&mut self, bytes: usize) -> Crossing {
         self.buffered = self.buffered.saturating_sub(bytes);

@@ -14,6 +14,7 @@ use sluice_telemetry::metrics;
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::backlog_memory::UNIT_BYTES;
 use super::out_buffer::OutBuffer;
 use super::queue_delivery::WriterAction;
 use super::{Outbox, OutboxOwner};
@@ -83,10 +84,19 @@ async fn run(outbox: &Arc<Outbox>, io: &mut (impl AsyncWrite + Unpin)) -> io::Re
             }
             WriterAction::ReadQueue { queue, incarnation, after_seq, max_messages } => {
                 let queues = outbox.queues();
+                let is_memory_short = outbox.state.lock().backlog.budget_is_exhausted();
+                let max_bytes = if is_memory_short { UNIT_BYTES } else { QUEUE_PAGE_BYTES };
                 reading = Some(Box::pin(async move {
                     let started = Instant::now();
-                    let page =
-                        read_queue(&*queues, &queue, incarnation, after_seq, max_messages).await;
+                    let page = read_queue(
+                        &*queues,
+                        &queue,
+                        incarnation,
+                        after_seq,
+                        max_messages,
+                        max_bytes,
+                    )
+                    .await;
                     metrics::QUEUE_PAGE_READ_TIME.observe(started.elapsed());
                     if let Err(error) = &page {
                         delay_retry(&queue, error).await;
@@ -144,8 +154,9 @@ async fn read_queue(
     incarnation: u64,
     after_seq: u64,
     max_messages: usize,
+    max_bytes: usize,
 ) -> Result<Page, StorageError> {
-    let page = queues.read(queue, incarnation, after_seq, max_messages, QUEUE_PAGE_BYTES).await?;
+    let page = queues.read(queue, incarnation, after_seq, max_messages, max_bytes).await?;
     let with_pubrec = page.messages.iter().filter(|message| message.has_pubrec);
     let seqs: Vec<u64> = with_pubrec.map(|message| message.seq).collect();
     if !seqs.is_empty() {
@@ -197,7 +208,11 @@ async fn write_all(
                 return Pin::new(&mut *io).poll_flush(cx).map_ok(|()| 0);
             }
             let (slices, count) = buffer.slices();
-            Pin::new(&mut *io).poll_write_vectored(cx, &slices[..count])
+            let polled = Pin::new(&mut *io).poll_write_vectored(cx, &slices[..count]);
+            if polled.is_pending() {
+                outbox.state.lock().socket_is_full = true;
+            }
+            polled
         });
         let written = if outbox.is_closing() {
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + CLOSE_TIMEOUT);

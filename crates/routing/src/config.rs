@@ -15,6 +15,9 @@ pub struct Config {
     pub shared_skip_non_writable_apps: bool,
     /// How a shared group distributes messages among its members, unless it has its own policy.
     pub shared_policy: Policy,
+    /// Lowers the limit on the unacknowledged messages of shared groups that each commit stores. A
+    /// commit is copied several times on its way to disk, which a small machine has no room for.
+    pub shared_unacknowledged_bytes: usize,
     /// How often expired retained messages are removed.
     pub retained_expiry_period: Duration,
     /// Maximum number of retained messages, in total and per publisher. At either limit, a message

@@ -109,6 +109,7 @@ pub(super) fn delivery_config() -> delivery::DeliveryConfig {
         delayed_messages: 0,
         delayed_bytes: 1 << 20,
         delayed_memory: delivery::DelayedMemory::new(1 << 20),
+        backlog_memory: delivery::BacklogMemory::new(usize::MAX),
         delayed_ttl: Duration::ZERO,
         topic_alias_max: 0,
         topic_alias_min_bytes: 0,

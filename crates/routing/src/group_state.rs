@@ -40,3 +40,10 @@ pub struct GroupState {
     /// new groups. See [`GroupReservation`](super::GroupReservation).
     pub(super) reserved_filter_bytes: AtomicUsize,
 }
+
+impl GroupState {
+    /// See [`Config::shared_unacknowledged_bytes`](crate::Config::shared_unacknowledged_bytes).
+    pub fn limit_unacknowledged(&self, bytes: usize) {
+        self.unacknowledged_without_queue.lower_limit(bytes);
+    }
+}

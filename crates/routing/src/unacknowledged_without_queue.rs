@@ -16,8 +16,6 @@ use sluice_storage::{Batch, Committed, DecisionKey, MessageRef, StorageError};
 
 use super::decisions::Decisions;
 
-/// The maximum total size of the messages in the stored state, not counting those restored from the
-/// previous run. Messages beyond this limit are lost in a crash.
 const MAX_STORED_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Default)]
@@ -30,9 +28,16 @@ struct Inner {
     outboxes: BTreeMap<u64, Weak<Outbox>>,
     /// Messages restored from the previous run, held until they are back in their groups.
     recovered: Vec<ReturnedMessage>,
+    /// The maximum total size of the messages in the stored state, not counting those restored from
+    /// the previous run. Messages beyond this limit are lost in a crash. `None`: the default.
+    max_stored_bytes: Option<usize>,
 }
 
 impl UnacknowledgedWithoutQueue {
+    pub(super) fn lower_limit(&self, bytes: usize) {
+        self.0.lock().max_stored_bytes = Some(bytes.min(MAX_STORED_BYTES));
+    }
+
     /// Starts tracking a member's connection. Call this every time before the member gets messages,
     /// because [`Self::encode`] stops tracking members that have no unacknowledged messages.
     pub(super) fn add_member(&self, incarnation: u64, outbox: &Arc<Outbox>) {
@@ -45,13 +50,13 @@ impl UnacknowledgedWithoutQueue {
         !self.0.lock().outboxes.is_empty()
     }
 
-    /// Encodes the unacknowledged messages, up to [`MAX_STORED_BYTES`]. Each comes with its
+    /// Encodes the unacknowledged messages, up to the size limit. Each comes with its
     /// *source*, which identifies its group and its position in the log. Stops tracking connections
     /// that have no such messages.
     pub(super) fn encode(&self, decisions: &Decisions) -> Vec<(DecisionKey, Bytes)> {
         let mut inner = self.0.lock();
         let mut messages = inner.recovered.clone();
-        let mut byte_budget = MAX_STORED_BYTES;
+        let mut byte_budget = inner.max_stored_bytes.unwrap_or(MAX_STORED_BYTES);
         inner.outboxes.retain(|_, outbox| {
             let Some(outbox) = outbox.upgrade() else { return false };
             let found = outbox.group_messages(&mut byte_budget);

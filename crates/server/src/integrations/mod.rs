@@ -339,7 +339,9 @@ impl Integrations {
         status.clear_receive_failure();
         status.set_state(IntegrationState::Running);
         let queues = Arc::clone(self.sessions.queues());
-        let worker = Worker::new(sender, settings.clone(), queues, queue.clone(), position);
+        let max_bytes = self.sessions.integration_buffer_bytes();
+        let worker =
+            Worker::new(sender, settings.clone(), queues, queue.clone(), position, max_bytes);
         tokio::select! {
             failed = self.retention_loop(&queue, &settings, status, LagSource::Worker) => failed,
             ended = worker.run() => Ok(ended?),

@@ -32,11 +32,9 @@ use crate::session::IntegrationQueue;
 /// Limits how far the worker reads ahead of the integration's position: this many full batches,
 /// multiplied by the number of send queues. A single send queue may use the whole limit.
 const BATCHES_PER_SEND_QUEUE: usize = 2;
-/// The byte limit for messages that were read ahead of the position, across all send queues. It can
-/// be exceeded by one *page*, which is the result of one read from the durable queue.
-const MAX_PENDING_BYTES: usize = 32 << 20;
 const PAGE_MESSAGES: usize = 1000;
-const PAGE_BYTES: usize = 4 << 20;
+/// How many pages fit into [`Worker::max_pending_bytes`].
+const PENDING_PAGES: usize = 8;
 /// The pause before an empty queue is read again. It doubles up to the maximum.
 const POLL_MIN: Duration = Duration::from_millis(2);
 const POLL_MAX: Duration = Duration::from_millis(50);
@@ -68,6 +66,9 @@ pub(super) struct Worker {
     send_queues: Vec<SendQueue>,
     hasher: ahash::RandomState,
     pending: PendingMessages,
+    /// The byte limit for messages that were read ahead of the position, across all send queues. It
+    /// can be exceeded by one *page*, which is the result of one read from the durable queue.
+    max_pending_bytes: usize,
     /// The requests in progress. Each returns the index of its send queue, and its result.
     requests: JoinSet<(usize, SendResult)>,
     /// Set if the next message is damaged. The worker fails once the earlier ones are completed.
@@ -187,6 +188,7 @@ impl Worker {
         queues: Arc<dyn DurableQueues>,
         queue: IntegrationQueue,
         position: u64,
+        max_pending_bytes: usize,
     ) -> Self {
         let now = Instant::now();
         let send_queue = |_| SendQueue {
@@ -214,6 +216,7 @@ impl Worker {
             pending,
             requests,
             damage: None,
+            max_pending_bytes,
         }
     }
 
@@ -261,14 +264,15 @@ impl Worker {
         let max = self.send_queues.len() * self.settings.batch_messages * BATCHES_PER_SEND_QUEUE;
         self.damage.is_none()
             && self.pending.messages.len() < max
-            && self.pending.bytes < MAX_PENDING_BYTES
+            && self.pending.bytes < self.max_pending_bytes
     }
 
     /// Reads the next messages of the durable queue. Returns how many were read.
     async fn read(&mut self) -> Result<usize, StorageError> {
         let IntegrationQueue { key, incarnation, .. } = &self.queue;
         let after = self.pending.last_read_seq;
-        let page = self.queues.read(key, *incarnation, after, PAGE_MESSAGES, PAGE_BYTES).await;
+        let page_bytes = self.max_pending_bytes / PENDING_PAGES;
+        let page = self.queues.read(key, *incarnation, after, PAGE_MESSAGES, page_bytes).await;
         if let Err(damage @ StorageError::Damaged(_)) = page {
             self.damage = Some(damage);
             return Ok(0);
@@ -324,7 +328,7 @@ impl Worker {
         for (index, send_queue) in self.send_queues.iter_mut().enumerate() {
             let is_full = send_queue.waiting.len() >= self.settings.batch_messages
                 || send_queue.waiting_bytes >= self.settings.batch_bytes
-                || self.pending.bytes >= MAX_PENDING_BYTES;
+                || self.pending.bytes >= self.max_pending_bytes;
             let now = Instant::now();
             let is_due = (is_full || now >= send_queue.due) && now >= send_queue.retry_at;
             if send_queue.is_sending || send_queue.waiting.is_empty() || !is_due {
@@ -560,7 +564,8 @@ mod tests {
         let queue = IntegrationQueue { key, incarnation: 1, state, publisher };
         let settings = IntegrationSettings::read("HTTP", &json!({ "topicFilters": ["a/#"] }))
             .expect("valid settings");
-        let mut worker = Worker::new(rejecting_sender(storage), settings, queues, queue, 1);
+        let mut worker =
+            Worker::new(rejecting_sender(storage), settings, queues, queue, 1, 32 << 20);
         assert_eq!(worker.read().await.expect("the queue can be read"), count as usize);
         worker
     }

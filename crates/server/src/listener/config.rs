@@ -20,6 +20,8 @@ pub struct ListenerConfig {
     pub so_receive_buffer_bytes: Option<usize>,
     /// SO_SNDBUF (OUT-1). `None` keeps the default of the operating system.
     pub so_send_buffer_bytes: Option<usize>,
+    /// TCP_NOTSENT_LOWAT: limits the data in a socket's send buffer that is not on its way yet.
+    pub max_unsent_bytes: Option<u32>,
     /// Whether the log thread uses io_uring, if available, for socket I/O (see `hibernation`).
     pub io_uring: bool,
     /// Maximum number of connections to all listeners. Further clients wait in the listen backlog.
@@ -145,6 +147,7 @@ mod tests {
                 unix: None,
                 so_receive_buffer_bytes: None,
                 so_send_buffer_bytes: None,
+                max_unsent_bytes: None,
                 io_uring: true,
                 max_connections: None,
                 max_connections_per_address: None,

@@ -28,6 +28,8 @@ pub struct Config {
     /// limit is reached, connections are read in turn. Buffers for large packets have a separate
     /// budget of this size.
     pub inbound_budget_bytes: usize,
+    /// How many bytes of messages an integration may read ahead from its queue.
+    pub integration_buffer_bytes: usize,
     /// A publisher is disconnected if the log has not confirmed one of its appends within this time
     /// (IN-7). In a cluster, the time that this node needs to read a stored append back from the
     /// log does not count. The timeout also limits other waits for the log, such as those of

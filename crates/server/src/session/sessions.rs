@@ -132,6 +132,10 @@ impl Sessions {
         readiness::problem(delay, &self.context.rejections)
     }
 
+    pub(crate) fn integration_buffer_bytes(&self) -> usize {
+        self.context.config.integration_buffer_bytes
+    }
+
     /// The event history and audit log of all nodes.
     pub fn history(&self) -> &Arc<History> {
         &self.context.history

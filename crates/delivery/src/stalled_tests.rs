@@ -1,0 +1,96 @@
+//! Clients that stop reading share a limited amount of memory, and leave some to the others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_limits::quota::TokenReservation;
+use sluice_mqtt::{Delivery, QoS};
+
+use super::tests::{batch_with_payload, config, settings};
+use super::write_state::WriteState;
+use super::{BacklogMemory, DelayedMemory, DeliveryConfig, Outgoing, SendLimits};
+
+const MIB: usize = 1 << 20;
+const PAYLOAD_BYTES: usize = 10_000;
+
+fn small_machine() -> DeliveryConfig {
+    DeliveryConfig {
+        write_buffer_high_bytes: MIB,
+        write_buffer_low_bytes: MIB / 2,
+        delayed_messages: 10_000,
+        delayed_bytes: 16 * MIB,
+        delayed_memory: DelayedMemory::with_headroom(4 * MIB, 2 * MIB),
+        backlog_memory: BacklogMemory::new(2 * MIB),
+        ..Arc::unwrap_or_clone(config())
+    }
+}
+
+fn offer(state: &mut WriteState, config: &DeliveryConfig, qos: QoS, count: usize) {
+    let copy = Outgoing {
+        batch: &batch_with_payload(1, qos, false, PAYLOAD_BYTES),
+        index: 0,
+        delivery: Delivery { qos, retain: false },
+        subscription_ids: &[],
+        quota_charged: false,
+        group: None,
+    };
+    let mut tokens = TokenReservation::UNLIMITED;
+    for _ in 0..count {
+        state.offer(&copy, config, &mut SendLimits { subscriber: None, tokens: &mut tokens });
+        state.update_metrics();
+    }
+}
+
+fn stalled_clients(config: &DeliveryConfig, count: usize) -> Vec<WriteState> {
+    let stalled = |_| {
+        let mut state = WriteState::new(settings(u16::MAX), config);
+        state.socket_is_full = true;
+        offer(&mut state, config, QoS::AtLeastOnce, 200);
+        state
+    };
+    (0..count).map(stalled).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_clients_share_a_budget_that_does_not_limit_a_reading_client() {
+    let config = small_machine();
+    let stalled = stalled_clients(&config, 40);
+    let held =
+        |state: &WriteState| state.watermark.buffered() + state.delayed_count() * PAYLOAD_BYTES;
+    let bytes: usize = stalled.iter().map(held).sum();
+    // The two budgets, and 64 KiB and one message for each client.
+    assert!(bytes < 6 * MIB + 40 * 80_000, "{bytes} bytes");
+
+    let mut reading = WriteState::new(settings(u16::MAX), &config);
+    offer(&mut reading, &config, QoS::AtMostOnce, 90);
+    assert!(reading.watermark.is_writable() && held(&reading) > 90 * PAYLOAD_BYTES);
+    assert!(reading.backlog.budget_is_exhausted());
+    drop(stalled);
+    assert!(!reading.backlog.budget_is_exhausted());
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_clients_leave_room_for_a_burst_to_another_client() {
+    let config = small_machine();
+    let mut stalled = stalled_clients(&config, 10);
+    // The first clients hold the whole budget. The others get a part of it in the first round.
+    for _ in 0..2 {
+        tokio::time::advance(Duration::from_secs(1)).await;
+        stalled.iter_mut().for_each(|state| offer(state, &config, QoS::AtLeastOnce, 10));
+    }
+    let mut healthy = WriteState::new(settings(1), &config);
+    offer(&mut healthy, &config, QoS::AtLeastOnce, 181);
+    assert_eq!(healthy.delayed_count(), 180);
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_stall_together_never_take_the_whole_budget() {
+    let config = small_machine();
+    let mut stalled: Vec<_> = (0..20).map(|_| WriteState::new(settings(1), &config)).collect();
+    for _ in 0..100 {
+        stalled.iter_mut().for_each(|state| offer(state, &config, QoS::AtLeastOnce, 1));
+    }
+    let mut healthy = WriteState::new(settings(1), &config);
+    offer(&mut healthy, &config, QoS::AtLeastOnce, 181);
+    assert_eq!(healthy.delayed_count(), 180);
+}
