@@ -15,6 +15,7 @@ use sluice_storage::{StorageError, Table};
 use sluice_storage_io::{Database, Rows, Space, Visit, Write, WriteBatch};
 use tokio::time::Instant;
 
+use super::fjall_journal::{self, Journal};
 use super::{long_keys, torn_journal};
 
 /// The maximum number of files that the state database keeps open.
@@ -80,6 +81,7 @@ enum DatabaseState {
 struct OpenDatabase {
     database: fjall::Database,
     keyspaces: BTreeMap<Space, Keyspace>,
+    journal: Journal,
     /// Bytes written since the last request to flush all memtables.
     unflushed: AtomicU64,
 }
@@ -178,6 +180,7 @@ impl OpenDatabase {
     fn new(path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
         let storage_error = |error: fjall::Error| storage_error(path, &error);
         torn_journal::truncate(path).map_err(|error| storage_error(error.into()))?;
+        let journal = Journal::find(path);
         // Use one worker: with several, one of them spins in a busy loop while another compacts.
         let builder = fjall::Database::builder(path)
             .cache_size(cache_bytes)
@@ -202,7 +205,7 @@ impl OpenDatabase {
             .map_err(|error| storage_error(error.into()))?;
         // Start `unflushed` at `FLUSH_BYTES`, so that the first write also flushes what fjall has
         // recovered from its journals.
-        Ok(Self { database, keyspaces, unflushed: AtomicU64::new(FLUSH_BYTES) })
+        Ok(Self { database, keyspaces, journal, unflushed: AtomicU64::new(FLUSH_BYTES) })
     }
 
     /// Requests that all memtables are written to disk. fjall does this in the background.
@@ -339,6 +342,32 @@ impl Database for FjallDatabase {
 
     fn bytes(&self, space: Space) -> u64 {
         self.with_open(|open| Ok(open.space(space).disk_space())).unwrap_or(0)
+    }
+
+    fn trim_journal(&self, max_bytes: u64) -> Result<(), StorageError> {
+        self.write(|open| {
+            if !open.journal.should_trim(&open.database, max_bytes) {
+                return Ok(());
+            }
+            // The lock also keeps `commit` from writing to the journal.
+            let mut unsynced = self.unsynced.lock();
+            open.database.persist(PersistMode::SyncAll)?;
+            *unsynced = None;
+            open.unflushed.store(0, Ordering::Relaxed);
+            open.journal.trim(&open.database, open.keyspaces.values().rev())
+        })
+    }
+
+    fn compact(&self, space: Space) -> Result<(), StorageError> {
+        // A compaction can drop the newest change if that is a deletion. Unless the change is known
+        // to be synced, `reopen_if_failed` would regard it as lost.
+        self.sync()?;
+        self.write(|open| {
+            fjall_journal::flush(&open.database, open.keyspaces.values().rev())?;
+            // As in `delete_below`, the next flush frees the old files.
+            open.unflushed.store(FLUSH_BYTES, Ordering::Relaxed);
+            open.space(space).major_compact()
+        })
     }
 
     fn reopen_if_failed(&self) -> Result<(), StorageError> {

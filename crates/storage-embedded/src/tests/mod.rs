@@ -13,3 +13,4 @@ mod limits;
 mod long_keys;
 mod random_checkpoints;
 mod relocated;
+mod small_disk;

@@ -18,7 +18,9 @@ mod next_segment;
 mod read_errors;
 mod real_disk;
 mod recover;
+mod reserve;
 mod segment_reader;
+mod segment_size;
 mod segments;
 mod sequential_read;
 mod staging;
@@ -40,6 +42,7 @@ use sluice_storage::{AppendCallback, AppendSource, Durability, StorageError};
 use sluice_storage_io::{Disk, DiskFile};
 
 use self::group_commit::GroupCommit;
+use self::reserve::Reserve;
 use self::segments::Segments;
 use self::writer::{AppendReply, Submission, Writer};
 use self::writer_loop::{SharedWriterLoop, SubmissionQueue, WriterLoop};
@@ -74,6 +77,7 @@ impl fmt::Debug for Wal {
 struct Inner {
     queue: Arc<SubmissionQueue>,
     segments: Arc<Segments>,
+    reserve: Arc<Reserve>,
     problem: Arc<Mutex<Option<String>>>,
     damage: Vec<SegmentDamage>,
     lost_tails: Vec<Range<u64>>,
@@ -99,7 +103,9 @@ impl Wal {
         replay_from: u64,
         replay: ReplayCallback<'_>,
     ) -> Result<Wal, StorageError> {
-        let recovered = recover::recover(&disk, &config, replay_from, replay)?;
+        let segment_bytes = segment_size::first(config.segment_bytes);
+        let at_start = WalConfig { segment_bytes, ..config };
+        let recovered = recover::recover(&disk, &at_start, replay_from, replay)?;
         let problem = Arc::new(Mutex::new(None));
         let segments = recovered.segments;
         let retry_after = config.retry_after;
@@ -116,6 +122,7 @@ impl Wal {
         );
         let inner = Inner {
             queue: Arc::default(),
+            reserve: writer.reserve(),
             segments,
             problem,
             damage: recovered.damage,
@@ -251,6 +258,10 @@ impl Wal {
     /// replay from a lower offset. Blocks.
     pub fn remove_before(&self, offset: u64) -> Result<(), StorageError> {
         self.inner.segments.remove_before(offset)
+    }
+
+    pub(crate) fn reserve(&self) -> &Reserve {
+        &self.inner.reserve
     }
 
     /// Why the log cannot write, or `None` if it can.
