@@ -22,6 +22,8 @@ use crate::config::{Config, EngineKind};
 
 /// The typical size of a history or audit log event on disk.
 const EVENT_BYTES: u64 = 250;
+/// The history and the audit log may each use the size of the volume divided by this.
+const EVENTS_VOLUME_DIVISOR: u64 = 32;
 
 // The reserved file descriptors must cover the embedded engine's database (fjall), HTTP
 // connections, and all other uses: the log, the listeners, the runtime and connections to an
@@ -131,8 +133,10 @@ impl StorageEngine {
         match self {
             StorageEngine::Embedded(_) => {
                 let folder = &config.storage.embedded.path;
+                let volume_bytes = config.storage.embedded.volume_bytes.unwrap_or(u64::MAX);
                 let open = |name| -> Arc<dyn EventLog> {
-                    let max_bytes = max_events as u64 * EVENT_BYTES;
+                    let max_bytes =
+                        (max_events as u64 * EVENT_BYTES).min(volume_bytes / EVENTS_VOLUME_DIVISOR);
                     Arc::new(EventFiles::new(folder, name, max_bytes))
                 };
                 history::EventLogs { clients: open("clients"), changes: open("administration") }
@@ -192,8 +196,17 @@ async fn open_embedded(config: &Config) -> Result<(StorageEngine, Stores), BoxEr
             "acknowledged messages can be lost in a power failure (storage.embedded.sync=never)"
         );
     }
-    let path = embedded.path.clone();
-    let (embedded, stores) = blocking(move || Embedded::open(&path, settings)).await?;
+    if let Some(bytes) = config.service.memory_bytes {
+        settings.fit_memory(bytes);
+    }
+    let embedded = embedded.clone();
+    let open = move || {
+        if let Some(bytes) = embedded.usable_bytes() {
+            settings.fit_disk(bytes);
+        }
+        Embedded::open(&embedded.path, settings)
+    };
+    let (embedded, stores) = blocking(open).await?;
     Ok((StorageEngine::Embedded(embedded), stores))
 }
 

@@ -35,13 +35,12 @@ use super::records::{
     queue_record, read_queue,
 };
 use super::retention::RetentionProgress;
+use super::settings::EmbeddedSettings;
 use super::tables::{ROUTING_TABLES, Tables};
 use super::wal::Wal;
 
 /// The approximate size of one batch of database writes, and of one block of a backup.
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// If unsaved rows exceed this size in bytes, the next checkpoint starts early.
-pub(super) const EARLY_CHECKPOINT_BYTES: u64 = 32 << 20;
 
 /// An expiry scan stops once it has read this many entries from a full queue (they need 32 MB of
 /// memory), or has removed this many from all APPLICATION queues together.
@@ -135,10 +134,6 @@ impl CheckpointTrigger {
     }
 }
 
-/// The database is synced early after this many bytes of log, because a segment file can be reused
-/// only after such a sync. The extra sync is cheaper than zero-filling new segment files.
-const SYNC_BYTES: u64 = 128 << 20;
-
 #[derive(Debug)]
 pub(super) struct Checkpointer {
     pub(super) database: Arc<dyn Database>,
@@ -201,6 +196,10 @@ struct WrittenQueue {
 }
 
 impl Checkpointer {
+    pub(super) fn settings(&self) -> &EmbeddedSettings {
+        &self.consumer_buffer.settings
+    }
+
     /// Writes one checkpoint. Sets `problem` if it fails, and clears it if it succeeds.
     pub(super) fn write(&self, kind: CheckpointKind) -> Result<(), StorageError> {
         let started = Instant::now();
@@ -268,7 +267,9 @@ impl Checkpointer {
             || previous.state != *state
             || previous.clean != is_final;
         let routing_rows = self.tables.start_flush(ROUTING_TABLES.into_iter());
-        if has_changed || !routing_rows.is_empty() {
+        // The database frees files only after a write, so write the record even if it is unchanged.
+        let needs_space = self.wal.reserve().is_reached();
+        if has_changed || needs_space || !routing_rows.is_empty() {
             let state = state.to_vec();
             let record = Checkpoint { log, applied, committed, state, clean: is_final };
             let mut changes = WriteBatch::default();
@@ -287,7 +288,8 @@ impl Checkpointer {
             progress.unsynced = true;
         }
         let is_sync_due = progress.synced.elapsed() >= self.sync_every
-            || applied.saturating_sub(progress.synced_to) >= SYNC_BYTES;
+            || self.settings().is_sync_due(progress.synced_to, applied)
+            || needs_space;
         let must_sync = is_final || (progress.unsynced && is_sync_due);
         if must_sync {
             self.database.sync()?;
@@ -296,7 +298,8 @@ impl Checkpointer {
             progress.unsynced = false;
             progress.retention.checkpointed_below = applied.min(committed);
         }
-        self.remove_segments(&mut progress.retention, must_sync)
+        self.remove_segments(&mut progress.retention, must_sync)?;
+        self.shrink_database(&mut progress.retention)
     }
 
     /// Writes the changed rows of all tables except [`ROUTING_TABLES`].
