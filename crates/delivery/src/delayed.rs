@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use sluice_mqtt::Delivery;
 use sluice_storage::MessageRef;
@@ -16,17 +17,34 @@ use super::config::DeliveryConfig;
 use super::unacked_group_messages::{GroupCopy, ReturnedMessage, held_bytes, message_ref};
 use super::write_state::WriteState;
 
+/// A connection is *stalled* if none of its delayed messages could be sent for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+
 /// A memory budget for delayed messages, shared by all connections of a node. A connection's
 /// buffered and delayed bytes are added up, and only the excess over the high-water mark counts.
 #[derive(Clone, Debug)]
 pub struct DelayedMemory {
     max: usize,
+    /// The part of `max` that stalled connections must leave to the others.
+    headroom: usize,
     used: Arc<AtomicUsize>,
 }
 
 impl DelayedMemory {
     pub fn new(max: usize) -> Self {
-        Self { max, used: Arc::default() }
+        Self::with_headroom(max, 0)
+    }
+
+    pub fn with_headroom(max: usize, headroom: usize) -> Self {
+        Self { max, headroom, used: Arc::default() }
+    }
+
+    fn used(&self) -> usize {
+        self.used.load(Ordering::Acquire)
+    }
+
+    fn headroom_is_used(&self) -> bool {
+        self.headroom > 0 && self.used() + self.headroom > self.max
     }
 
     /// Returns `None` if the memory is used up, unless `bytes` is 0. The last reservation may
@@ -36,14 +54,14 @@ impl DelayedMemory {
             let add = |used| (used < self.max).then_some(used + bytes);
             self.used.fetch_update(Ordering::AcqRel, Ordering::Acquire, add).ok()?;
         }
-        Some(ReservedMemory { bytes, memory: self.clone() })
+        Some(ReservedMemory { bytes, used: Arc::clone(&self.used) })
     }
 }
 
-/// Lets [`DeliveryConfig`] derive `PartialEq`. Compares only the configured maximum.
+/// Lets [`DeliveryConfig`] derive `PartialEq`. Compares only the configured sizes.
 impl PartialEq for DelayedMemory {
     fn eq(&self, other: &Self) -> bool {
-        self.max == other.max
+        (self.max, self.headroom) == (other.max, other.headroom)
     }
 }
 
@@ -53,12 +71,12 @@ impl Eq for DelayedMemory {}
 #[derive(Debug)]
 struct ReservedMemory {
     bytes: usize,
-    memory: DelayedMemory,
+    used: Arc<AtomicUsize>,
 }
 
 impl Drop for ReservedMemory {
     fn drop(&mut self) {
-        self.memory.used.fetch_sub(self.bytes, Ordering::AcqRel);
+        self.used.fetch_sub(self.bytes, Ordering::AcqRel);
     }
 }
 
@@ -70,7 +88,7 @@ struct DelayedMessage {
     delayed_at: Instant,
     bytes: usize,
     group: Option<GroupCopy>,
-    _memory: ReservedMemory,
+    memory: ReservedMemory,
 }
 
 /// The delayed messages of one connection, oldest first. [`DeliveryConfig`] limits their number
@@ -79,6 +97,12 @@ struct DelayedMessage {
 pub(super) struct DelayedMessages {
     messages: VecDeque<DelayedMessage>,
     bytes: usize,
+    /// The part of `bytes` that is reserved in [`DelayedMemory`].
+    reserved_bytes: usize,
+    /// When the oldest message was last removed, or else when the first one was added.
+    advanced_at: Option<Instant>,
+    /// How much of [`DelayedMemory`] the other connections used at that time.
+    others_used: usize,
 }
 
 /// The estimated memory that a delayed message uses in addition to its topic, properties and
@@ -95,6 +119,10 @@ pub(super) struct DelayPermit {
 impl DelayedMessages {
     fn push(&mut self, copy: &Outgoing<'_>, permit: DelayPermit) {
         self.bytes += permit.bytes;
+        self.reserved_bytes += permit.memory.bytes;
+        if self.messages.is_empty() {
+            self.note_advance(&permit.memory);
+        }
         self.messages.push_back(DelayedMessage {
             message: message_ref(copy.batch, copy.index),
             delivery: copy.delivery,
@@ -102,14 +130,51 @@ impl DelayedMessages {
             delayed_at: Instant::now(),
             bytes: permit.bytes,
             group: copy.group,
-            _memory: permit.memory,
+            memory: permit.memory,
         });
     }
 
     fn pop(&mut self) -> Option<DelayedMessage> {
         let next = self.messages.pop_front()?;
-        self.bytes -= next.bytes;
+        self.note_advance(&next.memory);
+        self.subtract(&next);
         Some(next)
+    }
+
+    /// Removes the newest message if it uses [`DelayedMemory`], unless it is from a group's backlog.
+    /// The oldest message always stays, because sending it is what ends the stall.
+    fn pop_newest_reserved(&mut self) -> Option<DelayedMessage> {
+        self.messages.iter().skip(1).next_back().filter(|newest| {
+            newest.memory.bytes > 0 && !newest.group.is_some_and(|group| group.from_backlog)
+        })?;
+        let newest = self.messages.pop_back()?;
+        self.subtract(&newest);
+        Some(newest)
+    }
+
+    fn subtract(&mut self, removed: &DelayedMessage) {
+        self.bytes -= removed.bytes;
+        self.reserved_bytes -= removed.memory.bytes;
+    }
+
+    pub(super) fn unreserved_bytes(&self) -> usize {
+        self.bytes - self.reserved_bytes
+    }
+
+    fn note_advance(&mut self, memory: &ReservedMemory) {
+        self.advanced_at = Some(Instant::now());
+        self.others_used = memory.used.load(Ordering::Acquire).saturating_sub(self.reserved_bytes);
+    }
+
+    /// Whether this connection has stood still while others have used up much of the budget. Under
+    /// heavy traffic, that shows a stall long before [`STALLED_AFTER`].
+    fn is_falling_behind(&self, memory: &DelayedMemory) -> bool {
+        let growth = memory.used().saturating_sub(self.reserved_bytes + self.others_used);
+        growth > (memory.max - memory.headroom) / 2
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.advanced_at.is_some_and(|at| at.elapsed() >= STALLED_AFTER)
     }
 
     /// The messages that must be returned to their shared groups.
@@ -136,8 +201,9 @@ impl WriteState {
 
     pub(super) fn can_send_delayed(&self) -> bool {
         let next = self.delayed.as_ref().and_then(|delayed| delayed.messages.front());
-        next.is_some_and(|next| next.group.is_none() || !self.unacked_group_messages.is_full())
-            && !self.closing
+        next.is_some_and(|next| {
+            next.group.is_none() || !self.unacked_group_messages.is_full(&self.backlog)
+        }) && !self.closing
             && self.watermark.is_writable()
             && self.credit.left() > 0
     }
@@ -154,9 +220,32 @@ impl WriteState {
             return None;
         }
         let bytes = held_bytes(copy.batch, copy.index) + OVERHEAD_BYTES;
-        let total = self.watermark.buffered() + delayed_bytes + bytes;
-        let above_high_water_mark = total.saturating_sub(config.write_buffer_high_bytes).min(bytes);
-        Some(DelayPermit { bytes, memory: config.delayed_memory.reserve(above_high_water_mark)? })
+        let held = self.watermark.buffered() + delayed_bytes;
+        let to_reserve = if self.backlog.is_too_large(held) {
+            bytes
+        } else {
+            (held + bytes).saturating_sub(config.write_buffer_high_bytes).min(bytes)
+        };
+        let memory = &config.delayed_memory;
+        let is_slow = |own: &DelayedMessages| own.is_stalled() || own.is_falling_behind(memory);
+        if to_reserve > 0
+            && memory.headroom_is_used()
+            && self.delayed.as_deref().is_some_and(is_slow)
+        {
+            return None;
+        }
+        Some(DelayPermit { bytes, memory: memory.reserve(to_reserve)? })
+    }
+
+    /// Drops the newest delayed messages of a stalled connection until the headroom is free. A
+    /// burst can fill the whole budget before it is clear which connections are stalled.
+    pub(super) fn release_headroom(&mut self, reason: DropReason, config: &DeliveryConfig) {
+        while config.delayed_memory.headroom_is_used()
+            && let Some(stalled) = self.delayed.as_mut().filter(|delayed| delayed.is_stalled())
+            && let Some(newest) = stalled.pop_newest_reserved()
+        {
+            self.count_dropped_topic(reason, newest.message.view().topic);
+        }
     }
 
     pub(super) fn delay(&mut self, copy: &Outgoing<'_>, permit: DelayPermit) {

@@ -9,6 +9,7 @@ use sluice_telemetry::{ConnectionDrops, CountGuard, DropReason, clock, metrics};
 use tokio::time::Instant;
 
 use super::alias::{AliasLookup, Aliases};
+use super::backlog_memory::BacklogShare;
 use super::connection_metrics::ConnectionMetrics;
 use super::credit::Credit;
 use super::delayed::DelayedMessages;
@@ -17,7 +18,7 @@ use super::out_buffer::{MAX_COPIED_PAYLOAD_BYTES, OutBuffer};
 use super::packet_ids::{InFlight, PacketIds, Stage};
 use super::queue_cursor::{IDS_PER_RESERVATION, QueueCursor};
 use super::socket::DirectSocket;
-use super::unacked_group_messages::{ReturnedMessage, UnackedGroupMessages};
+use super::unacked_group_messages::{ReturnedMessage, UnackedGroupMessages, pins_other_messages};
 use super::watermark::{Crossing, Watermark};
 use super::{DeliveryConfig, OutboxSettings, Outgoing, SendLimits};
 
@@ -39,6 +40,9 @@ pub(super) struct WriteState {
     /// `None` while there is nothing to write.
     pub(super) out: Option<Box<OutBuffer>>,
     pub(super) watermark: Watermark,
+    pub(super) backlog: BacklogShare,
+    /// The socket did not accept the last write.
+    pub(super) socket_is_full: bool,
     /// While this guard exists, the metrics count the connection as non-writable.
     non_writable: Option<CountGuard>,
     pub(super) credit: Credit,
@@ -94,6 +98,8 @@ impl WriteState {
         Self {
             out: None,
             watermark: Watermark::new(high, config.write_buffer_low_bytes),
+            backlog: BacklogShare::new(&config.backlog_memory),
+            socket_is_full: false,
             non_writable: None,
             credit: Credit::new(settings.receive_maximum),
             ids: PacketIds::default(),
@@ -135,7 +141,14 @@ impl WriteState {
     }
 
     fn bytes_buffered(&mut self, bytes: usize) {
-        if self.watermark.add(bytes) == Crossing::High {
+        let mut crossing = self.watermark.add(bytes);
+        if crossing == Crossing::None
+            && self.socket_is_full
+            && self.backlog.is_too_large(self.watermark.buffered())
+        {
+            crossing = self.watermark.stop_early();
+        }
+        if crossing == Crossing::High {
             self.non_writable = Some(CountGuard::new(&metrics::NON_WRITABLE_CLIENTS));
             if let Some(cursor) = &mut self.queue {
                 cursor.pause.congested();
@@ -146,6 +159,8 @@ impl WriteState {
     /// Returns `true` if the connection has become writable again.
     pub(super) fn bytes_released(&mut self, bytes: usize) -> bool {
         let writable_again = self.watermark.remove(bytes) == Crossing::Low;
+        self.socket_is_full = false;
+        self.update_backlog();
         if writable_again {
             self.non_writable = None;
             if let Some(cursor) = &mut self.queue {
@@ -154,6 +169,11 @@ impl WriteState {
             }
         }
         writable_again
+    }
+
+    fn update_backlog(&mut self) {
+        let delayed = self.delayed.as_ref().map_or(0, |delayed| delayed.unreserved_bytes());
+        self.backlog.set(self.watermark.buffered() + delayed + self.unacked_group_messages.bytes());
     }
 
     // === pausing the queue after the connection was non-writable (DEV-3) ===
@@ -302,7 +322,7 @@ impl WriteState {
         // `has_capacity` is also false while messages are delayed, so this copy cannot overtake
         // them.
         let must_wait = (needs_ack && !self.has_capacity())
-            || (group.is_some() && self.unacked_group_messages.is_full());
+            || (group.is_some() && self.unacked_group_messages.is_full(&self.backlog));
         // Permission to delay the copy in memory. `None` if a limit on delayed messages is reached.
         let permit = if must_wait { self.delay_permit(copy, config) } else { None };
         let has_space = self.has_space_for(copy.batch, copy.index, copy.delivery.qos, config);
@@ -318,6 +338,7 @@ impl WriteState {
                 DropReason::ChannelNotWritable
             };
             self.count_dropped(reason, copy);
+            self.release_headroom(reason, config);
         } else if !limits.allow(copy) {
             self.count_dropped(DropReason::RateLimits, copy);
         } else if let Some(permit) = permit {
@@ -430,7 +451,9 @@ impl WriteState {
                 return SendOutcome::TooLarge;
             }
         }
-        let share_payload = view.payload.len() > MAX_COPIED_PAYLOAD_BYTES;
+        // A shared payload keeps its whole batch in memory until the client has read it.
+        let pins_batch = self.socket_is_full && pins_other_messages(copy.batch, copy.index);
+        let share_payload = view.payload.len() > MAX_COPIED_PAYLOAD_BYTES && !pins_batch;
         let (bytes, encoded) = self.buffer().push_with(|out| {
             let encoded = header.encode(out).is_ok();
             if encoded && !share_payload {
@@ -493,7 +516,7 @@ impl WriteState {
         self.count_dropped_topic(reason, copy.batch.view(copy.index).topic);
     }
 
-    fn count_dropped_topic(&mut self, reason: DropReason, topic: &str) {
+    pub(super) fn count_dropped_topic(&mut self, reason: DropReason, topic: &str) {
         self.drops.get_or_insert_default().count(reason, self.settings.client_id.as_str(), topic);
     }
 
@@ -510,9 +533,10 @@ impl WriteState {
         }
     }
 
-    /// Updates the metrics of sent, in-flight and delayed messages. Call this once before releasing
-    /// the lock, rather than after each change.
+    /// Updates the metrics of sent, in-flight and delayed messages, and the share of the backlog
+    /// budget. Call this once before releasing the lock, rather than after each change.
     pub(super) fn update_metrics(&mut self) {
+        self.update_backlog();
         if !self.closing {
             let delayed = self.delayed_count();
             self.metrics.update(self.ids.len(), delayed);
