@@ -89,17 +89,18 @@ storage:
     # and syncs them together, which saves CPU time and disk operations. Acknowledgements still wait
     # for the sync. 0 syncs as soon as possible. Has no effect with `sync: never`.
     group-commit-ms: "${STORAGE_EMBEDDED_GROUP_COMMIT_MS:1}"
-    # [bytes, 1048576 to 4294967296, default 67108864] Size of a segment file of the message log.
-    # Disk space is allocated and freed one segment at a time. A message larger than a segment gets
-    # a larger file.
+    # [bytes, 1048576 to 4294967296, default 67108864] Maximum size of a segment file of the message
+    # log. Disk space is allocated and freed one segment at a time. Segments start at 4 MiB and grow
+    # under heavy traffic, but stay smaller on a small disk (docs/limits.md). A message larger than
+    # a segment gets a larger file.
     segment-bytes: "${STORAGE_EMBEDDED_SEGMENT_BYTES:67108864}"
     # [ms, 10 to 600000, default 1000] Time between checkpoints, which save tables and queues. A
     # longer time means fewer writes, but slower crash recovery.
     checkpoint-interval-ms: "${STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS:1000}"
-    # [bytes, 0 to 1125899906842624, default 268435456] The health status is `DOWN` while the data
-    # folder has less free space than this. 0 disables the check, as does
-    # `management.health.diskspace.enabled: false`.
-    min-free-bytes: "${STORAGE_EMBEDDED_MIN_FREE_BYTES:268435456}"
+    # [bytes, 0 to 1125899906842624, or auto, default auto] The health status is `DOWN` while the
+    # data folder has less free space than this. 0 disables the check, as does
+    # `management.health.diskspace.enabled: false`. `auto` means 5 % of the volume, up to 256 MiB.
+    min-free-bytes: "${STORAGE_EMBEDDED_MIN_FREE_BYTES:auto}"
 
 # The log that stores all published messages.
 queue:
@@ -108,11 +109,12 @@ queue:
   # The same limit applies to storing changes to sessions and subscriptions.
   append-timeout-ms: "${QUEUE_APPEND_TIMEOUT_MS:30000}"
   dispatch-lag:
-    # [bytes, 1 to 1125899906842624, default 1073741824] Publishers are paused while the stored
+    # [bytes, 1 to 1125899906842624, or auto, default auto] Publishers are paused while the stored
     # messages awaiting routing exceed this size. The metrics, health status and log output report
-    # the pause. No message is dropped. A cluster starts to slow heavy publishers down much
-    # earlier, at 16 MiB or 32,768 messages.
-    max-bytes: "${QUEUE_DISPATCH_LAG_MAX_BYTES:1073741824}"
+    # the pause. No message is dropped. A cluster starts to slow heavy publishers down much earlier,
+    # at 16 MiB or 32,768 messages. `auto` means 1 GiB, or a quarter of a single node's volume if
+    # that is less.
+    max-bytes: "${QUEUE_DISPATCH_LAG_MAX_BYTES:auto}"
     # [s, 1 to 86400, default 5] Publishers are paused while a message has waited longer than this
     # to be routed and stored in its queues.
     max-seconds: "${QUEUE_DISPATCH_LAG_MAX_SECONDS:5}"
@@ -330,11 +332,11 @@ listener:
   # [bytes, 1024 to 1073741824, default 262144] Like `read_ahead`, but in bytes. A single larger
   # packet is always allowed.
   read_ahead_bytes: "${LISTENER_READ_AHEAD_BYTES:262144}"
-  # [bytes, 1048576 to 1099511627776, default 268435456] Like `read_ahead_bytes`, but for all
+  # [bytes, 1048576 to 1099511627776, or auto, default auto] Like `read_ahead_bytes`, but for all
   # connections together. Must not be less than `read_ahead_bytes`. At this limit, Sluice reads from
   # the connections in turn. Partially received packets above 64 KiB have a separate budget of the
-  # same size.
-  inbound_budget_bytes: "${LISTENER_INBOUND_BUDGET_BYTES:268435456}"
+  # same size. `auto` means a sixteenth of the memory, up to 256 MiB.
+  inbound_budget_bytes: "${LISTENER_INBOUND_BUDGET_BYTES:auto}"
   # [connections, 0 to 10000000, default 0] Maximum number of MQTT connections to this node. Further
   # clients wait until another connection ends. 0 means as many as the open file limit allows
   # (`ulimit -Hn`). Sluice reserves 512 files for storage and HTTP, or half of that limit if this is
@@ -677,10 +679,11 @@ mqtt:
     # [bytes, 1024 to 4294967295, default 16777216] Like `delayed-queue-max-size`, but in bytes. The
     # limit can be exceeded by one message.
     delayed-queue-max-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_MAX_BYTES:16777216}"
-    # [bytes, 0 to 1099511627776, default 268435456] Like `delayed-queue-max-bytes`, but for all
+    # [bytes, 0 to 1099511627776, or auto, default auto] Like `delayed-queue-max-bytes`, but for all
     # sessions together. For each session, only the bytes above
-    # `listener.write_buffer_high_water_mark` count.
-    delayed-queue-total-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_TOTAL_BYTES:268435456}"
+    # `listener.write_buffer_high_water_mark` count. `auto` means an eighth of the memory, up to 256
+    # MiB, and stalled clients then cannot use all of it (docs/limits.md).
+    delayed-queue-total-bytes: "${MQTT_FLOW_CONTROL_DELAYED_QUEUE_TOTAL_BYTES:auto}"
     # [messages, 1 to 65535, default 65535] Maximum number of unacknowledged messages that Sluice
     # sends to an MQTT 3.x client. MQTT 5 clients choose this limit themselves (Receive Maximum).
     mqtt3x-receive-max: "${MQTT_FLOW_CONTROL_MQTT_3X_RECEIVE_MAX:65535}"
@@ -999,9 +1002,10 @@ integrations:
 
 # The event history and audit log, which the console and the REST API show.
 history:
-  # [events, 1 to 100000000, default 200000] Maximum number of client events to keep. The same limit
-  # applies to audit log entries. 100,000 events need about 20 MB of memory on each node.
-  max-events: "${HISTORY_MAX_EVENTS:200000}"
+  # [events, 1 to 100000000, or auto, default auto] Maximum number of client events to keep. The
+  # same limit applies to audit log entries. 100,000 events need about 20 MB of memory on each node.
+  # `auto` means one per 4 KiB of memory, up to 200,000.
+  max-events: "${HISTORY_MAX_EVENTS:auto}"
   # [days, 1 to 365, default 7] How long events are kept. Older events are not shown.
   ttl-days: "${HISTORY_TTL_DAYS:7}"
 
