@@ -15,3 +15,4 @@ mod long_keys;
 mod random_checkpoints;
 mod relocated;
 mod sample_folder;
+mod small_disk;
