@@ -15,6 +15,7 @@ use sluice_storage::{FieldReader, StorageError, put_varint};
 
 use super::format::{put_difference, read_difference};
 use super::ranges::Ranges;
+use super::version_1;
 
 /// A chunk is closed when it has `max(FULL_ENTRIES, number of chunks in the queue)` entries.
 /// [`MIN_CLOSED_ENTRIES`] is raised in the same way. Chunks thus grow with the queue, so that even
@@ -26,7 +27,6 @@ const MIN_CLOSED_ENTRIES: usize = 64;
 /// A chunk of this size is closed, too: entries that contain their message can be large.
 const FULL_BYTES: usize = 64 << 10;
 
-/// Version 1 was never released.
 const CHUNK_VERSION: u8 = 2;
 
 // Each entry starts with a byte that holds its QoS and the following flags.
@@ -422,6 +422,9 @@ pub(super) fn visit_chunk(
     record: &[u8],
     visit: &mut dyn FnMut(u64, ChunkEntry) -> Result<bool, StorageError>,
 ) -> Result<bool, StorageError> {
+    if record.first() == Some(&version_1::VERSION) {
+        return visit(first, version_1::read_entry(record)?);
+    }
     let mut reader = FieldReader::open("queue chunk", record, CHUNK_VERSION)?;
     let mut seq = first;
     let mut previous = DeltaBase::new();

@@ -42,13 +42,15 @@ pub(super) fn open_record<'a>(
     FieldReader::open(record, bytes, VERSION)
 }
 
-fn read_delivery(reader: &mut FieldReader<'_>) -> Result<Delivery, StorageError> {
+pub(super) fn read_delivery(reader: &mut FieldReader<'_>) -> Result<Delivery, StorageError> {
     let byte = reader.u8()?;
     let qos = QoS::from_bits(byte & QOS_MASK).ok_or_else(|| reader.damaged("QoS 3"))?;
     Ok(Delivery { qos, retain: byte & RETAIN_FLAG != 0 })
 }
 
-fn read_subscription_ids(reader: &mut FieldReader<'_>) -> Result<Arc<[u32]>, StorageError> {
+pub(super) fn read_subscription_ids(
+    reader: &mut FieldReader<'_>,
+) -> Result<Arc<[u32]>, StorageError> {
     let count = reader.u16()?;
     (0..count).map(|_| reader.u32()).collect()
 }

@@ -138,6 +138,12 @@ impl Queue {
         }
     }
 
+    /// Called when the stored entries were converted from version 1 into these chunks.
+    pub(super) fn finish_conversion(&mut self, chunks: VecDeque<Chunk>) {
+        self.chunks = Chunks::stored(chunks, self.meta.next_seq);
+        self.meta.is_version_1 = false;
+    }
+
     /// Marks the queue as belonging to an integration. Until [`Self::set_retention_bytes`] sets the
     /// real size limit, the limit is `u64::MAX`, and nothing is removed.
     pub(super) fn for_integration(self) -> Self {

@@ -40,6 +40,8 @@ pub(super) struct QueueMeta {
     pub(super) pubrecs: BTreeSet<u64>,
     /// The size of the messages, per range of sequence numbers. Empty for DEVICE queues.
     pub(super) extents: SizeExtents,
+    /// The stored queue is not converted yet (see `version_1`).
+    pub(super) is_version_1: bool,
 }
 
 /// How an operation changes counters and metrics.

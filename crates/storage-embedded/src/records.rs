@@ -12,6 +12,7 @@ use super::format::{
 };
 use super::queue_meta::QueueMeta;
 use super::ranges::Ranges;
+use super::version_1;
 
 pub(super) const CHECKPOINT_KEY: &[u8] = b"checkpoint";
 
@@ -111,7 +112,7 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
     }
     out.put_u32_le(meta.pubrecs.len() as u32);
     meta.pubrecs.iter().for_each(|seq| out.put_u64_le(*seq));
-    // `supported_from`: see `read_queue`.
+    // `supported_from`: see `read_short_list`.
     out.put_u64_le(0);
     match has_short_list(chunks) {
         true => {
@@ -138,17 +139,20 @@ pub(super) fn has_short_list(chunks: &VecDeque<Chunk>) -> bool {
 pub(super) fn read_queue(
     bytes: &[u8],
 ) -> Result<(QueueMeta, Option<VecDeque<Chunk>>), StorageError> {
-    let mut reader = FieldReader::open("queue record", bytes, QUEUE_VERSION)?;
+    let is_version_1 = bytes.first() == Some(&version_1::VERSION);
+    let version = if is_version_1 { version_1::VERSION } else { QUEUE_VERSION };
+    let mut reader = FieldReader::open("queue record", bytes, version)?;
     let mut meta = QueueMeta {
         number: reader.u64()?,
         incarnation: reader.u64()?,
         next_seq: reader.u64()?,
         sent_below: reader.u64()?,
         sent_below_exact: reader.u8()? == 1,
+        is_version_1,
         ..QueueMeta::default()
     };
-    // Skip the reserved field.
-    reader.u64()?;
+    // In version 1, this is the lowest log offset that an entry points to.
+    let mark = reader.u64()?;
     for _ in 0..reader.u32()? {
         let incarnation = reader.u64()?;
         let position = Position { partition: reader.u32()?, offset: reader.u64()? };
@@ -171,19 +175,30 @@ pub(super) fn read_queue(
     for _ in 0..reader.u32()? {
         meta.pubrecs.insert(reader.u64()?);
     }
-    // Entries below this sequence number are in a format that was never released.
-    let supported_from = reader.u64()?;
-    if meta.unacked.first().is_some_and(|first| first < supported_from) {
-        return Err(reader.damaged("the format of its entries is not supported"));
-    }
-    let chunks = match reader.u8()? {
-        SEPARATE_LIST => None,
-        count => Some(read_chunks(&mut reader, usize::from(count))?),
+    let chunks = match is_version_1 {
+        true => Some(version_1::chunk_list(&meta, mark)),
+        false => read_short_list(&mut reader, &meta)?,
     };
     while !reader.is_empty() {
         meta.extents.push(reader.u64()?, reader.u64()?);
     }
     Ok((meta, chunks))
+}
+
+/// Reads the list of chunks in a queue record. Returns `None` if the list has its own record.
+fn read_short_list(
+    reader: &mut FieldReader<'_>,
+    meta: &QueueMeta,
+) -> Result<Option<VecDeque<Chunk>>, StorageError> {
+    // The list omits the entries below this sequence number. Every release writes 0.
+    let supported_from = reader.u64()?;
+    if meta.unacked.first().is_some_and(|first| first < supported_from) {
+        return Err(reader.damaged("the format of its entries is not supported"));
+    }
+    match reader.u8()? {
+        SEPARATE_LIST => Ok(None),
+        count => read_chunks(reader, usize::from(count)).map(Some),
+    }
 }
 
 /// Encodes a list of chunks. Each field is stored as its difference from the same field of the
