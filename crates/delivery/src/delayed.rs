@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use sluice_mqtt::Delivery;
 use sluice_storage::MessageRef;
-use sluice_telemetry::{DropReason, metrics};
+use sluice_telemetry::{DropReason, FullQueue, metrics};
 use tokio::time::Instant;
 
 use super::Outgoing;
@@ -142,21 +142,24 @@ impl WriteState {
             && self.credit.left() > 0
     }
 
-    /// Returns `None` if a limit on delayed messages is reached.
+    /// Fails if a limit on delayed messages is reached.
     pub(super) fn delay_permit(
         &self,
         copy: &Outgoing<'_>,
         config: &DeliveryConfig,
-    ) -> Option<DelayPermit> {
+    ) -> Result<DelayPermit, FullQueue> {
         let delayed_bytes = self.delayed.as_ref().map_or(0, |delayed| delayed.bytes);
-        if self.delayed_count() >= config.delayed_messages || delayed_bytes >= config.delayed_bytes
-        {
-            return None;
+        if self.delayed_count() >= config.delayed_messages {
+            return Err(FullQueue::DelayedMessages);
+        }
+        if delayed_bytes >= config.delayed_bytes {
+            return Err(FullQueue::DelayedBytes);
         }
         let bytes = held_bytes(copy.batch, copy.index) + OVERHEAD_BYTES;
         let total = self.watermark.buffered() + delayed_bytes + bytes;
         let above_high_water_mark = total.saturating_sub(config.write_buffer_high_bytes).min(bytes);
-        Some(DelayPermit { bytes, memory: config.delayed_memory.reserve(above_high_water_mark)? })
+        let memory = config.delayed_memory.reserve(above_high_water_mark);
+        Ok(DelayPermit { bytes, memory: memory.ok_or(FullQueue::DelayedTotalBytes)? })
     }
 
     pub(super) fn delay(&mut self, copy: &Outgoing<'_>, permit: DelayPermit) {

@@ -304,9 +304,13 @@ impl WriteState {
         let must_wait = (needs_ack && !self.has_capacity())
             || (group.is_some() && self.unacked_group_messages.is_full());
         // Permission to delay the copy in memory. `None` if a limit on delayed messages is reached.
-        let permit = if must_wait { self.delay_permit(copy, config) } else { None };
+        let (permit, reached_limit) =
+            match must_wait.then(|| self.delay_permit(copy, config)).transpose() {
+                Ok(permit) => (permit, None),
+                Err(limit) => (None, Some(limit)),
+            };
         let has_space = self.has_space_for(copy.batch, copy.index, copy.delivery.qos, config);
-        let is_full = (must_wait && permit.is_none()) || !has_space;
+        let is_full = reached_limit.is_some() || !has_space;
         if is_full && group.is_some_and(|group| group.from_backlog) {
             return false;
         }
@@ -318,6 +322,9 @@ impl WriteState {
                 DropReason::ChannelNotWritable
             };
             self.count_dropped(reason, copy);
+            if let Some(limit) = reached_limit {
+                limit.warn(self.settings().client_id.as_str());
+            }
         } else if !limits.allow(copy) {
             self.count_dropped(DropReason::RateLimits, copy);
         } else if let Some(permit) = permit {

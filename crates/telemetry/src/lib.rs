@@ -11,6 +11,7 @@ mod count_guard;
 mod drop_reason;
 pub mod drop_stats;
 pub mod fail_point;
+mod full_queue;
 mod listeners;
 mod logging;
 pub mod metrics;
@@ -24,6 +25,7 @@ pub use connection_drops::ConnectionDrops;
 pub use count_guard::CountGuard;
 pub use drop_reason::{Direction, DropReason, dropped, dropped_so_far};
 pub use drop_stats::record_dropped;
+pub use full_queue::FullQueue;
 pub use listeners::{ListenerKind, RejectReason};
 pub use logging::{
     DEFAULT_FILTER, LogFormat, LoggingError, init as init_logging, log_filter, print_as_json,

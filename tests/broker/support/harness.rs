@@ -31,6 +31,8 @@ const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
 /// This warning is always allowed: on a fast machine, any test that fills queues in Redis can
 /// cause it.
 const HIGH_WRITE_RATE_WARNING: &str = "write rate is too high to replay all recent writes";
+/// This warning is always allowed, too: tests check drops with [`Broker::dropped`].
+const FULL_QUEUE_WARNING: &str = "a full queue is dropping messages";
 
 /// Options for starting a broker process. The process inherits only `PATH` from the environment.
 #[derive(Clone, Default)]
@@ -41,6 +43,7 @@ pub(crate) struct Start {
     /// Arguments of the shell's `ulimit`.
     ulimit: Option<&'static str>,
     default_timeouts: bool,
+    program: Option<PathBuf>,
 }
 
 impl Start {
@@ -73,13 +76,20 @@ impl Start {
         self
     }
 
+    /// Runs this program instead of the current build.
+    #[allow(dead_code, reason = "not every test binary uses it")]
+    pub(crate) fn program(mut self, path: impl Into<PathBuf>) -> Self {
+        self.program = Some(path.into());
+        self
+    }
+
     #[track_caller]
     pub(crate) fn start(self) -> Broker {
         Broker::launch(self, Arc::new(TempDir::new().unwrap()))
     }
 
     fn command(&self) -> Command {
-        let binary = env!("CARGO_BIN_EXE_sluice");
+        let binary = self.program.clone().unwrap_or_else(|| env!("CARGO_BIN_EXE_sluice").into());
         let Some(limit) = self.ulimit else { return Command::new(binary) };
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(format!("ulimit {limit} && exec \"$0\"")).arg(binary);
@@ -451,6 +461,7 @@ impl Broker {
                 line.split_whitespace().take(4).any(|word| matches!(word, "WARN" | "ERROR"));
             let panicked = line.contains("panicked at");
             let allowed = line.contains(HIGH_WRITE_RATE_WARNING)
+                || line.contains(FULL_QUEUE_WARNING)
                 || self.start.allowed.iter().any(|text| line.contains(text));
             (level || panicked) && !allowed
         };

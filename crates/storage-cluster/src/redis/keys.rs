@@ -7,7 +7,7 @@
 
 use sha2::{Digest, Sha256};
 use sluice_storage::QueueKey;
-use sluice_telemetry::{Direction, DropReason, record_dropped};
+use sluice_telemetry::{Direction, DropReason, FullQueue, record_dropped};
 
 /// If an ID is longer than this, the scripts compare its digest instead, so that calls stay small.
 const MAX_INLINE_ID_BYTES: usize = 64;
@@ -102,8 +102,11 @@ impl RedisKeys {
 
     /// Counts dropped messages of this queue.
     pub(super) fn count_dropped(&self, reason: DropReason, count: u64) {
-        let id = self.long_id().unwrap_or(&self.identity[1..]);
-        record_dropped(reason, Direction::Outbound, &String::from_utf8_lossy(id), "", count);
+        let id = String::from_utf8_lossy(self.long_id().unwrap_or(&self.identity[1..]));
+        record_dropped(reason, Direction::Outbound, &id, "", count);
+        if reason == DropReason::QueueLimitExceeded && count > 0 {
+            FullQueue::Device.warn(&id);
+        }
     }
 
     pub(super) fn key(&self, kind: KeyKind) -> Vec<u8> {

@@ -18,7 +18,7 @@ use sluice_storage::{
     AppendCallback, AppendOutcome, PacketIdRange, Page, Position, QueueEntry, QueueKey,
     QueuedMessage, RetentionLimits, StorageError,
 };
-use sluice_telemetry::{Direction, DropReason, Throttle, record_dropped, task};
+use sluice_telemetry::{Direction, DropReason, FullQueue, Throttle, record_dropped, task};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -368,6 +368,14 @@ impl ApplicationLog {
         self.lost_to_retention.fetch_add(count, Ordering::Relaxed);
         let reason = DropReason::QueueLimitExceeded;
         record_dropped(reason, Direction::Outbound, self.queue.name(), "", count);
+        if count > 0 {
+            let limit = match self.queue.group_filter() {
+                Some(_) => FullQueue::ApplicationGroup,
+                None if self.queue.is_integration() => FullQueue::Integration,
+                None => FullQueue::Application,
+            };
+            limit.warn(self.queue.name());
+        }
     }
 
     // === appending ===
