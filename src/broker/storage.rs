@@ -178,6 +178,7 @@ async fn open_embedded(config: &Config) -> Result<(StorageEngine, Stores), BoxEr
     settings.wal.group_commit = embedded.group_commit;
     settings.checkpoint_every = embedded.checkpoint_period;
     settings.queue_limit = config.storage.device_queue_messages as u64;
+    settings.burst_bytes = config.storage.device_burst_bytes;
     settings.queue_ttl = config.storage.device_message_ttl;
     settings.application_bytes = config.storage.application.bytes;
     settings.application_ttl = config.storage.application.ttl;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use sluice_limits::RateWindows;
 
-use super::setting::Setting;
+use super::setting::{Origin, Setting};
 
 /// Reads settings by key, and collects errors. Its methods panic if a key is not in the schema.
 pub struct Reader<'a> {
@@ -145,6 +145,11 @@ impl<'a> Reader<'a> {
     pub fn is_default(&self, key: &str) -> bool {
         let setting = self.setting(key);
         setting.text == setting.default
+    }
+
+    /// Whether a file or a variable gives the setting a value, even if that is the default.
+    pub fn is_set(&self, key: &str) -> bool {
+        self.setting(key).origin != Origin::Default
     }
 
     /// Reads a socket address from two settings.

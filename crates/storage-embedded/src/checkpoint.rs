@@ -254,6 +254,7 @@ impl Checkpointer {
         // nothing at all.
         self.database.reopen_if_failed()?;
         self.write_rows()?;
+        self.queues.check_bursts(expiry_ms());
         self.remove_expired_from_full_queues()?;
         if progress.scanned.elapsed() >= APPLICATION_SCAN_INTERVAL
             && self.remove_expired_from_application_queues()?

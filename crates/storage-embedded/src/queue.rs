@@ -22,7 +22,7 @@ use sluice_storage::{
 
 use super::chunks::{Chunk, ChunkEntry, Chunks, MessageLocation, PageSources};
 use super::expiry_order::ExpiryOrder;
-use super::queue_limits::QueueLimit;
+use super::queue_limits::{QueueLimit, SizeExtents};
 use super::queue_meta::{
     ChunkChanges, CounterDelta, Evict, Expiry, LogRange, MemoryPressure, QueueMeta,
 };
@@ -31,6 +31,9 @@ use super::queue_meta::{
 /// `Queue::trimmed` beyond this size, it removes the oldest entry from that set and counts it as
 /// dropped.
 const MAX_TRIMMED: usize = 65_535;
+/// When a reader stalls in a burst, at most this many entries stay until a scan has removed the
+/// expired ones. This limits the memory that the scan needs.
+const MAX_STALLED_SCAN_ENTRIES: u64 = 250_000;
 /// Memory use of an entry without its message.
 const ENTRY_MEMORY_BYTES: usize = 96;
 
@@ -68,6 +71,10 @@ pub(super) struct Queue {
     /// The number of entries that a client has acknowledged, or an integration has sent, since the
     /// last checkpoint. After a crash, they would be sent again.
     pub(super) acked: u64,
+    /// The reader has acknowledged an entry since the burst began or was last checked.
+    pub(super) has_acked: bool,
+    /// Packet IDs were reserved since the queue was loaded.
+    has_reserved: bool,
     /// The queue differs from the database.
     pub(super) dirty: bool,
     /// The queue's removal was submitted to the log, but is not applied yet.
@@ -131,6 +138,8 @@ impl Queue {
             expiries: ExpiryOrder::unknown(),
             scan_due: false,
             acked: 0,
+            has_acked: false,
+            has_reserved: false,
             dirty: false,
             removal_pending: false,
             retention_bytes: None,
@@ -154,6 +163,8 @@ impl Queue {
     /// them count as used. Returns `true` if this clears `sent_below_exact`, in which case the
     /// queue must be written again.
     pub(super) fn recover(&mut self) -> bool {
+        // A reservation in the log shows that the client was connected after the last checkpoint.
+        self.meta.has_reader |= self.has_reserved;
         self.maybe_sent_below = self.meta.id_ranges.back().map_or(0, range_end);
         std::mem::replace(&mut self.meta.sent_below_exact, false)
     }
@@ -265,6 +276,12 @@ impl Queue {
                 let max_depth = self.max_depth(now_ms, limit);
                 self.trim_to(max_depth, &mut delta);
             }
+            QueueLimit::Burst { messages, bytes } => {
+                let sizes =
+                    self.hot.range((first_seq - self.hot_first) as usize..).map(counted_bytes);
+                self.meta.extents.add(first_seq, sizes, bytes);
+                self.trim_burst(messages, bytes, &mut delta);
+            }
             QueueLimit::Bytes(max_bytes) => {
                 let sizes =
                     self.hot.range((first_seq - self.hot_first) as usize..).map(counted_bytes);
@@ -350,38 +367,58 @@ impl Queue {
 
     /// Removes the oldest entries until the queue is within `limit`.
     fn trim_to(&mut self, limit: u64, delta: &mut CounterDelta) {
-        let mut excess = self.excess(limit);
-        while excess > 0 && self.trim_oldest(u64::MAX, delta) {
-            excess -= 1;
+        self.trim_below(u64::MAX, self.excess(limit), delta);
+    }
+
+    /// Removes up to `max_count` of the oldest removable entries below `end`.
+    fn trim_below(&mut self, end: u64, mut max_count: u64, delta: &mut CounterDelta) {
+        while max_count > 0
+            && let Some(count) = self.trim_oldest(end, max_count, delta)
+        {
+            max_count -= count;
         }
     }
 
     /// Removes the oldest unsent entries until the queue is within its size limit.
     fn trim_to_bytes(&mut self, max_bytes: u64, delta: &mut CounterDelta) {
-        loop {
-            // Sizes are tracked per *extent*, a range of sequence numbers (see `queue_limits`).
-            // When splitting the oldest extent, use the first unsent entry as its start. The floor
-            // can be far below that entry, because sent entries stay in the queue when their extent
-            // is removed.
-            let unsent = self.meta.unacked.above(self.exempt_below().saturating_sub(1)).next();
-            self.meta.extents.split_oldest(unsent.unwrap_or(self.meta.next_seq), max_bytes);
-            let Some(end) = self.meta.extents.pop_if_over_limit(max_bytes) else { return };
-            while self.trim_oldest(end, delta) {}
+        while let Some(end) = self.pop_extent_above(max_bytes) {
+            self.trim_below(end, u64::MAX, delta);
         }
     }
 
-    /// DEV-5: removes the oldest removable entry below `end`. Returns `false` if there is none.
+    /// Sizes are tracked per *extent*, a range of sequence numbers (see `queue_limits`). If their
+    /// total exceeds `max_bytes`, this forgets the oldest extent and returns its end.
+    fn pop_extent_above(&mut self, max_bytes: u64) -> Option<u64> {
+        // When splitting the oldest extent, use the first unsent entry as its start. The floor can
+        // be far below that entry, because sent entries stay in the queue when their extent is
+        // removed.
+        let unsent = self.meta.unacked.above(self.exempt_below().saturating_sub(1)).next();
+        self.meta.extents.split_oldest(unsent.unwrap_or(self.meta.next_seq), max_bytes);
+        self.meta.extents.pop_if_over_limit(max_bytes)
+    }
+
+    /// DEV-5: removes the oldest removable entry below `end`, and possibly the next ones, up to
+    /// `max_count` in all. Returns their number, or `None` if there is no such entry.
     ///
     /// Entries below [`Self::exempt_below`] stay, because the client may know their packet IDs and
     /// continue the exchange when it reconnects. Entries whose PUBREC has arrived also stay. Any
     /// other entry with a reserved packet ID may or may not have been sent: it is removed, and
     /// recorded in `trimmed`.
-    fn trim_oldest(&mut self, end: u64, delta: &mut CounterDelta) -> bool {
+    fn trim_oldest(&mut self, end: u64, max_count: u64, delta: &mut CounterDelta) -> Option<u64> {
         let pubrecs = &self.meta.pubrecs;
         let from = self.exempt_below();
         let unsent = self.meta.unacked.above(from.saturating_sub(1));
-        let oldest = unsent.take_while(|seq| *seq < end).find(|seq| !pubrecs.contains(seq));
-        let Some(seq) = oldest else { return false };
+        let seq = unsent.take_while(|seq| *seq < end).find(|seq| !pubrecs.contains(seq))?;
+        let is_rest_unsent = self.meta.id_ranges.iter().all(|range| range_end(range) <= seq)
+            && pubrecs.last().is_none_or(|last| *last < seq);
+        if is_rest_unsent {
+            // The end of a burst can remove millions of entries, while other queues wait for the
+            // shard's lock.
+            let count = self.meta.unacked.remove_run(seq, max_count.min(end - seq));
+            delta.dropped += count;
+            self.evict_below(self.floor(), delta);
+            return Some(count);
+        }
         let may_be_in_flight = self
             .meta
             .id_ranges
@@ -397,7 +434,7 @@ impl Queue {
             delta.dropped += 1;
         }
         self.forget(seq, delta);
-        true
+        Some(1)
     }
 
     /// Removes an entry without counting it as dropped. Returns `false` if the queue does not
@@ -426,6 +463,47 @@ impl Queue {
                 // Frees the buffer after a long backlog was moved to the database.
                 self.hot = VecDeque::new();
             }
+        }
+    }
+
+    // === bursts in a DEVICE queue ===
+
+    /// How much of the budget for bursts the queue uses. 0 if it is not in a burst.
+    pub(super) fn burst_bytes(&self) -> u64 {
+        self.meta.extents.bytes()
+    }
+
+    /// Records that the reader has taken entries out of the queue.
+    pub(super) fn mark_progress(&mut self) {
+        self.meta.has_reader = true;
+        self.has_acked = true;
+    }
+
+    /// Removes the oldest entries until the queue is within `max_bytes` or within `limit`. In the
+    /// second case, the burst ends.
+    pub(super) fn trim_burst(&mut self, limit: u64, max_bytes: u64, delta: &mut CounterDelta) {
+        self.meta.extents.forget_below(self.meta.sent_below);
+        while let Some(end) = self.pop_extent_above(max_bytes) {
+            self.trim_below(end, self.excess(limit), delta);
+            delta.exceeds_burst_budget = true;
+        }
+        if self.excess(limit) == 0 {
+            self.meta.extents = SizeExtents::default();
+        }
+    }
+
+    /// Returns the queue to `limit`, because its reader has stalled. If expired entries would
+    /// displace valid ones, a scan becomes due instead, and [`Self::expire`] ends the burst.
+    pub(super) fn end_burst(&mut self, limit: u64, now_ms: u64, delta: &mut CounterDelta) {
+        self.meta.has_reader = false;
+        // Entries that the client may have acknowledged before a crash must not count as dropped.
+        self.end_replay();
+        if self.expiries.may_hide_expired(now_ms) {
+            self.trim_to(limit.saturating_add(MAX_STALLED_SCAN_ENTRIES), delta);
+            self.scan_due = true;
+        } else {
+            self.trim_to(limit, delta);
+            self.meta.extents = SizeExtents::default();
         }
     }
 
@@ -562,6 +640,9 @@ impl Queue {
         self.meta.sent_below_exact = seqs.is_empty();
         if seqs.is_empty() {
             self.read_below = 0;
+            self.meta.has_reader = false;
+        } else {
+            self.mark_progress();
         }
         self.prune_metadata(&mut delta);
         delta
@@ -632,6 +713,7 @@ impl Queue {
         });
         let index = self.meta.id_ranges.partition_point(|known| known.first_seq < range.first_seq);
         self.meta.id_ranges.insert(index, range);
+        self.has_reserved = true;
         self.meta.sent_below_exact = false;
     }
 
@@ -772,7 +854,11 @@ impl Queue {
                 delta.expired += 1;
             }
         }
-        self.trim_to(limit, &mut delta);
+        // A reader may have connected, and begun a burst, since the scan became due.
+        if self.burst_bytes() == 0 || !self.meta.has_reader {
+            self.trim_to(limit, &mut delta);
+            self.meta.extents = SizeExtents::default();
+        }
         if self.first_seq_after_replay.is_none() {
             // Only the log replay has added entries. It also adds those that the client had
             // acknowledged before the crash, and removing them again loses nothing.

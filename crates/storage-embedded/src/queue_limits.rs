@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use sluice_storage::QueueKey;
+use sluice_telemetry::FullQueue;
 
 use super::settings::EmbeddedSettings;
 
@@ -24,6 +25,11 @@ const SMALLEST_ASSUMED_LIMIT: u64 = 1 << 20;
 pub(super) enum QueueLimit {
     Messages(u64),
     Bytes(u64),
+    /// Messages are removed only while the queue exceeds both limits (see `bursts`).
+    Burst {
+        messages: u64,
+        bytes: u64,
+    },
 }
 
 impl EmbeddedSettings {
@@ -43,6 +49,19 @@ impl EmbeddedSettings {
                 (QueueLimit::Bytes(bytes), self.shared_ttl.map(millis))
             }
         }
+    }
+}
+
+/// The limit to name in the warning when this queue drops messages.
+pub(super) fn reached_limit(queue: &QueueKey, exceeds_burst_budget: bool) -> FullQueue {
+    match queue {
+        QueueKey::Device(_) | QueueKey::DeviceGroup(_) => match exceeds_burst_budget {
+            true => FullQueue::DeviceBurst,
+            false => FullQueue::Device,
+        },
+        QueueKey::Application(_) if queue.is_integration() => FullQueue::Integration,
+        QueueKey::Application(_) => FullQueue::Application,
+        QueueKey::ApplicationGroup(_) => FullQueue::ApplicationGroup,
     }
 }
 

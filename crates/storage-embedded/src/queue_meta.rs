@@ -38,8 +38,12 @@ pub(super) struct QueueMeta {
     /// QoS 2 entries whose PUBREC is stored. After a crash, an entry that is listed here can be
     /// missing until the log replay adds it again.
     pub(super) pubrecs: BTreeSet<u64>,
-    /// The size of the messages, per range of sequence numbers. Empty for DEVICE queues.
+    /// The size of the messages, per range of sequence numbers. A DEVICE queue records only the
+    /// messages of a burst (see `bursts`).
     pub(super) extents: SizeExtents,
+    /// The queue may begin a burst: its client has neither disconnected nor stalled. This is stored
+    /// so that the log replay keeps the same messages as the run before the crash.
+    pub(super) has_reader: bool,
     /// The stored queue is not converted yet (see `version_1`).
     pub(super) is_version_1: bool,
 }
@@ -54,6 +58,8 @@ pub(super) struct CounterDelta {
     /// Entries to count as `QueueLimitExceeded`. For an integration, this includes the entries that
     /// its age limit has removed.
     pub(super) dropped: u64,
+    /// The entries were dropped because the budget for bursts is used up.
+    pub(super) exceeds_burst_budget: bool,
     /// Expired entries that a checkpoint has removed.
     pub(super) expired: u64,
     /// Entries that could not be read.

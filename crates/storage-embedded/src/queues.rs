@@ -17,10 +17,11 @@ use sluice_storage::{
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
+use super::bursts::Bursts;
 use super::chunks::{Chunk, PageSources};
 use super::format::{read_id_range_frame, read_pubrec_frame, read_queue_frame};
 use super::queue::Queue;
-use super::queue_limits::QueueLimit;
+use super::queue_limits::{QueueLimit, reached_limit};
 use super::queue_meta::{CounterDelta, Expiry, LogRange, MemoryPressure, QueueMeta};
 use super::settings::EmbeddedSettings;
 use super::wal::FrameKind;
@@ -50,6 +51,7 @@ pub(super) struct Queues {
     shards: Vec<Mutex<QueueShard>>,
     hasher: RandomState,
     settings: EmbeddedSettings,
+    bursts: Bursts,
     /// Bytes of messages in memory.
     hot_bytes: AtomicI64,
     /// The bytes in chunks that no checkpoint has stored yet.
@@ -114,6 +116,7 @@ impl Queues {
         Self {
             shards: (0..SHARDS).map(|_| shard()).collect(),
             hasher: hasher.clone(),
+            bursts: Bursts::new(settings.burst_bytes.unwrap_or(settings.max_log_bytes / 2)),
             settings,
             hot_bytes: AtomicI64::new(0),
             unstored_chunk_bytes: AtomicI64::new(0),
@@ -167,6 +170,9 @@ impl Queues {
             self.unstored_chunk_bytes
                 .fetch_add(delta.unstored_chunk_bytes as i64, Ordering::Relaxed);
         }
+        if delta.dropped != 0 {
+            reached_limit(key, delta.exceeds_burst_budget).warn(key.name());
+        }
         for (reason, lost) in [
             (DropReason::QueueLimitExceeded, delta.dropped),
             (DropReason::MessageExpired, delta.expired),
@@ -183,6 +189,11 @@ impl Queues {
     /// Adds a queue that was loaded from the database.
     pub(super) fn insert_stored(&self, key: QueueKey, meta: QueueMeta, chunks: VecDeque<Chunk>) {
         let queue = self.register_if_integration(&key, Queue::from_stored(meta, chunks));
+        if !key.is_application() && queue.burst_bytes() > 0 {
+            let is_recovered = true;
+            self.bursts.begin(&key, queue.meta.number, is_recovered);
+            self.bursts.set_bytes(queue.meta.number, queue.burst_bytes());
+        }
         self.shard(&key).queues.insert(key, queue);
     }
 
@@ -245,7 +256,9 @@ impl Queues {
                 return;
             }
         }
-        let fresh = self.register_if_integration(&key, Queue::new(offset, incarnation));
+        let mut fresh = self.register_if_integration(&key, Queue::new(offset, incarnation));
+        // No connection attaches to a backlog. Its members count as present until they stall.
+        fresh.meta.has_reader = key.group_filter().is_some();
         if let Some(old) = shard.queues.insert(key.clone(), fresh) {
             self.discard(&key, &old);
             if old.dirty {
@@ -294,6 +307,7 @@ impl Queues {
         let lost = old.lost_on_removal();
         record_dropped(DropReason::SessionEnded, Direction::Outbound, key.name(), "", lost);
         self.apply_delta(key, old.removal_delta());
+        self.bursts.set_bytes(old.meta.number, 0);
         self.removed.lock().push((key.clone(), old.meta.number));
     }
 
@@ -312,6 +326,10 @@ impl Queues {
         let mut shard = self.shard(key);
         let queue = shard.find(key, incarnation).filter(|queue| !queue.removal_pending)?;
         let (state, lost) = queue.attach();
+        if self.bursts.are_enabled() && matches!(key, QueueKey::Device(_)) {
+            queue.meta.has_reader = true;
+            shard.find_and_mark_dirty(key, incarnation);
+        }
         drop(shard);
         self.apply_delta(key, CounterDelta { dropped: lost, ..CounterDelta::default() });
         Some(state)
@@ -340,7 +358,12 @@ impl Queues {
         if !is_replay {
             queue.end_replay();
         }
+        let burst_limit = self.burst_limit(&key, queue, entries.len() as u64, is_replay);
+        let limit = burst_limit.unwrap_or(limit);
         let (appended, mut delta) = queue.append(entries, limit, pressure, log_range, now_ms);
+        if burst_limit.is_some() {
+            self.bursts.set_bytes(queue.meta.number, queue.burst_bytes());
+        }
         if is_replay {
             // These drops were counted before the restart.
             delta.dropped = 0;
@@ -440,9 +463,9 @@ impl Queues {
         seqs: &[u64],
         sent_below: u64,
     ) -> bool {
-        let acked_max = match self.settings.limits_of(key).0 {
-            QueueLimit::Messages(limit) => limit / EARLY_CHECKPOINT_DIVISOR,
-            QueueLimit::Bytes(_) => EARLY_CHECKPOINT_ACKS,
+        let acked_max = match self.message_limit(key) {
+            Some(limit) => limit / EARLY_CHECKPOINT_DIVISOR,
+            None => EARLY_CHECKPOINT_ACKS,
         };
         let mut delta = CounterDelta::default();
         let mut is_due = false;
@@ -461,8 +484,54 @@ impl Queues {
 
     pub(super) fn message_limit(&self, key: &QueueKey) -> Option<u64> {
         match self.settings.limits_of(key).0 {
-            QueueLimit::Messages(limit) => Some(limit),
+            QueueLimit::Messages(messages) | QueueLimit::Burst { messages, .. } => Some(messages),
             QueueLimit::Bytes(_) => None,
+        }
+    }
+
+    // === bursts ===
+
+    /// The limit for appending `count` entries, if the queue is in a burst or now begins one.
+    fn burst_limit(
+        &self,
+        key: &QueueKey,
+        queue: &mut Queue,
+        count: u64,
+        is_replay: bool,
+    ) -> Option<QueueLimit> {
+        let messages = self.message_limit(key)?;
+        let number = queue.meta.number;
+        if queue.burst_bytes() == 0 {
+            let overflows = queue.depth() + count > messages;
+            if !(overflows && queue.meta.has_reader && self.bursts.are_enabled()) {
+                return None;
+            }
+            queue.has_acked = false;
+            self.bursts.begin(key, number, is_replay);
+        }
+        Some(QueueLimit::Burst { messages, bytes: self.bursts.allowance(number) })
+    }
+
+    /// Ends the bursts of stalled readers, and shrinks the others to their share of the budget.
+    pub(super) fn check_bursts(&self, now_ms: u64) {
+        let limit = self.settings.queue_limit;
+        for (key, number) in self.bursts.queues() {
+            let mut scan_due = false;
+            self.update(&key, number, |queue| {
+                let mut delta = CounterDelta::default();
+                let before = queue.burst_bytes();
+                queue.trim_burst(limit, self.bursts.allowance(number), &mut delta);
+                let has_acked = std::mem::take(&mut queue.has_acked);
+                if queue.burst_bytes() > 0 && self.bursts.check_stalled(number, has_acked) {
+                    queue.end_burst(limit, now_ms, &mut delta);
+                }
+                self.bursts.set_bytes(number, queue.burst_bytes());
+                scan_due = queue.take_scan_due();
+                (delta, queue.burst_bytes() != before)
+            });
+            if scan_due {
+                self.expiry_scans.lock().push((key, number));
+            }
         }
     }
 
@@ -539,7 +608,13 @@ impl Queues {
 
     pub(super) fn remove_entries(&self, key: &QueueKey, incarnation: u64, seqs: &[u64]) {
         let mut delta = CounterDelta::default();
-        self.modify(key, incarnation, |queue| delta = queue.remove_entries(seqs));
+        self.modify(key, incarnation, |queue| {
+            delta = queue.remove_entries(seqs);
+            // Entries leave a backlog when they move to a member.
+            if key.group_filter().is_some() && !seqs.is_empty() {
+                queue.mark_progress();
+            }
+        });
         self.apply_delta(key, delta);
     }
 

@@ -50,24 +50,31 @@ impl Ranges {
 
     /// Returns whether the set contained `seq`.
     pub(super) fn remove(&mut self, seq: u64) -> bool {
+        self.remove_run(seq, 1) == 1
+    }
+
+    /// Removes up to `max_count` (at least 1) consecutive numbers, beginning with `seq`. Stops at
+    /// the first number that the set does not contain. Returns how many it has removed.
+    pub(super) fn remove_run(&mut self, seq: u64, max_count: u64) -> u64 {
         let index = self.index_at_or_above(seq);
         let Some(range) = self.ranges.get_mut(index).filter(|range| range.start <= seq) else {
-            return false;
+            return 0;
         };
-        self.len -= 1;
         let Range { start, end } = *range;
-        match (seq == start, seq + 1 == end) {
+        let count = max_count.min(end - seq);
+        self.len -= count;
+        match (seq == start, seq + count == end) {
             (true, true) => {
                 self.ranges.remove(index);
             }
-            (true, false) => range.start = seq + 1,
+            (true, false) => range.start = seq + count,
             (false, true) => range.end = seq,
             (false, false) => {
                 range.end = seq;
-                self.ranges.insert(index + 1, seq + 1..end);
+                self.ranges.insert(index + 1, seq + count..end);
             }
         }
-        true
+        count
     }
 
     pub(super) fn count_below(&self, end: u64) -> u64 {
@@ -133,6 +140,11 @@ mod tests {
                 let above: Vec<u64> = ranges.above(number).collect();
                 let plain_above: Vec<u64> = plain.range(number + 1..).copied().collect();
                 prop_assert_eq!(above, plain_above);
+                let mut rest = ranges.clone();
+                let run = (number..number + 4).take_while(|seq| plain.contains(seq)).count() as u64;
+                prop_assert_eq!(rest.remove_run(number, 4), run);
+                let others = plain.iter().filter(|seq| !(number..number + run).contains(seq));
+                prop_assert_eq!(rest.above(0).collect::<Vec<_>>(), Vec::from_iter(others.copied()));
                 let mut rest = ranges.clone();
                 prop_assert_eq!(rest.count_below(number), plain.range(..number).count() as u64);
                 prop_assert_eq!(rest.remove_below(number), plain.range(..number).count() as u64);

@@ -76,8 +76,9 @@ pub(super) fn read_row(bytes: &[u8]) -> Result<(u64, &[u8]), StorageError> {
 // === queues ===
 
 const QUEUE_VERSION: u8 = 2;
-/// The value of an unused field.
-const RESERVED: u64 = u64::MAX;
+// The values for `QueueMeta::has_reader`. Earlier releases write the first, and ignore the field.
+const NO_READER: u64 = u64::MAX;
+const HAS_READER: u64 = u64::MAX - 1;
 /// Each queue has a list of its chunks (the records that store its entries). A list of up to this
 /// many chunks is part of the queue record. A longer list has its own record, which is written only
 /// when the list changes.
@@ -93,7 +94,7 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
     out.put_u64_le(meta.next_seq);
     out.put_u64_le(meta.sent_below);
     out.push(u8::from(meta.sent_below_exact));
-    out.put_u64_le(RESERVED);
+    out.put_u64_le(if meta.has_reader { HAS_READER } else { NO_READER });
     // The log location (`SourceId`) of the last message that was added from each log partition.
     // The queue uses it to skip duplicates during a replay.
     out.put_u32_le(meta.last_sources.len() as u32);
@@ -153,6 +154,7 @@ pub(super) fn read_queue(
     };
     // In version 1, this is the lowest log offset that an entry points to.
     let mark = reader.u64()?;
+    meta.has_reader = mark == HAS_READER;
     for _ in 0..reader.u32()? {
         let incarnation = reader.u64()?;
         let position = Position { partition: reader.u32()?, offset: reader.u64()? };

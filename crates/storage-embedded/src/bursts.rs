@@ -1,0 +1,101 @@
+//! DEV-5: lets a DEVICE queue exceed its limit while its reader keeps acknowledging messages.
+//!
+//! A *burst* begins when a queue that has a reader overflows. The messages that arrive from then on
+//! count against a budget in bytes, which all queues share. The burst ends when the queue is within
+//! its limit again, or when the reader stalls: the queue then drops what exceeds its limit.
+//!
+//! A queue never holds fewer messages than its limit allows, whatever other queues do.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sluice_storage::QueueKey;
+use tokio::time::Instant;
+
+/// How long a burst lasts without any acknowledgement. A burst can arrive faster than the first
+/// acknowledgement, so until then a healthy reader looks like a stalled one.
+pub(super) const FIRST_ACK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a burst lasts after an acknowledgement or a restart. This leaves time to reconnect.
+pub(super) const ACK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The queues that are in a burst, and their use of the budget.
+#[derive(Debug)]
+pub(super) struct Bursts {
+    budget: u64,
+    /// Never lock a shard of the queues while holding this lock.
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    by_queue_number: BTreeMap<u64, Burst>,
+    total_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Burst {
+    key: QueueKey,
+    bytes: u64,
+    /// When the reader counts as stalled. `None` from a restart until the first checkpoint.
+    deadline: Option<Instant>,
+}
+
+impl Bursts {
+    pub(super) fn new(budget: u64) -> Self {
+        Self { budget, state: Mutex::default() }
+    }
+
+    pub(super) fn are_enabled(&self) -> bool {
+        self.budget > 0
+    }
+
+    /// The bytes that a queue may use: all that the others leave, but at least an equal share. A
+    /// queue that claims its share thus takes it from larger ones, which shrink at their next
+    /// append or at the next checkpoint.
+    pub(super) fn allowance(&self, queue_number: u64) -> u64 {
+        let state = self.state.lock();
+        let own = state.by_queue_number.get(&queue_number).map(|burst| burst.bytes);
+        let queues = state.by_queue_number.len() + usize::from(own.is_none());
+        let used_by_others = state.total_bytes - own.unwrap_or(0);
+        self.budget.saturating_sub(used_by_others).max(self.budget / queues as u64)
+    }
+
+    /// Starts the timeout of a new burst. `is_recovered`: the burst began before the last restart.
+    pub(super) fn begin(&self, key: &QueueKey, queue_number: u64, is_recovered: bool) {
+        let deadline = (!is_recovered).then(|| Instant::now() + FIRST_ACK_TIMEOUT);
+        let burst = Burst { key: key.clone(), bytes: 0, deadline };
+        let mut state = self.state.lock();
+        if let Some(ended) = state.by_queue_number.insert(queue_number, burst) {
+            state.total_bytes -= ended.bytes;
+        }
+    }
+
+    /// Records how much of the budget a burst uses. 0 ends the burst.
+    pub(super) fn set_bytes(&self, queue_number: u64, bytes: u64) {
+        let mut state = self.state.lock();
+        let Some(burst) = state.by_queue_number.get_mut(&queue_number) else { return };
+        let before = std::mem::replace(&mut burst.bytes, bytes);
+        state.total_bytes = state.total_bytes - before + bytes;
+        if bytes == 0 {
+            state.by_queue_number.remove(&queue_number);
+        }
+    }
+
+    /// Whether the reader has stalled. `has_acked`: it has acknowledged since the last call.
+    pub(super) fn check_stalled(&self, queue_number: u64, has_acked: bool) -> bool {
+        let mut state = self.state.lock();
+        let Some(burst) = state.by_queue_number.get_mut(&queue_number) else { return false };
+        let now = Instant::now();
+        if has_acked || burst.deadline.is_none() {
+            burst.deadline = Some(now + ACK_TIMEOUT);
+        }
+        burst.deadline.is_some_and(|deadline| deadline <= now)
+    }
+
+    /// The queues that are in a burst, with their numbers.
+    pub(super) fn queues(&self) -> Vec<(QueueKey, u64)> {
+        let state = self.state.lock();
+        state.by_queue_number.iter().map(|(number, burst)| (burst.key.clone(), *number)).collect()
+    }
+}

@@ -1,0 +1,121 @@
+//! DEV-5: a DEVICE queue exceeds its limit while its reader keeps acknowledging.
+
+use std::time::Duration;
+
+use sluice_storage::QueueKey;
+use sluice_storage_testing::contract::device_queue;
+
+use super::harness::{Harness, settings};
+use crate::EmbeddedSettings;
+use crate::bursts::{ACK_TIMEOUT, FIRST_ACK_TIMEOUT};
+
+const LIMIT: u64 = 10;
+
+async fn connected() -> Harness {
+    let settings = EmbeddedSettings { queue_limit: LIMIT, burst_bytes: Some(40_000), ..settings() };
+    let engine = Harness::new(settings);
+    engine.open_queue().await;
+    engine
+}
+
+async fn add(engine: &mut Harness, hundreds: usize) {
+    for _ in 0..hundreds {
+        engine.publish(&["message"; 100]).await;
+        engine.route().await;
+    }
+}
+
+async fn depth_after(engine: &Harness, time: Duration) -> u64 {
+    engine.checkpoint();
+    tokio::time::advance(time).await;
+    engine.checkpoint();
+    engine.stores.queues.depth(&engine.queue)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_reader_keeps_the_limit_until_it_acknowledges() {
+    let mut engine = connected().await;
+    add(&mut engine, 1).await;
+    assert_eq!(depth_after(&engine, FIRST_ACK_TIMEOUT / 2).await, 100);
+    assert_eq!(depth_after(&engine, FIRST_ACK_TIMEOUT / 2).await, LIMIT);
+    add(&mut engine, 1).await;
+    assert!(engine.read().await.iter().map(|(seq, _)| *seq).eq(191..=200));
+    engine.stores.queues.ack(&engine.queue, 1, &[191], 192);
+    add(&mut engine, 1).await;
+    assert_eq!(engine.read().await.len(), 109);
+}
+
+#[tokio::test(start_paused = true)]
+async fn acknowledgements_prolong_a_burst_but_reconnects_do_not() {
+    let mut engine = connected().await;
+    add(&mut engine, 1).await;
+    for seq in 1..=4 {
+        engine.stores.queues.ack(&engine.queue, 1, &[seq], seq + 1);
+        assert_eq!(depth_after(&engine, ACK_TIMEOUT / 2).await, 100 - seq);
+    }
+    engine.stores.queues.ack(&engine.queue, 1, &[], 5);
+    engine.open_queue().await;
+    assert_eq!(depth_after(&engine, ACK_TIMEOUT / 2).await, LIMIT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_exceeds_the_limit_only_while_members_take_messages() {
+    let mut engine = connected().await;
+    engine.queue = QueueKey::DeviceGroup("$share/g/t".into());
+    engine.open_queue().await;
+    add(&mut engine, 1).await;
+    engine.stores.queues.remove_entries(&engine.queue, 1, &[1]).await.expect("removes");
+    assert_eq!(depth_after(&engine, ACK_TIMEOUT / 2).await, 99);
+    assert_eq!(depth_after(&engine, ACK_TIMEOUT / 2).await, LIMIT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_reader_cannot_take_the_share_of_others() {
+    let mut engine = connected().await;
+    add(&mut engine, 20).await;
+    let capacity = depth_after(&engine, Duration::ZERO).await;
+    assert!((800..=1000).contains(&capacity), "{capacity}");
+    for name in ["d", "e", "f"] {
+        engine.queue = device_queue(name);
+        engine.open_queue().await;
+        add(&mut engine, 2).await;
+    }
+    engine.checkpoint();
+    let [slow, others @ ..] =
+        ["c", "d", "e", "f"].map(|name| engine.stores.queues.depth(&device_queue(name)));
+    assert_eq!(others, [200; 3]);
+    assert!((200..=400).contains(&slow), "{slow}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_neither_ends_nor_begins_a_burst() {
+    for (is_connected, is_stored) in [(true, true), (true, false), (false, false)] {
+        let mut engine = connected().await;
+        if !is_connected {
+            engine.stores.queues.ack(&engine.queue, 1, &[], 1);
+        }
+        engine.checkpoint();
+        add(&mut engine, 1).await;
+        if is_stored {
+            engine.checkpoint();
+        }
+        let mut engine = engine.crash();
+        add(&mut engine, 1).await;
+        let expected = if is_connected { 200 } else { LIMIT };
+        assert_eq!(depth_after(&engine, ACK_TIMEOUT / 2).await, expected);
+        assert_eq!(depth_after(&engine, ACK_TIMEOUT / 2).await, LIMIT);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_messages_leave_first_when_a_reader_stalls() {
+    let mut engine = connected().await;
+    engine.publish(&["valid"]).await;
+    engine.route().await;
+    engine.publish(&["expired"; 100]).await;
+    let batch = engine.next().await;
+    engine.enqueue_with(&batch, Some(1)).await;
+    assert_eq!(depth_after(&engine, Duration::ZERO).await, 101);
+    assert_eq!(depth_after(&engine, FIRST_ACK_TIMEOUT).await, 1);
+    assert_eq!(engine.read().await, [(1, "valid".to_owned())]);
+}
