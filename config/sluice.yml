@@ -781,6 +781,10 @@ mqtt:
         # persistent DEVICE client, excluding those in flight. When the queue is full, the oldest
         # messages are dropped and counted as `Queue limit exceeded`.
         limit: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_LIMIT:10000}"
+        # [bytes, 0 to 1125899906842624, or auto, default auto] On a single node, the queues of
+        # clients that keep acknowledging messages can exceed `limit` by this many bytes in total.
+        # `auto` is 0 if you have set `limit`. Otherwise it is 512 MiB, or less on a small disk.
+        burst-bytes: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_BURST_BYTES:auto}"
         # [s, 1 to 4294967295, default 604800] How long a message stays in the queue. The
         # publisher's Message Expiry Interval, if any, overrides this value.
         ttl: "${MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_TTL:604800}"

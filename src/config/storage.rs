@@ -33,6 +33,8 @@ pub struct StorageConfig {
     /// Maximum number of messages in the queue of a DEVICE client (DEV-5). A full queue drops its
     /// oldest messages.
     pub device_queue_messages: usize,
+    /// By how many bytes DEVICE queues may together exceed that limit. `None`: depends on the disk.
+    pub device_burst_bytes: Option<u64>,
     /// How long a queued message is kept if it has no Message Expiry Interval (DEV-6).
     pub device_message_ttl: Duration,
     /// The retention for the queue of an APPLICATION client (APP-3).
@@ -91,9 +93,19 @@ pub(super) fn read(r: &mut Reader<'_>) -> StorageConfig {
             "messages",
             1..=QUEUE_MESSAGES_MAX,
         ),
+        device_burst_bytes: burst_bytes(r),
         device_message_ttl: r
             .seconds("mqtt.persistent-session.device.persisted-messages.ttl", 1..=u32::MAX.into()),
     }
+}
+
+fn burst_bytes(r: &mut Reader<'_>) -> Option<u64> {
+    let has_own_limit = r.is_set("mqtt.persistent-session.device.persisted-messages.limit");
+    let key = "mqtt.persistent-session.device.persisted-messages.burst-bytes";
+    r.read(key, format!("bytes, 0 to {PIB}, or auto"), |text| match text {
+        "auto" => Some(has_own_limit.then_some(0)),
+        text => sluice_settings::number(text, &(0..=PIB)).map(Some),
+    })
 }
 
 /// Reads the retention from the configured properties of a Kafka topic. It applies to embedded

@@ -25,6 +25,10 @@ pub struct EmbeddedSettings {
     /// The maximum number of unsent messages in a DEVICE queue (DEV-5). Set by
     /// `mqtt.persistent-session.device.persisted-messages.limit`.
     pub queue_limit: u64,
+    /// The total size of the messages by which DEVICE queues may exceed `queue_limit` while their
+    /// clients keep acknowledging (DEV-5). `None`: half of `max_log_bytes`, so that they fit into
+    /// the log.
+    pub burst_bytes: Option<u64>,
     /// How long a DEVICE queue keeps a message without its own expiry time (DEV-6). Set by
     /// `mqtt.persistent-session.device.persisted-messages.ttl`.
     pub queue_ttl: Duration,
@@ -69,6 +73,7 @@ impl Default for EmbeddedSettings {
             batch_bytes: 1 << 20,
             batch_messages: 4096,
             queue_limit: 10_000,
+            burst_bytes: Some(0),
             queue_ttl: Duration::from_secs(SECONDS_PER_WEEK),
             application_bytes: Some(1000 << 20),
             application_ttl: Some(Duration::from_secs(SECONDS_PER_WEEK)),
