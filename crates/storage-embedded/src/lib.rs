@@ -7,11 +7,13 @@
 
 mod applier;
 mod backup;
+mod bursts;
 mod checkpoint;
 mod chunks;
 mod cold_read;
 mod consumer;
 mod consumer_buffer;
+mod conversion;
 mod damage;
 mod driver;
 mod durable_queues;
@@ -37,6 +39,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 mod torn_journal;
+mod version_1;
 pub mod wal;
 
 use std::path::Path;

@@ -20,6 +20,7 @@ use super::checkpoint::{CheckpointDelays, CheckpointKind, CheckpointProgress, Ch
 use super::chunks::{Chunk, MessageLocation};
 use super::cold_read::visit_stored_chunks;
 use super::consumer_buffer::ConsumerBuffer;
+use super::conversion::convert_queues;
 use super::durable_queues::{EmbeddedQueues, PAGE_READS};
 use super::fjall_database::FjallDatabase;
 use super::format::{read_addressed_frame, read_key};
@@ -308,6 +309,7 @@ fn recover(
     if !checkpoint.clean {
         queues.recover_after_crash();
     }
+    convert_queues(database, &queues)?;
     // Clear the `clean` flag, so that the next startup detects a crash. Also store the log's
     // incarnation before the first frame is written, for the check above.
     let log = wal.incarnation();

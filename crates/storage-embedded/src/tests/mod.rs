@@ -2,10 +2,12 @@
 //! simulated disk. The other modules test behaviour that is specific to this engine.
 
 mod backups;
+mod bursts;
 mod chunks;
 mod concurrent_changes;
 mod contract_real;
 mod contract_sim;
+mod conversion;
 mod damage;
 mod harness;
 mod late_wills;
