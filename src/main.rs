@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Arg, Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use sluice::backup::{self, BackupArgs, RestoreArgs};
 use sluice::config::{self, Config, LoadedConfig};
@@ -39,6 +39,11 @@ struct ConfigArgs {
     file: Option<PathBuf>,
 }
 
+/// A `--config` without effect, for commands that have always accepted it.
+fn ignored_config() -> Arg {
+    Arg::new("ignored-config").long("config").value_name("FILE").global(true).hide(true)
+}
+
 #[derive(Subcommand)]
 enum Command {
     /// Run the broker (default).
@@ -51,11 +56,13 @@ enum Command {
     /// Monitor and control a local or remote broker through its REST API.
     Ctl(Box<CtlArgs>),
     /// Put load on any MQTT broker, measure its performance, and check that no message is lost.
+    #[command(arg = ignored_config())]
     Bench(Box<BenchArgs>),
     /// Import users, topic rules, sessions and messages from another broker.
     Import(ImportArgs),
     /// Show or sign a plan: an optional license file that limits throughput and sessions, for
     /// operators who run Sluice for customers.
+    #[command(arg = ignored_config())]
     Plan(PlanArgs),
     /// Make a backup of a running broker, or check an existing one.
     Backup(BackupArgs),
