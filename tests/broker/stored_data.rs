@@ -1,8 +1,12 @@
 //! The broker reads the data that earlier releases have written (docs/upgrades.md).
 //!
-//! `tests/data/stored` contains two data folders per release: one from a stopped broker, whose data
-//! is in the state database, and one from a killed broker, whose data is in the log. It also
-//! contains a backup. To generate them for the current release, set `SLUICE_TESTS_WRITE_DATA=1`.
+//! `tests/data/stored` has a folder for each release. It contains the data of a stopped broker,
+//! which is all in the state database, and that of a killed broker, whose newer data is only in the
+//! log. It also contains a backup, if the release can make one. The files outside these folders
+//! contain only the data of [`fill`].
+//!
+//! To record the current build, set `SLUICE_TESTS_WRITE_DATA=1`. To record another one, also set
+//! `SLUICE_TESTS_RELEASE` to its name, and `SLUICE_TESTS_PROGRAM` to its binary.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,6 +18,7 @@ use tempfile::TempDir;
 
 use crate::backup::{back_up, restore, succeeds};
 use crate::operator::{self, Operator, PASSWORD};
+use crate::stored_backlogs;
 use crate::support::wire::{DUP, QOS_2};
 use crate::support::{
     AckKind, Broker, Client, Connect, Level, Packet, Start, WallClock, prop, wire,
@@ -29,9 +34,29 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/stored")
 }
 
-fn fixtures(suffix: &str) -> Vec<PathBuf> {
-    let paths = fs::read_dir(folder()).unwrap().map(|entry| entry.unwrap().path());
-    paths.filter(|path| path.to_string_lossy().ends_with(suffix)).collect()
+/// The file with this name of every release that has one.
+pub(crate) fn release_files(name: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder()).unwrap().map(|entry| entry.unwrap().path().join(name));
+    let files: Vec<PathBuf> = paths.filter(|path| path.exists()).collect();
+    assert!(!files.is_empty(), "no release has {name}");
+    files
+}
+
+/// A build to record, and the folder for its files.
+pub(crate) struct Recording {
+    pub(crate) program: PathBuf,
+    pub(crate) folder: PathBuf,
+}
+
+impl Recording {
+    pub(crate) fn requested() -> Option<Self> {
+        std::env::var_os("SLUICE_TESTS_WRITE_DATA")?;
+        let variable = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.into());
+        let program = variable("SLUICE_TESTS_PROGRAM", env!("CARGO_BIN_EXE_sluice")).into();
+        let folder = folder().join(variable("SLUICE_TESTS_RELEASE", env!("CARGO_PKG_VERSION")));
+        fs::create_dir_all(&folder).unwrap();
+        Some(Self { program, folder })
+    }
 }
 
 fn fixture_clock() -> WallClock {
@@ -43,9 +68,13 @@ fn fixture_clock() -> WallClock {
 
 /// The options for writing and reading the fixtures. They raise the configurable expiry times of
 /// MQTT 5 sessions and queued messages so that these never expire.
-fn settings(clock: &WallClock) -> Start {
+fn settings(clock: &WallClock, data: &TempDir) -> Start {
     clock
         .add_to(operator::setup_basic())
+        .env("STORAGE_EMBEDDED_PATH", data.path().display())
+        .env("STORAGE_TYPE", "embedded")
+        .env("INTEGRATIONS_FILES_PATH", "files")
+        .env("TB_SERVICE_ID", "node")
         .env("SECURITY_ALLOW_ANONYMOUS", "true")
         .env("MQTT_CLIENT_SESSION_EXPIRY_MAX_EXPIRY_INTERVAL", FOREVER - 1)
         .env("MQTT_PERSISTENT_SESSION_DEVICE_PERSISTED_MESSAGES_TTL", FOREVER)
@@ -166,33 +195,72 @@ fn check(broker: &Broker) {
     assert_eq!(client.recv_and_ack().payload(), "kept");
 }
 
-fn write(name: &str, start: Start, end: fn(&mut Broker)) {
-    let mut broker = start.start();
-    fill(&broker);
-    end(&mut broker);
-    let archive = folder().join(format!("{}-{name}.tar.xz", env!("CARGO_PKG_VERSION")));
-    tar(&["-c", "-J"], &broker.data(), &archive);
+fn unpack(archive: &Path) -> TempDir {
+    eprintln!("reading {}", archive.display());
+    let data = TempDir::new().unwrap();
+    tar(&["-x"], data.path(), archive);
+    data
+}
+
+fn record(Recording { program, folder }: &Recording) {
+    let clock = fixture_clock();
+    let data = TempDir::new().unwrap();
+    let mut broker = settings(&clock, &data).program(program).start();
+    stored_backlogs::fill(&mut broker, data.path());
+    let first_run = broker.folder().join("data.tar");
+    tar(&["-c"], data.path(), &first_run);
+    let second_run = |checkpoint_ms: u32| {
+        let data = unpack(&first_run);
+        let start = settings(&clock, &data).program(program);
+        let broker = start.env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", checkpoint_ms).start();
+        stored_backlogs::extend(&broker);
+        fill(&broker);
+        (broker, data)
+    };
+
+    let (mut broker, data) = second_run(600_000);
+    broker.kill();
+    tar(&["-c", "-J"], data.path(), &folder.join("killed.tar.xz"));
+    let (mut broker, data) = second_run(250);
+    if Command::new(program).args(["backup", "--help"]).output().unwrap().status.success() {
+        let backup = TempDir::new().unwrap();
+        succeeds(&back_up(&broker, &backup.path().join("backup")));
+        tar(&["-c", "-J"], backup.path(), &folder.join("backup.tar.xz"));
+    }
+    broker.stop();
+    tar(&["-c", "-J"], data.path(), &folder.join("stopped.tar.xz"));
 }
 
 /// STO-14: the fixtures contain sessions, messages at every stage of delivery, retained messages,
 /// credentials and blocked clients.
 #[test]
 fn the_data_of_every_release_can_be_read() {
-    let clock = fixture_clock();
-    if std::env::var_os("SLUICE_TESTS_WRITE_DATA").is_some() {
-        fs::create_dir_all(folder()).unwrap();
-        write("stopped", settings(&clock), Broker::stop);
-        let without_checkpoints =
-            settings(&clock).env("STORAGE_EMBEDDED_CHECKPOINT_INTERVAL_MS", 600_000);
-        write("killed", without_checkpoints, Broker::kill);
+    if let Some(recording) = Recording::requested() {
+        record(&recording);
     }
-    let archives = fixtures(".tar.xz");
-    assert!(archives.len() >= 2, "{archives:?}");
-    for archive in archives {
-        let data = TempDir::new().unwrap();
-        tar(&["-x", "-J"], data.path(), &archive);
-        let broker = settings(&clock).env("STORAGE_EMBEDDED_PATH", data.path().display()).start();
+    let clock = fixture_clock();
+    for name in ["stopped.tar.xz", "killed.tar.xz"] {
+        let data = unpack(&folder().join(format!("0.1.0-{name}")));
+        check(&settings(&clock, &data).start());
+        for archive in release_files(name) {
+            let data = unpack(&archive);
+            let broker = settings(&clock, &data).start();
+            check(&broker);
+            stored_backlogs::check(&broker);
+        }
+    }
+}
+
+/// STO-14: the data is still whole at the second start, even if it exceeds a newer limit.
+#[test]
+fn a_crash_after_an_upgrade_loses_nothing() {
+    let clock = fixture_clock();
+    for archive in release_files("killed.tar.xz") {
+        let data = unpack(&archive);
+        let mut broker = settings(&clock, &data).env("MQTT_RETAIN_MSG_MAX_COUNT", 1).start();
+        broker.kill_and_restart();
         check(&broker);
+        stored_backlogs::check(&broker);
     }
 }
 
@@ -200,18 +268,18 @@ fn the_data_of_every_release_can_be_read() {
 #[test]
 fn the_backup_of_every_release_can_be_restored() {
     let clock = fixture_clock();
-    if std::env::var_os("SLUICE_TESTS_WRITE_DATA").is_some() {
-        let broker = settings(&clock).start();
-        fill(&broker);
-        let file = folder().join(format!("{}.backup", env!("CARGO_PKG_VERSION")));
-        succeeds(&back_up(&broker, &file));
-    }
-    let backups = fixtures(".backup");
-    assert!(!backups.is_empty());
-    for backup in backups {
+    let restored = |backup: &Path| {
         let data = TempDir::new().unwrap();
-        succeeds(&restore(&backup, data.path(), &[]));
-        check(&settings(&clock).env("STORAGE_EMBEDDED_PATH", data.path().display()).start());
+        succeeds(&restore(backup, data.path(), &[]));
+        data
+    };
+    let data = restored(&folder().join("0.1.0.backup"));
+    check(&settings(&clock, &data).start());
+    for archive in release_files("backup.tar.xz") {
+        let data = restored(&unpack(&archive).path().join("backup"));
+        let broker = settings(&clock, &data).start();
+        check(&broker);
+        stored_backlogs::check(&broker);
     }
 }
 
