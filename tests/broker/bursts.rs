@@ -129,6 +129,8 @@ fn messages_beyond_the_budget_are_dropped_and_counted() {
     assert!((900..=930 + IN_FLIGHT).contains(&received), "{received}");
     broker.await_dropped(DROPPED, 3000 - received);
     expect_one_warning(&broker, "online", "persisted-messages.burst-bytes");
+    // Setting the limit would disable the default budget.
+    assert!(!broker.log().contains("persisted-messages.limit"), "{}", broker.log());
 }
 
 #[test]

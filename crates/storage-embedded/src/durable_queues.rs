@@ -152,8 +152,9 @@ impl EmbeddedQueues {
                     let page = PageRequest { queue_number, seqs: &seqs, sources, max_bytes };
                     let PageRead { found, end, damage } =
                         read_cold(&wal, &*database, &shared_frames, &page)?;
+                    let unacked = queues.finish_page(&queue_key, queue_number, &seqs, sent_to);
                     let (messages, lost) =
-                        unacknowledged(&queues, &queue_key, queue_number, &seqs, found, end)?;
+                        unacknowledged(unacked.ok_or(StorageError::Fenced)?, found, end);
                     Ok((messages, lost, damage))
                 })
                 .await?;
@@ -256,14 +257,10 @@ impl EmbeddedQueues {
 /// Returns the found messages that are still unacknowledged, and the sequence numbers of
 /// unacknowledged entries below `end` that were not found.
 fn unacknowledged(
-    queues: &Queues,
-    key: &QueueKey,
-    queue_number: u64,
-    seqs: &[u64],
+    unacked: Vec<(u64, bool)>,
     found: Vec<QueuedMessage>,
     end: u64,
-) -> Result<(Vec<QueuedMessage>, Vec<u64>), StorageError> {
-    let unacked = queues.unacknowledged(key, queue_number, seqs).ok_or(StorageError::Fenced)?;
+) -> (Vec<QueuedMessage>, Vec<u64>) {
     let mut found = found.into_iter().peekable();
     let mut page = Vec::new();
     let mut lost = Vec::new();
@@ -274,7 +271,7 @@ fn unacknowledged(
             None => lost.push(seq),
         }
     }
-    Ok((page, lost))
+    (page, lost)
 }
 
 impl DurableQueues for EmbeddedQueues {

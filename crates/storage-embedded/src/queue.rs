@@ -59,6 +59,8 @@ pub(super) struct Queue {
     /// Entries removed from a full queue (by the limit, or because they had expired) while they may
     /// have been in flight. They are counted as dropped only if the client never acknowledges them.
     trimmed: BTreeSet<u64>,
+    /// The budget for bursts, not the limit, has removed the newest entry in `trimmed`.
+    trimmed_by_budget: bool,
     /// Entries below this sequence number may have been sent before the last crash.
     maybe_sent_below: u64,
     /// The first entry that was added after the log replay, if there is one yet.
@@ -132,6 +134,7 @@ impl Queue {
             stored_below: next,
             stored_floor,
             trimmed: BTreeSet::new(),
+            trimmed_by_budget: false,
             maybe_sent_below: 0,
             first_seq_after_replay: None,
             read_below: 0,
@@ -426,6 +429,7 @@ impl Queue {
             .any(|range| (range.first_seq..range_end(range)).contains(&seq));
         if may_be_in_flight {
             self.trimmed.insert(seq);
+            self.trimmed_by_budget = delta.exceeds_burst_budget;
             if self.trimmed.len() > MAX_TRIMMED {
                 self.trimmed.pop_first();
                 delta.dropped += 1;
@@ -484,8 +488,8 @@ impl Queue {
     pub(super) fn trim_burst(&mut self, limit: u64, max_bytes: u64, delta: &mut CounterDelta) {
         self.meta.extents.forget_below(self.meta.sent_below);
         while let Some(end) = self.pop_extent_above(max_bytes) {
-            self.trim_below(end, self.excess(limit), delta);
             delta.exceeds_burst_budget = true;
+            self.trim_below(end, self.excess(limit), delta);
         }
         if self.excess(limit) == 0 {
             self.meta.extents = SizeExtents::default();
@@ -761,9 +765,21 @@ impl Queue {
     }
 
     /// The connection has sent nothing above `sent_to`, so trimmed entries above it are lost.
-    /// Returns their count.
-    pub(super) fn drop_unsent_trimmed(&mut self, sent_to: u64) -> u64 {
-        self.trimmed.split_off(&sent_to.saturating_add(1)).len() as u64
+    pub(super) fn drop_unsent_trimmed(&mut self, sent_to: u64) -> CounterDelta {
+        let lost = self.trimmed.split_off(&sent_to.saturating_add(1)).len() as u64;
+        self.trimmed_delta(lost)
+    }
+
+    /// Counts this many trimmed entries as dropped.
+    pub(super) fn trimmed_delta(&self, dropped: u64) -> CounterDelta {
+        let exceeds_burst_budget = self.trimmed_by_budget;
+        CounterDelta { dropped, exceeds_burst_budget, ..CounterDelta::default() }
+    }
+
+    /// Which of these entries are still in the queue, and whether their PUBREC is stored.
+    pub(super) fn unacknowledged(&self, seqs: &[u64]) -> Vec<(u64, bool)> {
+        let unacked = seqs.iter().filter(|seq| self.meta.unacked.contains(**seq));
+        unacked.map(|seq| (*seq, self.meta.pubrecs.contains(seq))).collect()
     }
 
     /// The sequence numbers of the next page and the chunks that contain them, or `None` if the

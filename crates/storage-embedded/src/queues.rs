@@ -326,12 +326,13 @@ impl Queues {
         let mut shard = self.shard(key);
         let queue = shard.find(key, incarnation).filter(|queue| !queue.removal_pending)?;
         let (state, lost) = queue.attach();
+        let delta = queue.trimmed_delta(lost);
         if self.bursts.are_enabled() && matches!(key, QueueKey::Device(_)) {
             queue.meta.has_reader = true;
             shard.find_and_mark_dirty(key, incarnation);
         }
         drop(shard);
-        self.apply_delta(key, CounterDelta { dropped: lost, ..CounterDelta::default() });
+        self.apply_delta(key, delta);
         Some(state)
     }
 
@@ -419,8 +420,7 @@ impl Queues {
         let mut shard = self.shard(key);
         let queue = shard.find(key, incarnation).ok_or(StorageError::Fenced)?;
         let next_seq = queue.meta.next_seq;
-        let delta =
-            CounterDelta { dropped: queue.drop_unsent_trimmed(sent_to), ..CounterDelta::default() };
+        let delta = queue.drop_unsent_trimmed(sent_to);
         let plan = match queue.cold_page(after, max_messages) {
             None => PagePlan::Hot(queue.hot_page(after, max_messages, max_bytes), next_seq),
             Some((seqs, sources)) => {
@@ -449,9 +449,25 @@ impl Queues {
         seqs: &[u64],
     ) -> Option<Vec<(u64, bool)>> {
         let shard = self.shard(key);
-        let meta = &shard.queues.get(key).filter(|queue| queue.meta.number == queue_number)?.meta;
-        let unacked = seqs.iter().filter(|seq| meta.unacked.contains(**seq));
-        Some(unacked.map(|seq| (*seq, meta.pubrecs.contains(seq))).collect())
+        let queue = shard.queues.get(key).filter(|queue| queue.meta.number == queue_number)?;
+        Some(queue.unacknowledged(seqs))
+    }
+
+    /// Like [`Self::unacknowledged`], for a page that was read from disk. Also counts the entries
+    /// above `sent_to` that were trimmed during the read, because the next read starts after them.
+    pub(super) fn finish_page(
+        &self,
+        key: &QueueKey,
+        queue_number: u64,
+        seqs: &[u64],
+        sent_to: u64,
+    ) -> Option<Vec<(u64, bool)>> {
+        let mut unacked = None;
+        self.update(key, queue_number, |queue| {
+            unacked = Some(queue.unacknowledged(seqs));
+            (queue.drop_unsent_trimmed(sent_to), false)
+        });
+        unacked
     }
 
     /// Acknowledges entries. Returns whether the next checkpoint must start early

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use sluice_storage::QueueKey;
+use sluice_mqtt::PacketId;
+use sluice_storage::{PacketIdRange, QueueKey};
 use sluice_storage_testing::contract::device_queue;
 
 use super::harness::{Harness, settings};
@@ -118,4 +119,20 @@ async fn expired_messages_leave_first_when_a_reader_stalls() {
     assert_eq!(depth_after(&engine, Duration::ZERO).await, 101);
     assert_eq!(depth_after(&engine, FIRST_ACK_TIMEOUT).await, 1);
     assert_eq!(engine.read().await, [(1, "valid".to_owned())]);
+}
+
+/// INV-7: the count does not wait for the client's next connection.
+#[tokio::test(start_paused = true)]
+async fn entries_trimmed_during_a_read_are_counted_when_it_ends() {
+    let mut engine = connected().await;
+    add(&mut engine, 1).await;
+    let (queues, key) = (&engine.embedded.checkpointer.queues, &engine.queue);
+    let number = queues.shard(key).queues[key].meta.number;
+    let range = PacketIdRange { first_seq: 1, first_id: PacketId::MIN, count: 100 };
+    queues.shard(key).queues.get_mut(key).expect("exists").reserve(range);
+    assert_eq!(depth_after(&engine, FIRST_ACK_TIMEOUT).await, LIMIT);
+    let uncounted = || queues.shard(key).queues[key].lost_on_removal() - LIMIT;
+    assert_eq!(uncounted(), 90);
+    assert_eq!(queues.finish_page(key, number, &[90, 91], 5), Some(vec![(91, false)]));
+    assert_eq!(uncounted(), 5, "the client can still acknowledge the messages that were sent");
 }
