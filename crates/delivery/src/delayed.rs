@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use sluice_mqtt::Delivery;
 use sluice_storage::MessageRef;
-use sluice_telemetry::{DropReason, metrics};
+use sluice_telemetry::{DropReason, FullQueue, metrics};
 use tokio::time::Instant;
 
 use super::Outgoing;
@@ -208,16 +208,18 @@ impl WriteState {
             && self.credit.left() > 0
     }
 
-    /// Returns `None` if a limit on delayed messages is reached.
+    /// Fails if a limit on delayed messages is reached.
     pub(super) fn delay_permit(
         &self,
         copy: &Outgoing<'_>,
         config: &DeliveryConfig,
-    ) -> Option<DelayPermit> {
+    ) -> Result<DelayPermit, FullQueue> {
         let delayed_bytes = self.delayed.as_ref().map_or(0, |delayed| delayed.bytes);
-        if self.delayed_count() >= config.delayed_messages || delayed_bytes >= config.delayed_bytes
-        {
-            return None;
+        if self.delayed_count() >= config.delayed_messages {
+            return Err(FullQueue::DelayedMessages);
+        }
+        if delayed_bytes >= config.delayed_bytes {
+            return Err(FullQueue::DelayedBytes);
         }
         let bytes = held_bytes(copy.batch, copy.index) + OVERHEAD_BYTES;
         let held = self.watermark.buffered() + delayed_bytes;
@@ -232,9 +234,10 @@ impl WriteState {
             && memory.headroom_is_used()
             && self.delayed.as_deref().is_some_and(is_slow)
         {
-            return None;
+            return Err(FullQueue::DelayedTotalBytes);
         }
-        Some(DelayPermit { bytes, memory: memory.reserve(to_reserve)? })
+        let memory = memory.reserve(to_reserve).ok_or(FullQueue::DelayedTotalBytes)?;
+        Ok(DelayPermit { bytes, memory })
     }
 
     /// Drops the newest delayed messages of a stalled connection until the headroom is free. A

@@ -7,12 +7,14 @@
 
 mod applier;
 mod backup;
+mod bursts;
 mod check;
 mod checkpoint;
 mod chunks;
 mod cold_read;
 mod consumer;
 mod consumer_buffer;
+mod conversion;
 mod damage;
 mod database_size;
 mod driver;
@@ -41,6 +43,7 @@ mod state_files;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod version_1;
 pub mod wal;
 
 use std::path::Path;

@@ -12,6 +12,7 @@ use super::format::{
 };
 use super::queue_meta::QueueMeta;
 use super::ranges::Ranges;
+use super::version_1;
 
 pub(super) const CHECKPOINT_KEY: &[u8] = b"checkpoint";
 
@@ -75,8 +76,9 @@ pub(super) fn read_row(bytes: &[u8]) -> Result<(u64, &[u8]), StorageError> {
 // === queues ===
 
 const QUEUE_VERSION: u8 = 2;
-/// The value of an unused field.
-const RESERVED: u64 = u64::MAX;
+// The values for `QueueMeta::has_reader`. Earlier releases write the first, and ignore the field.
+const NO_READER: u64 = u64::MAX;
+const HAS_READER: u64 = u64::MAX - 1;
 /// Each queue has a list of its chunks (the records that store its entries). A list of up to this
 /// many chunks is part of the queue record. A longer list has its own record, which is written only
 /// when the list changes.
@@ -92,7 +94,7 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
     out.put_u64_le(meta.next_seq);
     out.put_u64_le(meta.sent_below);
     out.push(u8::from(meta.sent_below_exact));
-    out.put_u64_le(RESERVED);
+    out.put_u64_le(if meta.has_reader { HAS_READER } else { NO_READER });
     // The log location (`SourceId`) of the last message that was added from each log partition.
     // The queue uses it to skip duplicates during a replay.
     out.put_u32_le(meta.last_sources.len() as u32);
@@ -111,7 +113,7 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
     }
     out.put_u32_le(meta.pubrecs.len() as u32);
     meta.pubrecs.iter().for_each(|seq| out.put_u64_le(*seq));
-    // `supported_from`: see `read_queue`.
+    // `supported_from`: see `read_short_list`.
     out.put_u64_le(0);
     match has_short_list(chunks) {
         true => {
@@ -138,17 +140,21 @@ pub(super) fn has_short_list(chunks: &VecDeque<Chunk>) -> bool {
 pub(super) fn read_queue(
     bytes: &[u8],
 ) -> Result<(QueueMeta, Option<VecDeque<Chunk>>), StorageError> {
-    let mut reader = FieldReader::open("queue record", bytes, QUEUE_VERSION)?;
+    let is_version_1 = bytes.first() == Some(&version_1::VERSION);
+    let version = if is_version_1 { version_1::VERSION } else { QUEUE_VERSION };
+    let mut reader = FieldReader::open("queue record", bytes, version)?;
     let mut meta = QueueMeta {
         number: reader.u64()?,
         incarnation: reader.u64()?,
         next_seq: reader.u64()?,
         sent_below: reader.u64()?,
         sent_below_exact: reader.u8()? == 1,
+        is_version_1,
         ..QueueMeta::default()
     };
-    // Skip the reserved field.
-    reader.u64()?;
+    // In version 1, this is the lowest log offset that an entry points to.
+    let mark = reader.u64()?;
+    meta.has_reader = mark == HAS_READER;
     for _ in 0..reader.u32()? {
         let incarnation = reader.u64()?;
         let position = Position { partition: reader.u32()?, offset: reader.u64()? };
@@ -171,19 +177,30 @@ pub(super) fn read_queue(
     for _ in 0..reader.u32()? {
         meta.pubrecs.insert(reader.u64()?);
     }
-    // Entries below this sequence number are in a format that was never released.
-    let supported_from = reader.u64()?;
-    if meta.unacked.first().is_some_and(|first| first < supported_from) {
-        return Err(reader.damaged("the format of its entries is not supported"));
-    }
-    let chunks = match reader.u8()? {
-        SEPARATE_LIST => None,
-        count => Some(read_chunks(&mut reader, usize::from(count))?),
+    let chunks = match is_version_1 {
+        true => Some(version_1::chunk_list(&meta, mark)),
+        false => read_short_list(&mut reader, &meta)?,
     };
     while !reader.is_empty() {
         meta.extents.push(reader.u64()?, reader.u64()?);
     }
     Ok((meta, chunks))
+}
+
+/// Reads the list of chunks in a queue record. Returns `None` if the list has its own record.
+fn read_short_list(
+    reader: &mut FieldReader<'_>,
+    meta: &QueueMeta,
+) -> Result<Option<VecDeque<Chunk>>, StorageError> {
+    // The list omits the entries below this sequence number. Every release writes 0.
+    let supported_from = reader.u64()?;
+    if meta.unacked.first().is_some_and(|first| first < supported_from) {
+        return Err(reader.damaged("the format of its entries is not supported"));
+    }
+    match reader.u8()? {
+        SEPARATE_LIST => Ok(None),
+        count => read_chunks(reader, usize::from(count)).map(Some),
+    }
 }
 
 /// Encodes a list of chunks. Each field is stored as its difference from the same field of the

@@ -28,16 +28,19 @@ const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
     ("REDIS_CLIENT_READ_TIMEOUT", "25000"),
 ];
 
-/// This warning is always allowed: on a fast machine, any test that fills queues in Redis can
-/// cause it.
-const HIGH_WRITE_RATE_WARNING: &str = "write rate is too high to replay all recent writes";
-/// This warning is always allowed, because many tests create credentials without a password.
-const NO_PASSWORD_WARNING: &str = "can connect with any password";
-
-/// This warning is always allowed, too: a test sees the refusal in the CONNACK.
-const REFUSED_LOGIN_WARNING: &str = "client rejected";
-/// This warning is always allowed too: any kill can interrupt a write.
-const INCOMPLETE_WRITE_WARNING: &str = "ignoring damaged or incomplete data";
+/// Warnings that fail no test.
+const ALWAYS_ALLOWED: [&str; 5] = [
+    // On a fast machine, any test that fills queues in Redis can cause this.
+    "write rate is too high to replay all recent writes",
+    // Many tests create credentials without a password.
+    "can connect with any password",
+    // A test sees the refusal in the CONNACK.
+    "client rejected",
+    // Any kill can interrupt a write.
+    "ignoring damaged or incomplete data",
+    // Tests check drops with `Broker::dropped`.
+    "a full queue is dropping messages",
+];
 
 /// Options for starting a broker process. The process inherits only `PATH` from the environment.
 #[derive(Clone, Default)]
@@ -48,6 +51,7 @@ pub(crate) struct Start {
     /// Arguments of the shell's `ulimit`.
     ulimit: Option<&'static str>,
     default_timeouts: bool,
+    program: Option<PathBuf>,
 }
 
 impl Start {
@@ -80,13 +84,20 @@ impl Start {
         self
     }
 
+    /// Runs this program instead of the current build.
+    #[allow(dead_code, reason = "not every test binary uses it")]
+    pub(crate) fn program(mut self, path: impl Into<PathBuf>) -> Self {
+        self.program = Some(path.into());
+        self
+    }
+
     #[track_caller]
     pub(crate) fn start(self) -> Broker {
         Broker::launch(self, Arc::new(TempDir::new().unwrap()))
     }
 
     fn command(&self) -> Command {
-        let binary = env!("CARGO_BIN_EXE_sluice");
+        let binary = self.program.clone().unwrap_or_else(|| env!("CARGO_BIN_EXE_sluice").into());
         let Some(limit) = self.ulimit else { return Command::new(binary) };
         let mut shell = Command::new("sh");
         shell.arg("-c").arg(format!("ulimit {limit} && exec \"$0\"")).arg(binary);
@@ -463,10 +474,7 @@ impl Broker {
             let level =
                 line.split_whitespace().take(4).any(|word| matches!(word, "WARN" | "ERROR"));
             let panicked = line.contains("panicked at");
-            let allowed = line.contains(HIGH_WRITE_RATE_WARNING)
-                || line.contains(REFUSED_LOGIN_WARNING)
-                || line.contains(NO_PASSWORD_WARNING)
-                || line.contains(INCOMPLETE_WRITE_WARNING)
+            let allowed = ALWAYS_ALLOWED.iter().any(|text| line.contains(text))
                 || self.start.allowed.iter().any(|text| line.contains(text));
             (level || panicked) && !allowed
         };
