@@ -119,7 +119,13 @@ impl Security {
         check_only: bool,
     ) -> Result<ImportReport, ManageError> {
         let _guard = self.writes.lock().await;
-        let (mut report, mut changes) = self.check_all(credentials, OnConflict::Merge).await?;
+        let mut checked = Vec::new();
+        let on_valid = |index, change: &CredentialChange| {
+            checked.extend(check_only.then(|| self.describe(index, change)));
+        };
+        let (mut report, mut changes) =
+            self.check_all(credentials, OnConflict::Merge, on_valid).await?;
+        report.checked = checked;
         if !report.errors.is_empty() {
             return Ok(report);
         }
@@ -148,7 +154,7 @@ impl Security {
         &self,
         credentials: impl IntoIterator<Item = ImportedCredential>,
     ) -> Result<(ImportReport, Vec<CredentialChange>), ManageError> {
-        self.check_all(credentials, OnConflict::Replace).await
+        self.check_all(credentials, OnConflict::Replace, |_, _| {}).await
     }
 
     /// Hashes the plain passwords, and returns the rows to store.
@@ -174,6 +180,7 @@ impl Security {
         &self,
         credentials: impl IntoIterator<Item = ImportedCredential>,
         existing: OnConflict,
+        mut on_valid: impl FnMut(usize, &CredentialChange),
     ) -> Result<(ImportReport, Vec<CredentialChange>), ManageError> {
         let mut report = ImportReport::default();
         let mut changes: Vec<CredentialChange> = Vec::new();
@@ -182,9 +189,7 @@ impl Security {
         for (index, imported) in credentials.into_iter().enumerate() {
             match self.check_imported(imported, existing).await {
                 Ok(change) => {
-                    if check_only {
-                        report.checked.push(self.describe(index, &change));
-                    }
+                    on_valid(index, &change);
                     let name = change.new.name.clone();
                     let position = *position_by_name.entry(name).or_insert(changes.len());
                     let mut refuse = |error: &str| report.errors.push((index, error.to_owned()));
