@@ -1,4 +1,4 @@
-//! Lets a client log in without Argon2 once its password has been seen (decision 035).
+//! Lets a client log in without Argon2 once its password has been seen (docs/decisions/035).
 //!
 //! For each such credential, the settings table has a row with an HMAC of the password. The HMAC's
 //! key, the *login key*, is in no table, so the rows are useless to someone who has only a backup.
