@@ -8,7 +8,7 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess,
 use serde_yaml_ng::{Mapping, Value};
 
 use super::parse_error::without_values;
-use super::yaml_document::{parse_yaml, without_byte_order_mark};
+use super::yaml_document::{is_written_as_key, parse_yaml, without_byte_order_mark};
 
 /// A dotted key and its content.
 pub(super) type YamlEntry = (String, Content);
@@ -38,7 +38,7 @@ pub(super) fn entries(yaml: &str) -> Result<Vec<YamlEntry>, String> {
     let mut entries = Vec::new();
     match root {
         Value::Null => {}
-        Value::Mapping(section) => flatten("", section, &mut entries)?,
+        Value::Mapping(section) => flatten(yaml, "", section, &mut entries)?,
         _ => return Err("expected keys with values, like `server: ...`".into()),
     }
     Ok(entries)
@@ -104,14 +104,21 @@ impl<'de> Visitor<'de> for AsWritten<'_> {
     }
 }
 
-fn flatten(prefix: &str, section: Mapping, entries: &mut Vec<YamlEntry>) -> Result<(), String> {
+fn flatten(
+    yaml: &str,
+    prefix: &str,
+    section: Mapping,
+    entries: &mut Vec<YamlEntry>,
+) -> Result<(), String> {
     for (name, value) in section {
-        // A name that is not a plain value becomes `?`, which is later reported as an unknown key.
-        let key = format!("{prefix}{}", scalar(name).as_deref().unwrap_or("?"));
+        // A name that is not a plain value, or may be part of a secret, becomes `?`, which is later
+        // reported as an unknown key.
+        let name = scalar(name).filter(|name| !value.is_null() || is_written_as_key(name, yaml));
+        let key = format!("{prefix}{}", name.as_deref().unwrap_or("?"));
         let content = match value {
             Value::Mapping(section) if section.is_empty() => Content::EmptyMapping,
             Value::Mapping(section) => {
-                flatten(&format!("{key}."), section, entries)?;
+                flatten(yaml, &format!("{key}."), section, entries)?;
                 continue;
             }
             Value::Sequence(items) => {

@@ -28,7 +28,7 @@ pub fn parse_yaml<T: DeserializeOwned>(yaml: &str) -> Result<T, String> {
     check_brackets(yaml)?;
     serde_yaml_ng::from_str(yaml).or_else(|error| {
         check_depth(yaml)?;
-        Err(describe(&error))
+        Err(describe(&error, yaml))
     })
 }
 
@@ -67,8 +67,30 @@ fn check_depth(yaml: &str) -> Result<(), String> {
     }
 }
 
-fn describe(error: &serde_yaml_ng::Error) -> String {
+/// Whether `name` occurs with the colon of a key. Other keys must not be shown: between braces,
+/// YAML reads the end of `password: ab,cd` as the key `cd`.
+pub(super) fn is_written_as_key(name: &str, yaml: &str) -> bool {
+    yaml.match_indices(name).any(|(start, _)| {
+        let mut rest = yaml[start + name.len()..].trim_start_matches(' ').chars();
+        match rest.next() {
+            Some(':') => rest.next().is_none_or(char::is_whitespace),
+            Some('"' | '\'') => rest.as_str().trim_start().starts_with(':'),
+            Some(_) | None => false,
+        }
+    })
+}
+
+fn describe(error: &serde_yaml_ng::Error, yaml: &str) -> String {
     let text = without_values(error);
+    if let Some((path, rest)) = text.split_once("unknown field `")
+        && let Some((name, expected)) = rest.split_once('`')
+        && !is_written_as_key(name.trim_end_matches('…'), yaml)
+    {
+        return format!(
+            "{path}unknown field{expected}; put a space after each colon, and quote a value that \
+             contains a comma"
+        );
+    }
     // `Value` accepts everything except integers of more than 64 bits.
     match text.split_once(": expected any YAML value") {
         Some((key, _)) => format!("{key}: the number is too large; quote it if it is text"),
