@@ -43,8 +43,8 @@ pub(super) struct CredentialBody {
     /// keyword that occurs in its certificate's common name.
     #[schema(value_type = Object)]
     credentials_value: Value,
-    /// As in a response. A new MQTT_BASIC credential must have a password if this is true, and can
-    /// have a null or empty password if this is false.
+    /// As in a response. If this is true, the password of an MQTT_BASIC credential must not be
+    /// empty. If it is false, a new credential can have a null or empty password.
     has_password: Option<bool>,
     /// Not stored. This field and the remaining ones let you send a response back.
     #[schema(value_type = Option<Object>)]
@@ -146,7 +146,12 @@ impl CredentialBody {
             self.has_password.or(self.additional_info["mqttBasicPasswordIsSet"].as_bool());
         let expects_password = has_password.unwrap_or(password.is_present() && !is_tbmq_format);
         let password = password.nullable();
-        if self.id.is_none() && expects_password && password.as_deref().is_none_or(str::is_empty) {
+        let lacks_password = match self.id {
+            None => expects_password && password.as_deref().is_none_or(str::is_empty),
+            // In an update, null keeps the password, and an empty one removes it.
+            Some(_) => has_password == Some(true) && password.as_deref() == Some(""),
+        };
+        if lacks_password {
             let error = no_value("password");
             return Err(format!("{error}; to accept any password, set hasPassword to false"));
         }

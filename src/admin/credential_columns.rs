@@ -1,7 +1,8 @@
 //! Recognizes the columns of a CSV file with credentials.
 //!
-//! A spreadsheet often has further columns, such as the location of a device. They are ignored
-//! unless they may be meant to restrict a client: ignoring those would grant access.
+//! A spreadsheet often has further columns, such as the location of a device. Only those with a
+//! name that is known to be harmless are ignored. Any other may be meant to restrict a client, so
+//! ignoring it could grant access.
 
 use utoipa::ToSchema;
 
@@ -32,27 +33,10 @@ const NAMES: [(&str, ColumnType); 9] = [
     ("pub_auth_rule_patterns", ColumnType::PubAuthRulePatterns),
 ];
 
-/// An unknown column may restrict clients if its name contains one of these.
-const RESTRICTING_PARTS: [&str; 13] = [
-    "allow",
-    "clientid",
-    "deny",
-    "filter",
-    "passw",
-    "pattern",
-    "permission",
-    "publish",
-    "rule",
-    "secret",
-    "subscri",
-    "topic",
-    "username",
-];
-/// The same for whole words, which also occur in harmless names such as `subnet`.
-const RESTRICTING_WORDS: [&str; 11] =
-    ["access", "acl", "client", "hash", "login", "pub", "pwd", "read", "sub", "user", "write"];
-/// A name counts as misspelled if it differs from a known one in one of this many characters.
-const CHARACTERS_PER_TYPO: usize = 4;
+/// A column is ignored if its name consists of these words.
+const DESCRIPTIVE_WORDS: &str = "building city comment comments contact country created customer \
+    date department firmware floor installed latitude location longitude manufacturer model note \
+    notes owner remark remarks room site vendor version";
 
 pub(super) enum Column {
     Known(ColumnType),
@@ -84,16 +68,12 @@ pub(super) fn recognize(names: &[String]) -> Result<Vec<Column>, String> {
     if !has_any(&[ColumnType::Name, ColumnType::Username, ColumnType::ClientId]) {
         return Err("the first line must name the columns, for example username,password".into());
     }
-    // Without a password column, any unknown column may be one, perhaps in another language.
-    let has_password = has_any(&[ColumnType::Password, ColumnType::PasswordHash]);
     let column = |(index, name): (usize, &String)| match kinds[index] {
         Some(kind) if kind != ColumnType::Description && kinds[..index].contains(&Some(kind)) => {
             Err(format!("the column {name:?} occurs twice"))
         }
         Some(kind) => Ok(Column::Known(kind)),
-        None if name.is_empty() || (has_password && !may_restrict(name)) => {
-            Ok(Column::Ignored(name.clone()))
-        }
+        None if is_descriptive(name) => Ok(Column::Ignored(name.clone())),
         None => Err(unknown_column(name)),
     };
     names.iter().enumerate().map(column).collect()
@@ -104,14 +84,13 @@ pub(super) fn check_ignored(name: &str, field: &str) -> Result<(), String> {
     if name.is_empty() && !field.is_empty() {
         return Err("a column without a name has a value".into());
     }
-    let is_rule = ["/#", "/+", ".*", "${"].iter().any(|sign| field.contains(sign));
-    if is_rule { Err(unknown_column(name)) } else { Ok(()) }
+    Ok(())
 }
 
 fn unknown_column(name: &str) -> String {
     format!(
         "the unknown column {name:?} may be meant to restrict clients; remove it, or rename it to \
-         one of {}",
+         one of {} (description is ignored)",
         NAMES.map(|(name, _)| name).join(", ")
     )
 }
@@ -126,14 +105,8 @@ fn kind_of(name: &str) -> Option<ColumnType> {
     NAMES.iter().find(|(known, _)| normalize(known) == name).map(|(_, kind)| *kind)
 }
 
-fn may_restrict(name: &str) -> bool {
-    let (lowercase, normalized) = (name.to_lowercase(), normalize(name));
-    let resembles = |known: String| {
-        strsim::osa_distance(&known, &normalized) <= known.len() / CHARACTERS_PER_TYPO
-    };
-    NAMES.iter().any(|(known, _)| resembles(normalize(known)))
-        || RESTRICTING_PARTS.iter().any(|part| normalized.contains(part))
-        || lowercase
-            .split(|c: char| !c.is_alphabetic())
-            .any(|word| RESTRICTING_WORDS.contains(&word))
+fn is_descriptive(name: &str) -> bool {
+    let is_known =
+        |word| DESCRIPTIVE_WORDS.split(' ').any(|known| known.eq_ignore_ascii_case(word));
+    name.is_empty() || name.split([' ', '_', '-', ',', '/']).all(is_known)
 }

@@ -8,7 +8,7 @@ use std::os::unix::net;
 use std::path::Path;
 
 use rustix::fs::{Access, access};
-use sluice_security::check_credentials_file;
+use sluice_security::{check_account_name, check_credentials_file, check_password_length};
 use sluice_telemetry::clock::wall_ms;
 
 use crate::config::{Config, ConfigErrors, EngineKind};
@@ -24,6 +24,11 @@ pub fn check(config: &Config) -> Result<Vec<String>, ConfigErrors> {
         Ok(found) => warnings.extend(found.iter().map(|warning| format!("{key}: {warning}"))),
         Err(error) => errors.push(format!("{key}: {error}")),
     };
+    let accounts = &config.security.accounts;
+    report("security.admin.username", without_warnings(check_account_name(&accounts.username)));
+    if let Some(password) = &accounts.password {
+        report("security.admin.password", without_warnings(check_password_length(password)));
+    }
     report("security.credentials-file", check_credentials_file(&config.security));
     if let Some(file) = &config.plan_file {
         report("license.file", without_warnings(Plan::load(file, wall_ms() / 1000)));

@@ -15,7 +15,7 @@ use crate::support::{Broker, Client, Connect, Level, Packet, Random, Start};
 
 pub(crate) const CREDENTIALS: &str = "/api/mqtt/client/credentials";
 const JWT_SECRET: &str = "0123456789abcdef0123456789abcdef";
-const COMBINATIONS: usize = 30;
+pub(crate) const COMBINATIONS: usize = 30;
 
 /// The JSON pointers of all values below `pointer`.
 fn pointers(root: &Value, pointer: &str) -> Vec<String> {
@@ -53,7 +53,7 @@ fn single_mistakes(valid: &Value, other_type: &Value) -> Vec<Value> {
     damaged
 }
 
-fn mistakes(valid: &Value, other_type: &Value) -> Vec<Value> {
+pub(crate) fn mistakes(valid: &Value, other_type: &Value) -> Vec<Value> {
     let single = single_mistakes(valid, other_type);
     let mut random = Random::seeded(1);
     let combine = |_| {
@@ -214,6 +214,7 @@ fn a_mistake_in_a_token_never_widens_access() {
             assert_eq!(excess_access(connect(&claims)), [""; 0], "{claims}");
         }
     }
+    assert_eq!(excess_access(connect(&json!({ "data": [[valid]] }))), [""; 0]);
     assert!(connect(&json!({ "exp": null })).is_none());
 }
 
@@ -241,11 +242,66 @@ fn a_mistake_in_a_response_of_the_service_never_widens_access() {
             json!({ "result": "success", "auth_rules": rules }),
             json!({ "result": "success", "autRules": rules }),
             json!({ "result": "success", "data": { "authRules": rules } }),
+            json!({ "result": "success", "data": [{ "authRules": rules }] }),
+            json!({ "result": "success", "rules": { "action": "deny", "filter": "#" } }),
+            json!({ "result": "success", "acl": [{ "action": "deny", "filter": "#" }] }),
+            json!({ "result": "success", "autRules": ["mine/x"] }),
         ];
         for body in [others, mistakes(&valid, &json!(7))].concat() {
             assert_eq!(excess_access(connect(&body)), [""; 0], "{body}");
         }
     }
+}
+
+#[test]
+fn nulls_and_unrelated_fields_beside_the_rules_of_the_service_are_accepted() {
+    let response = Arc::new(Mutex::new(String::new()));
+    let current = Arc::clone(&response);
+    let service = HttpService::start(move |_| (200, current.lock().clone()));
+    let broker = with_service(Start::new(), &service).start();
+    let [patterns, ordered] = valid_rules();
+    for mut body in [
+        json!({ "authRules": patterns, "token": { "expires_in_seconds": 5 } }),
+        json!({ "authRules": patterns, "billing": { "rules": ["monthly"] } }),
+        json!({ "authRules": patterns, "expiresInSeconds": null }),
+        json!({ "authRules": { "pubAuthRulePatterns": ["mine/x"], "subAuthRulePatterns": null } }),
+        json!({ "authRules": { "pubAuthRulePatterns": ["mine/x"], "rules": null } }),
+        json!({ "authRules": { "pubAuthRulePatterns": null, "rules": ordered["rules"] } }),
+    ] {
+        body["result"] = "success".into();
+        *response.lock() = body.to_string();
+        assert_works(try_connect(&broker, "c", "u", "pw"));
+        assert_eq!(excess_access(try_connect(&broker, "d", "u", "pw")), [""; 0], "{body}");
+    }
+}
+
+#[test]
+fn an_update_that_claims_a_password_does_not_remove_it() {
+    let broker = operator::setup_basic().start();
+    let operator = Operator::login(&broker);
+    let mut body = json!({ "name": "n", "hasPassword": true,
+        "credentialsValue": { "userName": "u", "password": "pw" } });
+    body["id"] = operator.post(CREDENTIALS, &body).ok()["id"].take();
+    body["credentialsValue"]["password"] = "".into();
+    operator.post(CREDENTIALS, &body).refused(400);
+    assert!(try_connect(&broker, "c", "u", "wrong").is_none());
+    body["hasPassword"] = false.into();
+    assert_eq!(operator.post(CREDENTIALS, &body).ok()["hasPassword"], false);
+}
+
+#[test]
+fn ordered_rules_can_be_null_only_beside_two_lists() {
+    let broker = operator::setup_basic().start();
+    let operator = Operator::login(&broker);
+    let post = |subscribe: Value| {
+        let rules = json!({ "pubAuthRulePatterns": ["mine/x"], "subAuthRulePatterns": subscribe,
+            "rules": null });
+        operator.post(CREDENTIALS, &json!({ "name": "n", "credentialsValue": credential(&rules) }))
+    };
+    post(Value::Null).refused(400);
+    post(json!(["in"])).ok();
+    assert_works(try_connect(&broker, "NAME", "NAME", "pw"));
+    assert_eq!(excess_of_credential(&broker, "NAME"), [""; 0]);
 }
 
 #[test]
@@ -312,6 +368,13 @@ fn an_error_in_the_credentials_file_names_the_field_but_no_password() {
         ("password: #Winter24", "entry 1: password has no value"),
         ("password: !Winter24", "password has no value"),
         ("password: &Winter24", "password has no value"),
+        ("  password:Winter24", "password has become part of the value"),
+        ("name: n\n    password = Winter24", "password has become part"),
+        ("authRules:\n    pubAuthRulePatterns:\n    - t\n      password:Winter24", "password has"),
+        ("password: p\n- { clientId: a:b password:Winter24 }", "password has become part"),
+        ("password: p\n- { userName: b, password: ab,Winter24 }", "at line 4"),
+        ("password: p\n- { userName: b, password: ab,Winter24:x }", "at line 4"),
+        ("rules: []", "`rules`"),
         ("pasword: Winter24", "`pasword`"),
         ("password: p\n- password:Winter24", "credentials[1]"),
         ("password: p\n- { userName: b, password:Winter24 }", "`password…`"),
@@ -324,5 +387,12 @@ fn an_error_in_the_credentials_file_names_the_field_but_no_password() {
         let error =
             check_file(&format!("credentials:\n- userName: a\n  {lines}\n")).expect_err(lines);
         assert!(error.contains(named) && !error.contains("Winter24"), "{error}");
+    }
+}
+
+#[test]
+fn a_value_in_the_credentials_file_can_mention_a_field() {
+    for name in ["no password", "gate 12:30", "username:a", "'old password: none'"] {
+        check_file(&format!("credentials:\n- userName: a\n  name: {name}\n")).unwrap();
     }
 }

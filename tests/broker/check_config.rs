@@ -43,6 +43,17 @@ fn check_config_reads_the_files_that_settings_name() {
 }
 
 #[test]
+fn check_config_checks_the_administrator() {
+    for (name, value, named) in [
+        ("SECURITY_ADMIN_USERNAME", "ad\tmin", "security.admin.username"),
+        ("SECURITY_ADMIN_PASSWORD", &"s3cret".repeat(1000), "security.admin.password"),
+    ] {
+        let error = check("", &[], &[(name, value)]).expect_err(name);
+        assert!(error.contains(named) && !error.contains("s3cret"), "{error}");
+    }
+}
+
+#[test]
 fn check_config_warns_of_open_access() {
     let output = check_file("\u{feff}credentials:\n- clientId: 89490200001234567890\n").unwrap();
     assert!(output.contains(r#""89490200001234567890" can connect with any password"#), "{output}");
@@ -65,6 +76,8 @@ fn deeply_nested_yaml_is_refused_with_the_limit() {
 fn a_secret_in_the_wrong_place_is_not_shown() {
     for yaml in [
         "redis: { password:s3cret }",
+        "security.admin: { password: ab,s3cret }",
+        "security.admin: { password: ab,s3cret.x }",
         "redis.password: !!int s3cret",
         "redis.standalone.host: user:s3cret@localhost",
         "security.credentials-file: |\n  credentials:\n  - { userName: u, password: s3cret }",

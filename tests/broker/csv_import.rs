@@ -28,7 +28,8 @@ fn a_spreadsheet_is_imported() {
     let file = "Client ID,User name,Password,Location,\ngate-1,gate,pw,North,\n,,,,\n";
     import(&ctl, file, &[], "the column \"Location\" is ignored");
     assert!(try_connect(&broker, "gate-1", "gate", "pw").is_some());
-    let file = "\u{feff}sep=;\n;;\n\"Username\"; PASSWORD;\"a,b,c,d\"\nKüche;pw;\n";
+    let file =
+        "\u{feff}sep=;\n;;\n\"Username\"; PASSWORD;\"Site,building,floor,room\"\nKüche;pw;\n";
     let utf16: Vec<u8> = file.encode_utf16().flat_map(u16::to_le_bytes).collect();
     import(&ctl, utf16, &[], "clients of line 4 can publish to all topics");
     assert!(try_connect(&broker, "k", "Küche", "pw").is_some());
@@ -64,6 +65,10 @@ fn an_error_names_its_line_or_column() {
         ("", "the file is empty"),
         ("username,Kennwort\na,pw", "unknown column \"Kennwort\""),
         ("username,password,Topics\na,pw,t", "unknown column \"Topics\""),
+        ("username,password,Device ID,canPub,ACLs\na,pw,d,t,t", "unknown column \"Device ID\""),
+        ("username,password,canPub\na,pw,t", "unknown column \"canPub\""),
+        ("username,password,Site ACLs\na,pw,t", "unknown column \"Site ACLs\""),
+        ("username,password,Themen\na,pw,a/b", "unknown column \"Themen\""),
         ("username,password,Themen\na,pw,t/#", "unknown column \"Themen\""),
     ] {
         import(&ctl, file, &[], expected);

@@ -19,6 +19,9 @@ use super::open_access::OpenAccess;
 /// Larger files are rejected, because storing their credentials would delay startup too much.
 const MAX_FILE_BYTES: u64 = 1024 * ENTITY_BYTES as u64;
 
+/// The fields without which an entry allows more, in lower case.
+const RESTRICTIONS: [&str; 5] = ["authrules", "clientid", "operation", "password", "username"];
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CredentialsFile {
@@ -67,10 +70,11 @@ pub(super) fn read(path: &Path) -> Result<Vec<CredentialDraft>, String> {
     if size > MAX_FILE_BYTES {
         return Err(format!("the file is larger than {MAX_FILE_BYTES} bytes"));
     }
-    let Object(CredentialsFile { credentials }) = parse_yaml(&read_text(path)?)?;
+    let yaml = read_text(path)?;
+    let Object(CredentialsFile { credentials }) = parse_yaml(&yaml)?;
     let mut drafts = Drafts::default();
     for (number, Object(entry)) in (1..).zip(credentials) {
-        let added = entry.draft().and_then(|draft| drafts.add(draft));
+        let added = entry.draft(&yaml).and_then(|draft| drafts.add(draft));
         added.map_err(|error| format!("entry {number}: {error}"))?;
     }
     Ok(drafts.list)
@@ -113,7 +117,7 @@ impl Drafts {
 }
 
 impl FileEntry {
-    fn draft(self) -> Result<CredentialDraft, String> {
+    fn draft(self, yaml: &str) -> Result<CredentialDraft, String> {
         let hint = |error| format!("{error}; quote a value that starts with `#`, `!` or `&`");
         let client_id = self.client_id.not_empty("clientId").map_err(hint)?;
         let username = self.user_name.not_empty("userName").map_err(hint)?;
@@ -121,6 +125,9 @@ impl FileEntry {
         let rules =
             self.auth_rules.not_null("authRules")?.map(|rules| rules.into_rules("authRules"));
         let rules = rules.transpose().map_err(hint)?.unwrap_or_default();
+        for text in [&self.name, &client_id, &username].into_iter().flatten().chain(rules.texts()) {
+            check_no_field_in(text, yaml)?;
+        }
         if client_id.is_none() && username.is_none() {
             return Err("clientId or userName must be given".into());
         }
@@ -145,6 +152,21 @@ impl FileEntry {
         // An omitted password becomes an empty one, which removes the stored password.
         let password = Some(password.unwrap_or_default());
         Ok(CredentialDraft { id: None, name, client_type, value, password })
+    }
+}
+
+/// YAML appends a line such as `password:s3cret` to the unquoted value before it, if the line is
+/// indented too far. A missing comma between braces has the same effect.
+fn check_no_field_in(value: &str, yaml: &str) -> Result<(), String> {
+    let is_quoted = |quote| yaml.contains(&format!("{quote}{value}{quote}"));
+    let before_separators = value.rsplit([':', '=']).skip(1);
+    let mut names = before_separators.filter_map(|text| text.split_whitespace().skip(1).last());
+    match names.find(|name| RESTRICTIONS.contains(&name.to_ascii_lowercase().as_str())) {
+        Some(name) if !is_quoted('"') && !is_quoted('\'') => Err(format!(
+            "{name} has become part of the value before it; correct its indentation and write \
+             `{name}: ` with a space, or quote the whole value"
+        )),
+        Some(_) | None => Ok(()),
     }
 }
 

@@ -34,6 +34,16 @@ impl<T> Field<T> {
         !matches!(self, Self::Omitted)
     }
 
+    fn is_given(&self) -> bool {
+        matches!(self, Self::Given(_))
+    }
+
+    fn replace_null(&mut self, replacement: Self) {
+        if matches!(self, Self::Null) {
+            *self = replacement;
+        }
+    }
+
     /// Returns the value, or `None` if the field is omitted or null.
     pub fn nullable(self) -> Option<T> {
         if let Self::Given(value) = self { Some(value) } else { None }
@@ -103,10 +113,12 @@ pub fn parse_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, String> {
 pub struct RulesDefinition(Object<RuleLists>);
 
 #[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+#[serde(default, deny_unknown_fields)]
 struct RuleLists {
-    pub_auth_rule_patterns: Patterns,
-    sub_auth_rule_patterns: Patterns,
+    #[serde(rename = "pubAuthRulePatterns")]
+    publish: Patterns,
+    #[serde(rename = "subAuthRulePatterns")]
+    subscribe: Patterns,
     rules: Field<Vec<Object<RuleDefinition>>>,
 }
 
@@ -131,16 +143,29 @@ impl RulesDefinition {
 
     /// Like [`Self::into_rules`], but also accepts rules as the REST API returns them: with both
     /// lists of regular expressions, and null for a list that does not exist.
+    /// `rules` can be null only if those lists restrict both operations.
     pub fn into_api_rules(mut self, name: &str) -> Result<AuthRules, String> {
-        let Self(Object(lists)) = &mut self;
-        let patterns = [&mut lists.pub_auth_rule_patterns, &mut lists.sub_auth_rule_patterns];
-        if !patterns.iter().all(|list| list.is_present()) {
+        let RuleLists { publish, subscribe, rules } = &mut self.0.0;
+        if !publish.is_present() || !subscribe.is_present() {
             return self.into_rules(name);
         }
-        for list in patterns.into_iter().filter(|list| matches!(list, Field::Null)) {
-            *list = Field::Omitted;
+        if publish.is_given() && subscribe.is_given() {
+            rules.replace_null(Field::Omitted);
         }
+        publish.replace_null(Field::Omitted);
+        subscribe.replace_null(Field::Omitted);
         self.0.0.into_rules().map_err(|error| format!("{name}.{error}"))
+    }
+
+    /// Like [`Self::into_rules`], but a null list beside a real one is empty: it allows nothing.
+    pub(super) fn into_service_rules(mut self, name: &str) -> Result<AuthRules, String> {
+        let RuleLists { publish, subscribe, rules } = &mut self.0.0;
+        if publish.is_given() || subscribe.is_given() || rules.is_given() {
+            publish.replace_null(Field::Given(Vec::new()));
+            subscribe.replace_null(Field::Given(Vec::new()));
+            rules.replace_null(Field::Given(Vec::new()));
+        }
+        self.into_rules(name)
     }
 }
 
@@ -151,8 +176,8 @@ impl RuleLists {
         };
         let patterns = |patterns, name| list(patterns, name, "", |pattern| pattern);
         Ok(AuthRules {
-            publish: patterns(self.pub_auth_rule_patterns, "pubAuthRulePatterns")?,
-            subscribe: patterns(self.sub_auth_rule_patterns, "subAuthRulePatterns")?,
+            publish: patterns(self.publish, "pubAuthRulePatterns")?,
+            subscribe: patterns(self.subscribe, "subAuthRulePatterns")?,
             rules: list(self.rules, "rules", ".filter", rule)?,
         })
     }

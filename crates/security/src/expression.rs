@@ -13,18 +13,63 @@ use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
+use regex::{RegexSet, RegexSetBuilder};
 use regex_automata::meta::Regex;
 use regex_automata::nfa::thompson::WhichCaptures;
 use regex_syntax::ast::parse::Parser;
 use regex_syntax::ast::{AssertionKind, Ast};
 use regex_syntax::hir::translate::Translator;
 use regex_syntax::hir::{Class, Hir, HirKind};
-use sluice_limits::EXPRESSIONS_BYTES;
+use sluice_limits::{EXPRESSION_NESTING, EXPRESSIONS_BYTES};
 
 /// Fragments that no client uses are kept until the cache has at least this size.
 const MIN_CACHE_BYTES: usize = EXPRESSIONS_BYTES;
 
 static FRAGMENTS: LazyLock<Mutex<FragmentCache>> = LazyLock::new(Mutex::default);
+
+/// Matches a topic if one of its expressions matches all of it.
+#[derive(Debug)]
+pub(super) enum ExpressionList {
+    Split(Box<[Expression]>),
+    /// Shares nothing with other clients.
+    Whole(Box<RegexSet>),
+}
+
+impl ExpressionList {
+    /// Splitting is only an optimization, and many fragments can be larger than one automaton. So
+    /// a list is refused only if it cannot be compiled as a whole either.
+    pub(super) fn compile(texts: &[String]) -> Result<Self, String> {
+        Self::split(texts).map_or_else(|| Self::whole(texts), Ok)
+    }
+
+    fn split(texts: &[String]) -> Option<Self> {
+        // The limit applies to each of the two automata of an expression: forward and reverse.
+        let mut bytes_left = 2 * EXPRESSIONS_BYTES;
+        let mut expressions = Vec::new();
+        for text in texts {
+            expressions.extend(Expression::compile(text, &mut bytes_left)?);
+        }
+        Some(Self::Split(expressions.into()))
+    }
+
+    fn whole(texts: &[String]) -> Result<Self, String> {
+        RegexSetBuilder::new(texts.iter().map(|text| format!("^(?:{text})$")))
+            .size_limit(EXPRESSIONS_BYTES)
+            .dfa_size_limit(EXPRESSIONS_BYTES)
+            // `^(?:…)$` adds two nesting levels.
+            .nest_limit(EXPRESSION_NESTING + 2)
+            .build()
+            .map(|set| Self::Whole(Box::new(set)))
+            .map_err(|error| format!("the regular expressions are too large: {error}"))
+    }
+
+    pub(super) fn matches(&self, topic: &str) -> bool {
+        match self {
+            Self::Split(list) => list.iter().any(|expression| expression.matches(topic)),
+            Self::Whole(set) => set.is_match(topic),
+        }
+    }
+}
 
 /// Matches a topic if its steps, in order, consume all of it.
 #[derive(Debug)]
@@ -43,19 +88,19 @@ enum Step {
 impl Expression {
     /// Returns one expression for each alternative of `text`. Subtracts the size of each fragment,
     /// shared or not, from `bytes_left`, and fails if they do not suffice.
-    pub(super) fn compile(text: &str, bytes_left: &mut usize) -> Result<Vec<Self>, String> {
-        let ast = Parser::new().parse(text).map_err(|error| error.kind().to_string())?;
+    fn compile(text: &str, bytes_left: &mut usize) -> Option<Vec<Self>> {
+        let ast = Parser::new().parse(text).ok()?;
         let alternatives = match &ast {
             Ast::Alternation(alternation) => alternation.asts.iter().map(items_of).collect(),
             other => vec![items_of(other)],
         };
         if alternatives.iter().copied().flatten().any(depends_on_neighbours) {
-            return Ok(vec![Self([Step::Rest(fragment(text, bytes_left)?)].into())]);
+            return Some(vec![Self([Step::Rest(fragment(text, bytes_left)?)].into())]);
         }
         alternatives.into_iter().map(|items| Self::split(text, items, bytes_left)).collect()
     }
 
-    fn split(text: &str, items: &[Ast], bytes_left: &mut usize) -> Result<Self, String> {
+    fn split(text: &str, items: &[Ast], bytes_left: &mut usize) -> Option<Self> {
         let plain = |items: &[Ast]| items.iter().filter_map(character).collect::<Box<str>>();
         let suffix_length = items.iter().rev().map_while(character).count();
         let (mut items, suffix) = items.split_at(items.len() - suffix_length);
@@ -82,10 +127,10 @@ impl Expression {
             steps.push(step);
             items = &items[length..];
         }
-        Ok(Self(steps.into()))
+        Some(Self(steps.into()))
     }
 
-    pub(super) fn matches(&self, topic: &str) -> bool {
+    fn matches(&self, topic: &str) -> bool {
         let rest = self.0.iter().try_fold(topic, |rest, step| match step {
             Step::Prefix(text) => rest.strip_prefix(&**text),
             Step::Suffix(text) => rest.strip_suffix(&**text),
@@ -158,29 +203,24 @@ fn can_match_slash(hir: &Hir) -> bool {
 }
 
 /// Returns the compiled fragment, which matches only a whole text.
-fn fragment(text: &str, bytes_left: &mut usize) -> Result<Arc<Regex>, String> {
+fn fragment(text: &str, bytes_left: &mut usize) -> Option<Arc<Regex>> {
     let regex = find_or_compile(text)?;
-    *bytes_left = bytes_left.checked_sub(regex.memory_usage()).ok_or_else(too_large)?;
-    Ok(regex)
+    *bytes_left = bytes_left.checked_sub(regex.memory_usage())?;
+    Some(regex)
 }
 
-fn find_or_compile(text: &str) -> Result<Arc<Regex>, String> {
+fn find_or_compile(text: &str) -> Option<Arc<Regex>> {
     if let Some(regex) = FRAGMENTS.lock().by_text.get(text) {
-        return Ok(Arc::clone(regex));
+        return Some(Arc::clone(regex));
     }
     let config = Regex::config()
         .which_captures(WhichCaptures::Implicit)
+        // This engine has large tables, and serves to find the positions of groups.
+        .onepass(false)
         .nfa_size_limit(Some(EXPRESSIONS_BYTES))
         .hybrid_cache_capacity(EXPRESSIONS_BYTES);
-    match Regex::builder().configure(config).build(&format!("^(?:{text})$")) {
-        Ok(regex) => Ok(FRAGMENTS.lock().insert(text, regex)),
-        Err(error) if error.size_limit().is_some() => Err(too_large()),
-        Err(_) => Err(format!("{text:?} is not a supported regular expression")),
-    }
-}
-
-fn too_large() -> String {
-    format!("the regular expressions are too large: the limit is {EXPRESSIONS_BYTES} bytes")
+    let regex = Regex::builder().configure(config).build(&format!("^(?:{text})$")).ok()?;
+    Some(FRAGMENTS.lock().insert(text, regex))
 }
 
 /// Removes the fragments that no client uses whenever its size has doubled.
@@ -266,6 +306,22 @@ mod tests {
                 prop_assert_eq!(matches, whole.is_match(&topic), "{} and {}", text, topic);
             }
         }
+    }
+
+    #[test]
+    fn ordinary_lists_with_groups_are_shared() {
+        for (count, shape) in [(2, r"(\w+)/(\w+)/(\w+)"), (12, r"(\w+)/x")] {
+            let texts: Vec<_> = (0..count).map(|number| format!("a{number}/{shape}")).collect();
+            assert!(ExpressionList::split(&texts).is_some(), "{shape}");
+        }
+    }
+
+    #[test]
+    fn a_list_with_too_many_fragments_is_compiled_as_a_whole() {
+        let texts = vec!["[ab]/".repeat(100); 32];
+        let list = ExpressionList::compile(&texts).unwrap();
+        assert!(matches!(list, ExpressionList::Whole(_)));
+        assert!(list.matches(&"a/".repeat(100)) && !list.matches(&"a/".repeat(101)));
     }
 
     #[test]

@@ -43,6 +43,8 @@ mod providers;
 pub mod raw_value_key;
 mod rules;
 #[cfg(test)]
+mod rules_reference_tests;
+#[cfg(test)]
 mod rules_tests;
 mod scram;
 mod signatures;
@@ -87,11 +89,13 @@ pub use identity::{
     owner_of_user,
 };
 pub use login_key::LoginKey;
-pub use management::{CredentialDraft, FirstAdministrator, ManageError};
+pub use management::{
+    CredentialDraft, FirstAdministrator, ManageError, check_account_name, check_password_length,
+};
 pub use open_access::OpenAccess;
 pub use provider_selection::{EnabledProviders, ProviderState};
 pub use providers::{ConfiguredProvider, provider_settings, read_providers};
-pub use rules::{Action, AuthRules, Operation, Permissions, Rule, as_filter};
+pub use rules::{Action, AuthRules, Operation, Permissions, PlaceholderValues, Rule, as_filter};
 pub use scram::ScramExchange;
 pub use unauthorized::UnauthorizedClient;
 

@@ -277,7 +277,7 @@ impl Security {
     }
 }
 
-pub(super) fn check_password_length(password: &str) -> Result<(), ManageError> {
+pub fn check_password_length(password: &str) -> Result<(), ManageError> {
     if password.is_empty() || password.len() > limits::PASSWORD_BYTES {
         let text = format!("the password must be 1 to {} bytes long", limits::PASSWORD_BYTES);
         return Err(ManageError::Invalid(text));
@@ -424,12 +424,7 @@ impl Security {
         password: &str,
         role: Role,
     ) -> Result<Account, ManageError> {
-        let username = username.trim();
-        let is_too_long = username.len() > limits::RULE_BYTES;
-        if username.is_empty() || is_too_long || username.contains(char::is_control) {
-            let text = "the user name is empty, too long, or contains control characters";
-            return Err(ManageError::Invalid(text.into()));
-        }
+        let username = check_account_name(username)?;
         let old = self.accounts.get(username);
         if old.is_none() && self.accounts.all().len() >= limits::ACCOUNTS {
             return Err(ManageError::Conflict("the maximum number of accounts is reached".into()));
@@ -515,6 +510,17 @@ impl Security {
     pub fn has_administrator(&self) -> bool {
         self.accounts.all().iter().any(|account| account.role == Role::Administrator)
     }
+}
+
+/// Returns the user name as an account stores it.
+pub fn check_account_name(username: &str) -> Result<&str, ManageError> {
+    let username = username.trim();
+    let is_too_long = username.len() > limits::RULE_BYTES;
+    if username.is_empty() || is_too_long || username.contains(char::is_control) {
+        let text = "the user name is empty, too long, or contains control characters";
+        return Err(ManageError::Invalid(text.into()));
+    }
+    Ok(username)
 }
 
 /// Returns a password with about 99 bits of entropy: almost five bits per character.

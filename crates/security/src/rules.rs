@@ -17,7 +17,7 @@ use sluice_limits as limits;
 use sluice_mqtt::{TopicFilter, is_client_event};
 
 use super::credential::unsupported_expression;
-use super::expression::Expression;
+use super::expression::ExpressionList;
 use super::template::PlaceholderTemplate;
 
 /// The rules of a credential, as they are stored and as the REST API shows them. `publish` and
@@ -91,7 +91,7 @@ struct RuleList {
     /// The ordered rules, followed by the regular expressions that are written like filters, as
     /// TBMQ users often do.
     filters: Box<[(Action, Box<str>)]>,
-    expressions: Box<[Expression]>,
+    expressions: ExpressionList,
 }
 
 impl AuthRules {
@@ -113,6 +113,12 @@ impl AuthRules {
             Some(expressions) => expressions.iter().any(|text| text == ".*" || text == "#"),
             None => self.rules.is_none(),
         }
+    }
+
+    /// All filters and regular expressions.
+    pub(super) fn texts(&self) -> impl Iterator<Item = &String> {
+        let filters = self.rules.iter().flatten().map(|rule| &rule.filter);
+        self.publish.iter().chain(&self.subscribe).flatten().chain(filters)
     }
 
     /// Whether checking the rules may compile a regular expression, which can be slow.
@@ -308,19 +314,15 @@ impl OperationRules {
         for rule in rules.unwrap_or_default().iter().filter(|rule| rule.applies_to(operation)) {
             filters.push((rule.action, fill(&rule.filter)?));
         }
-        let mut compiled = Vec::new();
-        // The limit applies to each of the two automata of an expression: forward and reverse.
-        let mut bytes_left = 2 * limits::EXPRESSIONS_BYTES;
+        let mut texts = Vec::new();
         for text in expressions.unwrap_or_default() {
             match as_filter(text) {
                 Some(filter) => filters.push((Action::Allow, fill(&filter)?)),
-                None => {
-                    let text = values.fill(text, regex::escape)?;
-                    compiled.extend(Expression::compile(&text, &mut bytes_left)?);
-                }
+                None => texts.push(values.fill(text, regex::escape)?),
             }
         }
-        Ok(Self(Some(RuleList { filters: filters.into(), expressions: compiled.into() })))
+        let expressions = ExpressionList::compile(&texts)?;
+        Ok(Self(Some(RuleList { filters: filters.into(), expressions })))
     }
 
     fn allows(&self, topic_or_filter: &str) -> bool {
@@ -332,7 +334,7 @@ impl RuleList {
     fn allows(&self, topic_or_filter: &str) -> bool {
         match self.filters.iter().find(|(_, filter)| covers(filter, topic_or_filter)) {
             Some((action, _)) => *action == Action::Allow,
-            None => self.expressions.iter().any(|expression| expression.matches(topic_or_filter)),
+            None => self.expressions.matches(topic_or_filter),
         }
     }
 }

@@ -10,6 +10,7 @@ mod basic;
 mod fixed_token;
 mod http;
 mod jwt;
+mod nested_fields;
 #[cfg(test)]
 mod tests;
 mod x509;

@@ -8,8 +8,9 @@ use sluice_telemetry::clock;
 
 use crate::credential::ClientType;
 use crate::definition::{Field, RulesDefinition, parse_json};
+use crate::providers::nested_fields::nested_fields;
 use crate::raw_value_key;
-use crate::rules::AuthRules;
+use crate::rules::{AuthRules, Operation};
 
 /// The JSON body of a response.
 #[derive(Deserialize)]
@@ -21,9 +22,8 @@ struct ResponseBody {
     auth_rules: Field<RulesDefinition>,
     /// The MQTT client is disconnected after this time. Sluice adds this field to the response
     /// format of TBMQ, another MQTT broker.
-    #[serde(default)]
-    expires_in_seconds: Field<u64>,
-    /// Ignored, unless they contain a [`misplaced_restriction`].
+    expires_in_seconds: Option<u64>,
+    /// Ignored, unless they look like a restriction.
     #[serde(flatten)]
     others: Map<String, Value>,
 }
@@ -74,12 +74,16 @@ fn parse(json: &[u8]) -> Result<Decision, String> {
 
 impl ResponseBody {
     fn success(self) -> Result<Decision, String> {
-        if let Some(path) = misplaced_restriction(&self.others) {
-            return Err(format!("{} is misspelled or misplaced", leading_name(&path)));
-        }
         let rules = self.auth_rules.not_null("authRules")?;
-        let rules =
-            rules.map(|rules| rules.into_rules("authRules")).transpose()?.unwrap_or_default();
+        let rules = rules.map(|rules| rules.into_service_rules("authRules"));
+        let rules = rules.transpose()?.unwrap_or_default();
+        let is_lifetime = |key: &&String| {
+            self.expires_in_seconds.is_none() && normalize(key) == "expiresinseconds"
+        };
+        let misspelled_lifetime = self.others.keys().find(is_lifetime);
+        if let Some(key) = misplaced_rules(&self.others, &rules).or(misspelled_lifetime) {
+            return Err(format!("{} is misspelled or misplaced", leading_name(key)));
+        }
         if let Some(reason) = rules.invalid_reason() {
             return Err(format!("invalid rules: {reason}"));
         }
@@ -88,26 +92,29 @@ impl ResponseBody {
             Some(text) if is_application(text) => ClientType::Application,
             Some(_) | None => ClientType::Device,
         };
-        let lifetime_s = self.expires_in_seconds.not_null("expiresInSeconds")?;
-        let lifetime_ms = lifetime_s.map(|seconds| seconds.saturating_mul(1000));
+        let lifetime_ms = self.expires_in_seconds.map(|seconds| seconds.saturating_mul(1000));
         // At least 1, because a `Grant` stores 0 for "never expires".
         let expires_at_ms = lifetime_ms.map(|ms| clock::wall_ms().saturating_add(ms).max(1));
         Ok(Decision::Success { client_type, rules, expires_at_ms })
     }
 }
 
-/// Returns the path of a field, at any depth, whose name shows that it should restrict the client.
-fn misplaced_restriction(fields: &Map<String, Value>) -> Option<String> {
-    fields.iter().find_map(|(key, value)| {
-        let name = key.replace(['_', '-'], "").to_ascii_lowercase();
-        let is_restriction = match name.as_str() {
-            "rules" => value.is_array(),
-            "operation" => value == "publish" || value == "subscribe",
-            other => other == "expiresinseconds" || other.contains("authrule"),
-        };
-        if is_restriction {
-            return Some(key.clone());
-        }
-        Some(format!("{key}.{}", misplaced_restriction(value.as_object()?)?))
+/// Returns the name of an unknown field that seems to belong in `authRules`. A vague resemblance
+/// counts only if `rules` leaves an operation open, because services also send unrelated data.
+fn misplaced_rules<'a>(others: &'a Map<String, Value>, rules: &AuthRules) -> Option<&'a String> {
+    let is_open = rules.allows_all(Operation::Publish) || rules.allows_all(Operation::Subscribe);
+    let is_rule = |value: &Value| value.get("action").is_some() && value.get("filter").is_some();
+    nested_fields(others).into_iter().find_map(|(key, value)| {
+        let name = normalize(key);
+        let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+        let is_certain = name.contains("authrule")
+            || items.iter().any(is_rule)
+            || (name == "operation" && (value == "publish" || value == "subscribe"));
+        let is_possible = name.contains("rule") && (value.is_array() || value.is_object());
+        (is_certain || (is_possible && is_open)).then_some(key)
     })
+}
+
+fn normalize(key: &str) -> String {
+    key.replace(['_', '-'], "").to_ascii_lowercase()
 }

@@ -2,6 +2,8 @@
 
 use serde_json::{Map, Value};
 
+use crate::providers::nested_fields::nested_fields;
+
 type Claims = Map<String, Value>;
 
 /// Returns the claim at a path such as `realm_access.roles`. A name can itself contain dots, as in
@@ -40,10 +42,9 @@ fn last_name(path: &str) -> &str {
 /// Whether the start of the path, or a list with its last name, occurs at any depth. The issuer of
 /// such a token does assign rules, even though they are not where the settings expect them.
 fn has_trace(claims: &Claims, path: &str) -> bool {
-    let is_trace = |(key, value): (&String, &Value)| match value {
-        Value::Array(_) => last_name(key).eq_ignore_ascii_case(last_name(path)),
-        Value::Object(inner) => inner.contains_key(path) || has_trace(inner, path),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => false,
-    };
-    parents(claims, path).next().is_some() || claims.iter().any(is_trace)
+    nested_fields(claims).into_iter().any(|(key, value)| {
+        let rest = path.strip_prefix(key.as_str());
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+            || (value.is_array() && last_name(key).eq_ignore_ascii_case(last_name(path)))
+    })
 }
