@@ -2,9 +2,11 @@
 //! messages and settings of EMQX 5 and later. EMQX does not export sessions.
 
 mod archive;
+mod denial;
 mod hocon;
 mod names;
 mod retained;
+mod rule_fields;
 mod rules;
 mod settings;
 mod term;

@@ -9,17 +9,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use sluice_mqtt::TopicFilter;
 use sluice_security::{Action, Operation, Rule};
 
 use super::archive::Archive;
+use super::denial::{Condition, covering_denial};
 use super::names::NameOverrides;
+use super::rule_fields::{fields, filter, operation};
 use super::term::{self, Term};
 use super::users;
 
 /// The first EMQX release that, by default, denies access if no rule matches.
 const DENIES_BY_DEFAULT_SINCE: (u32, u32) = (6, 0);
-const ALL_QOS: [i128; 3] = [0, 1, 2];
 
 /// The clients that a rule applies to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +27,8 @@ enum Principal {
     Everybody,
     Username(String),
     ClientId(String),
+    /// Those that may meet the condition with this index in [`Rules::conditions`].
+    Matching(usize),
 }
 
 /// The rules of all clients.
@@ -34,9 +36,10 @@ enum Principal {
 pub(super) struct Rules {
     /// Each rule is paired with its position in the order in which EMQX checks all rules.
     rules: BTreeMap<Principal, Vec<(usize, Rule)>>,
+    conditions: Vec<Condition>,
     /// Whether access is allowed if no rule matches.
     default_allow: bool,
-    /// Whether a rule that is not imported may have denied access to anonymous clients.
+    /// Whether a rule that Sluice does not support may have denied access to anonymous clients.
     has_skipped_restriction: bool,
 }
 
@@ -99,18 +102,7 @@ impl Rules {
             // If the database has rules, assume that `emqx.conf` enables it as a source.
             translation.add_table(archive.rows("emqx_acl"));
         }
-        if !translation.unsupported.is_empty() {
-            notes.push(format!(
-                "topic rules that Sluice does not support, so check who may use their topics: {}",
-                translation.unsupported.join("; ")
-            ));
-        }
-        if !translation.malformed.is_empty() {
-            notes.push(format!(
-                "topic rules that cannot be read, and now deny all topics: {}",
-                translation.malformed.join("; ")
-            ));
-        }
+        translation.add_notes(notes);
         translation.adapt_to_name_overrides(archive, notes);
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         for (position, (principal, rule)) in translation.rules.into_iter().enumerate() {
@@ -118,6 +110,7 @@ impl Rules {
         }
         Ok(Self {
             rules,
+            conditions: translation.conditions,
             default_allow,
             has_skipped_restriction: translation.has_skipped_restriction,
         })
@@ -130,11 +123,17 @@ impl Rules {
         username: Option<&str>,
         client_id: Option<&str>,
     ) -> Option<Vec<Rule>> {
+        let matching = (0..self.conditions.len())
+            .filter(|index| self.conditions[*index].may_hold(username, client_id))
+            .map(Principal::Matching);
         let username = username.map(|name| Principal::Username(name.into()));
         let client_id = client_id.map(|id| Principal::ClientId(id.into()));
         let keys = [Some(Principal::Everybody), username, client_id].into_iter().flatten();
-        let mut rules: Vec<_> =
-            keys.filter_map(|principal| self.rules.get(&principal)).flatten().collect();
+        let mut rules: Vec<_> = keys
+            .chain(matching)
+            .filter_map(|principal| self.rules.get(&principal))
+            .flatten()
+            .collect();
         rules.sort_by_key(|(position, _)| *position);
         let mut rules: Vec<Rule> = rules.into_iter().map(|(_, rule)| rule.clone()).collect();
         if self.default_allow {
@@ -164,7 +163,7 @@ impl Rules {
     /// User names and client IDs that have rules, as `(username, client_id)` with one of them set.
     pub(super) fn names(&self) -> impl Iterator<Item = (Option<&str>, Option<&str>)> {
         self.rules.keys().filter_map(|principal| match principal {
-            Principal::Everybody => None,
+            Principal::Everybody | Principal::Matching(_) => None,
             Principal::Username(name) => Some((Some(name.as_str()), None)),
             Principal::ClientId(id) => Some((None, Some(id.as_str()))),
         })
@@ -199,8 +198,11 @@ fn major_and_minor(text: &str) -> (u32, u32) {
 #[derive(Default)]
 struct Translation {
     rules: Vec<(Principal, Rule)>,
-    /// Rules that Sluice does not support, in `acl.conf` syntax.
+    conditions: Vec<Condition>,
+    /// Rules that are skipped, in `acl.conf` syntax.
     unsupported: Vec<String>,
+    /// Rules that are replaced with a [`covering_denial`].
+    widened: Vec<String>,
     /// Rules and rows that cannot be read.
     malformed: Vec<String>,
     /// See [`Rules::has_skipped_restriction`].
@@ -208,13 +210,25 @@ struct Translation {
 }
 
 impl Translation {
+    fn add_notes(&self, notes: &mut Vec<String>) {
+        for (rules, outcome) in [
+            (&self.unsupported, "Sluice does not support, so check who may use their topics"),
+            (&self.widened, "Sluice cannot apply exactly, and that may now deny more"),
+            (&self.malformed, "cannot be read, and now deny all topics"),
+        ] {
+            if !rules.is_empty() {
+                notes.push(format!("topic rules that {outcome}: {}", rules.join("; ")));
+            }
+        }
+    }
+
     /// Adds the rules of the built-in database. EMQX checks those for the client ID first, and
     /// those for everybody last.
     fn add_table(&mut self, rows: &[Term]) {
         let rank = |principal: &Principal| match principal {
             Principal::ClientId(_) => 0,
             Principal::Username(_) => 1,
-            Principal::Everybody => 2,
+            Principal::Everybody | Principal::Matching(_) => 2,
         };
         for row in rows.iter().filter(|row| table_row(row).is_none()) {
             self.add_malformed(&Principal::Everybody, row);
@@ -267,20 +281,34 @@ impl Translation {
 
     fn add(&mut self, principal: &Principal, rule: &Term) {
         for rule in split_by_topic(rule) {
-            match (translate(principal, &rule), principal) {
-                (Some(translated), _) => self.rules.push(translated),
-                (None, _) if is_malformed_restriction(&rule) => {
-                    self.add_malformed(principal, &rule)
-                }
-                (None, Principal::Everybody) => {
-                    self.unsupported.push(rule.to_string());
-                    self.has_skipped_restriction |= may_restrict(&rule);
-                }
-                (None, Principal::Username(name) | Principal::ClientId(name)) => {
-                    self.unsupported.push(format!("{rule} for {name}"));
-                }
+            match translate(principal, &rule) {
+                Some(translated) => self.rules.push(translated),
+                None if is_malformed_restriction(&rule) => self.add_malformed(principal, &rule),
+                None => self.add_unsupported(principal, &rule),
             }
         }
+    }
+
+    fn add_unsupported(&mut self, principal: &Principal, rule: &Term) {
+        let text = match principal {
+            Principal::Everybody | Principal::Matching(_) => rule.to_string(),
+            Principal::Username(name) | Principal::ClientId(name) => format!("{rule} for {name}"),
+        };
+        let is_for_everybody = *principal == Principal::Everybody;
+        self.has_skipped_restriction |= is_for_everybody && may_restrict(rule);
+        let Some((condition, denial)) = covering_denial(rule) else {
+            return self.unsupported.push(text);
+        };
+        let principal = match applies_to(principal, condition) {
+            _ if !is_for_everybody => principal.clone(),
+            Some(named) => named,
+            None => {
+                self.conditions.push(Condition::read(condition));
+                Principal::Matching(self.conditions.len() - 1)
+            }
+        };
+        self.rules.push((principal, denial));
+        self.widened.push(text);
     }
 }
 
@@ -345,17 +373,9 @@ fn table_row(row: &Term) -> Option<(Principal, &[Term])> {
     Some((principal, rules))
 }
 
-/// Translates `{Permission, all}`, `{Permission, Action, Topic}` or
-/// `{Permission, Condition, Action, Topic}`. `None`: Sluice does not support this rule.
-fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
-    let all = Term::Atom("all".into());
-    let (permission, condition, action, topic) = match rule.as_tuple() {
-        [permission, condition] => (permission, condition, &all, &all),
-        [permission, action, topic] => (permission, &all, action, topic),
-        [permission, condition, action, topic] => (permission, condition, action, topic),
-        _ => return None,
-    };
-    let applies_to = match condition.as_tuple() {
+/// The clients that a rule of `principal` applies to. `None`: the condition is not supported.
+fn applies_to(principal: &Principal, condition: &Term) -> Option<Principal> {
+    Some(match condition.as_tuple() {
         [] if condition.is_atom("all") => principal.clone(),
         // The rule applies only if EMQX runs with this security profile. The export does not say
         // which profile is active, so assume the default, `legacy`.
@@ -369,7 +389,13 @@ fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
             Principal::ClientId(id.as_text()?)
         }
         _ => return None,
-    };
+    })
+}
+
+/// Translates a rule with a single topic. `None`: Sluice does not support this rule.
+fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
+    let [permission, condition, action, topic] = fields(rule)?;
+    let applies_to = applies_to(principal, condition)?;
     let effects = [("allow", Action::Allow), ("deny", Action::Deny)];
     let (_, effect) = effects.into_iter().find(|(name, _)| permission.is_atom(name))?;
     // Sluice cannot combine the rule's principal with a different one in its condition, and using
@@ -379,54 +405,6 @@ fn translate(principal: &Principal, rule: &Term) -> Option<(Principal, Rule)> {
     }
     let operation = operation(action)?;
     Some((applies_to, Rule { action: effect, operation, filter: filter(topic)? }))
-}
-
-/// Reads an action such as `publish` or `{publish, [{qos, [0, 1, 2]}, {retain, all}]}`.
-fn operation(action: &Term) -> Option<Operation> {
-    let (name, options) = match action.as_tuple() {
-        [name, options] => (name, options.as_list()),
-        _ => (action, &[][..]),
-    };
-    let matches_every_message = |option: &Term| match option.as_tuple() {
-        [name, value] if name.is_atom("qos") => {
-            let levels: Vec<i128> = value.as_list().iter().filter_map(Term::as_integer).collect();
-            ALL_QOS.iter().all(|qos| levels.contains(qos))
-        }
-        [_, value] => value.is_atom("all"),
-        _ => false,
-    };
-    if !options.iter().all(matches_every_message) {
-        return None;
-    }
-    let operations = [
-        ("publish", Operation::Publish),
-        ("subscribe", Operation::Subscribe),
-        ("all", Operation::All),
-    ];
-    operations.into_iter().find(|(known, _)| name.is_atom(known)).map(|(_, operation)| operation)
-}
-
-/// Translates the topic of a rule into a topic filter. `None`: Sluice does not support it.
-///
-/// `{eq, Filter}` applies only to a subscription to exactly this filter, and so does the text
-/// `"eq Filter"`. Without wildcards and placeholders, that is equivalent to an ordinary rule.
-/// Otherwise it cannot be translated.
-fn filter(topic: &Term) -> Option<String> {
-    if topic.is_atom("all") {
-        return Some("#".into());
-    }
-    let (text, is_exact) = match topic.as_tuple() {
-        [eq, topic] if eq.is_atom("eq") => (topic.as_text()?, true),
-        _ => (topic.as_text()?, false),
-    };
-    let (text, is_exact) = text.strip_prefix("eq ").map_or((&*text, is_exact), |rest| (rest, true));
-    let filter = text.replace("${clientid}", "${clientId}").replace("${cert_common_name}", "${cn}");
-    let expanded = ["${clientId}", "${username}", "${cn}"]
-        .iter()
-        .fold(filter.clone(), |text, placeholder| text.replace(placeholder, "x"));
-    let is_valid = !expanded.contains("${") && TopicFilter::new(&expanded).is_ok();
-    let is_literal = expanded == text && !expanded.contains(['+', '#']);
-    (is_valid && (is_literal || !is_exact)).then_some(filter)
 }
 
 #[cfg(test)]
@@ -466,16 +444,37 @@ mod tests {
                {deny, all}."##,
             "allow",
         );
-        let others = ["Deny All #", "Allow All #"];
+        let others = ["Deny All #", "Deny Publish y", "Deny All #", "Allow All #"];
         assert_eq!(shown(rules.for_client(None, Some("b"))), others);
         let user_rules = ["Allow Subscribe $SYS/#", "Allow Subscribe ${clientId}/${username}"];
         assert_eq!(shown(rules.for_client(Some("a"), None)), [&user_rules[..], &others].concat());
         assert_eq!(shown(rules.for_client(None, Some("c")))[0], "Deny Publish x");
-        assert_eq!(notes.len(), 1, "{notes:?}");
-        let unsupported = r#": {deny, {ipaddr, "10.0.0.0/8"}, all, all}; {deny, all, subscribe, "#;
-        assert!(notes[0].contains(unsupported), "{notes:?}");
-        // The note lists four rules, separated by semicolons.
-        assert_eq!(notes[0].matches("; ").count(), 3, "{notes:?}");
+        let [skipped, widened] = &notes[..] else { panic!("{notes:?}") };
+        assert!(skipped.contains(r##": {deny, all, subscribe, {eq, "#"}}; {allow"##), "{skipped}");
+        assert!(widened.contains(r#"{ipaddr, "10.0.0.0/8"}, all, all}; {deny"#), "{widened}");
+        assert_eq!(notes.concat().matches("; ").count(), 2, "{notes:?}");
+    }
+
+    #[test]
+    fn an_unsupported_deny_rule_still_denies() {
+        for (fields, denial, spares_others) in [
+            (r#"{ipaddr, "10.0.0.0/8"}, publish, ["a"]"#, "Publish a", false),
+            (r#"{user, {re, "^gu"}}, all, ["a"]"#, "All a", true),
+            (r#"{user, {re, "^(?!x)"}}, all, ["a"]"#, "All a", false),
+            (r#"{client, {re, "^gu"}}, all, ["a"]"#, "All a", false),
+            (r#"{'and', [{user, "guest"}, {zone, "z"}]}, all, all"#, "All #", true),
+            (r#"{'or', [{user, "guest"}, {user, "b"}]}, all, all"#, "All #", true),
+            (r#"{'or', [{user, "guest"}, {zone, "z"}]}, all, all"#, "All #", false),
+            (r#"{user, "guest"}, {publish, [{retain, true}]}, ["a/+"]"#, "Publish a/+", true),
+            (r#"all, all, ["a/${clientid}/${zone}/b"]"#, "All a/${clientId}/#", false),
+            (r#"all, all, ["eq a/+"]"#, "Subscribe a/+", false),
+            (r#"all, all, [{eq, "a/${username}"}]"#, "All a/#", false),
+        ] {
+            let (rules, _) = read(&format!("{{deny, {fields}}}."), "allow");
+            let expected = [&format!("Deny {denial}"), "Allow All #"];
+            assert_eq!(shown(rules.for_client(Some("guest"), None)), expected, "{fields}");
+            assert_eq!(rules.for_client(Some("pump"), None).is_none(), spares_others, "{fields}");
+        }
     }
 
     #[test]
@@ -590,7 +589,10 @@ mod tests {
             {allow, {ipaddr, "127.0.0.1"}, all, ["$SYS/#", "#"]}.
             {deny, all, subscribe, ["$SYS/#", {eq, "#"}, {eq, "+/#"}]}.
             {allow, all}."##;
-        assert!(!read(rules, "deny").0.restricts_anonymous_clients());
+        let (rules, _) = read(rules, "deny");
+        assert!(!rules.restricts_anonymous_clients());
+        let expected = ["Deny Subscribe $SYS/#", "Allow All #"];
+        assert_eq!(shown(rules.for_client(Some("pump"), None)), expected);
     }
 
     #[test]

@@ -167,11 +167,15 @@ impl TbmqCredential {
         let has_empty_list =
             [&rules.publish, &rules.subscribe].into_iter().flatten().any(Vec::is_empty);
         let not_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
+        let (client_id, username) = (not_empty(value.client_id), not_empty(value.user_name));
+        if client_id.is_none() && username.is_none() {
+            return Err("it has neither a clientId nor a userName".into());
+        }
         Ok(Some(ImportedCredential {
             name: Some(self.name),
             client_type: Some(self.client_type),
-            client_id: not_empty(value.client_id),
-            username: not_empty(value.user_name),
+            client_id,
+            username,
             password: value.password.map(ImportedPassword::Hash),
             publish: rules.publish,
             subscribe: rules.subscribe,
