@@ -41,6 +41,7 @@ mod flow_control_settings;
 mod hibernation;
 mod http_authentication;
 mod http_service;
+mod import_mistakes;
 mod integrations;
 mod jwt;
 mod keepalive;
