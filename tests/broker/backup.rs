@@ -257,6 +257,7 @@ fn a_backup_fails_if_it_would_not_be_restorable() {
     let start = operator::setup()
         .env("STORAGE_EMBEDDED_SEGMENT_BYTES", 1 << 20)
         .allow_log("backup failed")
+        .allow_log("an old frame is unreadable")
         .allow_log("cannot be read");
     let mut broker = start.clone().start();
     let mut client = Client::connect(&broker, &session(0));

@@ -87,7 +87,7 @@ fn fail_repair_and_start(broker: &mut Broker, damaged: &Path) -> String {
 
 #[test]
 fn damage_in_unneeded_data_does_not_stop_a_start() {
-    let mut broker = setup().start();
+    let mut broker = setup().allow_log("ignoring damaged").start();
     fill(&broker);
     broker.stop();
     let data = broker.data();

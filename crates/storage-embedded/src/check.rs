@@ -1,5 +1,6 @@
 //! Decides whether the engine can start from a data folder, without changing the folder.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -44,7 +45,8 @@ impl CheckedFolder {
 
     /// The damage and the incomplete writes that do not prevent the start.
     pub(super) fn ignored(&self) -> Vec<&str> {
-        let gaps = self.state.iter().flat_map(|state| state.journal.gaps().first());
+        let damaged = self.state.iter().filter(|state| !state.journal.has_only_a_torn_end());
+        let gaps = damaged.flat_map(|state| state.journal.gaps().first());
         gaps.map(|gap| &gap.problem).chain(self.log.ignored()).map(String::as_str).collect()
     }
 }
@@ -59,7 +61,7 @@ pub(super) fn check_log_completes(
     let first_offset = CheckedLog::first_offset(&**disk)?;
     let cut = journal.gaps().iter().find(|gap| gap.before == journal.kept.end);
     if let Some(gap) = cut.or(journal.gaps().first())
-        && (state.needs_earlier_batches() || drops_relocated_messages(state, first_offset)?)
+        && (state.needs_earlier_batches()? || drops_relocated_messages(state, first_offset)?)
     {
         return Err(StorageError::Damaged(gap.problem.clone()));
     }
@@ -83,14 +85,22 @@ pub(super) fn check_log_completes(
 
 /// Whether trimming the journal would drop the only copy of a message.
 fn drops_relocated_messages(state: &StateFiles, first_offset: u64) -> Result<bool, StorageError> {
+    let mut dropped = BTreeSet::new();
     for index in state.journal.kept.end..state.journal.len() {
         for (key, value) in state.changes(index, Space::Relocated)? {
             if value.is_some() && relocated_offset(&key)? < first_offset {
-                return Ok(true);
+                dropped.insert(key);
             }
         }
     }
-    Ok(false)
+    if !dropped.is_empty() {
+        // A sweep rewrites records without a sync. The earlier version has all their messages.
+        state.visit_rows(Space::Relocated, state.journal.kept.clone(), &mut |key, _| {
+            dropped.remove(key);
+            Ok(())
+        })?;
+    }
+    Ok(!dropped.is_empty())
 }
 
 pub(super) fn replay_from(checkpoint: &Checkpoint) -> u64 {

@@ -126,9 +126,10 @@ impl FjallDatabase {
 
     /// Opens the database after a failed write. Returns `None` if committed batches are lost.
     fn reopen(&self) -> Result<Option<OpenDatabase>, StorageError> {
-        let journal = StateFiles::read(&self.path)?.journal;
+        let files = StateFiles::read(&self.path)?;
+        let journal = &files.journal;
         // Only a start can tell whether the log replaces the batches after a gap.
-        if journal.kept.end < journal.len() {
+        if journal.kept.end < journal.len() || files.needs_earlier_batches()? {
             return Ok(None);
         }
         journal.trim()?;
@@ -241,9 +242,16 @@ impl OpenDatabase {
     /// Requests that all memtables are written to disk. fjall does this in the background.
     fn flush_memtables(&self) -> Result<(), fjall::Error> {
         self.unflushed.store(0, Ordering::Relaxed);
-        // The single worker flushes in this order, and `Space::Meta` comes last. A checkpoint in a
-        // table file thus proves that the journal before it is no longer needed.
-        self.keyspaces.values().rev().try_for_each(|keyspace| keyspace.rotate_memtable().map(drop))
+        let mut others = self.keyspaces.iter().filter(|(space, _)| **space != Space::Meta);
+        others.try_for_each(|(_, keyspace)| keyspace.rotate_memtable().map(drop))?;
+        // The single worker flushes in the order of the requests. A checkpoint in a table file thus
+        // proves that the journal before it is no longer needed. But a request that is still
+        // waiting would also flush this memtable, ahead of the others, so leave it for next time.
+        let meta = self.space(Space::Meta);
+        if meta.tree.sealed_memtable_count() == 0 {
+            meta.rotate_memtable()?;
+        }
+        Ok(())
     }
 
     fn is_flushed(&self) -> bool {
@@ -418,12 +426,15 @@ impl Database for FjallDatabase {
 
     fn flush(&self) {
         let started = Instant::now();
-        let requested = self.write(OpenDatabase::flush_memtables);
-        while requested.is_ok()
-            && started.elapsed() < FLUSH_TIMEOUT
-            && self.with_open(|open| Ok(open.is_flushed())).is_ok_and(|done| !done)
-        {
-            std::thread::sleep(Duration::from_millis(2));
+        // The first round can leave out `Space::Meta`.
+        for _ in 0..2 {
+            let requested = self.write(OpenDatabase::flush_memtables);
+            while requested.is_ok()
+                && started.elapsed() < FLUSH_TIMEOUT
+                && self.with_open(|open| Ok(open.is_flushed())).is_ok_and(|done| !done)
+            {
+                std::thread::sleep(Duration::from_millis(2));
+            }
         }
     }
 
@@ -498,6 +509,31 @@ mod tests {
             count() == 0
         });
         assert!(is_freed);
+    }
+
+    /// A start relies on this when it skips damage in the journal.
+    #[test]
+    fn a_checkpoint_is_never_flushed_before_earlier_changes() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let open = OpenDatabase::new(folder.path(), 1 << 20).expect("opens");
+        let meta = &open.space(Space::Meta).tree;
+        let begin_slow_flush = |space| {
+            let held = open.space(space).tree.get_flush_lock();
+            open.space(space).insert("key", "change").expect("inserts");
+            open.space(Space::Meta).insert("key", "checkpoint").expect("inserts");
+            open.flush_memtables().expect("requests a flush");
+            held
+        };
+        let first = begin_slow_flush(Space::Queues);
+        let first_checkpoint = meta.get_highest_seqno();
+        std::thread::sleep(Duration::from_millis(200));
+        assert_eq!(meta.get_highest_persisted_seqno(), None);
+        let _second = begin_slow_flush(Space::Entries);
+        drop(first);
+        while meta.get_highest_persisted_seqno().is_none() {
+            std::thread::yield_now();
+        }
+        assert_eq!(meta.get_highest_persisted_seqno(), first_checkpoint);
     }
 
     /// After a failed write, the next checkpoint reopens the database, even if it starts with a

@@ -38,12 +38,15 @@ impl SalvagedState {
         let journal = &files.journal;
         let batches = if is_log_sufficient { journal.kept.end } else { journal.len() };
         let mut incomplete = BTreeSet::new();
-        if batches > journal.kept.end || files.needs_earlier_batches() {
+        if batches > journal.kept.end || files.needs_earlier_batches()? {
             // A damaged batch does not show which spaces it changed.
             incomplete.extend(KEYSPACES.map(|(space, _)| space));
         }
         let mut problems: Vec<_> = journal.gaps().iter().map(|gap| gap.problem.clone()).collect();
         problems.dedup();
+        if is_log_sufficient && journal.has_only_a_torn_end() {
+            problems.clear();
+        }
         let complete_from = journal.kept.clone().next().map(|first| journal.seqno(first));
         let complete_from = complete_from.filter(|_| journal.gaps().is_empty());
         let is_in_journal = |lost: &LostRows| {

@@ -56,7 +56,8 @@ pub(super) fn find_batches(
         file.seek_relative(1 - consumed.cast_signed())?;
         at += file.skip_until(TAG_START)? as u64;
         if !file.fill_buf()?.is_empty() {
-            file.seek(SeekFrom::Start(at))?;
+            // Unlike `seek`, this keeps the buffer.
+            file.seek_relative(-1)?;
         }
     }
     Ok(has_remains)

@@ -31,6 +31,8 @@ pub(crate) struct Journal {
     /// The valid batches of all files, oldest first.
     batches: Vec<Batch>,
     gaps: Vec<Gap>,
+    /// The newest file ends with an unreadable batch.
+    has_torn_end: bool,
     /// The batches that fjall may replay.
     pub(crate) kept: Range<usize>,
     /// The first batch after the checkpoint in the table files.
@@ -54,9 +56,16 @@ pub(crate) struct Gap {
 
 impl Journal {
     pub(super) fn read(folder: &Path) -> Result<Self, StorageError> {
-        let (files, batches, gaps) = Default::default();
-        let mut journal =
-            Self { folder: folder.into(), files, batches, gaps, kept: 0..0, first_unflushed: 0 };
+        let (files, batches, gaps, has_torn_end) = Default::default();
+        let mut journal = Self {
+            folder: folder.into(),
+            files,
+            batches,
+            gaps,
+            has_torn_end,
+            kept: 0..0,
+            first_unflushed: 0,
+        };
         let mut expected = None;
         for (number, path) in numbered_files(folder, ".jnl")? {
             if let Some(missing) = expected.replace(number + 1).filter(|next| *next != number) {
@@ -97,6 +106,7 @@ impl Journal {
             add_gap(batches.len(), end);
         }
         files.push((path.into(), file));
+        self.has_torn_end = has_remains;
         Ok(())
     }
 
@@ -144,6 +154,16 @@ impl Journal {
 
     pub(crate) fn gaps(&self) -> &[Gap] {
         &self.gaps
+    }
+
+    /// Whether the only gap is the one that any kill during a write leaves.
+    pub(crate) fn has_only_a_torn_end(&self) -> bool {
+        self.has_torn_end && self.gaps.len() == 1
+    }
+
+    /// Whether the sequence number of this batch may be too high because it is damaged.
+    pub(super) fn has_doubtful_seqno(&self, index: usize) -> bool {
+        self.batches.get(index + 1).is_some_and(|next| next.seqno <= self.seqno(index))
     }
 
     /// The path of the newest file.

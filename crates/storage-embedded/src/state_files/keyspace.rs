@@ -64,27 +64,28 @@ impl KeyspaceFiles {
     }
 
     /// Visits the newest readable version of each row, in order of the keys. `journal` has further
-    /// versions, in the same order.
+    /// versions, in the same order. Returns the highest sequence number, including deletions.
     pub(super) fn visit_rows(
         &self,
         journal: Vec<InternalValue>,
         visit: &mut dyn FnMut(&InternalValue) -> Result<(), StorageError>,
-    ) -> Result<(), StorageError> {
+    ) -> Result<Option<u64>, StorageError> {
         let mut sources: Vec<RowSource> = vec![Box::new(journal.into_iter().map(Ok))];
         for (path, _) in &self.tables {
             if let Some(file) = if_exists(File::open(path)).map_err(io_error(path))? {
                 sources.push(Box::new(TableReader::new(file).rows().map(|row| Ok(row?))));
             }
         }
-        let mut last_key = None;
+        let (mut last_key, mut highest) = (None, None);
         for row in Merger::new(sources) {
             let row = row.map_err(io::Error::other).map_err(io_error(&self.folder))?;
             if last_key.as_ref() != Some(&row.key.user_key) && !row.is_tombstone() {
                 visit(&row)?;
             }
+            highest = highest.max(Some(row.key.seqno));
             last_key = Some(row.key.user_key);
         }
-        Ok(())
+        Ok(highest)
     }
 }
 

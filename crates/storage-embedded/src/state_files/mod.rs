@@ -72,7 +72,7 @@ impl StateFiles {
                 }
                 state.flushed_checkpoint = Some(row.value.to_vec());
                 let change = (CHECKPOINT_KEY.to_vec(), Some(row.value.to_vec()));
-                // This keyspace is flushed last, so the others are at least as recent.
+                // This keyspace is flushed last. For exceptions, see `needs_earlier_batches`.
                 state.journal.set_flushed(row.key.seqno, meta, &change)
             })?;
         }
@@ -134,9 +134,46 @@ impl StateFiles {
     }
 
     /// Whether the batches before `journal.kept` may be missing from the table files. Builds
-    /// without `Space::Relocated` flushed each keyspace on its own.
-    pub(crate) fn needs_earlier_batches(&self) -> bool {
-        self.journal.kept.start > 0 && !self.numbers.contains_key(&Space::Relocated)
+    /// without `Space::Relocated` flushed each keyspace on its own. Other earlier builds, and
+    /// fjall's own recovery, can flush the checkpoint just before the remaining keyspaces.
+    pub(crate) fn needs_earlier_batches(&self) -> Result<bool, StorageError> {
+        if self.journal.kept.start == 0 {
+            return Ok(false);
+        }
+        for &number in self.numbers.values() {
+            if self.has_unflushed_earlier_changes(number)? {
+                return Ok(true);
+            }
+        }
+        Ok(!self.numbers.contains_key(&Space::Relocated))
+    }
+
+    /// Whether a readable batch before `journal.kept` has a change that the table files lack.
+    fn has_unflushed_earlier_changes(&self, number: u64) -> Result<bool, StorageError> {
+        let journal = &self.journal;
+        let mut earlier = BTreeMap::new();
+        for index in 0..journal.kept.end {
+            for (key, value) in journal.changes(index, number)? {
+                if index < journal.kept.start && !journal.has_doubtful_seqno(index) {
+                    earlier.insert(key, (journal.seqno(index), value));
+                } else {
+                    earlier.remove(&key);
+                }
+            }
+        }
+        if earlier.is_empty() {
+            return Ok(false);
+        }
+        let mut has_outdated_row = false;
+        let highest = self.keyspace(number)?.visit_rows(Vec::new(), &mut |row| {
+            if let Some((seqno, value)) = earlier.remove(&*row.key.user_key) {
+                has_outdated_row |= row.key.seqno < seqno && value.as_deref() != Some(&*row.value);
+            }
+            Ok(())
+        })?;
+        // A missing row that is older than the last flush has been deleted.
+        let mut missing = earlier.values().filter(|(_, value)| value.is_some());
+        Ok(has_outdated_row || missing.any(|(seqno, _)| Some(*seqno) > highest))
     }
 
     /// The checkpoint that is valid after the first `batches` batches of the journal.
@@ -186,7 +223,7 @@ impl StateFiles {
             None => InternalValue::new_tombstone(key, seqno),
         });
         let files = self.keyspace(number)?;
-        files.visit_rows(rows.collect(), &mut |row| visit(&row.key.user_key, &row.value))
+        files.visit_rows(rows.collect(), &mut |row| visit(&row.key.user_key, &row.value)).map(drop)
     }
 }
 

@@ -62,3 +62,23 @@ fn the_tables_of_an_older_database_are_identified_without_the_catalogue() {
         assert_eq!(read_rows(folder.path(), table), [("key".into(), name.into())].into());
     }
 }
+
+/// A kill can leave many megabytes of an incomplete batch, in which any byte may look like a start.
+#[test]
+fn searching_an_incomplete_batch_does_not_read_it_many_times() {
+    struct Counted(io::Cursor<Vec<u8>>, usize);
+    impl io::Read for Counted {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            self.0.read(buffer).inspect(|count| self.1 += count)
+        }
+    }
+    impl io::Seek for Counted {
+        fn seek(&mut self, to: io::SeekFrom) -> io::Result<u64> {
+            self.0.seek(to)
+        }
+    }
+    let bytes = 1_u64.to_le_bytes().repeat(30_000);
+    let (len, mut file) = (bytes.len(), Counted(io::Cursor::new(bytes), 0));
+    assert!(batch::find_batches(&mut file, &mut |_, _| {}).expect("reads"));
+    assert!(file.1 < 3 * len, "read {} bytes of {len}", file.1);
+}

@@ -8,6 +8,7 @@ mod concurrent_changes;
 mod contract_real;
 mod contract_sim;
 mod conversion;
+mod crash_or_damage;
 mod damage;
 mod damaged_files;
 mod harness;

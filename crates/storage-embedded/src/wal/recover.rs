@@ -284,7 +284,8 @@ fn take_unused(
     let [.., (previous, None), (last, Some(_))] = found.as_mut_slice() else { return Ok(None) };
     let base = last.header.base;
     last.header = SegmentHeader { base, ..previous.header };
-    if base <= replay_from || last.max_synced_from(base)?.is_some() {
+    // A start truncates the previous segment, and continues in the new one at once.
+    if base <= replay_from || previous.is_truncated()? || last.max_synced_from(base)?.is_some() {
         return Ok(None);
     }
     Ok(found.pop().and_then(|(segment, problem)| Some((segment, problem?))))

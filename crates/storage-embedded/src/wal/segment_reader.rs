@@ -173,6 +173,10 @@ impl SegmentReader {
             .map_err(|error| self.unavailable("cannot truncate", &error))
     }
 
+    pub(super) fn is_truncated(&self) -> Result<bool, StorageError> {
+        Ok(self.file()?.len < HEADER_BLOCK + self.header.capacity)
+    }
+
     pub(super) fn damaged(&self, offset: u64, problem: &str) -> StorageError {
         StorageError::Damaged(self.describe(offset, problem))
     }
