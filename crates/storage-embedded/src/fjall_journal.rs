@@ -41,7 +41,7 @@ impl Journal {
     pub(super) fn trim<'a>(
         &self,
         database: &Database,
-        keyspaces: impl Iterator<Item = &'a Keyspace> + Clone,
+        keyspaces: impl Iterator<Item = &'a Keyspace>,
     ) -> fjall::Result<()> {
         // Without this journal, a replay of an older one could bring deleted rows back.
         if flush(database, keyspaces)?
@@ -59,17 +59,20 @@ impl Journal {
 /// Writes the memtables of `keyspaces` to durable table files. Returns `false` after a timeout.
 pub(super) fn flush<'a>(
     database: &Database,
-    keyspaces: impl Iterator<Item = &'a Keyspace> + Clone,
+    keyspaces: impl Iterator<Item = &'a Keyspace>,
 ) -> fjall::Result<bool> {
-    keyspaces.clone().try_for_each(|keyspace| keyspace.rotate_memtable().map(drop))?;
     let deadline = Instant::now() + FLUSH_TIMEOUT;
-    while Instant::now() < deadline {
-        // This fails if fjall's background thread has failed.
-        database.persist(PersistMode::Buffer)?;
-        if keyspaces.clone().all(|keyspace| keyspace.tree.sealed_memtable_count() == 0) {
-            return Ok(true);
+    // One at a time: an earlier request that is still waiting could otherwise change the order.
+    for keyspace in keyspaces {
+        keyspace.rotate_memtable()?;
+        while keyspace.tree.sealed_memtable_count() > 0 {
+            // This fails if fjall's background thread has failed.
+            database.persist(PersistMode::Buffer)?;
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            std::thread::sleep(Duration::from_millis(1));
         }
-        std::thread::sleep(Duration::from_millis(1));
     }
-    Ok(false)
+    Ok(true)
 }
