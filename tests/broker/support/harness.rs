@@ -29,15 +29,13 @@ const LONG_CLUSTER_TIMEOUTS: [(&str, &str); 4] = [
 ];
 
 /// Warnings that fail no test.
-const ALWAYS_ALLOWED: [&str; 5] = [
+const ALWAYS_ALLOWED: [&str; 4] = [
     // On a fast machine, any test that fills queues in Redis can cause this.
     "write rate is too high to replay all recent writes",
     // Many tests create credentials without a password.
     "can connect with any password",
     // A test sees the refusal in the CONNACK.
     "client rejected",
-    // Any kill can interrupt a write.
-    "ignoring damaged or incomplete data",
     // Tests check drops with `Broker::dropped`.
     "a full queue is dropping messages",
 ];
@@ -340,6 +338,10 @@ impl Broker {
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 self.finished_log();
+                if !status.success() {
+                    // A kill can interrupt a write.
+                    self.start.allowed.push("ignoring damaged or incomplete data".into());
+                }
                 return status;
             }
             assert!(Instant::now() < deadline, "still running after {TIMEOUT:?}:\n{}", self.log());
