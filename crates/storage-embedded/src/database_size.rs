@@ -2,9 +2,11 @@
 //! that are larger than a small disk.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use sluice_storage::{StorageError, Table};
 use sluice_storage_io::Space;
+use tokio::time::Instant;
 
 use super::checkpoint::Checkpointer;
 use super::retention::RetentionProgress;
@@ -13,8 +15,19 @@ use super::retention::RetentionProgress;
 /// at a time. Compacting it as a whole would delay checkpoints for too long.
 const MAX_COMPACTION_BYTES: u64 = 128 << 20;
 
-/// The size of each space after its last compaction.
-pub(super) type CompactedSizes = BTreeMap<Space, u64>;
+/// While the disk is full, a space that has changed is compacted at this interval.
+const FULL_DISK_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) type CompactedSizes = BTreeMap<Space, CompactedSize>;
+
+/// The result of the last compaction of a space.
+#[derive(Debug, Default)]
+pub(super) struct CompactedSize {
+    bytes: u64,
+    /// The part of `bytes` that may still be needed.
+    live_bytes: u64,
+    at: Option<Instant>,
+}
 
 fn spaces() -> impl Iterator<Item = Space> {
     let others = [Space::Meta, Space::Queues, Space::Entries, Space::Relocated];
@@ -37,14 +50,21 @@ impl Checkpointer {
             let swept = retention.relocated_bytes().filter(|_| space == Space::Relocated);
             let max_live_bytes = swept.map_or(bytes, |swept| swept.min(bytes));
             let compacted = retention.compacted.entry(space).or_default();
-            *compacted = max_live_bytes.min(*compacted);
+            compacted.live_bytes = max_live_bytes.min(compacted.live_bytes);
             // Waiting until the size has doubled limits how often a row is rewritten.
-            let is_due = settings.max_garbage_bytes.is_some_and(|max| bytes > 2 * *compacted + max);
+            let has_doubled = settings
+                .max_garbage_bytes
+                .is_some_and(|max| bytes > 2 * compacted.live_bytes + max);
+            // On a full disk the size cannot double, and any change may be a large deletion.
+            let may_free_disk = reserve.is_reached()
+                && bytes != compacted.bytes
+                && compacted.at.is_none_or(|at| at.elapsed() >= FULL_DISK_INTERVAL);
+            let is_due = has_doubled || may_free_disk;
             if is_due && max_live_bytes <= MAX_COMPACTION_BYTES && reserve.has_free(max_live_bytes)
             {
                 self.database.compact(space)?;
                 bytes = self.database.bytes(space);
-                *compacted = bytes;
+                *compacted = CompactedSize { bytes, live_bytes: bytes, at: Some(Instant::now()) };
             }
             largest = largest.max(bytes);
         }

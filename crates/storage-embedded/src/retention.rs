@@ -185,7 +185,10 @@ impl Checkpointer {
             retention.copying = Some(SegmentCopy { end: range.end, remaining });
         }
         let Some(copying) = &mut retention.copying else { return Ok(true) };
-        let max_bytes = max_copy_bytes(excess);
+        let max_bytes = max_copy_bytes(excess).min(self.wal.reserve().relocation_room());
+        if max_bytes == 0 {
+            return Ok(copying.remaining.is_empty() || !self.may_point_into(&range));
+        }
         let copied = self.relocate(range.start, &mut copying.remaining, max_bytes)?;
         retention.sweep.added_bytes += copied;
         if copied > 0 {

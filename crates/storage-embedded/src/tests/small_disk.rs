@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::AppendOutcome;
+use sluice_storage::{AppendOutcome, Durability, Row, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
-use sluice_storage_testing::contract::device_queue;
+use sluice_storage_testing::contract::{AppendOutcomes, device_queue};
 use sluice_storage_testing::simulated::SimDisk;
 
 use super::harness::Harness;
-use crate::EmbeddedSettings;
 use crate::fjall_database::FjallDatabase;
+use crate::{Embedded, EmbeddedSettings};
 
 const DISK_BYTES: u64 = 24 << 20;
 const MESSAGE_BYTES: u64 = 100_000;
@@ -63,6 +63,116 @@ async fn a_disk_full_of_messages_still_stores_sessions_and_recovers() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(engine.stores.log.problem(), None);
     engine.publish(&[&payload]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_that_is_too_large_for_the_disk_does_not_stop_others() {
+    let mut engine = small_engine().await;
+    engine.disk.limit_space(Some(10 << 20));
+    assert_eq!(engine.append(&[&"m".repeat(6 << 20)]).await, AppendOutcome::NotStored);
+    assert_eq!(engine.stores.log.problem(), None);
+    engine.publish(&["small"]).await;
+}
+
+/// Takes the size of the database from the space of the disk, and lets some checkpoints run.
+async fn settle(engine: &Harness, database: &impl Database) {
+    let bytes = database.bytes(Space::Relocated) + database.bytes(Space::Table(Table::Retained));
+    engine.disk.limit_space(Some(DISK_BYTES - bytes));
+    tokio::time::sleep(Duration::from_millis(300)).await;
+}
+
+async fn put(engine: &mut Harness, table: Table, key: u32, value: Option<&[u8]>) -> bool {
+    let (key, value) = (key.to_string().into(), value.map(|value| value.to_vec().into()));
+    let (rows, callback) =
+        (vec![Row { table, key, value }], Arc::<AppendOutcomes>::clone(&engine.outcomes));
+    engine.last_append_id += 1;
+    engine.stores.tables.put(rows, Durability::Durable, callback, engine.last_append_id);
+    matches!(engine.outcomes.outcome(engine.last_append_id).await, AppendOutcome::Stored(_))
+}
+
+/// An MQTT 3.x publisher reconnects after each refusal, and each connection writes to the log.
+#[tokio::test(start_paused = true)]
+async fn reconnects_do_not_use_up_the_reserve() {
+    let mut engine = small_engine().await;
+    let payload = "m".repeat(MESSAGE_BYTES as usize);
+    let mut stored = 0;
+    while matches!(engine.append(&[&payload]).await, AppendOutcome::Stored(_)) {
+        stored += 1;
+        engine.route().await;
+        settle(&engine, &*engine.database).await;
+    }
+    for number in 0..DISK_BYTES / MESSAGE_BYTES {
+        assert!(put(&mut engine, Table::Sessions, 0, Some(payload.as_bytes())).await, "{number}");
+        let end = engine.next().await.end;
+        engine.consumer.commit(end, &mut Vec::new);
+        settle(&engine, &*engine.database).await;
+    }
+    assert_eq!(engine.crash().read().await.len(), stored);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleting_retained_messages_frees_a_full_disk() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let database = FjallDatabase::open(&folder.path().join("state"), 1 << 20).expect("opens");
+    let database = Arc::new(database);
+    let mut engine = small_engine().await;
+    engine.disk = SimDisk::new(2);
+    (engine.embedded, engine.stores) =
+        Embedded::simulated(engine.disk.disk(), Arc::clone(&database), engine.settings.clone())
+            .expect("opens");
+    let (_, mut consumer) = engine.stores.log.consumer(0);
+    tokio::spawn(async move {
+        while let Ok(batch) = consumer.next().await {
+            consumer.commit(batch.end, &mut Vec::new);
+        }
+    });
+    // The database cannot compress this.
+    let hasher = ahash::RandomState::with_seeds(1, 2, 3, 4);
+    let value: Vec<u8> = (0..50_000).flat_map(|n| hasher.hash_one(n).to_le_bytes()).collect();
+    let (mut stored, mut refused) = (0, 0);
+    while refused < 6 {
+        if put(&mut engine, Table::Retained, stored, Some(&value)).await {
+            (stored, refused) = (stored + 1, 0);
+        } else {
+            refused += 1;
+        }
+        settle(&engine, &*database).await;
+    }
+    for key in 0..stored {
+        assert!(put(&mut engine, Table::Retained, key, None).await);
+    }
+    for _ in 0..300 {
+        if engine.stores.log.problem().is_none() {
+            break;
+        }
+        // fjall compacts in real time, and no journal is trimmed meanwhile.
+        std::thread::sleep(Duration::from_millis(10));
+        settle(&engine, &*database).await;
+    }
+    engine.publish(&["m"]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn relocation_does_not_fill_a_disk_that_other_programs_use() {
+    let mut settings = EmbeddedSettings::default();
+    (settings.wal.segment_bytes, settings.wal.reserved_bytes) = (4 << 20, 4 << 20);
+    let mut engine = Harness::new(settings);
+    engine.open_queue().await;
+    // Three segments fit, and 3 MiB remain.
+    let space = 15 << 20;
+    let payload = "m".repeat(MESSAGE_BYTES as usize);
+    for _ in 0..100 {
+        engine.publish(&[&payload]).await;
+        engine.route().await;
+    }
+    engine.disk.limit_space(Some(space));
+    while matches!(engine.append(&[&payload]).await, AppendOutcome::Stored(_)) {}
+    for _ in 0..10 {
+        engine.checkpoint();
+        let relocated = engine.database.bytes(Space::Relocated);
+        assert!(relocated < 3 << 20, "{relocated} bytes");
+        engine.disk.limit_space(Some(space - relocated));
+    }
 }
 
 fn write(database: &FjallDatabase, keys: std::ops::Range<u32>, value: Option<&[u8]>) {

@@ -44,8 +44,19 @@ impl Reserve {
 
     /// Whether messages may be copied out of an old segment. The copies may use half of the
     /// reserve, because the segment is removed afterwards.
+    ///
+    /// They leave the room for a compaction alone, unless session records have already used it up.
+    /// Those records would fill the disk, because they cannot be removed before older segments.
     pub(crate) fn allows_relocation(&self) -> bool {
         self.has_free(self.base_bytes / 2 + self.compaction_bytes.load(Ordering::Relaxed))
+            || !self.has_free(self.base_bytes)
+    }
+
+    /// How many bytes can be copied now, so that a quarter of the reserve stays free. For a while,
+    /// each copy is both in the journal and in a table file.
+    pub(crate) fn relocation_room(&self) -> u64 {
+        let free = self.segments.disk().free_bytes().filter(|_| self.base_bytes > 0);
+        free.map_or(u64::MAX, |free| free.saturating_sub(self.base_bytes / 4) / 2)
     }
 
     /// Whether the disk has this much free space, if necessary after deleting the log's spare files.

@@ -41,6 +41,8 @@ const SEAL_BYTES: u64 = FRAME_HEADER as u64;
 /// small disk between two checkpoints, and should only be slowed down.
 const SPACE_WAIT: Duration = Duration::from_secs(2);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// Waiting delays all clients, so large messages that do not fit may cause it only this often.
+const LARGE_WAIT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A frame that was submitted, and the callback that receives its outcome.
 #[derive(Debug)]
@@ -138,6 +140,8 @@ pub(super) struct Writer {
     space_wait: Duration,
     /// While new messages are rejected to protect the reserve: the time of the next check.
     full_until: Option<Instant>,
+    /// When a wait last ended without room for a large message.
+    waited_in_vain: Option<Instant>,
     /// Everything below this offset is durable. Stays 0 if syncing is disabled.
     synced: u64,
     /// After an error: the time of the next attempt.
@@ -167,6 +171,7 @@ impl Writer {
             reserve: Arc::new(Reserve::new(Arc::clone(&segments), config.reserved_bytes)),
             space_wait: Duration::ZERO,
             full_until: None,
+            waited_in_vain: None,
             disk,
             config,
             segments,
@@ -203,8 +208,10 @@ impl Writer {
         self.recheck_space();
         let mut from = 0;
         while from < group.len() {
-            self.check_space(&group[from], applier);
-            if self.accepts(&group[from].frame) && self.ensure_capacity(&group[from]) {
+            if self.check_space(&group[from], applier)
+                && self.accepts(&group[from].frame)
+                && self.ensure_capacity(&group[from])
+            {
                 let to = from + self.stage_frames(&group[from..]);
                 self.write_frames(&mut group[from..to], applier);
                 from = to;
@@ -323,23 +330,46 @@ impl Writer {
     }
 
     /// Starts to reject messages if they would begin a segment while only the reserve is free.
-    fn check_space(&mut self, submission: &Submission, applier: &mut dyn Applier) {
+    /// Returns `false` if there is no room for messages of this size, whether or not others fit.
+    fn check_space(&mut self, submission: &Submission, applier: &mut dyn Applier) -> bool {
         let bytes = submission.frame_len() + SEAL_BYTES;
         let ActiveSegment { at, header, .. } = self.active;
         let begins_segment = at == header.base || at + bytes > header.capacity_end();
         if !begins_segment || self.full_until.is_some() {
-            return;
+            return true;
         }
-        let deadline = Instant::now() + self.space_wait;
-        while !self.reserve.check(bytes.max(self.next_bytes)) {
+        let is_large = bytes > self.next_bytes && submission.frame.has_new_messages();
+        let fits = !is_large || self.has_room_for_large(bytes, applier);
+        if !self.wait_for_room(self.next_bytes, self.space_wait, applier) {
+            self.full_until = Some(Instant::now() + self.config.retry_after);
+            self.report_problem("no room for messages", &io::ErrorKind::StorageFull.into());
+        }
+        fits
+    }
+
+    /// Whether a frame that is larger than a segment leaves room for the messages of other clients.
+    fn has_room_for_large(&mut self, bytes: u64, applier: &mut dyn Applier) -> bool {
+        let may_wait = self.waited_in_vain.is_none_or(|at| at.elapsed() >= LARGE_WAIT_INTERVAL);
+        let wait = if may_wait { self.space_wait } else { Duration::ZERO };
+        let has_room = self.wait_for_room(bytes + 2 * self.next_bytes, wait, applier);
+        if may_wait && !has_room {
+            self.waited_in_vain = Some(Instant::now());
+            let folder = self.disk.location();
+            tracing::warn!(%folder, bytes, "the disk is nearly full; rejecting large messages");
+        }
+        has_room
+    }
+
+    fn wait_for_room(&self, bytes: u64, wait: Duration, applier: &mut dyn Applier) -> bool {
+        let deadline = Instant::now() + wait;
+        while !self.reserve.check(bytes) {
             applier.needs_space();
             if Instant::now() >= deadline {
-                self.full_until = Some(Instant::now() + self.config.retry_after);
-                self.report_problem("no room for messages", &io::ErrorKind::StorageFull.into());
-                return;
+                return false;
             }
             std::thread::sleep(SPACE_CHECK_INTERVAL);
         }
+        true
     }
 
     /// Accepts messages again if space has become free.
