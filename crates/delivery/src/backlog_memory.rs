@@ -3,7 +3,7 @@
 //! Without it, memory use would grow by more than a MiB for each client that stops reading.
 //!
 //! While the budget is exhausted, a connection that is behind may hold only [`UNIT_BYTES`].
-//! Connections that keep up are not affected.
+//! Connections that keep up may exceed the budget by half, so that they can still take a burst.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -60,6 +60,15 @@ impl BacklogShare {
 
     pub(super) fn budget_is_exhausted(&self) -> bool {
         self.all.used.load(Ordering::Relaxed) > self.all.max
+    }
+
+    pub(super) fn half_is_used(&self) -> bool {
+        self.all.used.load(Ordering::Relaxed) > self.all.max / 2
+    }
+
+    /// Whether connections that keep up may still exceed the budget.
+    pub(super) fn has_room_for_bursts(&self) -> bool {
+        self.all.used.load(Ordering::Relaxed) <= self.all.max + self.all.max / 2
     }
 
     /// Whether a backlog of this size must not grow.

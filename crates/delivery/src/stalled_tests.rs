@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::{Delivery, QoS};
+use sluice_storage::{DecisionKey, Position};
 
 use super::tests::{batch_with_payload, config, settings};
 use super::write_state::WriteState;
-use super::{BacklogMemory, DelayedMemory, DeliveryConfig, Outgoing, SendLimits};
+use super::{BacklogMemory, DelayedMemory, DeliveryConfig, GroupCopy, Outgoing, SendLimits};
 
 const MIB: usize = 1 << 20;
 const PAYLOAD_BYTES: usize = 10_000;
@@ -26,13 +27,23 @@ fn small_machine() -> DeliveryConfig {
 }
 
 fn offer(state: &mut WriteState, config: &DeliveryConfig, qos: QoS, count: usize) {
+    offer_for_group(state, config, qos, count, None);
+}
+
+fn offer_for_group(
+    state: &mut WriteState,
+    config: &DeliveryConfig,
+    qos: QoS,
+    count: usize,
+    group: Option<GroupCopy>,
+) {
     let copy = Outgoing {
         batch: &batch_with_payload(1, qos, false, PAYLOAD_BYTES),
         index: 0,
         delivery: Delivery { qos, retain: false },
         subscription_ids: &[],
         quota_charged: false,
-        group: None,
+        group,
     };
     let mut tokens = TokenReservation::UNLIMITED;
     for _ in 0..count {
@@ -93,4 +104,30 @@ async fn clients_that_stall_together_never_take_the_whole_budget() {
     let mut healthy = WriteState::new(settings(1), &config);
     offer(&mut healthy, &config, QoS::AtLeastOnce, 181);
     assert_eq!(healthy.delayed_count(), 180);
+}
+
+/// Stalled clients release the headroom only when another message arrives for them.
+#[tokio::test(start_paused = true)]
+async fn a_reading_client_takes_a_burst_while_stalled_clients_hold_both_budgets() {
+    let config = small_machine();
+    let stalled = stalled_clients(&config, 5);
+    assert!(stalled[0].backlog.budget_is_exhausted());
+    assert!(stalled[4].delayed_count() < 10, "no memory is left for delayed messages");
+    let mut healthy = WriteState::new(settings(1), &config);
+    offer(&mut healthy, &config, QoS::AtLeastOnce, 61);
+    assert_eq!(healthy.delayed_count(), 60);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_group_member_that_never_acknowledges_does_not_exhaust_the_budget() {
+    let config = DeliveryConfig { backlog_memory: BacklogMemory::new(16 * MIB), ..small_machine() };
+    let source = DecisionKey { position: Position::default(), index: 0, group: 1 };
+    let group = Some(GroupCopy { source, from_backlog: false });
+    let mut member = WriteState::new(settings(u16::MAX), &config);
+    for _ in 0..2000 {
+        offer_for_group(&mut member, &config, QoS::AtLeastOnce, 1, group);
+        member.bytes_released(member.watermark.buffered());
+    }
+    assert!(member.unacked_group_messages.bytes() > 7 * MIB);
+    assert!(!member.backlog.budget_is_exhausted());
 }

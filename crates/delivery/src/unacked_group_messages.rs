@@ -14,6 +14,9 @@ use super::backlog_memory::BacklogShare;
 /// shared groups wait as if the client had no credit. The last message may exceed the limit, so a
 /// message of any size can be sent.
 const MAX_BYTES: usize = 32 << 20;
+/// The limit while half of the backlog budget is used. Otherwise, one member that does not
+/// acknowledge could exhaust the budget for all clients.
+const REDUCED_MAX_BYTES: usize = 1 << 20;
 
 /// Marks a copy of a message (see [`Outgoing`]) as belonging to a shared group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +63,10 @@ impl UnackedGroupMessages {
     }
 
     pub(super) fn is_full(&self, backlog: &BacklogShare) -> bool {
-        self.bytes() >= MAX_BYTES || backlog.is_too_large(self.bytes())
+        let bytes = self.bytes();
+        bytes >= MAX_BYTES
+            || (bytes >= REDUCED_MAX_BYTES && backlog.half_is_used())
+            || backlog.is_too_large(bytes)
     }
 
     pub(super) fn acknowledged(&mut self, id: PacketId) {
