@@ -221,7 +221,12 @@ impl WriteState {
         }
         let bytes = held_bytes(copy.batch, copy.index) + OVERHEAD_BYTES;
         let held = self.watermark.buffered() + delayed_bytes;
-        let to_reserve = if self.backlog.is_too_large(held) {
+        let may_burst = || {
+            !self.socket_is_full
+                && self.backlog.has_room_for_bursts()
+                && !self.delayed.as_deref().is_some_and(DelayedMessages::is_stalled)
+        };
+        let to_reserve = if self.backlog.is_too_large(held) && !may_burst() {
             bytes
         } else {
             (held + bytes).saturating_sub(config.write_buffer_high_bytes).min(bytes)
