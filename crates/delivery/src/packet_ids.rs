@@ -1,6 +1,8 @@
 //! Allocates packet IDs for messages to one client (MQTT-2.2.1-3, -4) and tracks the QoS 1 and 2
 //! *exchanges* in flight. An exchange lasts from a PUBLISH to its final acknowledgement.
 
+use std::collections::BTreeMap;
+
 use sluice_mqtt::PacketId;
 use sluice_mqtt::codec::AckKind;
 
@@ -46,12 +48,15 @@ impl InFlight {
     }
 }
 
-/// The IDs in flight, in a table that is indexed by an ID's low bits. It grows until no two IDs
-/// share a position (at most 65 536 entries), so each operation is one array access. The table is
-/// allocated on first use, and a large table is freed when it becomes empty.
+/// The IDs in flight, in a table that is indexed by an ID's low bits. Consecutive IDs do not share
+/// a position, so an operation is usually one array access. The table is allocated on first use,
+/// and a large table is freed when it becomes empty.
 #[derive(Debug, Default)]
 pub(super) struct PacketIds {
     entries: Vec<Option<(PacketId, InFlight)>>,
+    /// IDs whose position was taken while the table was mostly empty. The IDs of a slow client are
+    /// far apart if its queue drops messages, and only the largest table would separate them all.
+    displaced: BTreeMap<PacketId, InFlight>,
     len: usize,
     /// Where the search for a free ID begins.
     next: Option<PacketId>,
@@ -75,7 +80,7 @@ impl PacketIds {
     pub(super) fn get(&self, id: PacketId) -> Option<InFlight> {
         match self.entries.get(self.position(id)) {
             Some(Some((used, entry))) if *used == id => Some(*entry),
-            _ => None,
+            _ => self.displaced.get(&id).copied(),
         }
     }
 
@@ -87,30 +92,35 @@ impl PacketIds {
     /// Returns `false` if `id` is already in flight.
     #[must_use]
     pub(super) fn insert(&mut self, id: PacketId, entry: InFlight) -> bool {
+        if self.get(id).is_some() {
+            return false;
+        }
         if self.entries.is_empty() {
             self.entries = vec![None; MIN_ENTRIES];
         }
-        loop {
-            let position = self.position(id);
-            match self.entries[position] {
-                None => {
-                    self.entries[position] = Some((id, entry));
-                    self.len += 1;
-                    return true;
-                }
-                Some((used, _)) if used == id => return false,
-                // The loop terminates: with 65 536 entries, no two IDs share a position.
-                Some(_) => self.grow(),
-            }
+        // With 65 536 entries, no two IDs share a position, so the table grows no further.
+        if self.entries[self.position(id)].is_some() && 2 * self.len >= self.entries.len() {
+            self.grow();
+        }
+        self.place(id, entry);
+        self.len += 1;
+        true
+    }
+
+    fn place(&mut self, id: PacketId, entry: InFlight) {
+        let position = self.position(id);
+        if self.entries[position].is_none() {
+            self.entries[position] = Some((id, entry));
+        } else {
+            self.displaced.insert(id, entry);
         }
     }
 
     fn grow(&mut self) {
         let old = std::mem::take(&mut self.entries);
         self.entries = vec![None; old.len() * 2];
-        for (id, entry) in old.into_iter().flatten() {
-            let position = self.position(id);
-            self.entries[position] = Some((id, entry));
+        for (id, entry) in old.into_iter().flatten().chain(std::mem::take(&mut self.displaced)) {
+            self.place(id, entry);
         }
     }
 
@@ -120,14 +130,16 @@ impl PacketIds {
             && *used == id
         {
             entry.stage = stage;
+        } else if let Some(entry) = self.displaced.get_mut(&id) {
+            entry.stage = stage;
         }
     }
 
     /// Frees `id`. Also frees a large table once it is empty.
     pub(super) fn remove(&mut self, id: PacketId) -> Option<InFlight> {
-        let entry = self.get(id)?;
         let position = self.position(id);
-        self.entries[position] = None;
+        let in_table = self.entries.get_mut(position)?.take_if(|(used, _)| *used == id);
+        let (_, entry) = in_table.or_else(|| self.displaced.remove_entry(&id))?;
         self.len -= 1;
         if self.len == 0 && self.entries.len() > MAX_IDLE_ENTRIES {
             self.entries = Vec::new();
@@ -211,6 +223,19 @@ mod tests {
         assert_eq!(ids.allocate(), None);
         ids.remove(PacketId::MAX);
         assert_eq!(ids.allocate(), Some(PacketId::MAX));
+    }
+
+    #[test]
+    fn ids_that_are_far_apart_need_no_large_table() {
+        let mut ids = PacketIds::default();
+        let scattered = || (1..=u16::MAX).step_by(1024).filter_map(PacketId::new);
+        assert!(scattered().all(|id| ids.insert(id, WAITING)));
+        assert!(ids.entries.len() <= 4 * ids.len(), "{} entries", ids.entries.len());
+        for id in scattered() {
+            assert!(!ids.insert(id, WAITING));
+            ids.set_stage(id, Stage::Pubcomp);
+            assert_eq!(ids.remove(id).map(|entry| entry.stage), Some(Stage::Pubcomp));
+        }
     }
 
     proptest! {
