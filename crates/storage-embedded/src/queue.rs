@@ -493,6 +493,8 @@ impl Queue {
         }
         if self.excess(limit) == 0 {
             self.meta.extents = SizeExtents::default();
+            // A new burst has a new timeout, so a stalled reader must not begin one.
+            self.meta.has_reader &= self.has_acked || !delta.exceeds_burst_budget;
         }
     }
 

@@ -46,6 +46,27 @@ async fn a_stalled_reader_keeps_the_limit_until_it_acknowledges() {
     assert_eq!(engine.read().await.len(), 109);
 }
 
+/// The budget holds fewer messages than the limit, so each burst ends before its timeout.
+#[tokio::test(start_paused = true)]
+async fn a_stalled_reader_cannot_begin_one_burst_after_another() {
+    let mut engine = Harness::new(EmbeddedSettings {
+        queue_limit: 500,
+        burst_bytes: Some(10_000),
+        ..settings()
+    });
+    engine.open_queue().await;
+    add(&mut engine, 5).await;
+    let mut depths = Vec::new();
+    for _ in 0..8 {
+        add(&mut engine, 1).await;
+        depths.push(depth_after(&engine, FIRST_ACK_TIMEOUT / 4).await);
+    }
+    assert_eq!(depths, [600, 700, 500, 500, 500, 500, 500, 500]);
+    engine.stores.queues.ack(&engine.queue, 1, &[801], 802);
+    add(&mut engine, 1).await;
+    assert_eq!(depth_after(&engine, Duration::ZERO).await, 599);
+}
+
 #[tokio::test(start_paused = true)]
 async fn acknowledgements_prolong_a_burst_but_reconnects_do_not() {
     let mut engine = connected().await;
