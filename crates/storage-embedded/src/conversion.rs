@@ -97,3 +97,29 @@ fn pack_batch(
     chunks.finish_write(true, deleted);
     Ok(Some(last))
 }
+
+/// Reads `body` as the rest of a queue record and of an entry after the version byte, for fuzzing.
+///
+/// # Panics
+///
+/// Panics if what was read changes when it is written in the current version and read again.
+#[cfg(any(test, feature = "test-util"))]
+pub fn convert_as_version_1(body: &[u8]) {
+    use super::version_1::{VERSION, read_entry};
+
+    let record = [&[VERSION], body].concat();
+    let mut chunks = Chunks::default();
+    if let Ok((meta, _)) = read_queue(&record) {
+        let converted = read_queue(&queue_record(&meta, chunks.list())).ok();
+        assert_eq!(converted.map(|(meta, _)| QueueMeta { is_version_1: true, ..meta }), Some(meta));
+    }
+    if let Ok(entry) = read_entry(&record) {
+        chunks.push(1, &entry);
+        let mut converted = Vec::new();
+        let read = visit_chunk(1, &chunks.sources(1, 1).in_memory[0].1, &mut |_, entry| {
+            converted.push(entry);
+            Ok(true)
+        });
+        assert_eq!(read.ok().map(|_| converted), Some(vec![entry]));
+    }
+}

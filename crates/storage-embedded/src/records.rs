@@ -153,8 +153,7 @@ pub(super) fn read_queue(
         ..QueueMeta::default()
     };
     // In version 1, this is the lowest log offset that an entry points to.
-    let mark = reader.u64()?;
-    meta.has_reader = mark == HAS_READER;
+    meta.has_reader = reader.u64()? == HAS_READER;
     for _ in 0..reader.u32()? {
         let incarnation = reader.u64()?;
         let position = Position { partition: reader.u32()?, offset: reader.u64()? };
@@ -178,7 +177,8 @@ pub(super) fn read_queue(
         meta.pubrecs.insert(reader.u64()?);
     }
     let chunks = match is_version_1 {
-        true => Some(version_1::chunk_list(&meta, mark)),
+        // The conversion creates the list before anything reads the queue.
+        true => Some(VecDeque::new()),
         false => read_short_list(&mut reader, &meta)?,
     };
     while !reader.is_empty() {

@@ -4,14 +4,11 @@
 //! one entry. Recovery therefore needs no `conversion`, and a recovery that fails leaves queues
 //! that the previous release can still read.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use sluice_storage::StorageError;
 
-use super::chunks::{Chunk, ChunkEntry, MessageLocation};
+use super::chunks::{ChunkEntry, MessageLocation};
 use super::format::{open_record, read_delivery, read_subscription_ids};
-use super::queue_meta::QueueMeta;
 
 pub(super) const VERSION: u8 = 1;
 
@@ -34,11 +31,4 @@ pub(super) fn read_entry(record: &[u8]) -> Result<ChunkEntry, StorageError> {
         other => return Err(reader.damaged(&format!("unknown message location {other}"))),
     };
     Ok(ChunkEntry { location, delivery, subscription_ids, expires_at_ms, group })
-}
-
-/// Lists each entry of a queue as a chunk. No entry points below the log offset `min_offset`.
-pub(super) fn chunk_list(meta: &QueueMeta, min_offset: u64) -> VecDeque<Chunk> {
-    // `u64::MAX` meant that no entry is a pointer, but the offsets in a list must never decrease.
-    let min_offset = if min_offset == u64::MAX { 0 } else { min_offset };
-    meta.unacked.above(0).map(|first| Chunk { first, min_offset }).collect()
 }

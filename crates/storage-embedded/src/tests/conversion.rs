@@ -9,7 +9,7 @@ use sluice_storage_testing::contract::{batch_of, device_queue};
 use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use super::harness::{Harness, settings};
-use crate::conversion::convert_queues;
+use crate::conversion::{convert_as_version_1, convert_queues};
 use crate::format::key_bytes;
 use crate::queues::Queues;
 use crate::records::{chunk_key, read_queue};
@@ -31,9 +31,9 @@ fn entry(text: &str) -> Vec<u8> {
 }
 
 /// The record of a queue whose first entry is acknowledged.
-fn queue_record() -> Vec<u8> {
+fn queue_record(entries: u64) -> Vec<u8> {
     let mut out = vec![VERSION];
-    let (incarnation, next_seq, sent_below, is_exact) = (1, ENTRIES + 1, 2, 1);
+    let (incarnation, next_seq, sent_below, is_exact) = (1, entries + 1, 2, 1);
     [QUEUE_NUMBER, incarnation, next_seq, sent_below].iter().for_each(|n| out.put_u64_le(*n));
     out.put_u8(is_exact);
     out.put_u64_le(u64::MAX);
@@ -49,13 +49,13 @@ fn queue_record() -> Vec<u8> {
 async fn a_conversion_can_be_interrupted_after_any_write() {
     let database = MemoryDatabase::default();
     let mut changes = WriteBatch::default();
-    changes.put(Space::Queues, key_bytes(&device_queue("c")), queue_record());
+    changes.put(Space::Queues, key_bytes(&device_queue("c")), queue_record(ENTRIES));
     for seq in 1..=ENTRIES {
         changes.put(Space::Entries, chunk_key(QUEUE_NUMBER, seq), entry(&payload(seq)));
     }
     database.commit(changes).and_then(|()| database.sync()).expect("stores");
     let queues = Queues::new(settings());
-    let (meta, chunks) = read_queue(&queue_record()).expect("reads");
+    let (meta, chunks) = read_queue(&queue_record(ENTRIES)).expect("reads");
     queues.insert_stored(device_queue("c"), meta, chunks.expect("a list"));
     convert_queues(&database, &queues).expect("converts");
     assert!(database.unsynced() > 3);
@@ -72,8 +72,25 @@ async fn a_conversion_can_be_interrupted_after_any_write() {
 
 #[test]
 fn a_truncated_record_is_an_error() {
-    let (queue, entry) = (queue_record(), entry(""));
+    let (queue, entry) = (queue_record(ENTRIES), entry(""));
     let header_bytes = entry.len() - batch_of("p", &[""], None).body().len();
     assert!((0..queue.len()).all(|len| read_queue(&queue[..len]).is_err()));
     assert!((0..header_bytes).all(|len| read_entry(&entry[..len]).is_err()));
+}
+
+#[test]
+fn loading_a_queue_needs_no_memory_for_each_entry() {
+    let (meta, _) = read_queue(&queue_record(1 << 62)).expect("reads");
+    assert_eq!(meta.unacked.len(), (1 << 62) - 1);
+}
+
+#[test]
+fn a_record_with_any_flipped_bit_is_refused_or_converted_as_read() {
+    for record in [queue_record(ENTRIES), entry("text")] {
+        for bit in 8..record.len() * 8 {
+            let mut record = record.clone();
+            record[bit / 8] ^= 1 << (bit % 8);
+            convert_as_version_1(&record[1..]);
+        }
+    }
 }
