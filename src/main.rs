@@ -14,7 +14,6 @@ use sluice::import::{self, ImportArgs};
 use sluice::plan::{self, PlanArgs};
 use sluice::repair::{self, RepairArgs};
 use sluice::{admin, broker};
-use sluice_allocator as _;
 use sluice_ctl::CtlArgs;
 use sluice_loadgen::BenchArgs;
 
@@ -168,6 +167,9 @@ fn health(config: &Config) -> ExitCode {
 }
 
 fn serve(loaded: LoadedConfig) -> ExitCode {
+    if let Some(bytes) = loaded.config.service.memory_bytes {
+        sluice_allocator::fit_memory(bytes);
+    }
     if let Err(error) = sluice_telemetry::init_logging(loaded.config.telemetry.log_format) {
         return fail(EXIT_INVALID_CONFIG, &error);
     }

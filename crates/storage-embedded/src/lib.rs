@@ -56,6 +56,8 @@ pub use self::backup::{
     Backup, BackupError, BackupInfo, BackupReader, Backups, ClusterBackupWriter, ClusterItem,
     Contents,
 };
+#[cfg(any(test, feature = "test-util"))]
+pub use self::conversion::convert_as_version_1;
 pub use self::driver::Driver;
 pub use self::event_files::EventFiles;
 pub use self::fjall_database::STATE_FILES;
