@@ -279,6 +279,7 @@ fn a_backup_fails_if_it_would_not_be_restorable() {
     damage_payload(&broker, "in the active segment");
     // Until the dispatcher has committed the message, a restored broker would have to replay it.
     broker.eventually("a backup", |broker| back_up(broker, &file).status.success());
+    assert!(broker.get("/actuator/health").1.contains("DEGRADED"));
     // A broker cannot replay a segment without its header.
     for entry in fs::read_dir(broker.data().join("log")).unwrap() {
         let path = entry.unwrap().path();

@@ -203,7 +203,7 @@ impl Checkpointer {
         needed.for_each(|part| self.damage.report(&part.problem));
     }
 
-    fn may_point_into(&self, range: &Range<u64>) -> bool {
+    pub(super) fn may_point_into(&self, range: &Range<u64>) -> bool {
         self.queues.shards().any(|shard| {
             let points = |queue: &Queue| queue.chunks().pointing_into(range.start, range.end);
             shard.lock().queues.values().any(|queue| points(queue).is_some())

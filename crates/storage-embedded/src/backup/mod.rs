@@ -150,8 +150,27 @@ impl Backup {
             if is_replayed {
                 wal.check_segment(segment, next, self.replay_from)?;
             }
+            self.report_damaged_messages(segment, next)?;
         }
         self.hold.release_below(u64::MAX);
+        Ok(())
+    }
+
+    /// Logs damage among queued messages and degrades the health, so that the operator knows to keep
+    /// an earlier backup.
+    fn report_damaged_messages(
+        &self,
+        segment: &SegmentInfo,
+        next: Option<&SegmentInfo>,
+    ) -> Result<(), BackupError> {
+        let checkpointer = &self.source.checkpointer;
+        if checkpointer.may_point_into(&(segment.base..segment.end))
+            && let Err(StorageError::Damaged(problem)) =
+                checkpointer.wal.check_segment(segment, next, segment.base)
+        {
+            self.hold.check()?;
+            checkpointer.damage.report(&problem);
+        }
         Ok(())
     }
 

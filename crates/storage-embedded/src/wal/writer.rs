@@ -342,7 +342,9 @@ impl Writer {
         let fits = !is_large || self.has_room_for_large(bytes, applier);
         if !self.wait_for_room(self.next_bytes, self.space_wait, applier) {
             self.full_until = Some(Instant::now() + self.config.retry_after);
-            self.report_problem("no room for messages", &io::ErrorKind::StorageFull.into());
+            let cause = "the disk is full, apart from a reserve for deliveries; enlarge it, or \
+                         remove the sessions with the longest queues";
+            self.report_problem("no room for messages", &io::Error::other(cause));
         }
         fits
     }
