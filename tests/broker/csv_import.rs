@@ -62,6 +62,8 @@ fn an_error_names_its_line_or_column() {
         (&format!("name,username\nm,a{gap}n,a"), "Line 202: line 2 is for the same client"),
         (&format!("username\na\n{long}\nb"), "Line 3: the line is longer than 64512 bytes"),
         ("username,password\na,pw\nusername,password", "Line 3: this line names the columns"),
+        ("username,pub_auth_rule_patterns\na,t\na,", "Line 3: this removes a restriction of an"),
+        (&format!("username,pub_auth_rule_patterns\na,t{gap}a,"), "restriction of line 2"),
         ("", "the file is empty"),
         ("username,Kennwort\na,pw", "unknown column \"Kennwort\""),
         ("username,password,Topics\na,pw,t", "unknown column \"Topics\""),
@@ -90,4 +92,13 @@ fn a_large_import_shows_progress_without_a_terminal() {
     let (_broker, ctl) = start();
     let lines: String = (0..600).map(|number| format!("device-{number}\n")).collect();
     import(&ctl, format!("client_id\n{lines}"), &[], "imported 501 of 601 lines");
+}
+
+#[test]
+fn a_long_list_of_credentials_hides_none_silently() {
+    let (_broker, ctl) = start();
+    let lines: String = (0..1001).map(|number| format!("device-{number}\n")).collect();
+    import(&ctl, format!("client_id\n{lines}"), &[], "1001 created");
+    assert!(text(&ctl.run_with(&["credentials", "list"], "")).contains("showing 50 of 1001"));
+    assert_eq!(ctl.run(&["credentials", "list", "--all"]).matches("any password").count(), 1001);
 }

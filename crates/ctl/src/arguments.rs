@@ -299,7 +299,7 @@ pub(crate) struct DropsArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum CredentialsCommand {
     /// List credentials.
-    List(LimitArgs),
+    List(ListArgs),
     /// Create a credential with a user name, a client ID, or both.
     Create(CreateCredentialArgs),
     /// Create or update credentials from a CSV file.

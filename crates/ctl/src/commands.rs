@@ -231,18 +231,22 @@ fn list_all(
     columns: &[TableColumn<'_>],
     output: &Output,
 ) -> Result<()> {
-    let mut cursor = None::<String>;
+    // The query parameter that selects the next page: a cursor, or else a page number.
+    let mut next = None::<(&str, String)>;
+    let mut pages = 0;
     let mut has_printed_titles = false;
     loop {
-        let cursor_parameter = cursor.iter().map(|cursor| ("cursor", cursor.as_str()));
-        let query: Vec<_> = query.iter().copied().chain(cursor_parameter).collect();
+        let parameter = next.iter().map(|(name, value)| (*name, value.as_str()));
+        let query: Vec<_> = query.iter().copied().chain(parameter).collect();
         let page = client.get(path, &query)?;
         let entries = page["data"].as_array().map(Vec::as_slice).unwrap_or_default();
         let print = |output: &Output| output.entries(entries, columns, !has_printed_titles);
         output.streamed_values(entries, print)?;
         has_printed_titles |= !entries.is_empty();
+        pages += 1;
         match page["nextCursor"].as_str() {
-            Some(next) => cursor = Some(next.to_owned()),
+            Some(cursor) => next = Some(("cursor", cursor.to_owned())),
+            None if page["hasNext"] == true => next = Some(("page", pages.to_string())),
             None if has_printed_titles => return Ok(()),
             None => return output.notice("none found"),
         }
@@ -484,8 +488,7 @@ fn drops(client: &mut Client, args: &DropsArgs, output: &Output) -> Result<()> {
 fn credentials(client: &mut Client, command: CredentialsCommand, output: &Output) -> Result<()> {
     const PATH: &str = "/api/mqtt/client/credentials";
     match command {
-        CredentialsCommand::List(limit) => {
-            let page = client.get(PATH, &[("pageSize", &limit.limit.to_string())])?;
+        CredentialsCommand::List(list) => {
             let time = |credential: &Value| output.time(&credential["createdTime"]);
             let columns: [TableColumn<'_>; 5] = [
                 ("NAME", &field("name")),
@@ -494,6 +497,10 @@ fn credentials(client: &mut Client, command: CredentialsCommand, output: &Output
                 ("CREATED", &time),
                 ("OPEN ACCESS", &open_access),
             ];
+            if list.all {
+                return list_all(client, PATH, &[("pageSize", SCAN_PAGE_SIZE)], &columns, output);
+            }
+            let page = client.get(PATH, &[("pageSize", &list.limit.to_string())])?;
             output.table(&page, &columns)
         }
         CredentialsCommand::Create(args) => {

@@ -53,7 +53,13 @@ impl FileCheck {
                 self.errors.push(format!("Line {line}: line {by_client} is for the same client"));
             }
             for access in open_access {
-                self.open_access.entry(access).or_default().push(line);
+                let lines = self.open_access.entry(access).or_default();
+                lines.push(line);
+                if lines.binary_search(&by_client).is_err() {
+                    self.errors.push(format!(
+                        "Line {line}: this removes a restriction of line {by_client}"
+                    ));
+                }
             }
         }
         Ok(())

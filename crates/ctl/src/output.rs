@@ -70,7 +70,16 @@ impl Output {
 
     /// Prints the array `data` of a response as a table. In JSON mode, prints the whole response.
     pub(crate) fn table(&self, body: &Value, columns: &[TableColumn<'_>]) -> Result<(), CtlError> {
-        self.value(body, |output| output.rows(&body["data"], columns))
+        self.value(body, |output| {
+            output.rows(&body["data"], columns)?;
+            let shown = body["data"].as_array().map_or(0, Vec::len) as u64;
+            match body["totalElements"].as_u64().filter(|total| *total > shown) {
+                Some(total) => {
+                    output.note(&format!("showing {shown} of {total} entries; see --help for more"))
+                }
+                None => Ok(()),
+            }
+        })
     }
 
     /// Prints a JSON array as a table with column titles, or "none found" if it is empty.

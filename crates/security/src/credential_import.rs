@@ -100,6 +100,14 @@ pub struct CredentialChange {
 }
 
 impl CredentialChange {
+    fn has(&self, open: OpenAccess) -> bool {
+        open.applies_to(&self.new.value, self.password.as_deref())
+    }
+
+    fn is_more_open_than(&self, other: &Self) -> bool {
+        OpenAccess::ALL.into_iter().any(|open| self.has(open) && !other.has(open))
+    }
+
     fn is_empty(&self) -> bool {
         self.old.as_deref() == Some(&self.new)
     }
@@ -194,7 +202,14 @@ impl Security {
                     let position = *position_by_name.entry(name).or_insert(changes.len());
                     let mut refuse = |error: &str| report.errors.push((index, error.to_owned()));
                     match changes.get_mut(position) {
-                        Some(earlier) if earlier.key == change.key => *earlier = change,
+                        Some(earlier) if earlier.key == change.key => {
+                            if change.is_more_open_than(earlier) {
+                                refuse(
+                                    "this removes a restriction of an earlier credential for the same client",
+                                );
+                            }
+                            *earlier = change;
+                        }
                         Some(_) => refuse("an earlier credential has the same name"),
                         None => {
                             if !keys.insert(change.key.clone()) {
@@ -212,9 +227,9 @@ impl Security {
     }
 
     fn describe(&self, index: usize, change: &CredentialChange) -> CheckedCredential {
-        let CredentialChange { new, key, password, .. } = change;
-        let applies = |open: &OpenAccess| open.applies_to(&new.value, password.as_deref());
-        let open_access = self.config.possible_open_access().filter(applies).collect();
+        let CredentialChange { new, key, .. } = change;
+        let open_access =
+            self.config.possible_open_access().filter(|open| change.has(*open)).collect();
         CheckedCredential { index, name: new.name.clone(), key: key.clone(), open_access }
     }
 

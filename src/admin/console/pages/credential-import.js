@@ -100,10 +100,13 @@ async function readLines(file) {
 function conflicts(checked) {
   const firstLines = (key) => new Map(checked.toReversed().map((one) => [one[key], one.line]));
   const [names, clients] = [firstLines('name'), firstLines('credentialsId')];
-  return checked.flatMap(({ line, name, credentialsId }) => {
+  const openByLine = new Map(checked.map((one) => [one.line, one.openAccess]));
+  return checked.flatMap(({ line, name, credentialsId, openAccess: open }) => {
     const [byName, byClient] = [names.get(name), clients.get(credentialsId)];
     if (byName < byClient) return [`Line ${line}: line ${byName} has the same name`];
-    return byClient < byName ? [`Line ${line}: line ${byClient} is for the same client`] : [];
+    if (byClient < byName) return [`Line ${line}: line ${byClient} is for the same client`];
+    const isWider = open.some((access) => !openByLine.get(byClient)?.includes(access));
+    return isWider ? [`Line ${line}: this removes a restriction of line ${byClient}`] : [];
   });
 }
 
