@@ -597,7 +597,12 @@ fn an_invalid_number_is_rejected_with_the_allowed_range() {
                 assert!(text.contains(&key), "{key} = {value}: {text}");
             }
         }
-        assert_eq!(values(&valid(&format!("{key}: {default}\n"), &[])), values(&loaded));
+        let mut expected = values(&loaded);
+        if key == "mqtt.persistent-session.device.persisted-messages.limit" {
+            // A limit that the operator has set allows no bursts, even if it equals the default.
+            expected.storage.device_burst_bytes = Some(0);
+        }
+        assert_eq!(values(&valid(&format!("{key}: {default}\n"), &[])), expected, "{key}");
     }
     assert!(numbers > 30, "{numbers}");
 }

@@ -62,9 +62,15 @@ fn the_settings_of_the_compose_files_are_valid() {
         let environment = file["services"]["sluice"]["environment"].as_mapping().unwrap();
         let variables =
             environment.iter().map(|(name, value)| (name.as_str().unwrap(), resolved(value)));
+        // Stands in for the volume that the container has at /data.
+        let volume = tempfile::tempdir().unwrap();
+        let on_host = |value: String| match value.strip_prefix("/data/") {
+            Some(file) => volume.path().join(file).display().to_string(),
+            None => value,
+        };
         let environment: BTreeMap<String, String> = variables
             .filter(|(_, value)| !value.is_empty())
-            .map(|(name, value)| (name.to_owned(), value))
+            .map(|(name, value)| (name.to_owned(), on_host(value)))
             .collect();
         let known = read("docs/configuration.md");
         for variable in environment.keys() {

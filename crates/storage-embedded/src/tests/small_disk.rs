@@ -121,7 +121,7 @@ async fn deleting_retained_messages_frees_a_full_disk() {
         Embedded::simulated(engine.disk.disk(), Arc::clone(&database), engine.settings.clone())
             .expect("opens");
     let (_, mut consumer) = engine.stores.log.consumer(0);
-    tokio::spawn(async move {
+    sluice_telemetry::task::spawn("consumer", async move {
         while let Ok(batch) = consumer.next().await {
             consumer.commit(batch.end, &mut Vec::new);
         }
