@@ -6,6 +6,8 @@
 
 #[path = "tidy/documents.rs"]
 mod documents;
+#[path = "tidy/imports.rs"]
+mod imports;
 #[path = "tidy/links.rs"]
 mod links;
 #[path = "tidy/modules.rs"]
@@ -45,23 +47,24 @@ fn every_file_is_part_of_the_program() {
 #[test]
 fn modules_have_no_import_cycles() {
     let files = rust_files(&CODE);
-    for folder in ["src", "crates/server/src", "crates/server/src/session"] {
-        assert_none(modules::import_cycles(&files, folder));
-    }
+    let crates =
+        ["admin", "events", "listener", "routing", "server", "session", "storage", "topic-index"];
+    let roots = crates.iter().map(|name| format!("crates/{name}/src")).chain(["src".to_owned()]);
+    assert_none(roots.flat_map(|root| imports::cycles(&files, &root)).collect());
 }
 
-/// Checks INV-8 for modules in crates that depend on Tokio, where the compiler cannot enforce it.
+/// Checks INV-8 where the compiler cannot enforce it.
 #[test]
 fn pure_modules_use_neither_tokio_nor_a_clock() {
     let pure = [
         "crates/delivery/src/credit.rs",
         "crates/delivery/src/packet_ids.rs",
         "crates/delivery/src/watermark.rs",
-        "crates/routing/src/trie.rs",
     ];
     let mut files = rust_files(&CODE);
     files.retain(|file| pure.contains(&file.path.as_str()));
     assert_eq!(files.len(), pure.len());
+    files.extend(rust_files(&["crates/topic-index"]));
     for word in ["tokio", "clock", "Instant", "SystemTime"] {
         let uses = |file: &Source| Some(file.error(file.code.find(word)?, word));
         assert_none(files.iter().filter_map(uses).collect());
@@ -90,16 +93,14 @@ fn no_file_contains_local_paths_or_registries() {
 
 #[test]
 fn the_steps_of_a_publish_name_real_functions() {
-    let files = rust_files(&CODE);
-    let text = source::read("ARCHITECTURE.md").unwrap();
-    assert_none(documents::packet_steps("publish", 12, &text, &files));
+    let text = source::read("crates/routing/src/lib.rs").unwrap();
+    assert_none(documents::packet_steps("publish", 12, &text, &rust_files(&CODE)));
 }
 
 #[test]
 fn the_steps_of_a_connect_name_real_functions() {
-    let files = rust_files(&CODE);
-    let text = source::read("ARCHITECTURE.md").unwrap();
-    assert_none(documents::packet_steps("connect", 10, &text, &files));
+    let text = source::read("crates/session/src/lib.rs").unwrap();
+    assert_none(documents::packet_steps("connect", 10, &text, &rust_files(&CODE)));
 }
 
 #[test]

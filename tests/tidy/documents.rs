@@ -4,18 +4,18 @@ use std::collections::BTreeSet;
 
 use crate::source::{Source, words};
 
-/// Checks the table under the heading "All steps of a PUBLISH" (or CONNECT), which must have at
-/// least `minimum` steps. In each row, every `file.rs` (relative to the repository root or to
-/// `crates/server/src`) must exist and contain the functions that follow it in the row.
+/// Checks the table under the heading "Steps of a PUBLISH" (or CONNECT) in a module's description.
+/// It must have at least `minimum` steps. In each row, every `file.rs` (relative to the repository
+/// root) must exist and contain the functions that follow it in the row.
 pub(crate) fn packet_steps(
     packet: &str,
     minimum: usize,
     text: &str,
     files: &[Source],
 ) -> Vec<String> {
-    let heading = format!("all steps of a {packet}");
+    let heading = format!("steps of a {packet}");
     let Some(section) = section(text, &heading) else {
-        return vec![format!("ARCHITECTURE.md: no heading \"{heading}\"")];
+        return vec![format!("no heading \"{heading}\"")];
     };
     let mut errors = Vec::new();
     let mut rows = 0;
@@ -24,10 +24,9 @@ pub(crate) fn packet_steps(
         let mut file = None;
         for name in in_backticks(code) {
             if name.ends_with(".rs") {
-                let in_server = format!("crates/server/src/{name}");
-                let found = files.iter().find(|f| f.path == name || f.path == in_server);
+                let found = files.iter().find(|f| f.path == name);
                 if found.is_none() {
-                    errors.push(format!("ARCHITECTURE.md: `{name}` doesn't exist"));
+                    errors.push(format!("{heading}: `{name}` doesn't exist"));
                 }
                 rows += usize::from(file.is_none());
                 file = found;
@@ -35,14 +34,12 @@ pub(crate) fn packet_steps(
                 && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
                 && !has_function(file, name)
             {
-                errors.push(format!("ARCHITECTURE.md: `{}` has no function `{name}`", file.path));
+                errors.push(format!("{heading}: `{}` has no function `{name}`", file.path));
             }
         }
     }
     if rows < minimum && errors.is_empty() {
-        errors.push(format!(
-            "ARCHITECTURE.md: {rows} steps with a file, expected at least {minimum}"
-        ));
+        errors.push(format!("{heading}: {rows} steps with a file, expected at least {minimum}"));
     }
     errors
 }
@@ -50,6 +47,7 @@ pub(crate) fn packet_steps(
 fn section<'a>(text: &'a str, heading: &str) -> Option<Vec<&'a str>> {
     let mut lines = text
         .lines()
+        .filter_map(|line| Some(line.strip_prefix("//!")?.trim_start()))
         .skip_while(|line| !(line.starts_with('#') && line.to_lowercase().contains(heading)));
     lines.next()?;
     Some(lines.take_while(|line| !line.starts_with('#') || line.starts_with("###")).collect())
@@ -336,11 +334,12 @@ mod tests {
 
     #[test]
     fn a_missing_step_is_found() {
-        let files = [Source::new("crates/server/src/a/mod.rs", "pub fn run() {}\n")];
+        let files = [Source::new("a/mod.rs", "pub fn run() {}\n")];
         let table = |code: &str| {
-            let rows: String = (1..=12).map(|n| format!("| {n} | {code} | x `y` |\n")).collect();
+            let rows: String =
+                (1..=12).map(|n| format!("//! | {n} | {code} | x `y` |\n")).collect();
             format!(
-                "# A\n## All steps of a PUBLISH\n| # | code |\n|---|---|\n{rows}## B\n| 1 | `b.rs` |\n"
+                "//! # Steps of a PUBLISH\n//! | # | code |\n{rows}//! # B\n//! | 1 | `b.rs` |\n"
             )
         };
         let errors = |text: &str| packet_steps("publish", 12, text, &files);

@@ -1,4 +1,4 @@
-//! Rules for modules: they have a description, are part of the program, and have no import cycles.
+//! Rules for modules: they have a description, and are part of the program.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,84 +72,6 @@ fn children(file: &Source, by_path: &BTreeMap<&str, &Source>) -> Vec<String> {
 fn path_attribute(before: &str) -> Option<&str> {
     let line = before.trim_end_matches(|c| c != '\n').trim_end().lines().next_back()?;
     line.trim().strip_prefix("#[path = \"")?.strip_suffix("\"]")
-}
-
-/// Modules of one folder that import each other in a cycle, and the modules that depend on them.
-/// Imports in tests do not count.
-pub(crate) fn import_cycles(files: &[Source], folder: &str) -> Vec<String> {
-    let mut imports: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    let absolute = match folder.split_once("src/") {
-        Some((_, module)) => format!("crate::{}::", module.replace('/', "::")),
-        None => "crate::".to_owned(),
-    };
-    for file in files {
-        let inner = file.path.strip_prefix(folder).and_then(|path| path.strip_prefix('/'));
-        let Some(inner) = inner.filter(|inner| *inner != "mod.rs" && !inner.contains("test"))
-        else {
-            continue;
-        };
-        let (module, rest) = inner.split_once(['/', '.']).unwrap_or((inner, ""));
-        let code = file.code.split("#[cfg(test)]").next().unwrap_or("");
-        let is_sibling = rest == "rs" || rest == "mod.rs";
-        for start in
-            [Some("super::").filter(|_| is_sibling), Some(absolute.as_str())].into_iter().flatten()
-        {
-            let names = code
-                .match_indices(start)
-                .flat_map(|(offset, _)| names(&code[offset + start.len()..]));
-            imports.entry(module).or_default().extend(names.filter(|name| *name != module));
-        }
-    }
-    let modules: BTreeSet<&str> = imports.keys().copied().collect();
-    imports.values_mut().for_each(|names| names.retain(|name| modules.contains(name)));
-    // Removes modules without imports until only cycles are left.
-    while let Some(module) = imports.iter().find(|(_, names)| names.is_empty()).map(|(m, _)| *m) {
-        imports.remove(module);
-        for names in imports.values_mut() {
-            names.remove(module);
-        }
-    }
-    let error =
-        |(module, names)| format!("{folder}: `{module}` is in or imports a cycle: {names:?}");
-    imports.iter().map(error).collect()
-}
-
-/// The first segment of an import path, or of each path in a group such as `{a, b::c}`.
-fn names(path: &str) -> Vec<&str> {
-    let name_len = |path: &'_ str| path.find(|c| !is_identifier_char(c)).unwrap_or(path.len());
-    let Some(group) = path.strip_prefix('{') else { return vec![&path[..name_len(path)]] };
-    let (mut found, mut depth, mut from) = (Vec::new(), 0, 0);
-    for (offset, character) in group.char_indices() {
-        match character {
-            ',' | '}' if depth == 0 => {
-                let path = group[from..offset].trim_start();
-                found.push(&path[..name_len(path)]);
-                from = offset + 1;
-                if character == '}' {
-                    break;
-                }
-            }
-            '{' => depth += 1,
-            '}' => depth -= 1,
-            _ => {}
-        }
-    }
-    found
-}
-
-#[test]
-fn an_import_cycle_is_found() {
-    let cycles = |low: &str| {
-        let files = [
-            Source::new("src/a/mod.rs", "mod top;\nmod low;\nmod free;\n"),
-            Source::new("src/a/top/mod.rs", "use super::{free, low::{X, Y}};\n"),
-            Source::new("src/a/low.rs", low),
-            Source::new("src/a/free.rs", "#[cfg(test)]\nmod tests { use crate::a::top; }\n"),
-        ];
-        import_cycles(&files, "src/a").len()
-    };
-    assert_eq!(cycles("use super::free::Z;\n"), 0);
-    assert_eq!(cycles("// super::top\nuse crate::a::top::Z;\n"), 2);
 }
 
 #[test]
