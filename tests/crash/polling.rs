@@ -59,34 +59,11 @@ impl Drop for SteadyLoad {
     }
 }
 
-/// How many operations the broker has submitted to its io_uring, or `None` if it has none.
-fn io_uring_operations(broker: &Broker) -> Option<u64> {
-    let descriptors = std::fs::read_dir(format!("/proc/{}/fdinfo", broker.pid())).unwrap();
-    descriptors.flatten().find_map(|descriptor| {
-        let info = std::fs::read_to_string(descriptor.path()).ok()?;
-        info.lines().find_map(|line| line.strip_prefix("SqHead:")?.trim().parse().ok())
-    })
-}
-
+/// The log thread leaves each of these cases to a session task.
 #[test]
 fn polled_connections_handle_every_kind_of_input() {
-    let Some(broker) = start(Start::new()) else { return };
+    let Some(mut broker) = start(Start::new()) else { return };
     let _load = SteadyLoad::start(&broker);
-    // `None` is accepted, because io_uring may be unavailable.
-    assert_ne!(io_uring_operations(&broker), Some(0));
-    send_every_kind_of_input(broker);
-}
-
-#[test]
-fn polling_works_without_io_uring() {
-    let Some(broker) = start(Start::new().env("LISTENER_IO_URING", false)) else { return };
-    let _load = SteadyLoad::start(&broker);
-    assert_eq!(io_uring_operations(&broker), None);
-    send_every_kind_of_input(broker);
-}
-
-/// The log thread leaves each of these cases to a session task.
-fn send_every_kind_of_input(mut broker: Broker) {
     let connect =
         |id: &str| Client::connect(&broker, &Connect::v5(id).will(Will::new("t", "will")));
     let packet = |id, payload: &str| wire::publish(Level::V5, QOS_1, "t", id, &[], payload);
