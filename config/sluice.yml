@@ -1035,7 +1035,7 @@ history:
   ttl-days: "${HISTORY_TTL_DAYS:7}"
 
 # Log output, on standard error. `RUST_LOG` selects what is logged, for example `info` or
-# `info,sluice_server::session=debug`.
+# `info,sluice_session=debug`.
 logging:
   # [text or json, default text] `text`: human-readable, with colours in a terminal unless
   # `NO_COLOR` is set. `json`: one object per line, with `timestamp`, `level`, `target`, `message`

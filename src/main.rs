@@ -8,12 +8,13 @@ use std::process::ExitCode;
 
 use clap::{Arg, Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
-use sluice::backup::{self, BackupArgs, RestoreArgs};
+use sluice::transfer::backup::{self, BackupArgs};
+use sluice::transfer::restore::{self, RestoreArgs};
 use sluice::config::{self, Config, LoadedConfig};
-use sluice::import::{self, ImportArgs};
+use sluice::transfer::import::{self, ImportArgs};
 use sluice::plan::{self, PlanArgs};
 use sluice::repair::{self, RepairArgs};
-use sluice::{admin, broker};
+use sluice::broker;
 use sluice_ctl::CtlArgs;
 use sluice_loadgen::BenchArgs;
 
@@ -100,7 +101,7 @@ fn main() -> ExitCode {
         Command::Plan(args) => plan::run(args),
         Command::Backup(args) => backup::create_or_verify(&args),
         Command::Restore { args, config } => {
-            with_config(file(config), |loaded| backup::restore(&args, loaded.config))
+            with_config(file(config), |loaded| restore::run(&args, loaded.config))
         }
         Command::Repair { args, config } => with_config(file(config), |loaded| {
             let repaired = repair::run(&args, &loaded.config, &mut io::stdout());
@@ -160,7 +161,7 @@ fn check_config(loaded: &LoadedConfig) -> ExitCode {
 }
 
 fn health(config: &Config) -> ExitCode {
-    match admin::probe(&config.admin) {
+    match sluice_admin::probe(&config.admin) {
         Ok(report) => print(&format!("{report}\n")),
         Err(error) => fail(EXIT_FAILURE, &error),
     }
@@ -176,7 +177,7 @@ fn serve(loaded: LoadedConfig) -> ExitCode {
     for warning in &loaded.warnings {
         tracing::warn!("configuration: {warning}");
     }
-    match broker::run(loaded.config) {
+    match broker::run(loaded.config, backup::source) {
         Ok(()) => {
             tracing::info!("shutdown complete");
             ExitCode::SUCCESS

@@ -1,6 +1,5 @@
 //! `sluice repair`: repairs the data folder of a single node, and prints what was lost.
 
-use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
@@ -8,7 +7,8 @@ use std::path::Path;
 use clap::Args;
 use sluice_storage_embedded::Repair;
 
-use crate::broker;
+use crate::error::BoxError;
+use crate::transfer::as_folder_owner;
 use crate::config::{Config, EngineKind};
 
 #[derive(Debug, Args)]
@@ -22,7 +22,7 @@ pub fn run(
     args: &RepairArgs,
     config: &Config,
     out: &mut dyn Write,
-) -> Result<(), Box<dyn Error + Send + Sync>> {
+) -> Result<(), BoxError> {
     let folder = match config.storage.engine {
         EngineKind::Embedded => &config.storage.embedded.path,
         EngineKind::Cluster => return Err("only a single node has a data folder to repair".into()),
@@ -31,7 +31,7 @@ pub fn run(
     if !folder.is_dir() {
         return Err(format!("no folder {}; check storage.embedded.path", folder.display()).into());
     }
-    broker::as_folder_owner(folder, |path| {
+    as_folder_owner(folder, |path| {
         let repair = Repair::plan(path)?;
         // The report comes first, so that nothing changes unless it could be shown.
         out.write_all(repair.report().as_bytes())?;

@@ -7,7 +7,9 @@ use sluice_security::{Anonymous, FirstAdministrator};
 use sluice_storage::Peers;
 use sluice_telemetry::{ListenerKind, LogFormat};
 
-use super::{BoxError, Node, login_key};
+use super::login_key;
+use super::node::Node;
+use crate::error::BoxError;
 use crate::config::Config;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -15,7 +15,7 @@ const OLDER_IMPORT: &[u8] = b"import";
 
 /// The command that stored the marker and did not finish.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(super) enum IncompleteCommand {
+pub(crate) enum IncompleteCommand {
     #[error("a restore is incomplete: repeat `sluice restore` with --overwrite")]
     Restore,
     #[error(
@@ -37,17 +37,17 @@ pub(super) fn accept_incomplete_import(tables: &dyn TableStore) {
 }
 
 /// Looks for the marker while a node loads the settings table. Passes all other rows to `others`.
-pub(super) struct IncompleteMarker {
+pub(crate) struct IncompleteMarker {
     incomplete: Mutex<Option<IncompleteCommand>>,
     others: Arc<dyn TableObserver>,
 }
 
 impl IncompleteMarker {
-    pub(super) fn new(others: Arc<dyn TableObserver>) -> Arc<Self> {
+    pub(crate) fn new(others: Arc<dyn TableObserver>) -> Arc<Self> {
         Arc::new(Self { incomplete: Mutex::new(None), others })
     }
 
-    pub(super) fn row(command: IncompleteCommand) -> Row {
+    pub(crate) fn row(command: IncompleteCommand) -> Row {
         let value = match command {
             IncompleteCommand::Restore => Bytes::new(),
             IncompleteCommand::Import => Bytes::from_static(IMPORT),
@@ -57,11 +57,11 @@ impl IncompleteMarker {
     }
 
     /// Returns the row that removes the marker.
-    pub(super) fn deletion() -> Row {
+    pub(crate) fn deletion() -> Row {
         Row { table: Table::Settings, key: Bytes::from_static(KEY), value: None }
     }
 
-    pub(super) fn incomplete(&self) -> Option<IncompleteCommand> {
+    pub(crate) fn incomplete(&self) -> Option<IncompleteCommand> {
         *self.incomplete.lock()
     }
 }

@@ -10,14 +10,13 @@ use sluice_storage::{Stores, Window};
 use sluice_telemetry::task;
 use tokio::task::JoinHandle;
 
-use super::node::PARTITION;
 use crate::config::Config;
 
 /// How often the quota for messages to DEVICE queues returns unused tokens to its token bucket.
 /// The throughput quota uses the same interval by default.
 const DEVICE_LEASE_RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
+pub(super) fn rate_limits(config: &Config, stores: &Stores, log_end: u64) -> RateLimits {
     let total = &config.session.total_rate;
     let throughput = total.windows.as_ref().map(|windows| {
         let block_size = total.block_size;
@@ -37,7 +36,7 @@ pub(super) fn rate_limits(config: &Config, stores: &Stores) -> RateLimits {
         outgoing: config.delivery.outgoing_rate.as_ref().map(RateTable::new),
         throughput,
         device_queues,
-        log_end_at_startup: stores.log.end(PARTITION).offset,
+        log_end_at_startup: log_end,
     }
 }
 

@@ -10,7 +10,7 @@ use crate::config::{Config, EngineKind};
 /// The key's file in the data folder. Backups leave it out.
 const DEFAULT_FILE: &str = "login.key";
 
-pub(super) fn load(security: &Security, config: &Config) {
+pub(crate) fn load(security: &Security, config: &Config) {
     let default_file = config.storage.embedded.path.join(DEFAULT_FILE);
     let is_embedded = config.storage.engine == EngineKind::Embedded;
     let key = match &config.security.fast_login {

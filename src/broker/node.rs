@@ -12,17 +12,17 @@ use sluice_routing::{
 };
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
-use sluice_server::session::{Dependencies, Sessions};
-use sluice_server::system_topics::SystemTopics;
+use sluice_session::{Dependencies, Sessions};
+use sluice_events::system_topics::SystemTopics;
 use sluice_storage::{Committed, DurableQueues, LogConsumer, NodeId, PublishLog, Stores};
 use tokio::task::JoinHandle;
 
-use super::BoxError;
+use crate::error::BoxError;
 use super::incomplete_marker::{IncompleteCommand, IncompleteMarker};
 use crate::config::Config;
 
 /// The publish log has only one partition.
-pub(super) const PARTITION: u32 = 0;
+pub(crate) const PARTITION: u32 = 0;
 
 /// A node that has loaded the stored data, but has not started its tasks.
 pub struct LoadedNode {
@@ -202,7 +202,7 @@ fn dispatcher(
     let subscriptions =
         Subscriptions::new(Arc::clone(&session_handles)).with_shared(Arc::new(shared));
     Ok(Dispatcher {
-        limits: Arc::new(super::limits::rate_limits(config, stores)),
+        limits: Arc::new(super::limits::rate_limits(config, stores, log_end)),
         subscriptions: Arc::new(subscriptions),
         session_handles,
         retained: Arc::new(RetainedTable::new(

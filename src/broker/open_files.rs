@@ -1,8 +1,23 @@
 //! Derives the maximum number of connections from the open file limit (`RLIMIT_NOFILE`).
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use sluice_limits::RESERVED_FILES;
-use sluice_server::listener;
+use sluice_limits::{ADMIN_CONNECTIONS};
+use sluice_listener as listener;
+use sluice_storage_embedded::STATE_FILES;
+
+/// Open files that are reserved for storage, HTTP, and connections to other services. If the
+/// process's limit on open files is too low for these and `listener.max_connections`, that setting
+/// is lowered.
+const RESERVED_FILES: usize = 512;
+
+// The reserved file descriptors must cover the embedded engine's database (fjall), HTTP
+// connections, and all other uses: the log, the listeners, the runtime and connections to an
+// authentication service.
+const _: () = {
+    let other_files = 180;
+    assert!(STATE_FILES + ADMIN_CONNECTIONS + other_files <= RESERVED_FILES);
+};
+
 
 /// Raises the soft limit to the hard limit, and caps `max_connections` so that enough files remain
 /// for storage, HTTP and connections to other services.

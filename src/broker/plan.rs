@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sluice_limits::RateWindows;
 use sluice_telemetry::clock::wall_ms;
+use sluice_admin::PlanInfo;
 
 use crate::config::Config;
 use crate::plan::{Plan, PlanError};
@@ -36,6 +37,12 @@ fn set_limits(config: &mut Config, plan: &Plan) {
     session.sessions_limit = limits.into_iter().flatten().min();
     session.new_sessions_until_ms =
         Some(plan.expires_at_s.saturating_mul(1000).saturating_add(GRACE_MS));
+}
+
+/// Describes the plan for the REST API.
+pub(super) fn info(plan: Plan) -> PlanInfo {
+let Plan { name, throughput, sessions, expires_at_s } = plan;
+PlanInfo { name, throughput, sessions, expires_at_s }
 }
 
 /// Once the plan has expired, logs a warning every hour.

@@ -16,8 +16,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::BoxError;
-use crate::admin::{self, Admin, Component, HealthSource, HttpSocket, Info};
+use crate::error::BoxError;
+use sluice_admin::{self as admin, Admin, Component, HealthSource, HttpSocket, Info};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -30,7 +30,7 @@ pub(super) struct Startup {
 
 /// The unavailable service and its error. `None`: the node is loading its data.
 #[derive(Clone, Default)]
-pub(super) struct WaitingFor(Arc<Mutex<Option<String>>>);
+pub(crate) struct WaitingFor(Arc<Mutex<Option<String>>>);
 
 impl HealthSource for WaitingFor {
     fn components(&self) -> Vec<Component> {

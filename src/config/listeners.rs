@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use sluice_limits::{KB, RateWindows};
-use sluice_server::listener::{
+use sluice_listener::{
     ClientAuth, ConnectionRateConfig, ListenerConfig, Networks, Secret, TcpListenerConfig,
     TlsConfig, TlsConfigError, TlsIdentity, TlsVersion, UnixListenerConfig, WsConfig,
     tls_config_errors,

@@ -9,6 +9,7 @@ mod kafka;
 mod listeners;
 mod memory;
 mod modules;
+pub(crate) mod record_limit;
 mod redis;
 mod security;
 mod storage;
@@ -32,15 +33,15 @@ pub use storage::{EmbeddedConfig, EngineKind, Retention, StorageConfig};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub service: ServiceConfig,
-    pub listener: sluice_server::listener::ListenerConfig,
+    pub listener: sluice_listener::ListenerConfig,
     pub security: sluice_security::Config,
-    pub session: sluice_server::session::Config,
+    pub session: sluice_session::Config,
     pub routing: sluice_routing::Config,
     pub delivery: sluice_delivery::DeliveryConfig,
     pub storage: StorageConfig,
-    pub admin: crate::admin::Config,
+    pub admin: sluice_admin::Config,
     pub telemetry: sluice_telemetry::Config,
-    pub history: sluice_server::history::Config,
+    pub history: sluice_events::history::Config,
     /// The resources that integrations are allowed to access.
     pub integrations: sluice_integrations::TargetRestrictions,
     /// How often the state of the broker is published below `$SYS`; `None`: never.

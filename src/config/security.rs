@@ -7,12 +7,16 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use sluice_limits::{PASSWORD_HASH_KIB, PASSWORD_HASH_PASSES};
 use sluice_security::{
     AccountsConfig, Anonymous, FastLogin, HashingConfig, LoginKey, read_providers,
 };
 use sluice_settings::Reader;
 use sluice_telemetry::ListenerKind;
+
+/// The maximum of `security.password-hashing.memory-kib`.
+const PASSWORD_HASH_KIB: u32 = 1_048_576;
+/// The maximum of `security.password-hashing.iterations`.
+const PASSWORD_HASH_PASSES: u32 = 100;
 
 const ANONYMOUS: [(&str, Anonymous); 3] = [
     ("loopback", Anonymous::Loopback),

@@ -14,7 +14,6 @@
 
 pub mod history;
 pub mod integrations;
-pub mod listener;
 pub mod listing;
 pub mod monitoring;
 pub mod session;

@@ -6,7 +6,7 @@ use sluice_integrations::{Message, MessageId};
 use sluice_mqtt::{TopicFilter, check_topic_name, matches};
 use sluice_telemetry::clock;
 
-use super::{IntegrationError, invalid};
+use super::error::{IntegrationError, invalid};
 
 const DEFAULT_PAYLOAD: &str = r#"{"temperature":21.5}"#;
 

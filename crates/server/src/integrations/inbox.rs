@@ -7,9 +7,9 @@ use sluice_integrations::{Inbox, ReceivedMessage, StoreFuture, Target};
 use sluice_storage::Publisher;
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 
-use super::RESTART_DELAY;
+use super::error::RESTART_DELAY;
 use super::status::SharedStatus;
-use crate::session::{IntegrationQueue, PublishError, ServerMessage, Sessions};
+use sluice_session::{IntegrationQueue, PublishError, ServerMessage, Sessions};
 
 /// Publishes received messages under the client ID of the integration's session. A message is never
 /// routed to the integration that published it, so it is not sent back to the target.

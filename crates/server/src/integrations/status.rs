@@ -11,7 +11,7 @@ use sluice_telemetry::clock;
 
 use super::settings::IntegrationSettings;
 use super::trend::{BacklogTrend, Sample};
-use crate::session::IntegrationQueue;
+use sluice_session::IntegrationQueue;
 
 /// A running integration *keeps up* if its lag is below `batch.maxWaitMs` plus this time, and its
 /// backlog is below [`NORMAL_LIMIT_PERCENT`] of the retention limits. Such a short backlog

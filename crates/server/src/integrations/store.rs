@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use sluice_integrations::receive_filters;
+use sluice_integrations::{hide_secrets, receive_filters};
 use sluice_limits::BATCH_BYTES;
 use sluice_routing::{decode_row, encode_row};
 use sluice_storage::{
@@ -85,6 +85,12 @@ impl Integration {
         removed.retain(|filter| !wanted.contains(filter));
         removed.into_iter().take(MAX_REMOVED_FILTERS).map(str::to_owned).collect()
     }
+
+    pub(super) fn without_secrets(&self) -> Self {
+let mut shown = self.clone();
+hide_secrets(&mut shown.configuration);
+shown
+}
 
     pub(super) fn row(&self) -> Result<Row, StorageError> {
         let text = serde_json::to_string(self).map_err(|error| {
@@ -170,6 +176,7 @@ pub(super) struct Store {
     /// Held while dead letters are added. Otherwise, parallel requests would delete the same old
     /// letters, and together exceed the limits.
     adding: tokio::sync::Mutex<()>,
+    change_lock: tokio::sync::Mutex<()>,
     /// Notifies when an integration is saved or deleted, but not when its dead letters change.
     pub(super) changed: watch::Sender<()>,
 }
@@ -193,7 +200,7 @@ impl Store {
     pub(super) fn load(tables: Arc<dyn TableStore>) -> Result<Arc<Self>, StorageError> {
         let state = Mutex::default();
         let adding = tokio::sync::Mutex::default();
-        let store = Arc::new(Self { tables, state, adding, changed: watch::Sender::default() });
+        let store = Arc::new(Self { tables, state, adding, change_lock: tokio::sync::Mutex::default(), changed: watch::Sender::default() });
         let mut loaded = Ok(());
         store.tables.load(Table::Integrations, &mut |position, key, value| {
             if let Err(error) = store.apply_row(position, key, Some(value)) {
@@ -206,6 +213,14 @@ impl Store {
             .observe(Table::Integrations, Arc::new(IntegrationsObserver(Arc::downgrade(&store))));
         Ok(store)
     }
+
+    /// Serializes the changes that this node makes to integrations.
+pub(super) fn change_lock(&self) -> &tokio::sync::Mutex<()> { &self.change_lock }
+
+pub(super) fn is_current(&self, stored: &StoredIntegration) -> bool {
+let latest = self.get(&stored.integration.id);
+latest.is_some_and(|latest| latest.revision == stored.revision)
+}
 
     fn apply_row(
         &self,
@@ -379,7 +394,7 @@ impl Store {
         for letter in removed {
             let reason = DropReason::DeliveryFailed;
             let direction = Direction::Outbound;
-            let client_id = crate::session::integration_client(id);
+            let client_id = sluice_session::integration_client(id);
             let topic = letter.message.view().topic;
             record_dropped(reason, direction, client_id.as_str(), topic, 1);
         }

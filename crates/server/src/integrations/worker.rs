@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::settings::IntegrationSettings;
 use super::status::{IntegrationState, SharedStatus};
 use super::store::{DeadLetter, Store};
-use crate::session::IntegrationQueue;
+use sluice_session::IntegrationQueue;
 
 /// Limits how far the worker reads ahead of the integration's position: this many full batches,
 /// multiplied by the number of send queues. A single send queue may use the whole limit.

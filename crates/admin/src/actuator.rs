@@ -1,0 +1,88 @@
+//! The endpoints under `/actuator`: health, information and metrics.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use serde_json::{Map, Value, json};
+use sluice_telemetry::metrics;
+
+use crate::config::Config;
+use crate::health::{Component, HealthSource, Status};
+
+/// The content of `/actuator/info`.
+#[derive(Clone, Debug)]
+pub struct Info {
+    pub node_id: Arc<str>,
+    /// The storage engine's name.
+    pub storage: &'static str,
+}
+
+#[derive(Clone)]
+struct HealthEndpoint {
+    source: Arc<dyn HealthSource>,
+    show_components: bool,
+}
+
+pub(crate) fn router(config: &Config, info: Info, source: Arc<dyn HealthSource>) -> Router {
+    let mut router = Router::new();
+    if config.health {
+        let health = HealthEndpoint { source, show_components: config.health_details };
+        router = router.route("/actuator/health", get(health_reply).with_state(health));
+    }
+    if config.info {
+        router = router.route("/actuator/info", get(info_reply).with_state(info));
+    }
+    if config.prometheus {
+        router = router.route("/actuator/prometheus", get(prometheus_reply));
+    }
+    router
+}
+
+async fn health_reply(State(health): State<HealthEndpoint>) -> Response {
+    let source = health.source;
+    let Ok(components) = tokio::task::spawn_blocking(move || source.components()).await else {
+        let body = json!({ "status": Status::Down.text() });
+        return (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response();
+    };
+    let worst = components.iter().map(|component| component.status).max().unwrap_or(Status::Up);
+    let mut body = Map::new();
+    body.insert("status".into(), worst.text().into());
+    if health.show_components {
+        let components =
+            components.into_iter().map(|component| (component.name.into(), describe(component)));
+        body.insert("components".into(), Value::Object(components.collect()));
+    }
+    // DEGRADED returns 200, so that a health check does not restart a broker that works.
+    let is_ready = worst < Status::OutOfService;
+    let code = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (code, Json(Value::Object(body))).into_response()
+}
+
+fn describe(component: Component) -> Value {
+    let status = component.status.text();
+    match component.problem {
+        None => json!({ "status": status }),
+        Some(problem) => json!({ "status": status, "details": { "error": problem } }),
+    }
+}
+
+async fn info_reply(State(info): State<Info>) -> Json<Value> {
+    Json(json!({
+        "build": { "name": "sluice", "version": env!("CARGO_PKG_VERSION") },
+        "node": { "id": &*info.node_id },
+        "storage": { "type": info.storage },
+    }))
+}
+
+/// Counting open file descriptors can be slow, so this runs on a thread that may block.
+async fn prometheus_reply() -> Response {
+    match tokio::task::spawn_blocking(metrics::render).await {
+        Ok(Ok(page)) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response(),
+        Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
+}

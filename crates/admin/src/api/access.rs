@@ -1,0 +1,161 @@
+//! Extractors for the account, the client's address, the body and the query of a request. A
+//! handler requires a role by taking [`Viewer`] or [`Administrator`] as an argument.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Query, Request};
+use axum::http::header::AUTHORIZATION;
+use axum::http::request::Parts;
+use axum::{Json, RequestPartsExt};
+use serde::de::DeserializeOwned;
+use sluice_security::{Account, Role, raw_value_key};
+use sluice_events::history::History;
+
+use super::state::Api;
+use crate::http::connection::ConnectionInfo;
+use crate::http::error::ApiError;
+
+/// The header in which clients of TBMQ's REST API send the token. It takes precedence over
+/// `Authorization`.
+const TOKEN_HEADER: &str = "x-authorization";
+
+/// How often an event stream checks that its token is still valid.
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// An account with any role.
+pub(super) struct Viewer(pub(super) Arc<Account>);
+
+/// A logged-in user of any role who is reading an event stream.
+pub(super) struct StreamViewer {
+    token: String,
+}
+
+impl StreamViewer {
+    /// Waits until the stream must end: the token has expired, the account was changed or deleted,
+    /// or the server stops.
+    pub(super) async fn ended(self, api: Arc<Api>) {
+        while api.security.account_of(&self.token).is_some() && !api.stop.is_cancelled() {
+            drop(tokio::time::timeout(TOKEN_CHECK_INTERVAL, api.stop.cancelled()).await);
+        }
+    }
+}
+
+/// An account with the `ADMINISTRATOR` role, which has write access.
+pub(super) struct Administrator {
+    account: Arc<Account>,
+    address: Option<IpAddr>,
+    history: Arc<History>,
+}
+
+impl Administrator {
+    pub(super) fn username(&self) -> &str {
+        &self.account.username
+    }
+
+    /// Logs a change, and adds it to the audit log. `target` is what was changed, for example the
+    /// name of a credential.
+    pub(super) fn log_change(&self, action: &'static str, target: &str) {
+        let by = self.username();
+        tracing::info!(by, target, "{action}");
+        let address = self.address.map(|address| address.to_string());
+        self.history.record_change(by, address, action, target);
+    }
+}
+
+/// The IP address that the request came from.
+pub(super) struct ClientAddress(pub(super) Option<IpAddr>);
+
+/// A JSON body. Errors are returned as an [`ApiError`].
+pub(super) struct JsonBody<T>(pub(super) T);
+
+/// A query string. Errors are returned as an [`ApiError`].
+pub(super) struct QueryParams<T>(pub(super) T);
+
+/// Returns the bearer token of the request, or an empty string if it has none.
+fn token(parts: &Parts) -> &str {
+    let header = parts.headers.get(TOKEN_HEADER).or_else(|| parts.headers.get(AUTHORIZATION));
+    let text = header.and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let token = text.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+    token.map_or("", |(_, token)| token.trim())
+}
+
+/// Returns the account for the request's token. Also marks the connection as authenticated, so that
+/// it is closed last at the connection limit.
+fn authenticate(parts: &Parts, api: &Api) -> Result<Arc<Account>, ApiError> {
+    let account = api.security.account_of(token(parts)).ok_or_else(ApiError::unauthorized)?;
+    if let Some(ConnectInfo(connection)) = parts.extensions.get::<ConnectInfo<ConnectionInfo>>() {
+        connection.mark_authenticated(account.role);
+    }
+    Ok(account)
+}
+
+impl FromRequestParts<Arc<Api>> for StreamViewer {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
+        authenticate(parts, api).map(|_| Self { token: token(parts).to_owned() })
+    }
+}
+
+impl FromRequestParts<Arc<Api>> for Viewer {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
+        authenticate(parts, api).map(Self)
+    }
+}
+
+impl FromRequestParts<Arc<Api>> for Administrator {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
+        let account = authenticate(parts, api)?;
+        if account.role == Role::Viewer {
+            return Err(ApiError::forbidden());
+        }
+        let ClientAddress(address) = parts.extract().await?;
+        Ok(Self { account, address, history: Arc::clone(api.sessions.history()) })
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for ClientAddress {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
+        let connection = parts.extract::<ConnectInfo<ConnectionInfo>>().await;
+        Ok(Self(connection.ok().map(|ConnectInfo(connection)| connection.address.ip())))
+    }
+}
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for JsonBody<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        let headers = request.headers().clone();
+        let body = Bytes::from_request(request, state)
+            .await
+            .map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+        if raw_value_key::is_in_json(&body) {
+            let reason = format!("the body must not contain the text {}", raw_value_key::KEY);
+            return Err(ApiError::invalid(reason));
+        }
+        let mut request = Request::new(Body::from(body));
+        *request.headers_mut() = headers;
+        match Json::<T>::from_request(request, state).await {
+            Ok(Json(body)) => Ok(Self(body)),
+            Err(error) => Err(ApiError::new(error.status(), error.body_text())),
+        }
+    }
+}
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for QueryParams<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, ApiError> {
+        let query = Query::<T>::try_from_uri(&parts.uri);
+        query.map(|Query(query)| Self(query)).map_err(|error| ApiError::invalid(error.body_text()))
+    }
+}

@@ -1,0 +1,134 @@
+//! Enables and disables authentication providers while the broker runs. A provider can be enabled
+//! only if its settings are complete, for example if the JWT provider has a key.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use serde::{Deserialize, Serialize};
+use sluice_security::ProviderState;
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::state::Api;
+use super::access::{Administrator, JsonBody, QueryParams, Viewer};
+use crate::http::error::{ApiError, ErrorBody};
+use super::page::{PageData, PageParams, Pager, SortKey};
+
+pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
+    OpenApiRouter::new()
+        .routes(routes!(list, select, reset))
+        .routes(routes!(enable))
+        .routes(routes!(disable))
+}
+
+#[derive(Serialize, ToSchema)]
+struct ProviderBody {
+    /// The `{id}` in the paths that enable and disable the provider. It equals `type`.
+    id: &'static str,
+    /// `MQTT_BASIC`, `X_509`, `JWT`, `HTTP` or `SCRAM`.
+    #[serde(rename = "type")]
+    kind: &'static str,
+    enabled: bool,
+    /// Whether the settings of this node enable it. A selection made through this API overrides
+    /// them.
+    #[serde(rename = "enabledBySettings")]
+    enabled_by_settings: bool,
+    /// The zero-based position in the list. Enabled providers come first, in the order in which
+    /// they are tried. If `SCRAM` is enabled, it is the last enabled provider. SCRAM applies only
+    /// to clients that name it as their Authentication Method.
+    position: u64,
+}
+
+#[derive(Deserialize, ToSchema)]
+struct SelectionBody {
+    /// The types of the providers to enable, in the order in which they are tried. The position of
+    /// `SCRAM` has no effect: it applies only to clients that name it as their Authentication
+    /// Method.
+    enabled: Vec<String>,
+}
+
+/// Lists the authentication providers whose settings are complete. The others cannot be enabled.
+#[utoipa::path(get, path = "/api/mqtt/auth/providers", tag = "providers",
+    params(PageParams), responses((status = 200, body = PageData<ProviderBody>)))]
+async fn list(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(paging): QueryParams<PageParams>,
+) -> Result<Json<PageData<ProviderBody>>, ApiError> {
+    let mut pager = Pager::<ProviderBody>::new(
+        &paging,
+        &[
+            ("position", |provider| SortKey::Number(provider.position)),
+            ("type", |provider| SortKey::Text(provider.kind.to_owned())),
+        ],
+    )?;
+    for (position, provider) in (0..).zip(api.security.providers()) {
+        let ProviderState { name, enabled, enabled_by_settings } = provider;
+        if pager.matches_search(&[name]) {
+            let body =
+                ProviderBody { id: name, kind: name, enabled, enabled_by_settings, position };
+            pager.push(name.to_owned(), body);
+        }
+    }
+    Ok(Json(pager.finish()))
+}
+
+/// Enables exactly these authentication providers on all nodes, in this order. Clients that were
+/// authenticated by any other provider are disconnected with 0x87. This selection overrides the
+/// settings that enable providers, until it is reset with DELETE.
+#[utoipa::path(put, path = "/api/mqtt/auth/providers", tag = "providers",
+    request_body = SelectionBody,
+    responses((status = 200), (status = 400, body = ErrorBody)))]
+async fn select(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+    JsonBody(body): JsonBody<SelectionBody>,
+) -> Result<StatusCode, ApiError> {
+    api.security.select_providers(&body.enabled).await?;
+    administrator.log_change("authentication providers selected", &body.enabled.join(", "));
+    Ok(StatusCode::OK)
+}
+
+/// Reverts to the authentication providers in the settings of each node.
+#[utoipa::path(delete, path = "/api/mqtt/auth/providers", tag = "providers",
+    responses((status = 200)))]
+async fn reset(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+) -> Result<StatusCode, ApiError> {
+    api.security.reset_providers().await?;
+    administrator.log_change("authentication providers reset to the settings", "");
+    Ok(StatusCode::OK)
+}
+
+/// Enables an authentication provider on all nodes. It is tried after the providers that are
+/// already enabled.
+#[utoipa::path(post, path = "/api/mqtt/auth/provider/{id}/enable", tag = "providers",
+    params(("id" = String, Path)),
+    responses((status = 200), (status = 400, body = ErrorBody)))]
+async fn enable(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+    Path(id): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    api.security.enable_provider(&id, true).await?;
+    administrator.log_change("authentication provider enabled", &id);
+    Ok(StatusCode::OK)
+}
+
+/// Disables an authentication provider on all nodes. Its clients are disconnected with 0x87.
+#[utoipa::path(post, path = "/api/mqtt/auth/provider/{id}/disable", tag = "providers",
+    params(("id" = String, Path)),
+    responses((status = 200), (status = 400, body = ErrorBody)))]
+async fn disable(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+    Path(id): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    api.security.enable_provider(&id, false).await?;
+    administrator.log_change("authentication provider disabled", &id);
+    Ok(StatusCode::OK)
+}

@@ -1,0 +1,326 @@
+//! Imports credentials from CSV. The request uses the same fields as TBMQ's bulk import.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use serde::{Deserialize, Serialize};
+use sluice_security::{
+    CheckedCredential, ClientType, ImportedCredential, ImportedPassword, OpenAccess,
+    expressions_for,
+};
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::state::Api;
+use super::access::{Administrator, ClientAddress, JsonBody};
+use super::credential_columns::{self, Column, ColumnType};
+use super::credentials::credentials_id;
+use crate::http::error::{ApiError, ErrorBody};
+
+/// Credentials that one request can import. A request with more gets status 400.
+const IMPORTED_CREDENTIALS: usize = 1000;
+
+pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
+    OpenApiRouter::new().routes(routes!(import))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct ImportBody {
+    /// CSV with up to 1000 credentials, one per line. Fields can be quoted. Blank lines and spaces
+    /// around fields are ignored, but spaces inside quotation marks are kept.
+    file: String,
+    mapping: Option<Mapping>,
+    /// Instead of `mapping`: the line that names the columns, which `file` must then not contain.
+    /// The delimiter is a semicolon, tab, `|` or comma. Semicolons separate the rules in a field.
+    header_line: Option<String>,
+    /// Require a password, and deny publishing or subscribing if there are no rules for it.
+    #[serde(default)]
+    strict: bool,
+    /// The line number that error messages use for the first line of `file`. Set it if `file` is
+    /// part of a larger file. Default: 1.
+    #[serde(default = "default_first_line")]
+    first_line: usize,
+    /// Validate the lines without importing them. This is fast, because no password is hashed.
+    #[serde(default)]
+    check_only: bool,
+}
+
+fn default_first_line() -> usize {
+    1
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct Mapping {
+    columns: Vec<ColumnName>,
+    /// The character between two fields.
+    delimiter: char,
+    /// The character between two regular expressions in one field.
+    auth_rules_delimiter: char,
+    /// Whether to skip the first line.
+    header: bool,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[schema(as = Column)]
+struct ColumnName {
+    #[serde(rename = "type")]
+    #[schema(value_type = ColumnType)]
+    name: String,
+}
+
+#[derive(Default, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct ImportResult {
+    created: usize,
+    /// With `checkOnly`, this includes unchanged credentials.
+    updated: usize,
+    unchanged: usize,
+    /// The number of invalid lines. If there are any, nothing was imported.
+    errors: usize,
+    /// For example `Line 7: expected 3 fields, found 2`.
+    errors_list: Vec<String>,
+    ignored_columns: Vec<String>,
+    /// With `checkOnly`, and if there are no errors: the credential of each line.
+    checked: Vec<CheckedLine>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct CheckedLine {
+    line: usize,
+    name: String,
+    credentials_id: String,
+    open_access: Vec<&'static str>,
+}
+
+/// Creates or changes credentials of type MQTT_BASIC. The name identifies a credential, and
+/// defaults to a combination of the user name and the client ID. If several lines have the same
+/// name, they must be for the same client, and the last one wins. Empty fields do not change
+/// existing values, except in the columns `PUB_AUTH_RULE_PATTERNS` and `SUB_AUTH_RULE_PATTERNS`.
+/// There, an empty field removes the list of regular expressions, which allows all topics unless
+/// the credential has `rules` or the import is `strict`. If a line is invalid, nothing is imported.
+///
+/// Each password takes 20 to 30 ms to hash, so send at most 100 plain-text passwords in one
+/// request. `sluice ctl credentials import` splits large files.
+#[utoipa::path(post, path = "/api/mqtt/client/credentials/bulk_import", tag = "credentials",
+    request_body = ImportBody,
+    responses((status = 200, body = ImportResult), (status = 400, body = ErrorBody)))]
+async fn import(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+    ClientAddress(address): ClientAddress,
+    JsonBody(body): JsonBody<ImportBody>,
+) -> Result<Json<ImportResult>, ApiError> {
+    let mapping = match (body.mapping, body.header_line) {
+        (Some(mapping), None) => mapping,
+        (None, Some(line)) => Mapping::of_header(&line).map_err(ApiError::invalid)?,
+        _ => return Err(ApiError::invalid("expected either mapping or headerLine")),
+    };
+    let names: Vec<String> = mapping.columns.iter().map(|column| column.name.clone()).collect();
+    let columns = credential_columns::recognize(&names).map_err(ApiError::invalid)?;
+    // Some spreadsheet programs end lines with CR only, which `str::lines` does not recognize.
+    let file = body.file.replace("\r\n", "\n").replace('\r', "\n");
+    let lines = file.lines().enumerate().skip(usize::from(mapping.header));
+    let mut line_numbers = Vec::new();
+    let mut credentials = Vec::new();
+    let mut errors = Vec::new();
+    for (index, line) in lines.filter(|(_, line)| !mapping.is_empty_row(line)) {
+        let number = body.first_line.saturating_add(index);
+        match mapping.parse_line(&columns, line) {
+            Ok(credential) => {
+                line_numbers.push(number);
+                credentials.push(ImportedCredential { strict: body.strict, ..credential });
+            }
+            Err(error) => errors.push((number, error)),
+        }
+    }
+    if credentials.len() + errors.len() > IMPORTED_CREDENTIALS {
+        let message = format!("file must not have more than {IMPORTED_CREDENTIALS} lines");
+        return Err(ApiError::invalid(message));
+    }
+    let check_only = body.check_only || !errors.is_empty();
+    let report = api.security.import_credentials(address, credentials, check_only).await?;
+    errors.extend(report.errors.into_iter().map(|(index, error)| (line_numbers[index], error)));
+    if !errors.is_empty() {
+        errors.sort();
+        let text = |(number, error): &(usize, String)| format!("Line {number}: {error}");
+        let errors_list: Vec<String> = errors.iter().map(text).collect();
+        let errors = errors_list.len();
+        return Ok(Json(ImportResult { errors, errors_list, ..ImportResult::default() }));
+    }
+    let created = report.created;
+    let updated = report.updated;
+    let unchanged = report.unchanged;
+    if !check_only && created + updated > 0 {
+        administrator
+            .log_change("credentials imported", &format!("{created} new, {updated} changed"));
+    }
+    let checked_line = |CheckedCredential { index, name, key, open_access }| CheckedLine {
+        line: line_numbers[index],
+        name,
+        credentials_id: credentials_id(&key),
+        open_access: open_access.into_iter().map(OpenAccess::text).collect(),
+    };
+    Ok(Json(ImportResult {
+        created,
+        updated,
+        unchanged,
+        ignored_columns: columns.into_iter().filter_map(Column::into_ignored_name).collect(),
+        checked: report.checked.into_iter().map(checked_line).collect(),
+        ..ImportResult::default()
+    }))
+}
+
+impl Mapping {
+    /// Chooses the delimiter that divides the header into the most columns.
+    fn of_header(line: &str) -> Result<Self, &'static str> {
+        let split = |delimiter| Some((delimiter, split_fields(line, delimiter)?));
+        let candidates = ['|', '\t', ';', ','].into_iter().filter_map(split);
+        let best = candidates.max_by_key(|(_, names)| names.len());
+        let (delimiter, names) = best.ok_or("the quotation marks in the first line are invalid")?;
+        let columns = names.into_iter().map(|name| ColumnName { name }).collect();
+        Ok(Self { columns, delimiter, auth_rules_delimiter: ';', header: false })
+    }
+
+    fn is_empty_row(&self, line: &str) -> bool {
+        split_fields(line, self.delimiter).is_some_and(|fields| fields.concat().is_empty())
+    }
+
+    fn parse_line(&self, columns: &[Column], line: &str) -> Result<ImportedCredential, String> {
+        let fields = split_fields(line, self.delimiter)
+            .ok_or("the quotation marks are invalid, or a field contains a line break")?;
+        if fields.len() != columns.len() {
+            return Err(format!("expected {} fields, found {}", columns.len(), fields.len()));
+        }
+        // It would create the user `username` with the password `password`.
+        if credential_columns::is_header(columns, &fields) {
+            return Err("this line names the columns; remove it".into());
+        }
+        let mut credential = ImportedCredential::default();
+        for (column, field) in columns.iter().zip(fields) {
+            let non_empty = |field: String| Some(field).filter(|field| !field.is_empty());
+            let kind = match column {
+                Column::Known(kind) => kind,
+                Column::Ignored(name) => {
+                    credential_columns::check_ignored(name, &field)?;
+                    continue;
+                }
+            };
+            match kind {
+                ColumnType::Name => credential.name = non_empty(field),
+                ColumnType::ClientId => credential.client_id = non_empty(field),
+                ColumnType::Username => credential.username = non_empty(field),
+                ColumnType::ClientType => credential.client_type = parse_client_type(&field)?,
+                ColumnType::Password | ColumnType::PasswordHash if field.is_empty() => {
+                    // Pass the empty password on, so that the import rejects it for a new
+                    // credential. `None` would create a credential that requires no password.
+                    credential.password.get_or_insert(ImportedPassword::Plain(field));
+                }
+                ColumnType::Password | ColumnType::PasswordHash if has_password(&credential) => {
+                    return Err("expected a password or a password hash, but found both".into());
+                }
+                ColumnType::Password => credential.password = Some(ImportedPassword::Plain(field)),
+                ColumnType::PasswordHash => {
+                    credential.password = Some(ImportedPassword::Hash(field));
+                }
+                ColumnType::PubAuthRulePatterns => {
+                    credential.publish = Some(self.patterns(&field, "pub_auth_rule_patterns")?);
+                }
+                ColumnType::SubAuthRulePatterns => {
+                    credential.subscribe = Some(self.patterns(&field, "sub_auth_rule_patterns")?);
+                }
+                ColumnType::Description => {}
+            }
+        }
+        Ok(credential)
+    }
+
+    fn patterns(&self, field: &str, column: &str) -> Result<Vec<String>, String> {
+        let entries = field.split(self.auth_rules_delimiter).map(str::trim);
+        let entries = entries.filter(|entry| !entry.is_empty());
+        let patterns: Vec<String> = entries.flat_map(expressions_for).collect();
+        // Only a field that is completely empty removes the restriction.
+        if patterns.is_empty() && !field.is_empty() {
+            return Err(format!("{column} contains only separators or spaces"));
+        }
+        Ok(patterns)
+    }
+}
+
+fn has_password(credential: &ImportedCredential) -> bool {
+    match &credential.password {
+        Some(ImportedPassword::Plain(text) | ImportedPassword::Hash(text)) => !text.is_empty(),
+        None => false,
+    }
+}
+
+fn parse_client_type(field: &str) -> Result<Option<ClientType>, String> {
+    match field.to_ascii_uppercase().as_str() {
+        "" => Ok(None),
+        "DEVICE" => Ok(Some(ClientType::Device)),
+        "APPLICATION" => Ok(Some(ClientType::Application)),
+        _ => Err("the client type must be DEVICE or APPLICATION".into()),
+    }
+}
+
+/// Splits a line of CSV (RFC 4180, but without line breaks in fields). Ignores spaces around
+/// fields, because people often write them after a comma. `None`: the quotation marks are invalid.
+fn split_fields(line: &str, delimiter: char) -> Option<Vec<String>> {
+    let is_padding = |character: char| character == ' ' && character != delimiter;
+    let mut fields = Vec::new();
+    let mut rest = line;
+    loop {
+        let (field, after) = match rest.trim_start_matches(is_padding).strip_prefix('"') {
+            Some(quoted) => quoted_field(quoted)?,
+            None => {
+                let (field, after) = rest.split_at(rest.find(delimiter).unwrap_or(rest.len()));
+                (field.trim().to_owned(), after)
+            }
+        };
+        fields.push(field);
+        let after = after.trim_start_matches(is_padding);
+        if after.is_empty() {
+            return Some(fields);
+        }
+        rest = after.strip_prefix(delimiter)?;
+    }
+}
+
+/// Returns the text before the closing quotation mark, and the rest of the line.
+fn quoted_field(mut rest: &str) -> Option<(String, &str)> {
+    let mut field = String::new();
+    loop {
+        let (text, after) = rest.split_once('"')?;
+        field.push_str(text);
+        // Two quotation marks in a row stand for a literal one.
+        let Some(after_two) = after.strip_prefix('"') else { return Some((field, after)) };
+        field.push('"');
+        rest = after_two;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn csv_fields_can_be_quoted() {
+        let split = |line| split_fields(line, ',');
+        let expect = |texts: &[&str]| Some(texts.iter().map(|text| (*text).to_owned()).collect());
+        assert_eq!(split("a, b c ,,\"\""), expect(&["a", "b c", "", ""]));
+        assert_eq!(split("\"a,\"\"b\"\"\",5\""), expect(&["a,\"b\"", "5\""]));
+        assert_eq!(split("\" a\" , \" b\","), expect(&[" a", " b", ""]));
+        assert_eq!(split_fields("a\t\tb", '\t'), expect(&["a", "", "b"]));
+        assert_eq!((split("a,\"b"), split("\"a\"b")), (None, None));
+    }
+
+    #[test]
+    fn a_space_can_be_the_delimiter() {
+        let fields = split_fields("a  \"b c\" d", ' ').expect("the line is valid");
+        assert_eq!(fields, ["a", "", "b c", "d"]);
+    }
+}

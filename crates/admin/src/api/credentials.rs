@@ -1,0 +1,303 @@
+//! Credentials of MQTT clients. Responses never contain a password, a hash or a key.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use sluice_security::{ClientType, Credential, CredentialKey, CredentialValue, OpenAccess};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Viewer};
+use super::credential_body::CredentialBody;
+use crate::http::error::{ApiError, ErrorBody};
+use super::page::{PageData, PageParams, Pager, SortKey, contains, is_listed};
+use super::state::{Api, blocking};
+
+pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
+    OpenApiRouter::new()
+        .routes(routes!(save, list))
+        .routes(routes!(list_v2))
+        .routes(routes!(totals))
+        .routes(routes!(show, delete, change_password))
+}
+
+/// A credential in a response.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct CredentialView {
+    id: String,
+    created_time: u64,
+    name: String,
+    #[schema(value_type = String)]
+    client_type: ClientType,
+    credentials_type: &'static str,
+    /// What identifies the client: `username|…`, `client_id|…`, `mixed|…|…` (both), `scram|…` or
+    /// `ssl|…` (the common name of a certificate).
+    credentials_id: String,
+    has_password: bool,
+    /// What its clients can do without restriction: `connect with any password`,
+    /// `publish to all topics` or `subscribe to all topics`.
+    open_access: Vec<&'static str>,
+    /// A JSON object that is encoded as a string, as in TBMQ. It does not contain the password.
+    credentials_value: String,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase")]
+#[into_params(parameter_in = Query)]
+struct ByName {
+    /// Only the credential with this name.
+    name: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase")]
+#[into_params(parameter_in = Query)]
+struct CredentialFilters {
+    /// A substring of the name.
+    name: Option<String>,
+    /// A substring of the client ID.
+    client_id: Option<String>,
+    /// A substring of the user name.
+    username: Option<String>,
+    /// `DEVICE`, `APPLICATION`, or both, separated by a comma.
+    client_type_list: Option<String>,
+    /// `MQTT_BASIC`, `SCRAM`, `X_509`, separated by commas.
+    credentials_type_list: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct Totals {
+    device_credentials_count: usize,
+    application_credentials_count: usize,
+    total_count: usize,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct CredentialPasswordBody {
+    current_password: Option<String>,
+    new_password: String,
+}
+
+impl CredentialView {
+    fn new(api: &Api, credential: &Credential) -> Self {
+        let (has_password, value) = match &credential.value {
+            CredentialValue::Basic(basic) => {
+                let value = json!({ "clientId": basic.client_id, "userName": basic.username,
+                    "password": null, "authRules": basic.rules });
+                (basic.password.is_some(), value)
+            }
+            CredentialValue::Scram(scram) => {
+                let value = json!({ "userName": scram.username, "password": null,
+                    "algorithm": scram.hash.name(), "authRules": scram.rules });
+                (true, value)
+            }
+            CredentialValue::Certificate(certificate) => {
+                let mapping: BTreeMap<_, _> = certificate.rules.iter().cloned().collect();
+                let value = json!({ "certCnPattern": certificate.cn,
+                    "certCnIsRegex": certificate.is_expression, "authRulesMapping": mapping });
+                (false, value)
+            }
+        };
+        Self {
+            id: credential.id.to_string(),
+            created_time: credential.created_ms,
+            name: credential.name.clone(),
+            client_type: credential.client_type,
+            credentials_type: credentials_type(credential),
+            credentials_id: credentials_id(&credential.key()),
+            has_password,
+            open_access: api.security.open_access(credential).map(OpenAccess::text).collect(),
+            credentials_value: value.to_string(),
+        }
+    }
+}
+
+fn credentials_type(credential: &Credential) -> &'static str {
+    match credential.value {
+        CredentialValue::Basic(_) => "MQTT_BASIC",
+        CredentialValue::Scram(_) => "SCRAM",
+        CredentialValue::Certificate(_) => "X_509",
+    }
+}
+
+pub(super) fn credentials_id(key: &CredentialKey) -> String {
+    match key {
+        CredentialKey::ClientId(client_id) => format!("client_id|{client_id}"),
+        CredentialKey::Username(username) => format!("username|{username}"),
+        CredentialKey::Both { username, client_id } => format!("mixed|{username}|{client_id}"),
+        CredentialKey::Scram(username, _) => format!("scram|{username}"),
+        CredentialKey::Cn(cn) | CredentialKey::CnExpression(cn) => format!("ssl|{cn}"),
+    }
+}
+
+/// Creates or changes a credential. If the password is omitted, it stays the same; an empty one
+/// removes the password of an MQTT_BASIC credential. A SCRAM credential needs the password again if
+/// its user name or algorithm changes. Changes to the credential's `name` or topic rules apply at
+/// once, and its clients stay connected. Any other change disconnects them.
+#[utoipa::path(post, path = "/api/mqtt/client/credentials", tag = "credentials",
+    request_body = CredentialBody,
+    responses((status = 200, body = CredentialView), (status = 400, body = ErrorBody),
+        (status = 404, body = ErrorBody), (status = 409, body = ErrorBody)))]
+async fn save(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+    ClientAddress(address): ClientAddress,
+    JsonBody(body): JsonBody<Value>,
+) -> Result<Json<CredentialView>, ApiError> {
+    let draft = CredentialBody::parse(&body).map_err(ApiError::invalid)?;
+    let saved = api.security.save_credential(address, draft).await?;
+    administrator.log_change("credential saved", &saved.name);
+    Ok(Json(CredentialView::new(&api, &saved)))
+}
+
+/// Lists credentials. With `name`, returns the credential with this name.
+#[utoipa::path(get, path = "/api/mqtt/client/credentials", tag = "credentials",
+    params(PageParams, ByName),
+    responses((status = 200, body = PageData<CredentialView>), (status = 404, body = ErrorBody)))]
+async fn list(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(paging): QueryParams<PageParams>,
+    QueryParams(query): QueryParams<ByName>,
+) -> Result<Response, ApiError> {
+    Ok(match query.name {
+        Some(name) => {
+            let found = api.security.credential_by_name(&name);
+            let found = found.ok_or_else(|| ApiError::not_found("credential"))?;
+            Json(CredentialView::new(&api, &found)).into_response()
+        }
+        None => {
+            let found = blocking(api, move |api| page(api, &paging, |_| true)).await??;
+            Json(found).into_response()
+        }
+    })
+}
+
+/// Lists credentials that match all filters.
+#[utoipa::path(get, path = "/api/v2/mqtt/client/credentials", tag = "credentials",
+    params(PageParams, CredentialFilters),
+    responses((status = 200, body = PageData<CredentialView>), (status = 400, body = ErrorBody)))]
+async fn list_v2(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(paging): QueryParams<PageParams>,
+    QueryParams(filters): QueryParams<CredentialFilters>,
+) -> Result<Json<PageData<CredentialView>>, ApiError> {
+    let search = move |api: &Api| page(api, &paging, |credential| filters.matches(credential));
+    blocking(api, search).await?.map(Json)
+}
+
+impl CredentialFilters {
+    fn matches(&self, credential: &Credential) -> bool {
+        let (client_id, username) = match &credential.value {
+            CredentialValue::Basic(basic) => {
+                (basic.client_id.as_deref(), basic.username.as_deref())
+            }
+            CredentialValue::Scram(scram) => (None, Some(scram.username.as_str())),
+            CredentialValue::Certificate(_) => (None, None),
+        };
+        contains(&credential.name, self.name.as_deref())
+            && contains(client_id.unwrap_or_default(), self.client_id.as_deref())
+            && contains(username.unwrap_or_default(), self.username.as_deref())
+            && is_listed(self.client_type_list.as_deref(), credential.client_type.name())
+            && is_listed(self.credentials_type_list.as_deref(), credentials_type(credential))
+    }
+}
+
+fn page(
+    api: &Api,
+    paging: &PageParams,
+    matches: impl Fn(&Credential) -> bool,
+) -> Result<PageData<CredentialView>, ApiError> {
+    let mut pager = Pager::<Arc<Credential>>::new(
+        paging,
+        &[
+            ("createdTime", |credential| SortKey::Number(credential.created_ms)),
+            ("name", |credential| SortKey::Text(credential.name.clone())),
+            ("credentialsId", |credential| SortKey::Text(credentials_id(&credential.key()))),
+        ],
+    )?;
+    for credential in api.security.credentials() {
+        if pager.matches_search(&[&credential.name]) && matches(&credential) {
+            pager.push(credential.id.to_string(), credential);
+        }
+    }
+    Ok(pager.finish().map(|credential| CredentialView::new(api, &credential)))
+}
+
+/// Returns the number of credentials by client type.
+#[utoipa::path(get, path = "/api/mqtt/client/credentials/info", tag = "credentials",
+    responses((status = 200, body = Totals)))]
+async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<Totals>, ApiError> {
+    blocking(api, |api| {
+        let credentials = api.security.credentials();
+        let devices = credentials
+            .iter()
+            .filter(|credential| credential.client_type == ClientType::Device)
+            .count();
+        Json(Totals {
+            device_credentials_count: devices,
+            application_credentials_count: credentials.len() - devices,
+            total_count: credentials.len(),
+        })
+    })
+    .await
+}
+
+/// Returns a credential.
+#[utoipa::path(get, path = "/api/mqtt/client/credentials/{id}", tag = "credentials",
+    params(("id" = String, Path)),
+    responses((status = 200, body = CredentialView), (status = 404, body = ErrorBody)))]
+async fn show(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    Path(id): Path<String>,
+) -> Result<Json<CredentialView>, ApiError> {
+    let found = api.security.credential(&id).ok_or_else(|| ApiError::not_found("credential"))?;
+    Ok(Json(CredentialView::new(&api, &found)))
+}
+
+/// Deletes a credential. Clients that use it are disconnected with 0x87 (Not authorized).
+#[utoipa::path(delete, path = "/api/mqtt/client/credentials/{id}", tag = "credentials",
+    params(("id" = String, Path)),
+    responses((status = 200), (status = 404, body = ErrorBody)))]
+async fn delete(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+    Path(id): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let found = api.security.credential(&id).ok_or_else(|| ApiError::not_found("credential"))?;
+    api.security.delete_credential(&id).await?;
+    administrator.log_change("credential deleted", &found.name);
+    Ok(StatusCode::OK)
+}
+
+/// Changes the password of an MQTT_BASIC credential. If it has a password, `currentPassword` is
+/// required. Clients that use the credential are disconnected with 0x87 (Not authorized).
+#[utoipa::path(post, path = "/api/mqtt/client/credentials/{id}", tag = "credentials",
+    params(("id" = String, Path)), request_body = CredentialPasswordBody,
+    responses((status = 200, body = CredentialView), (status = 400, body = ErrorBody),
+        (status = 404, body = ErrorBody)))]
+async fn change_password(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+    ClientAddress(address): ClientAddress,
+    Path(id): Path<String>,
+    JsonBody(body): JsonBody<CredentialPasswordBody>,
+) -> Result<Json<CredentialView>, ApiError> {
+    let current = body.current_password.as_deref();
+    let new = &body.new_password;
+    let changed = api.security.change_credential_password(address, &id, current, new).await?;
+    administrator.log_change("credential password changed", &changed.name);
+    Ok(Json(CredentialView::new(&api, &changed)))
+}

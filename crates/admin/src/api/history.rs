@@ -1,0 +1,103 @@
+//! The event history and the audit log.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use sluice_events::history::{ClientEventKind, Event};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::access::{QueryParams, Viewer};
+use crate::http::error::ApiError;
+use super::state::{Api, blocking};
+
+/// The default and the maximum of the parameter `limit`.
+const DEFAULT_LIMIT: usize = 100;
+const MAX_LIMIT: usize = 1000;
+
+pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
+    OpenApiRouter::new().routes(routes!(client_events)).routes(routes!(audit_log))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase")]
+#[into_params(parameter_in = Query)]
+struct EventQuery {
+    /// Only events of this client.
+    client_id: Option<String>,
+    /// `CONNECTED`, `REFUSED`, `DISCONNECTED`, `SESSION_EXPIRED` or `SESSION_REMOVED`.
+    #[param(value_type = Option<String>)]
+    r#type: Option<ClientEventKind>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct EventPageParams {
+    /// Only events before this one: the value of `next` in the previous response.
+    before: Option<String>,
+    /// 1 to 1000. Default: 100.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<usize>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct EventPage {
+    /// The newest event comes first.
+    #[schema(value_type = Vec<Object>)]
+    data: Vec<Value>,
+    /// Pass this as `before` to get older events. Null: there are none.
+    next: Option<String>,
+}
+
+/// Returns the events of clients on all nodes: when they connected, disconnected or were refused,
+/// and why.
+#[utoipa::path(get, path = "/api/client-events", tag = "history", params(EventQuery, EventPageParams),
+    responses((status = 200, body = EventPage)))]
+async fn client_events(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(EventQuery { client_id, r#type }): QueryParams<EventQuery>,
+    QueryParams(paging): QueryParams<EventPageParams>,
+) -> Result<Json<EventPage>, ApiError> {
+    blocking(api, move |api| {
+        let events = &api.sessions.history().clients;
+        page(paging, |before, limit| events.search(before, limit, client_id.as_deref(), r#type))
+    })
+    .await?
+}
+
+/// Returns the changes that administrators have made, and password changes by users of any role.
+#[utoipa::path(get, path = "/api/audit-log", tag = "history", params(EventPageParams),
+    responses((status = 200, body = EventPage)))]
+async fn audit_log(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(paging): QueryParams<EventPageParams>,
+) -> Result<Json<EventPage>, ApiError> {
+    page(paging, |before, limit| api.sessions.history().changes.find(before, limit, |_| true))
+}
+
+/// `find(before, limit)` returns events with their IDs, newest first.
+fn page<E: Event>(
+    EventPageParams { before, limit }: EventPageParams,
+    find: impl FnOnce(Option<u64>, usize) -> Vec<(u64, E)>,
+) -> Result<Json<EventPage>, ApiError> {
+    let invalid = |_| ApiError::invalid("before must be the value of `next` in a response");
+    let before = before.map(|text| text.parse().map_err(invalid)).transpose()?;
+    let limit = limit.unwrap_or(DEFAULT_LIMIT);
+    if !(1..=MAX_LIMIT).contains(&limit) {
+        return Err(ApiError::invalid(format!("limit must be between 1 and {MAX_LIMIT}")));
+    }
+    let found = find(before, limit);
+    let next = found.last().filter(|_| found.len() == limit).map(|(id, _)| id.to_string());
+    let with_id = |(id, event): &(u64, E)| {
+        let mut body = serde_json::to_value(event).unwrap_or_default();
+        body["id"] = id.to_string().into();
+        body
+    };
+    Ok(Json(EventPage { data: found.iter().map(with_id).collect(), next }))
+}

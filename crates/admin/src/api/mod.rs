@@ -1,0 +1,39 @@
+//! The REST API under `/api`.
+//!
+//! `state` holds the parts of the broker that the handlers use, `access` checks a request's role,
+//! and `page` divides lists into pages. The other modules contain the handlers of one resource
+//! each, and `router` combines them. The doc comments of handlers and of their bodies are part of
+//! the OpenAPI document.
+
+mod access;
+mod access_check;
+mod auth;
+mod authentication_providers;
+mod backup;
+mod blocked_clients;
+mod certificates;
+mod client_details;
+mod clients;
+mod credential_body;
+mod credential_columns;
+mod credential_import;
+mod credentials;
+mod dropped_messages;
+mod history;
+mod integrations;
+mod license;
+mod log_level;
+mod messages;
+mod nodes;
+mod overview;
+mod page;
+mod retained;
+mod settings;
+mod shares;
+mod storage;
+mod topics;
+mod router;
+mod state;
+
+pub(crate) use router::router;
+pub use state::{Api, BackupSource, MeasuredStorage, PlanInfo, WriteBackup};

@@ -1,0 +1,202 @@
+//! Retained messages.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use serde::{Deserialize, Serialize};
+use sluice_mqtt::TopicFilter;
+use sluice_routing::RetainedCursor;
+use sluice_storage::MessageRef;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::access::{Administrator, QueryParams, Viewer};
+use crate::http::error::{ApiError, ErrorBody};
+use super::page::{PageData, PageParams, Pager, ScanPage, SortKey, entry_name};
+use super::state::{Api, blocking};
+
+pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
+    OpenApiRouter::new().routes(routes!(list_or_show, delete)).routes(routes!(scan))
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct RetainedBody {
+    topic_name: String,
+    qos: u8,
+    payload_size: usize,
+    /// When the message was received, in milliseconds since 1970-01-01 UTC.
+    created_time: u64,
+    /// In milliseconds since 1970-01-01 UTC. Null: the message does not expire.
+    expires_at: Option<u64>,
+    /// The client ID of the publisher.
+    publisher: String,
+    /// In base64. Only present if a single message is requested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload: Option<String>,
+}
+
+impl RetainedBody {
+    fn of(message: &MessageRef) -> Self {
+        let view = message.view();
+        Self {
+            topic_name: view.topic.to_owned(),
+            qos: view.qos.bits(),
+            payload_size: view.payload.len(),
+            created_time: message.batch().received_at_ms(),
+            expires_at: message.expires_at_ms(),
+            publisher: message.batch().publisher().client_id.to_string(),
+            payload: None,
+        }
+    }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase")]
+#[into_params(parameter_in = Query)]
+struct RetainedQuery {
+    /// Only the message of this topic, with its payload.
+    topic_name: Option<String>,
+    /// Only messages whose topic matches this MQTT filter. Without it, all messages are listed,
+    /// including those whose topic begins with `$`.
+    topic_filter: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase")]
+#[into_params(parameter_in = Query)]
+struct ScanQuery {
+    /// `nextCursor` of the previous response. Omit it to start at the beginning of the list.
+    cursor: Option<String>,
+    /// Only messages whose topic matches this MQTT filter. Without it, all messages are listed,
+    /// including those whose topic begins with `$`.
+    topic_filter: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase")]
+#[into_params(parameter_in = Query)]
+struct RetainedTopicParams {
+    topic_name: String,
+}
+
+/// Lists retained messages. With `topicName`, returns the message of this topic.
+#[utoipa::path(get, path = "/api/retained-msg", tag = "retained messages",
+    params(PageParams, RetainedQuery),
+    responses((status = 200, body = PageData<RetainedBody>), (status = 404, body = ErrorBody)))]
+async fn list_or_show(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(paging): QueryParams<PageParams>,
+    QueryParams(query): QueryParams<RetainedQuery>,
+) -> Result<Response, ApiError> {
+    api.sessions.wait_for_retained().await;
+    Ok(match query.topic_name {
+        Some(topic) => {
+            let found = api.sessions.retained(&topic);
+            let found = found.ok_or_else(|| ApiError::not_found("retained message"))?;
+            let mut body = RetainedBody::of(&found);
+            body.payload = Some(STANDARD.encode(found.view().payload));
+            Json(body).into_response()
+        }
+        None => Json(page(api, &paging, query.topic_filter).await?).into_response(),
+    })
+}
+
+async fn page(
+    api: Arc<Api>,
+    paging: &PageParams,
+    filter: Option<String>,
+) -> Result<PageData<RetainedBody>, ApiError> {
+    let mut pager = Pager::<MessageRef>::new(
+        paging,
+        &[
+            ("topicName", |message| SortKey::text(message.view().topic)),
+            ("createdTime", |message| SortKey::Number(message.batch().received_at_ms())),
+            ("payloadSize", |message| SortKey::Number(message.view().payload.len() as u64)),
+        ],
+    )?;
+    let filter = checked_filter(filter)?;
+    blocking(api, move |api| {
+        let mut from = None;
+        loop {
+            let (messages, next) = api.sessions.retained_page(filter.as_deref(), from.as_ref());
+            for message in messages {
+                let topic = message.view().topic;
+                if pager.matches_search(&[topic]) {
+                    pager.push(entry_name(&[topic]), message);
+                }
+            }
+            match next {
+                Some(next) => from = Some(next),
+                None => return pager.finish().map(|message| RetainedBody::of(&message)),
+            }
+        }
+    })
+    .await
+}
+
+fn checked_filter(filter: Option<String>) -> Result<Option<String>, ApiError> {
+    let Some(filter) = filter else { return Ok(None) };
+    if TopicFilter::new(&filter).is_ok_and(|filter| !filter.is_shared()) {
+        Ok(Some(filter))
+    } else {
+        Err(ApiError::invalid("topicFilter is not a valid MQTT filter"))
+    }
+}
+
+/// Lists all retained messages that match, up to 256 in each response. Use it in scripts that need
+/// more than a few pages, because `/api/retained-msg` sorts all messages for each page.
+#[utoipa::path(get, path = "/api/retained-msg/scan", tag = "retained messages",
+    params(ScanQuery),
+    responses((status = 200, body = ScanPage<RetainedBody>), (status = 400, body = ErrorBody)))]
+async fn scan(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(query): QueryParams<ScanQuery>,
+) -> Result<Json<ScanPage<RetainedBody>>, ApiError> {
+    let filter = checked_filter(query.topic_filter)?;
+    let decode = |cursor: String| {
+        let text = String::from_utf8(URL_SAFE_NO_PAD.decode(cursor).ok()?).ok()?;
+        Some(RetainedCursor::from(text))
+    };
+    let from = match query.cursor {
+        Some(cursor) => Some(decode(cursor).ok_or_else(|| ApiError::invalid("cursor is invalid"))?),
+        None => {
+            api.sessions.wait_for_retained().await;
+            None
+        }
+    };
+    let page = blocking(api, move |api| {
+        let (messages, next) = api.sessions.retained_page(filter.as_deref(), from.as_ref());
+        let next_cursor = next.map(|next| URL_SAFE_NO_PAD.encode(next.as_str()));
+        ScanPage { data: messages.iter().map(RetainedBody::of).collect(), next_cursor }
+    });
+    Ok(Json(page.await?))
+}
+
+/// Deletes the retained message of a topic.
+#[utoipa::path(delete, path = "/api/retained-msg", tag = "retained messages",
+    params(RetainedTopicParams),
+    responses((status = 200), (status = 404, body = ErrorBody)))]
+async fn delete(
+    State(api): State<Arc<Api>>,
+    administrator: Administrator,
+    QueryParams(params): QueryParams<RetainedTopicParams>,
+) -> Result<StatusCode, ApiError> {
+    api.sessions.wait_for_retained().await;
+    if api.sessions.retained(&params.topic_name).is_none() {
+        return Err(ApiError::not_found("retained message"));
+    }
+    if !api.sessions.delete_retained(&params.topic_name).await {
+        return Err(ApiError::storage());
+    }
+    administrator.log_change("retained message deleted", &params.topic_name);
+    Ok(StatusCode::OK)
+}

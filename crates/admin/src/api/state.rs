@@ -1,0 +1,98 @@
+//! The parts of the broker that the handlers use.
+
+use std::error::Error;
+use std::io::Write;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use sluice_limits::quota::Quota;
+use sluice_listener::Certificates;
+use sluice_security::Security;
+use sluice_server::integrations::Integrations;
+use sluice_server::monitoring::Monitoring;
+use sluice_session::Sessions;
+use sluice_settings::EffectiveSetting;
+use sluice_storage::{ApplicationTopics, DropStats, NodeReports, Peers, StorageError};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use crate::http::error::ApiError;
+
+/// REST list requests that are processed concurrently. Further requests wait.
+const MAX_CONCURRENT_LIST_REQUESTS: usize = 2;
+
+/// Limits how many [`blocking`] jobs run at the same time.
+static BLOCKING_PERMITS: Semaphore = Semaphore::const_new(MAX_CONCURRENT_LIST_REQUESTS);
+
+/// The components that the REST API uses. While the node starts, they do not exist yet, and only
+/// `/actuator` is available.
+pub struct Api {
+    pub security: Arc<Security>,
+    pub sessions: Sessions,
+    pub integrations: Arc<Integrations>,
+    /// The throughput quota. `None`: there is no limit.
+    pub throughput: Option<Arc<Quota>>,
+    /// The signed license, if one is installed.
+    pub plan: Option<PlanInfo>,
+    /// Statistics of the messages that other nodes have dropped. `None`: there is only one node.
+    pub drop_stats: Option<Arc<dyn DropStats>>,
+    /// Kafka topics of APPLICATION sessions and groups. `None`: the storage engine has none.
+    pub topics: Option<Arc<dyn ApplicationTopics>>,
+    pub backups: Arc<dyn BackupSource>,
+    /// The storage engine's name.
+    pub storage: &'static str,
+    /// The data folder or Redis deployment whose size `/api/storage` reports.
+    pub measured_storage: MeasuredStorage,
+    /// The members of the cluster. `None`: there is only one node.
+    pub peers: Option<Arc<Peers>>,
+    pub monitoring: Arc<Monitoring>,
+    pub settings: Arc<[EffectiveSetting]>,
+    /// Certificates of all listeners, which administrators can reload.
+    pub certificates: Certificates,
+    /// Cancelled when the server stops. Streaming responses must end then.
+    pub stop: CancellationToken,
+}
+
+/// The limits of a plan, as `/api/license/throughput` shows them.
+pub struct PlanInfo {
+    pub name: String,
+    /// PUBLISH packets per second.
+    pub throughput: u32,
+    /// `None`: no limit.
+    pub sessions: Option<u32>,
+    /// In seconds since the Unix epoch.
+    pub expires_at_s: u64,
+}
+
+/// The storage from which backups are made.
+pub trait BackupSource: Send + Sync {
+    /// Starts a backup. Returns `None` if another backup is running on this node. May block.
+    fn start(&self) -> Result<Option<WriteBackup>, StorageError>;
+}
+
+/// Writes a backup that has been started. It blocks.
+pub type WriteBackup =
+    Box<dyn FnOnce(&mut dyn Write) -> Result<(), Box<dyn Error + Send + Sync>> + Send>;
+
+/// The storage whose usage the REST API reports.
+#[derive(Clone)]
+pub enum MeasuredStorage {
+    Folder(PathBuf),
+    /// Redis, whose memory usage is queried through [`NodeReports::memory`].
+    Redis(Arc<dyn NodeReports>),
+}
+
+/// Runs slow `work`, such as a search of all sessions, on a thread that may block. At most
+/// [`MAX_CONCURRENT_LIST_REQUESTS`] such jobs run at the same time.
+pub(super) async fn blocking<T: Send + 'static>(
+    api: Arc<Api>,
+    work: impl FnOnce(&Api) -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    let Ok(permit) = BLOCKING_PERMITS.acquire().await else { return Err(ApiError::storage()) };
+    let job = tokio::task::spawn_blocking(move || {
+        let output = work(&api);
+        drop(permit);
+        output
+    });
+    Ok(job.await?)
+}

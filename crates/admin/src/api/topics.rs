@@ -1,0 +1,76 @@
+//! Lists the subscriptions that match a topic.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use serde::{Deserialize, Serialize};
+use sluice_mqtt::check_topic_name;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::access::{QueryParams, Viewer};
+use crate::http::error::{ApiError, ErrorBody};
+use super::state::{Api, blocking};
+
+/// The default and the maximum of the parameter `limit`.
+const DEFAULT_LIMIT: usize = 100;
+const MAX_LIMIT: usize = 1000;
+
+pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
+    OpenApiRouter::new().routes(routes!(subscribers))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct TopicParams {
+    topic: String,
+    /// 1 to 1000. Default: 100.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<usize>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct SubscribersBody {
+    /// The total number of subscriptions that match the topic, regardless of `limit`.
+    total: usize,
+    data: Vec<SubscriberBody>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+struct SubscriberBody {
+    client_id: String,
+    topic_filter: String,
+    qos: u8,
+    /// Whether this is a shared subscription, where each message goes to only one group member.
+    shared: bool,
+    /// Whether the client is connected. QoS 1 and 2 messages are queued for offline clients with
+    /// persistent sessions.
+    connected: bool,
+}
+
+/// Returns the subscriptions that match a topic.
+#[utoipa::path(get, path = "/api/topics/subscribers", tag = "subscriptions", params(TopicParams),
+    responses((status = 200, body = SubscribersBody), (status = 400, body = ErrorBody)))]
+async fn subscribers(
+    State(api): State<Arc<Api>>,
+    _: Viewer,
+    QueryParams(query): QueryParams<TopicParams>,
+) -> Result<Json<SubscribersBody>, ApiError> {
+    if let Err(error) = check_topic_name(&query.topic) {
+        return Err(ApiError::invalid(format!("topic {error}")));
+    }
+    let limit = query.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, MAX_LIMIT);
+    let found = blocking(api, move |api| api.sessions.subscribers(&query.topic, limit));
+    let (total, views) = found.await?;
+    let body = |view: sluice_session::SubscriptionView| SubscriberBody {
+        client_id: view.client_id.to_string(),
+        topic_filter: view.filter.to_string(),
+        qos: view.options.qos.bits(),
+        shared: view.filter.is_shared(),
+        connected: view.connected,
+    };
+    Ok(Json(SubscribersBody { total, data: views.into_iter().map(body).collect() }))
+}

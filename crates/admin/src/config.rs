@@ -1,0 +1,30 @@
+//! Settings of the HTTP server.
+
+use std::net::SocketAddr;
+
+use sluice_listener::TlsConfig;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Config {
+    /// Port 0 selects any free port.
+    pub bind: SocketAddr,
+    /// If present, the server only accepts HTTPS.
+    pub tls: Option<TlsConfig>,
+    /// Whether to serve `/actuator/health`. Likewise for `info` and `prometheus`.
+    pub health: bool,
+    pub info: bool,
+    pub prometheus: bool,
+    /// Whether `/actuator/health` shows the status of each component.
+    pub health_details: bool,
+}
+
+impl Config {
+    /// The URL of the web console in a browser on this machine, if the server listens on `address`.
+    pub fn console_url(&self, address: SocketAddr) -> String {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        if address.ip().is_unspecified() {
+            return format!("{scheme}://localhost:{}/", address.port());
+        }
+        format!("{scheme}://{address}/")
+    }
+}

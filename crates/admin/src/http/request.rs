@@ -1,0 +1,66 @@
+//! The middleware that buffers each request, and completes changes whose client has disconnected.
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::{ConnectInfo, FromRequest, Request};
+use axum::http::StatusCode;
+use axum::http::header::CONNECTION;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use sluice_limits::{ADMIN_CONNECTIONS, KB};
+use sluice_telemetry::task;
+use tokio::sync::Semaphore;
+
+use super::connection::ConnectionInfo;
+use super::error::ApiError;
+
+/// Body of an HTTP request. A larger one gets status 413.
+pub(crate) const ADMIN_BODY_BYTES: usize = 64 * KB;
+
+/// Reads the whole request, and only then marks the connection as busy and runs the handler. At the
+/// connection limit, idle connections are closed before busy ones, so a client must not be able to
+/// appear busy by sending its request slowly.
+pub(crate) async fn buffer_request(
+    ConnectInfo(connection): ConnectInfo<ConnectionInfo>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (head, body) = request.into_parts();
+    if body.size_hint().lower() > ADMIN_BODY_BYTES as u64 {
+        return refuse_large_body(&connection);
+    }
+    let read = Bytes::from_request(Request::from_parts(head.clone(), body), &()).await;
+    let body = match read {
+        Ok(body) => body,
+        Err(error) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => {
+            return refuse_large_body(&connection);
+        }
+        Err(error) => return ApiError::new(error.status(), error.body_text()).into_response(),
+    };
+    let _guard = connection.start_request();
+    // Requests that can change something run to completion, except logins. A login is cancelled if
+    // its client disconnects; otherwise, anybody could fill the queue for password hashing with
+    // abandoned logins.
+    let must_complete = !head.method.is_safe() && head.uri.path() != "/api/auth/login";
+    let response = next.run(Request::from_parts(head, Body::from(body)));
+    if must_complete { run_to_completion(response).await } else { response.await }
+}
+
+fn refuse_large_body(connection: &ConnectionInfo) -> Response {
+    connection.drain_before_closing();
+    let message = format!("the request body exceeds the limit of {ADMIN_BODY_BYTES} bytes");
+    ([(CONNECTION, "close")], ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message)).into_response()
+}
+
+/// Runs a handler to completion even if the client disconnects. Otherwise, a change could be stored
+/// in part, or without its entry in the audit log.
+async fn run_to_completion(handler: impl Future<Output = Response> + Send + 'static) -> Response {
+    // These handlers can outlive their connections, so they need a limit of their own.
+    static RUNNING: Semaphore = Semaphore::const_new(ADMIN_CONNECTIONS);
+    let permit = RUNNING.acquire().await;
+    let handled = task::spawn("REST request", async move {
+        let _permit = permit;
+        handler.await
+    });
+    handled.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+}
+

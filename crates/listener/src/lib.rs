@@ -1,0 +1,62 @@
+//! Accepts connections over TCP, TLS, WebSocket, WebSocket over TLS and UNIX sockets, and starts a
+//! session task for each.
+//!
+//! The session gets a stream of MQTT bytes and an `IncomingConnection`, which contains the client's
+//! address and its verified certificates. The listener itself never reads an MQTT packet. The
+//! `broker` module of the main crate binds and starts the listeners.
+//!
+//! This crate also provides TLS for the admin HTTP server, and checks the certificate files when
+//! the configuration is validated.
+//!
+//! A module uses only those listed before it:
+//!
+//! * `networks` and `rate` match addresses, and limit the rate of new connections
+//! * `config` defines the settings
+//! * `limits` limits the numbers of connections and handshakes
+//! * `transport` is the byte stream of a connection, and `drain` discards its unread data
+//! * `proxy`, `tls` and `ws` implement the PROXY protocol, TLS and WebSocket
+//! * `bind` opens the listening sockets
+//! * `batch_io` reads or writes many sockets with one system call
+//! * `tcp_socket` and `hibernation` serve plain TCP connections, which need no task while idle
+//! * `pending` performs the handshakes of a new connection, and hands it to its session
+//! * `accept` binds the listeners and accepts connections
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | listener | 1 per listener | accepts connections |
+//! | handshake | 1 per new connection | performs the handshakes, answers the CONNECT, and starts the session task |
+//! | hibernation | 1 per plain TCP listener | starts a session task when an idle TCP client sends data (docs/decisions/029) |
+//! | certificate reload | 1 if TLS is used | loads changed certificates |
+
+mod accept;
+mod transport;
+mod batch_io;
+mod bind;
+mod config;
+mod drain;
+mod hibernation;
+mod limits;
+mod networks;
+mod pending;
+mod proxy;
+mod rate;
+mod tcp_socket;
+mod tls;
+mod ws;
+
+pub use accept::{BindError, Listeners};
+pub use config::{
+    ClientAuth, ListenerConfig, Secret, TcpListenerConfig, TlsConfig, TlsIdentity, TlsVersion,
+    UnixListenerConfig, WsConfig,
+};
+pub use drain::poll_drain;
+pub use networks::Networks;
+pub use transport::Transport;
+pub use rate::ConnectionRateConfig;
+pub use tls::{
+    CertificateInfo, Certificates, TlsConfigError, TlsServer, config_errors as tls_config_errors,
+    connect_to_own_server,
+};
+

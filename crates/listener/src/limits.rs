@@ -1,0 +1,371 @@
+//! Limits the number of connections: in total, for each listener, and for each client address. Also
+//! limits the number of *handshakes*: connections that have not sent a CONNECT yet.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sluice_limits::{source_of};
+use sluice_telemetry::{ListenerKind, RejectReason, Throttle};
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+use crate::ListenerConfig;
+use crate::rate::ConnectionRate;
+
+/// When `listener.max_handshakes` is reached, a new connection may replace one that is older than
+/// this and has not sent its CONNECT. If there is none, the new connection waits in the kernel's
+/// accept queue.
+const HANDSHAKE_GRACE_MS: u64 = 1_000;
+
+/// A connection that has not sent its CONNECT cannot be evicted until it is this old.
+const GRACE: Duration = Duration::from_millis(HANDSHAKE_GRACE_MS);
+
+/// A limit at which new connections wait.
+#[derive(Debug)]
+struct Permits {
+    free: Semaphore,
+    limit: usize,
+    /// The setting that determines `limit`.
+    setting: String,
+    warning: Throttle,
+}
+
+impl Permits {
+    fn new(limit: Option<usize>, setting: String) -> Self {
+        let limit = limit.unwrap_or(Semaphore::MAX_PERMITS).min(Semaphore::MAX_PERMITS);
+        Self { free: Semaphore::new(limit), limit, setting, warning: Throttle::per_minute() }
+    }
+
+    /// Takes a permit without keeping a guard. Dropping the [`ConnectionPermit`] adds it back.
+    async fn acquire(&self) {
+        if self.free.available_permits() == 0
+            && let Some(suppressed) = self.warning.ready()
+        {
+            tracing::warn!(
+                limit = self.limit,
+                setting = self.setting,
+                suppressed,
+                "connection limit reached; new clients wait until another connection ends"
+            );
+        }
+        // Acquiring fails only if the semaphore is closed, which never happens.
+        if let Ok(permit) = self.free.acquire().await {
+            permit.forget();
+        }
+    }
+}
+
+/// Connection limits shared by all listeners.
+#[derive(Debug)]
+pub(crate) struct ConnectionLimits {
+    connections: Permits,
+    handshakes: Arc<HandshakeLimit>,
+    addresses: Option<Arc<AddressLimit>>,
+    rate: ConnectionRate,
+}
+
+impl ConnectionLimits {
+    pub(crate) fn new(config: &ListenerConfig) -> Self {
+        let addresses = config
+            .max_connections_per_address
+            .map(|limit| Arc::new(AddressLimit { limit, connections: Mutex::default() }));
+        // Clients that never send a CONNECT can use at most half of the connections.
+        let half = config.max_connections.map_or(usize::MAX, |limit| (limit / 2).max(1));
+        let handshakes =
+            HandshakeLimit { limit: config.max_handshakes.min(half), ..HandshakeLimit::default() };
+        Self {
+            connections: Permits::new(config.max_connections, "listener.max_connections".into()),
+            handshakes: Arc::new(handshakes),
+            addresses,
+            rate: ConnectionRate::new(&config.connection_rate),
+        }
+    }
+
+    /// Applies the connection rate limits and the limit per address, unless the client has no IP
+    /// address. Returns a permit only if the limit per address applies.
+    pub(crate) fn check_address(
+        &self,
+        address: Option<SocketAddr>,
+    ) -> Result<Option<Box<AddressPermit>>, RejectReason> {
+        let Some(address) = address else { return Ok(None) };
+        if !self.rate.allows(address.ip()) {
+            return Err(RejectReason::RateLimit);
+        }
+        match &self.addresses {
+            Some(addresses) => Ok(Some(Box::new(addresses.acquire(address.ip())?))),
+            None => Ok(None),
+        }
+    }
+}
+
+/// The connection limit of one listener.
+#[derive(Debug)]
+pub(crate) struct ListenerLimit {
+    kind: ListenerKind,
+    shared: Arc<ConnectionLimits>,
+    connections: Permits,
+}
+
+impl ListenerLimit {
+    pub(crate) fn new(
+        kind: ListenerKind,
+        shared: Arc<ConnectionLimits>,
+        max_connections: Option<usize>,
+    ) -> Self {
+        let setting = format!("listener.{}.max_connections", kind.text());
+        Self { kind, shared, connections: Permits::new(max_connections, setting) }
+    }
+
+    /// Waits until this listener may accept another connection, and takes a permit for it.
+    pub(crate) async fn reserve(&self) {
+        self.connections.acquire().await;
+    }
+
+    /// Admits an accepted connection. Waits while the total limit is reached or no handshake permit
+    /// is free. Call [`Self::reserve`] first.
+    pub(crate) async fn admit(self: &Arc<Self>) -> (ConnectionPermit, HandshakePermit) {
+        self.shared.connections.acquire().await;
+        self.kind.connection_accepted();
+        let permit = ConnectionPermit(Arc::clone(self));
+        (permit, self.shared.handshakes.acquire().await)
+    }
+}
+
+/// Counts a connection towards the limits until it is dropped.
+#[derive(Debug)]
+pub(crate) struct ConnectionPermit(Arc<ListenerLimit>);
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        self.0.kind.connection_closed();
+        self.0.connections.free.add_permits(1);
+        self.0.shared.connections.free.add_permits(1);
+    }
+}
+
+// === connections that have not sent a CONNECT ===
+
+/// Limits how many accepted connections may be waiting for their CONNECT. If no permit is free, a
+/// new connection evicts the oldest connection, provided that its permit is at least [`GRACE`] old.
+#[derive(Debug, Default)]
+struct HandshakeLimit {
+    limit: usize,
+    used: Mutex<UsedPermits>,
+    /// Wakes a listener that waits for a free permit.
+    released: Notify,
+}
+
+#[derive(Debug, Default)]
+struct UsedPermits {
+    last_id: u64,
+    /// Keyed by increasing id, so the first entry is the oldest.
+    permits: BTreeMap<u64, UsedPermit>,
+}
+
+#[derive(Debug)]
+struct UsedPermit {
+    acquired_at: Instant,
+    /// Tells the connection that a newer one has taken its permit.
+    evicted: Arc<Notify>,
+}
+
+/// A handshake permit, released when this is dropped.
+#[derive(Debug)]
+pub(crate) struct HandshakePermit {
+    handshakes: Arc<HandshakeLimit>,
+    id: u64,
+    evicted: Arc<Notify>,
+}
+
+impl HandshakeLimit {
+    /// Waits until a permit is free, or until the oldest connection has had its permit for
+    /// [`GRACE`].
+    async fn acquire(self: &Arc<Self>) -> HandshakePermit {
+        loop {
+            let released = self.released.notified();
+            let grace_ends_at = match self.try_acquire() {
+                Ok(permit) => return permit,
+                Err(grace_ends_at) => grace_ends_at,
+            };
+            // Try again when a permit is released or the grace period ends.
+            drop(timeout_at(grace_ends_at, released).await);
+        }
+    }
+
+    /// Takes a free permit, or evicts the oldest connection. If that connection is still in its
+    /// grace period, returns `Err` with the end of that period.
+    fn try_acquire(self: &Arc<Self>) -> Result<HandshakePermit, Instant> {
+        let mut used = self.used.lock();
+        if used.permits.len() >= self.limit
+            && let Some(oldest) = used.permits.first_entry()
+        {
+            let grace_ends_at = oldest.get().acquired_at + GRACE;
+            if Instant::now() < grace_ends_at {
+                return Err(grace_ends_at);
+            }
+            oldest.remove().evicted.notify_one();
+        }
+        used.last_id += 1;
+        let id = used.last_id;
+        let evicted = Arc::<Notify>::default();
+        let permit = UsedPermit { acquired_at: Instant::now(), evicted: Arc::clone(&evicted) };
+        used.permits.insert(id, permit);
+        Ok(HandshakePermit { handshakes: Arc::clone(self), id, evicted })
+    }
+}
+
+impl HandshakePermit {
+    /// Waits until a newer connection takes this permit. Cancel safe: yes.
+    pub(crate) async fn evicted(&self) {
+        self.evicted.notified().await;
+    }
+}
+
+impl Drop for HandshakePermit {
+    fn drop(&mut self) {
+        // An evicted connection no longer has a permit to release.
+        if self.handshakes.used.lock().permits.remove(&self.id).is_some() {
+            self.handshakes.released.notify_one();
+        }
+    }
+}
+
+// === connections from one address ===
+
+#[derive(Debug)]
+struct AddressLimit {
+    limit: usize,
+    /// The number of connections from each IPv4 address or IPv6 /64 network that has any.
+    connections: Mutex<HashMap<IpAddr, usize, ahash::RandomState>>,
+}
+
+/// Counts a connection towards the limit of its address until it is dropped.
+#[derive(Debug)]
+pub(crate) struct AddressPermit {
+    addresses: Arc<AddressLimit>,
+    address: IpAddr,
+}
+
+impl AddressLimit {
+    fn acquire(self: &Arc<Self>, address: IpAddr) -> Result<AddressPermit, RejectReason> {
+        // All addresses of an IPv6 /64 network count as one.
+        let address = source_of(address);
+        let mut connections = self.connections.lock();
+        let count = connections.entry(address).or_default();
+        if *count >= self.limit {
+            drop(connections);
+            static WARNING: Throttle = Throttle::per_minute();
+            if let Some(suppressed) = WARNING.ready() {
+                tracing::warn!(
+                    %address,
+                    limit = self.limit,
+                    setting = "listener.max_connections_per_address",
+                    suppressed,
+                    "connection limit reached; closing new connections from this address"
+                );
+            }
+            return Err(RejectReason::AddressLimit);
+        }
+        *count += 1;
+        Ok(AddressPermit { addresses: Arc::clone(self), address })
+    }
+}
+
+impl Drop for AddressPermit {
+    fn drop(&mut self) {
+        let mut connections = self.addresses.connections.lock();
+        if let Some(count) = connections.get_mut(&self.address) {
+            *count -= 1;
+            if *count == 0 {
+                connections.remove(&self.address);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listener(config: &ListenerConfig) -> Arc<ListenerLimit> {
+        let limits = Arc::new(ConnectionLimits::new(config));
+        Arc::new(ListenerLimit::new(ListenerKind::Unix, limits, None))
+    }
+
+    /// Accepts a connection like the accept loop.
+    async fn accept(listener: &Arc<ListenerLimit>) -> (ConnectionPermit, HandshakePermit) {
+        listener.reserve().await;
+        listener.admit().await
+    }
+
+    /// LISTEN-7: if all handshake permits are used, a new connection evicts the oldest one, but
+    /// not before its grace period has passed.
+    #[tokio::test(start_paused = true)]
+    async fn a_new_connection_evicts_the_oldest_after_its_grace_period() {
+        let listener = listener(&ListenerConfig { max_handshakes: 2, ..ListenerConfig::default() });
+        let ((_, first), (_, second)) = (accept(&listener).await, accept(&listener).await);
+        let start = Instant::now();
+        let (_, third) = accept(&listener).await;
+        assert_eq!(start.elapsed(), GRACE, "a connection was evicted too early");
+        first.evicted().await;
+        drop(second);
+        let (_, fourth) = accept(&listener).await;
+        assert_eq!(start.elapsed(), GRACE, "a released permit must be available immediately");
+        // The first connection was evicted, so dropping it releases nothing.
+        drop(first);
+        let fifth = tokio::time::timeout(GRACE / 2, accept(&listener)).await;
+        assert!(fifth.is_err(), "a connection must wait while both permits are in use");
+        drop((third, fourth));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_released_permit_wakes_a_waiting_listener() {
+        let listener = listener(&ListenerConfig { max_handshakes: 1, ..ListenerConfig::default() });
+        let (permit, handshake_permit) = accept(&listener).await;
+        let start = Instant::now();
+        let release = async {
+            tokio::time::sleep(GRACE / 4).await;
+            drop((permit, handshake_permit));
+        };
+        tokio::join!(accept(&listener), release);
+        assert_eq!(start.elapsed(), GRACE / 4);
+    }
+
+    #[tokio::test]
+    async fn a_closed_connection_returns_its_permits() {
+        let config = ListenerConfig {
+            max_connections: Some(1),
+            max_connections_per_address: Some(1),
+            ..ListenerConfig::default()
+        };
+        let listener = listener(&config);
+        let (permit, _handshake_permit) = accept(&listener).await;
+        assert_eq!(listener.shared.connections.free.available_permits(), 0);
+        let check = |address: &str| listener.shared.check_address(Some(address.parse().unwrap()));
+        let address_permit = check("192.0.2.7:1").unwrap();
+        assert!(check("192.0.2.7:2").is_err());
+        assert!(check("192.0.2.8:2").is_ok());
+        assert!(listener.shared.check_address(None).is_ok_and(|permit| permit.is_none()));
+        drop((permit, address_permit));
+        assert_eq!(listener.shared.connections.free.available_permits(), 1);
+        assert!(check("192.0.2.7:3").is_ok());
+    }
+
+    /// LISTEN-2: a host can use any address in its /64 network, so it could otherwise bypass the
+    /// limit per address.
+    #[tokio::test]
+    async fn an_ipv6_network_counts_as_one_address() {
+        let config =
+            ListenerConfig { max_connections_per_address: Some(1), ..ListenerConfig::default() };
+        let limits = ConnectionLimits::new(&config);
+        let check = |address: &str| limits.check_address(Some(address.parse().unwrap()));
+        let permit = check("[2001:db8::1]:1").unwrap();
+        assert!(check("[2001:db8::ffff:0:0:2]:1").is_err());
+        assert!(check("[2001:db8:0:1::1]:1").is_ok());
+        drop(permit);
+        assert!(check("[2001:db8::2]:1").is_ok());
+    }
+}

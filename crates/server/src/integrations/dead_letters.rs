@@ -1,0 +1,124 @@
+//! Lists, resends and deletes the messages that targets have rejected.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use sluice_integrations::{Message, Outcome};
+use sluice_session::Sessions;
+
+use super::error::{IntegrationError, invalid};
+use super::settings::IntegrationSettings;
+use super::store::{DeadLetter, Store};
+use super::targets::Targets;
+use super::worker::{self, to_target_message};
+
+/// The dead letters of all integrations. Each method takes the ID of an integration.
+pub struct DeadLetters {
+    sessions: Sessions,
+    store: Arc<Store>,
+    targets: Arc<Targets>,
+}
+
+impl DeadLetters {
+pub(super) fn new(    sessions: Sessions,
+    store: Arc<Store>,
+    targets: Arc<Targets>,
+) -> Self { Self { sessions, store, targets } }
+
+    pub fn count(&self, id: &str) -> usize {
+        self.store.dead_letter_count(id)
+    }
+
+    pub fn list(&self, id: &str) -> Vec<Arc<DeadLetter>> {
+        self.store.dead_letters(id)
+    }
+
+    /// Resends the dead letters with these numbers, or all of them if `numbers` is `None`.
+    /// Deletes those that are delivered or skipped, and returns their count. Stores the new reason
+    /// for those that are rejected again.
+    pub async fn send(
+        &self,
+        id: &str,
+        numbers: Option<&[u64]>,
+    ) -> Result<usize, IntegrationError> {
+        let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
+        let integration = &stored.integration;
+        let settings = IntegrationSettings::read(&integration.r#type, &integration.configuration)
+            .map_err(IntegrationError::Invalid)?;
+        let target = self.targets.open(integration)?;
+        let mut letters = self.store.dead_letters(id);
+        letters.retain(|letter| numbers.is_none_or(|numbers| numbers.contains(&letter.number)));
+        let incarnation = self.sessions.integration_incarnation(id);
+        let convert = |letter: &Arc<DeadLetter>| {
+            to_target_message(incarnation, letter.queue_seq(), &letter.message)
+        };
+        let messages: Vec<Message> = letters.iter().map(convert).collect();
+        let (mut start, mut deleted) = (0, 0);
+        while start < messages.len() {
+            let end = start + settings.batch_len(messages[start..].iter().map(worker::size));
+            let (outcomes, error) = match target.deliver(&messages[start..end]).await {
+                Ok(outcomes) => (outcomes.into_iter().map(Some).collect(), None),
+                Err(error) => (error.outcomes, Some(error.message)),
+            };
+            deleted += self.update(id, &letters[start..end], outcomes).await?;
+            if let Some(error) = error {
+                let total = letters.len();
+                let reason = format!("stopped after {deleted} of {total} dead letters: {error}");
+                return Err(invalid("clientConfiguration", reason));
+            }
+            start = end;
+        }
+        Ok(deleted)
+    }
+
+    /// Stores the outcomes of resent dead letters. Returns how many of them it has deleted.
+    async fn update(
+        &self,
+        id: &str,
+        letters: &[Arc<DeadLetter>],
+        outcomes: Vec<Option<Outcome>>,
+    ) -> Result<usize, IntegrationError> {
+        let is_done = |(_, outcome): &(&Arc<DeadLetter>, &Option<Outcome>)| match outcome {
+            Some(Outcome::Delivered | Outcome::Skipped) => true,
+            Some(Outcome::Rejected(_)) | None => false,
+        };
+        let done = letters.iter().zip(&outcomes).filter(is_done);
+        let done: Vec<u64> = done.map(|(letter, _)| letter.number).collect();
+        if !done.is_empty() {
+            self.store.delete_dead_letters(id, &done).await?;
+        }
+        let mut rejected = Vec::new();
+        // Do not bring back a letter that was deleted during the request.
+        let remaining: HashSet<u64> =
+            self.store.dead_letters(id).iter().map(|letter| letter.number).collect();
+        for (letter, outcome) in letters.iter().zip(outcomes) {
+            if let Some(Outcome::Rejected(reason)) = outcome
+                && reason != letter.reason
+                && remaining.contains(&letter.number)
+            {
+                // Keep `failed_ms`, because it determines the order in which letters are resent.
+                rejected.push(DeadLetter { reason, ..DeadLetter::clone(letter) });
+            }
+        }
+        if !rejected.is_empty() {
+            self.store.add_dead_letters(id, &rejected).await?;
+        }
+        Ok(done.len())
+    }
+
+    /// Deletes the dead letters with these numbers, or all of them if `numbers` is `None`.
+    pub async fn delete(
+        &self,
+        id: &str,
+        numbers: Option<&[u64]>,
+    ) -> Result<usize, IntegrationError> {
+        self.store.get(id).ok_or(IntegrationError::NotFound)?;
+        let mut to_delete: Vec<u64> =
+            self.store.dead_letters(id).iter().map(|letter| letter.number).collect();
+        to_delete.retain(|number| numbers.is_none_or(|numbers| numbers.contains(number)));
+        if !to_delete.is_empty() {
+            self.store.delete_dead_letters(id, &to_delete).await?;
+        }
+        Ok(to_delete.len())
+    }
+}

@@ -1,0 +1,260 @@
+//! Lists, tests, saves and deletes integrations, for administrators.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use sluice_integrations::{Message, Outcome, Target, TargetRestrictions};
+use sluice_session::Sessions;
+use sluice_storage::{StorageError, TableStore};
+use sluice_telemetry::clock;
+
+use super::dead_letters::DeadLetters;
+use super::error::{IntegrationError, invalid};
+use super::example::Example;
+use super::settings::IntegrationSettings;
+use super::store::{Integration, Store};
+use super::supervisor::Supervisor;
+use super::targets::Targets;
+use super::validation::{Draft, ValidatedDraft, validate};
+
+/// How long a connection test or the sending of an example message may take. It is longer than the
+/// default timeouts of the targets, so that the administrator sees the target's own error, which
+/// names the field and the reason.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+/// How far in the future the time of a rewind may be, because the caller's clock may be ahead.
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
+
+/// All integrations. Every node has their settings, but each integration runs on only one node.
+pub struct Integrations {
+    sessions: Sessions,
+    store: Arc<Store>,
+    targets: Arc<Targets>,
+supervisor: Arc<Supervisor>,
+dead_letters: DeadLetters,
+}
+
+impl Integrations {
+    /// Loads the stored integrations. Call this at startup, before any table row is written: a row
+    /// that is written during the call could be missed.
+    pub fn load(
+        sessions: Sessions,
+        restrictions: TargetRestrictions,
+        tables: Arc<dyn TableStore>,
+    ) -> Result<Arc<Self>, StorageError> {
+        let store = Store::load(tables)?;
+let targets = Arc::new(Targets::new(restrictions));
+let supervisor = Arc::new(Supervisor::new(sessions.clone(), Arc::clone(&store), Arc::clone(&targets)));
+let dead_letters = DeadLetters::new(sessions.clone(), Arc::clone(&store), Arc::clone(&targets));
+Ok(Arc::new(Self { sessions, store, targets, supervisor, dead_letters }))
+}
+
+pub fn supervisor(&self) -> &Arc<Supervisor> { &self.supervisor }
+
+pub fn dead_letters(&self) -> &DeadLetters { &self.dead_letters }
+
+    /// The types of targets that this build supports.
+    pub fn types() -> &'static [&'static str] {
+        sluice_integrations::kinds()
+    }
+
+    /// All integrations, without secrets.
+    pub fn all(&self) -> Vec<Integration> {
+        self.store.all().iter().map(|stored| stored.integration.without_secrets()).collect()
+    }
+
+    pub fn get(&self, id: &str) -> Option<Integration> {
+        self.store.get(id).map(|stored| stored.integration.without_secrets())
+    }
+
+    /// Checks the settings and the connection to the target. Returns what would be sent for an
+    /// example message.
+    pub async fn check(&self, draft: Draft, example: Example) -> Result<Value, IntegrationError> {
+        let ValidatedDraft { settings, target, .. } = self.validate(draft)?;
+        let message = example.into_message(&settings.filters)?;
+        check_target(&*target).await?;
+        Ok(target.preview(&message))
+    }
+
+    /// Sends an example message to the target, even while the integration is paused. Returns a
+    /// preview of what was sent.
+    pub async fn send_example(
+        &self,
+        id: &str,
+        example: Example,
+    ) -> Result<Value, IntegrationError> {
+        let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
+        let integration = &stored.integration;
+        let settings = IntegrationSettings::read(&integration.r#type, &integration.configuration)
+            .map_err(IntegrationError::Invalid)?;
+        if settings.filters.is_empty() {
+            return Err(invalid(
+                "topicFilters",
+                "no filters are set, so this integration sends nothing",
+            ));
+        }
+        let target = self.targets.open(integration)?;
+        let messages = [example.into_message(&settings.filters)?];
+        let sent = tokio::time::timeout(CHECK_TIMEOUT, target.deliver(&messages)).await;
+        let sent = sent.map_err(|_| no_response())?;
+        match sent.map_err(|error| invalid("clientConfiguration", error.message))?.pop() {
+            Some(Outcome::Delivered) => Ok(target.preview(&messages[0])),
+            Some(Outcome::Rejected(reason)) => Err(invalid("clientConfiguration", reason)),
+            Some(Outcome::Skipped) | None => {
+                let Message { topic, payload, .. } = &messages[0];
+                let payload = String::from_utf8_lossy(payload);
+                let reason = format!(
+                    "nothing was sent, because the condition excludes the example message \
+                     (topic {topic}, payload {payload})"
+                );
+                Err(invalid("condition", reason))
+            }
+        }
+    }
+
+    /// Saves an integration. From then on, its queue receives all messages that match its filters.
+    /// If `test_connection` is set, fails when the target cannot be reached.
+    pub async fn save(
+        &self,
+        draft: Draft,
+        test_connection: bool,
+    ) -> Result<Integration, IntegrationError> {
+        // The test can be slow, so it must not hold the lock that all integrations share.
+        if test_connection {
+            let target = self.validate(draft.clone())?.target;
+            check_target(&*target).await?;
+        }
+        let _guard = self.store.change_lock().lock().await;
+        // Validate under the lock, because the integrations may have changed during the test.
+        let ValidatedDraft { integration, settings, is_new, .. } = self.validate(draft)?;
+        if is_new {
+            self.sessions.open_integration(&integration.id).await?;
+        }
+        let row = Some(integration.row()?);
+        self.sessions.set_integration_filters(&integration.id, &settings.filters, row).await?;
+        Ok(integration.without_secrets())
+    }
+
+    async fn change(
+        &self,
+        id: &str,
+        change: impl FnOnce(&mut Integration),
+    ) -> Result<Integration, IntegrationError> {
+        let _guard = self.store.change_lock().lock().await;
+        let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
+        let mut integration = stored.integration.clone();
+        change(&mut integration);
+        self.store.save(&integration).await?;
+        Ok(integration.without_secrets())
+    }
+
+    /// Pauses or resumes an integration. While it is paused, its messages wait.
+    pub async fn set_enabled(
+        &self,
+        id: &str,
+        enabled: bool,
+    ) -> Result<Integration, IntegrationError> {
+        self.change(id, |integration| integration.set_enabled(enabled)).await
+    }
+
+    /// Restarts the integration, for example after its target was repaired. Saving it unchanged is
+    /// enough, because each save creates a new revision.
+    pub async fn restart(&self, id: &str) -> Result<Integration, IntegrationError> {
+        self.change(id, |_| {}).await
+    }
+
+    /// Resends the messages that the broker has received since `since_ms`, if they are still
+    /// stored.
+    pub async fn rewind(&self, id: &str, since_ms: u64) -> Result<Integration, IntegrationError> {
+        if since_ms > clock::wall_ms() + MAX_CLOCK_SKEW_MS {
+            return Err(invalid("since", "cannot rewind to a time in the future"));
+        }
+        self.change(id, |integration| {
+            // An earlier request may still be pending, and may go back further.
+            let pending_ms = integration.rewind_to_ms.unwrap_or(since_ms);
+            integration.rewind_to_ms = Some(pending_ms.min(since_ms));
+        })
+        .await
+    }
+
+    /// Deletes the integration with its queue and its dead letters.
+    pub async fn delete(&self, id: &str) -> Result<Integration, IntegrationError> {
+        let _guard = self.store.change_lock().lock().await;
+        let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
+        self.store.delete(id).await?;
+        self.sessions.remove_integration(id).await;
+        Ok(stored.integration.without_secrets())
+    }
+
+    fn validate(&self, draft: Draft) -> Result<ValidatedDraft, IntegrationError> {
+validate(draft, &self.store, self.targets.restrictions())
+}
+}
+
+async fn check_target(target: &dyn Target) -> Result<(), IntegrationError> {
+    match tokio::time::timeout(CHECK_TIMEOUT, target.check()).await {
+        Ok(checked) => checked.map_err(IntegrationError::Invalid),
+        Err(_) => Err(no_response()),
+    }
+}
+
+fn no_response() -> IntegrationError {
+    invalid("clientConfiguration", "the target did not respond")
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use sluice_session::tests::Node;
+    use crate::integrations::store::StoredIntegration;
+
+    fn paused_draft(name: &str, url: &str) -> Draft {
+        let target = json!({ "restEndpointUrl": url });
+        Draft {
+            id: None,
+            name: name.into(),
+            r#type: "HTTP".into(),
+            enabled: false,
+            configuration: json!({ "topicFilters": ["t"], "clientConfiguration": target }),
+            additional_info: Value::Null,
+        }
+    }
+
+    /// Saves a paused integration, and returns it.
+    pub(in crate::integrations) async fn paused_integration(node: &Node) -> (Arc<Integrations>, Arc<StoredIntegration>) {
+        let tables = node.memory.stores().tables;
+        let integrations = Integrations::load(node.sessions.clone(), Default::default(), tables);
+        let integrations = integrations.expect("the table is empty");
+        let draft = paused_draft("warehouse", "http://127.0.0.1:1/");
+        let id = integrations.save(draft, false).await.expect("it is stored").id;
+        let stored = integrations.store.get(&id).expect("it exists");
+        (integrations, stored)
+    }
+
+    /// Credentials without a `type` are never sent. Saving rejects them, but earlier builds did
+    /// not.
+    #[tokio::test]
+    async fn a_stored_integration_with_unused_credentials_still_runs() {
+        let node = Node::new(1 << 20);
+        let (integrations, stored) = paused_integration(&node).await;
+        let mut integration = stored.integration.clone();
+        integration.configuration["clientConfiguration"]["credentials"] =
+            json!({ "username": "u" });
+        assert!(integrations.targets.open(&integration).is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_connection_test_does_not_block_other_changes() {
+        let node = Node::new(1 << 20);
+        let (integrations, _) = paused_integration(&node).await;
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let url = format!("http://{}/", silent.local_addr().expect("it is bound"));
+        let mut save = std::pin::pin!(integrations.save(paused_draft("slow", &url), true));
+        tokio::select! {
+            saved = &mut save => panic!("the connection test has ended early: {saved:?}"),
+            _ = silent.accept() => assert!(integrations.store.change_lock().try_lock().is_ok()),
+        }
+    }
+}

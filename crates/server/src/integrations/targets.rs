@@ -1,0 +1,55 @@
+//! Opens targets, and shares each open target among its users.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use serde_json::Value;
+use sluice_integrations::{Target, TargetRestrictions};
+
+use super::error::IntegrationError;
+use super::store::Integration;
+
+/// The targets that are open on this node.
+pub(super) struct Targets {
+    restrictions: TargetRestrictions,
+    by_id: Mutex<HashMap<String, OpenTarget>>,
+}
+
+/// A target that the running integration shares with the API requests that send an example message
+/// or resend dead letters. The target closes when its last user drops it.
+struct OpenTarget {
+    r#type: String,
+    configuration: Value,
+    target: Weak<dyn Target>,
+}
+
+impl Targets {
+pub(super) fn new(restrictions: TargetRestrictions) -> Self { Self { restrictions, by_id: Mutex::default() } }
+
+pub(super) fn restrictions(&self) -> &TargetRestrictions { &self.restrictions }
+
+    /// Returns the target if it is already open with the same settings, and opens it otherwise. Two
+    /// instances of a target would conflict: for example, only one can write to a folder, or
+    /// connect with the client ID of an MQTT bridge.
+    pub(super) fn open(&self, integration: &Integration) -> Result<Arc<dyn Target>, IntegrationError> {
+        let Integration { id, r#type, configuration, .. } = integration;
+        let mut targets = self.by_id.lock();
+        let is_same =
+            |open: &&OpenTarget| open.r#type == *r#type && open.configuration == *configuration;
+        let open = targets.get(id).filter(is_same).and_then(|open| open.target.upgrade());
+        if let Some(target) = open {
+            return Ok(target);
+        }
+        let target = sluice_integrations::open_stored(r#type, configuration, &self.restrictions);
+        let target = target.map_err(IntegrationError::Invalid)?;
+        targets.retain(|_, open| open.target.strong_count() > 0);
+        let open = OpenTarget {
+            r#type: r#type.clone(),
+            configuration: configuration.clone(),
+            target: Arc::downgrade(&target),
+        };
+        targets.insert(id.clone(), open);
+        Ok(target)
+    }
+}

@@ -1,0 +1,51 @@
+//! Creates the runtime, and turns signals into a shutdown.
+
+use sluice_telemetry::task;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::deadline::ShutdownDeadline;
+use super::running::{Broker, MakeBackupSource};
+use crate::config::Config;
+use crate::error::BoxError;
+
+/// Runs the broker until the process receives SIGINT or SIGTERM. Ends the process if the shutdown
+/// misses its deadline.
+pub fn run(config: Config, backups: MakeBackupSource) -> Result<(), BoxError> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if let Some(threads) = config.service.worker_threads {
+        builder.worker_threads(threads);
+    }
+    let runtime = builder.enable_all().build()?;
+    task::set_exit_on_essential_panic(true);
+    let result = runtime.block_on(run_until_signal(config, backups));
+    // While the runtime shuts down, a task can panic because a task that it waits for is cancelled.
+    // This must not turn a clean shutdown into a failure.
+    task::set_exit_on_essential_panic(false);
+    // After a signal during startup, a thread may still be waiting for Kafka.
+    runtime.shutdown_background();
+    result
+}
+
+async fn run_until_signal(config: Config, backups: MakeBackupSource) -> Result<(), BoxError> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let deadline = &ShutdownDeadline::new(config.service.shutdown_timeout);
+    let shutdown = async move {
+        let signal = tokio::select! {
+            _ = interrupt.recv() => "SIGINT",
+            _ = terminate.recv() => "SIGTERM",
+        };
+        tracing::info!("received {signal}, shutting down");
+        deadline.start();
+    };
+    tokio::pin!(shutdown);
+    let broker = tokio::select! {
+        biased;
+        // This abandons the startup. If storage is already open, the next start recovers it as
+        // after a crash.
+        () = &mut shutdown => return Ok(()),
+        started = Broker::start(config, backups) => started?,
+    };
+    broker.run_until(shutdown, deadline).await
+}
+

@@ -1,0 +1,267 @@
+//! The order in which the parts of a broker start and stop.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sluice_admin::{Admin, Api, BackupSource, HttpSocket, Info};
+use sluice_events::history;
+use sluice_listener::{Certificates, Listeners};
+use sluice_server::monitoring::{self, Monitoring, drop_stats};
+use sluice_telemetry::{log_stats_periodically, task};
+use tokio::task::JoinHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::deadline::ShutdownDeadline;
+use super::incomplete_marker::{IncompleteCommand, accept_incomplete_import};
+use super::node::Node;
+use super::startup::Startup;
+use super::storage::{self, StorageEngine, StoredData, fenced_error};
+use super::{access, health, open_files, plan, systemd};
+use crate::config::{Config, EngineKind};
+use crate::error::BoxError;
+
+/// Creates the source of the backups that the REST API sends. The caller provides it, so that the
+/// broker does not depend on the format of backups.
+pub type MakeBackupSource = fn(StoredData, &Node) -> Arc<dyn BackupSource>;
+
+fn log_startup(config: &Config) {
+    let folder = &config.storage.embedded.path;
+    let data = match config.storage.engine {
+        EngineKind::Embedded => std::path::absolute(folder).unwrap_or_else(|_| folder.clone()),
+        EngineKind::Cluster => "Kafka and Redis".into(),
+    };
+    let version = env!("CARGO_PKG_VERSION");
+    let node = &config.service.id;
+    tracing::info!(version, %node, data = %data.display(), "starting sluice");
+    tracing::info!(
+        memory_bytes = config.service.memory_bytes,
+        sessions_max_bytes = config.session.sessions_max_bytes.map(|max| max.total),
+        retained_max_bytes = config.routing.retained_max_bytes.map(|max| max.total),
+        retained_max_count = config.routing.retained_max_count.map(|max| max.total),
+        "memory limits"
+    );
+}
+
+/// A running broker.
+pub(super) struct Broker {
+    node: Node,
+    engine: StorageEngine,
+    /// The storage for client events and the audit log.
+    event_logs: history::EventLogs,
+    /// Writes to `event_logs`, and loads the events of other nodes.
+    history: JoinHandle<()>,
+    stop_history: CancellationToken,
+    listeners: Vec<JoinHandle<()>>,
+    /// Sends messages to other systems.
+    integrations: JoinHandle<()>,
+    stop_integrations: CancellationToken,
+    /// Tasks that a shutdown aborts without waiting for them, such as statistics and monitoring.
+    background: Vec<JoinHandle<()>>,
+    admin: JoinHandle<()>,
+    stop_admin: DropGuard,
+    health: health::Health,
+    /// In a cluster, how many clients are disconnected per second at shutdown. 0: all at once.
+    disconnects_per_second: usize,
+    shutdown_timeout: Duration,
+}
+
+impl Broker {
+    /// Loads the stored data, and then accepts connections.
+    pub(super) async fn start(mut config: Config, backups: MakeBackupSource) -> Result<Self, BoxError> {
+        log_startup(&config);
+        open_files::limit_connections(&mut config.listener);
+        let plan = plan::apply(&mut config)?;
+        let http = HttpSocket::bind(&config.admin)?;
+        let info = Info {
+            node_id: Arc::clone(&config.service.id),
+            storage: storage::name(config.storage.engine),
+        };
+        let startup = Startup::begin(&http, &config.admin, info.clone())?;
+        let (engine, stores) = StorageEngine::open(&config, startup.waiting_for()).await?;
+        let log = Arc::clone(&stores.log);
+        let tables = Arc::clone(&stores.tables);
+        let peers = stores.peers.clone();
+        let node_config = config.clone();
+        let loaded =
+            tokio::task::spawn_blocking(move || Node::load(&node_config, &stores)).await??;
+        match loaded.incomplete_import_or_restore() {
+            Some(command @ (IncompleteCommand::Restore | IncompleteCommand::OlderImport)) => {
+                // Leave the cluster cleanly. Otherwise, the next restore would have to wait until
+                // this node is declared failed.
+                engine.stop(config.service.shutdown_timeout, |_| {}).await?;
+                return Err(command.into());
+            }
+            Some(IncompleteCommand::Import) => accept_incomplete_import(&*tables),
+            None => {}
+        }
+        let node = engine.unless_fenced(loaded.start()).await?;
+let services = engine.services(&config);
+
+        let mut background = Vec::new();
+        if let Some(period) = config.telemetry.stats_period {
+            background.push(task::spawn("statistics", log_stats_periodically(period)));
+        }
+        if config.telemetry.drop_stats {
+            let run = sluice_telemetry::drop_stats::run();
+            background.push(task::spawn("drop statistics", run));
+        }
+        if let Some(store) = services.drop_stats.clone() {
+            background.push(task::spawn("shared drop statistics", drop_stats::share(store)));
+        }
+        if let Some(topics) = services.application_topics.clone() {
+            background
+                .push(task::spawn("topics", node.sessions().remove_orphans_periodically(topics)));
+        }
+        if let Some(plan) = plan.clone() {
+            background.push(task::spawn("plan", plan::log_expiry(plan)));
+        }
+
+        let health = health::Health::new(log, services.health, node.sessions());
+        let monitoring = Monitoring::new(
+            Arc::clone(&config.service.id),
+            node.sessions().draining().clone(),
+            services.node_reports,
+        );
+        let monitoring = Arc::new(monitoring);
+        let drain = node.sessions().drain_when_requested(config.service.disconnects_per_second);
+        background.push(task::spawn("drain", drain));
+        let event_logs = services.event_logs;
+        let stop_history = CancellationToken::new();
+        let history =
+            node.sessions().start_history(event_logs.clone(), config.history, stop_history.clone());
+
+        let certificates = Certificates::default();
+        let stop_admin = CancellationToken::new();
+        let api = Api {
+            certificates: certificates.clone(),
+            security: Arc::clone(node.security()),
+            sessions: node.sessions(),
+            integrations: Arc::clone(node.integrations()),
+            throughput: node.limits().throughput.clone(),
+plan: plan.map(plan::info),
+            drop_stats: services.drop_stats,
+topics: services.application_topics,
+            backups: backups(services.stored_data, &node),
+            storage: storage::name(config.storage.engine),
+            measured_storage: services.measured_storage,
+            peers: peers.clone(),
+            monitoring: Arc::clone(&monitoring),
+            settings: Arc::clone(&config.settings),
+            stop: stop_admin.clone(),
+        };
+        engine.unless_fenced(access::prepare(&node, &config, peers.as_deref())).await??;
+        startup.finish().await?;
+        let admin = Admin::new(&http, &config.admin, info, Arc::new(health.clone()), Some(api))?;
+        let listeners = Listeners::bind(&config.listener, certificates)?;
+        let addresses = listeners.addresses();
+        let listeners = listeners.start(&node.sessions());
+        health.set_listening(true);
+        // Start monitoring only after the listeners. Otherwise, the first report would say that the
+        // node is down.
+        let monitored_health = health.clone();
+        let supervisor = Arc::clone(node.integrations().supervisor());
+        let statuses = move || supervisor.statuses();
+        let run = Arc::clone(&monitoring).run(move || monitored_health.problems(), statuses);
+        background.push(task::spawn("monitoring", run));
+        if let Some(interval) = config.system_topics_interval {
+            let sessions = node.sessions();
+            let system_topics = Arc::clone(sessions.system_topics());
+            let run = monitoring::publish_state(monitoring, system_topics, Arc::clone(node.subscriptions()), move || sessions.total(), interval);
+            background.push(task::spawn("system topics", run));
+        }
+        let admin = task::spawn("admin", admin.run(stop_admin.clone()));
+        let stop_integrations = CancellationToken::new();
+        let run = Arc::clone(node.integrations().supervisor()).run(stop_integrations.clone());
+        let integrations = task::spawn_essential("integrations", run);
+        for (listener, address) in addresses {
+            let listener = listener.text();
+            tracing::info!(listener, %address, "listening for MQTT connections");
+        }
+        let address = http.local_addr();
+        let console = config.admin.console_url(address);
+        tracing::info!(%address, %console, "listening for HTTP requests");
+        if let Some(interval) = systemd::watchdog_interval() {
+            let run = systemd::run_watchdog(interval);
+            background.push(task::spawn("systemd watchdog", run));
+        }
+        systemd::notify(systemd::READY);
+        tracing::info!("ready to accept connections");
+        Ok(Self {
+            node,
+            engine,
+            event_logs,
+            history,
+            stop_history,
+            listeners,
+            integrations,
+            stop_integrations,
+            background,
+            admin,
+            stop_admin: stop_admin.drop_guard(),
+            health,
+            disconnects_per_second: services.disconnects_per_second,
+            shutdown_timeout: config.service.shutdown_timeout,
+        })
+    }
+
+    /// Aborts the tasks of a fenced node, and returns the error to exit with. There is no clean
+    /// shutdown, because other nodes have taken over this node's sessions. Open connections end
+    /// when the process exits. After a restart, this node joins the cluster as a new member.
+    fn abort(&self, reason: &str) -> BoxError {
+        self.listeners.iter().chain(&self.background).for_each(JoinHandle::abort);
+        self.node.abort();
+        self.integrations.abort();
+        self.history.abort();
+        self.admin.abort();
+        fenced_error(reason)
+    }
+
+    /// Runs until `shutdown` resolves. Then stops the listeners, the integrations, the connections,
+    /// the dispatcher, the storage engine and the admin server, in this order. A cluster node
+    /// gradually disconnects its clients before it stops the integrations.
+    pub(super) async fn run_until(
+        mut self,
+        shutdown: impl Future<Output = ()>,
+        deadline: &ShutdownDeadline,
+    ) -> Result<(), BoxError> {
+        // The node serves clients until `serve` completes, so it must stop at once if it is fenced
+        // before then. If it is fenced later, stopping the storage engine returns the error.
+        let serve = async {
+            shutdown.await;
+            systemd::notify(systemd::STOPPING);
+            self.health.set_listening(false);
+            self.listeners.iter().for_each(JoinHandle::abort);
+            deadline.set_step("disconnecting clients gradually");
+            self.node.move_clients(self.disconnects_per_second).await;
+            deadline.set_step("stopping integrations");
+            self.stop_integrations.cancel();
+            // The error only says that the task has panicked, which was logged.
+            drop((&mut self.integrations).await);
+        };
+        let fenced = tokio::select! {
+            biased;
+            reason = self.engine.fenced() => Some(reason),
+            () = serve => None,
+        };
+        if let Some(reason) = fenced {
+            // Dropping the storage engine can block on Kafka, so this needs a deadline too.
+            deadline.set_step("stopping after this node was fenced");
+            deadline.start();
+            return Err(self.abort(&reason));
+        }
+        self.background.iter().for_each(JoinHandle::abort);
+        // Aborting the history task would lose the events that it is storing.
+        self.stop_history.cancel();
+        let history = Arc::clone(self.node.sessions().history());
+        deadline.set_step("stopping connections and the dispatcher");
+        self.node.stop(self.shutdown_timeout).await;
+        deadline.set_step("storing the event history and audit log");
+        drop(self.history.await);
+        history::flush(&history, &self.event_logs).await;
+        self.engine.stop(self.shutdown_timeout, |step| deadline.set_step(step)).await?;
+        deadline.set_step("stopping the HTTP server");
+        drop(self.stop_admin);
+        self.admin.await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,92 @@
+//! The storage engine of a single node: one data folder.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use sluice_admin::{MeasuredStorage, disk};
+use sluice_events::history::EventLogs;
+use sluice_storage::{EventLog, Stores};
+use sluice_storage_embedded::{Embedded, EmbeddedSettings, EventFiles, SyncMode};
+
+use super::engine::{Engine, EngineServices, StoredData, blocking};
+use crate::broker::limits;
+use crate::config::Config;
+use crate::error::BoxError;
+
+/// The typical size of a history or audit log event on disk.
+const EVENT_BYTES: u64 = 250;
+/// The history and the audit log may each use the size of the volume divided by this.
+const EVENTS_VOLUME_DIVISOR: u64 = 32;
+
+pub(super) async fn open(config: &Config) -> Result<(Box<dyn Engine>, Stores), BoxError> {
+    let embedded = &config.storage.embedded;
+    let mut settings = EmbeddedSettings::default();
+    settings.wal.segment_bytes = embedded.segment_bytes;
+    settings.wal.sync = embedded.sync;
+    settings.wal.group_commit = embedded.group_commit;
+    settings.checkpoint_every = embedded.checkpoint_period;
+    settings.queue_limit = config.storage.device_queue_messages as u64;
+    settings.burst_bytes = config.storage.device_burst_bytes;
+    settings.queue_ttl = config.storage.device_message_ttl;
+    settings.application_bytes = config.storage.application.bytes;
+    settings.application_ttl = config.storage.application.ttl;
+    settings.shared_bytes = config.storage.application_shared.bytes;
+    settings.shared_ttl = config.storage.application_shared.ttl;
+    let total_rate = config.session.total_rate.windows.as_ref();
+    settings.quota_windows = limits::bucket_windows(total_rate);
+    settings.device_rate_windows =
+        limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
+    if embedded.sync == SyncMode::Never {
+        tracing::warn!(
+            "acknowledged messages can be lost in a power failure (storage.embedded.sync=never)"
+        );
+    }
+    if let Some(bytes) = config.service.memory_bytes {
+        settings.fit_memory(bytes);
+    }
+    let embedded = embedded.clone();
+    let open = move || {
+        if let Some(bytes) = embedded.usable_bytes() {
+            settings.fit_disk(bytes);
+        }
+        Embedded::open(&embedded.path, settings)
+    };
+    let (embedded, stores) = blocking(open).await?;
+    Ok((Box::new(embedded), stores))
+}
+
+impl Engine for Embedded {
+fn services(&self, config: &Config) -> EngineServices {
+let embedded = &config.storage.embedded;
+let (folder, min_free_bytes) = (embedded.path.clone(), embedded.min_free_bytes);
+EngineServices {
+health: Arc::new(move || (min_free_bytes > 0).then(|| disk(&folder, min_free_bytes))),
+event_logs: event_logs(config),
+stored_data: StoredData::Folder(self.backups(&embedded.path)),
+measured_storage: MeasuredStorage::Folder(embedded.path.clone()),
+application_topics: None, drop_stats: None, node_reports: None,
+// The clients have no other node to move to.
+disconnects_per_second: 0,
+}
+}
+
+fn fenced(&self) -> LocalBoxFuture<'_, String> { Box::pin(pending()) }
+
+fn stop(self: Box<Self>, _timeout: Duration, on_step: &dyn Fn(&'static str)) -> LocalBoxFuture<'_, Result<(), BoxError>> {
+Box::pin(async move {
+on_step("writing to disk");
+tokio::task::spawn_blocking(move || Embedded::stop(*self)).await??;
+Ok(())
+})
+}
+}
+
+fn event_logs(config: &Config) -> EventLogs {
+let folder = &config.storage.embedded.path;
+let volume_bytes = config.storage.embedded.volume_bytes.unwrap_or(u64::MAX);
+let max_bytes = (config.history.max_events as u64 * EVENT_BYTES).min(volume_bytes / EVENTS_VOLUME_DIVISOR);
+let open = |name| -> Arc<dyn EventLog> { Arc::new(EventFiles::new(folder, name, max_bytes)) };
+EventLogs { clients: open("clients"), changes: open("administration") }
+}

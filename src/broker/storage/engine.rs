@@ -1,0 +1,71 @@
+//! The interface between the broker and either storage engine.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use sluice_admin::{Component, MeasuredStorage};
+use sluice_events::history::EventLogs;
+use sluice_storage::{ApplicationTopics, ClusterExport, DropStats, NodeReports, Peers, StorageError, TableStore};
+use sluice_storage_embedded::Backups;
+
+use crate::config::Config;
+use crate::error::BoxError;
+
+/// A running storage engine.
+pub(super) trait Engine {
+    fn services(&self, config: &Config) -> EngineServices;
+
+    /// Waits until this node is fenced, and returns the reason. Must be cancel safe.
+    fn fenced(&self) -> LocalBoxFuture<'_, String>;
+
+    /// Writes all pending data, and stops. Calls `on_step` with a description before each step.
+    fn stop(self: Box<Self>, timeout: Duration, on_step: &dyn Fn(&'static str)) -> LocalBoxFuture<'_, Result<(), BoxError>>;
+}
+
+/// The parts of a broker that depend on its engine, apart from the log, the tables and the queues.
+pub(crate) struct EngineServices {
+    pub(crate) health: EngineHealth,
+    /// The store for the event history and audit log.
+    pub(crate) event_logs: EventLogs,
+    pub(crate) stored_data: StoredData,
+    pub(crate) measured_storage: MeasuredStorage,
+    pub(crate) application_topics: Option<Arc<dyn ApplicationTopics>>,
+    /// The store through which cluster nodes share the statistics of dropped messages.
+    pub(crate) drop_stats: Option<Arc<dyn DropStats>>,
+    /// The store through which cluster nodes exchange their status reports.
+    pub(crate) node_reports: Option<Arc<dyn NodeReports>>,
+    /// How many clients are disconnected per second at shutdown. 0: all at once.
+    pub(crate) disconnects_per_second: usize,
+}
+
+/// Checks the resource that an engine needs besides its log: the disk, or Redis. Returns `None` if
+/// the check is disabled.
+pub(crate) type EngineHealth = Arc<dyn Fn() -> Option<Component> + Send + Sync>;
+
+/// Read access to all data of a running engine, for backups.
+pub enum StoredData {
+    Folder(Backups),
+    Cluster(ClusterData),
+}
+
+/// Read access to the tables and queues of a cluster.
+pub struct ClusterData {
+    pub(crate) export: Arc<dyn ClusterExport>,
+    pub(crate) tables: Arc<dyn TableStore>,
+    pub(crate) peers: Arc<Peers>,
+    /// Every commit of a node's log position waits this long for the Redis replicas.
+    pub(crate) replica_lag: Duration,
+}
+
+pub(crate) fn fenced_error(reason: &str) -> BoxError {
+    BoxError::from(format!("this node must stop: {reason}"))
+}
+
+/// Opens a storage engine on a thread that can block.
+pub(super) async fn blocking<T: Send + 'static>(
+    open: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, StorageError> {
+    let panicked = |error| StorageError::Unavailable(format!("opening storage failed: {error}"));
+    tokio::task::spawn_blocking(open).await.map_err(panicked)?
+}

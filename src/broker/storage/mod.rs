@@ -1,0 +1,72 @@
+//! Chooses and opens the storage engine. The rest of the broker uses either engine through the
+//! interface in `engine`.
+
+#[cfg(feature = "cluster")]
+pub(super) mod cluster;
+mod embedded;
+mod engine;
+
+use std::time::Duration;
+
+use sluice_storage::Stores;
+
+use super::startup::WaitingFor;
+use crate::config::{Config, EngineKind};
+use crate::error::BoxError;
+use engine::Engine;
+
+pub use engine::{ClusterData, StoredData};
+pub(super) use engine::{EngineHealth, EngineServices, fenced_error};
+
+pub(super) fn name(engine: EngineKind) -> &'static str {
+    match engine {
+        EngineKind::Embedded => "embedded",
+        EngineKind::Cluster => "cluster",
+    }
+}
+
+/// The running storage engine.
+pub(crate) struct StorageEngine(Box<dyn Engine>);
+
+impl StorageEngine {
+    #[cfg_attr(not(feature = "cluster"), allow(unused_variables, reason = "only a cluster waits for services"))]
+    pub(crate) async fn open(config: &Config, waiting_for: &WaitingFor) -> Result<(Self, Stores), BoxError> {
+        let (engine, stores) = match config.storage.engine {
+            EngineKind::Embedded => embedded::open(config).await?,
+            #[cfg(feature = "cluster")]
+            EngineKind::Cluster => cluster::open(config, waiting_for).await?,
+            #[cfg(not(feature = "cluster"))]
+            EngineKind::Cluster => {
+                unreachable!("the configuration is invalid without this feature")
+            }
+        };
+        Ok((Self(engine), stores))
+    }
+
+    pub(super) fn services(&self, config: &Config) -> EngineServices { self.0.services(config) }
+
+    /// Waits until this node is fenced, and returns the reason. Cancel safe: yes.
+    pub(super) async fn fenced(&self) -> String { self.0.fenced().await }
+
+    /// Runs a step of startup or of an import, but fails as soon as this node is fenced. A fenced
+    /// node may no longer read the log, so a step that waits for the log would never finish.
+    pub(crate) async fn unless_fenced<T>(
+        &self,
+        step: impl Future<Output = T>,
+    ) -> Result<T, BoxError> {
+        tokio::select! {
+            biased;
+            reason = self.fenced() => Err(fenced_error(&reason)),
+            output = step => Ok(output),
+        }
+    }
+
+    /// Writes all pending data, and stops. Calls `on_step` with a description before each step.
+    pub(crate) async fn stop(
+        self,
+        timeout: Duration,
+        on_step: impl Fn(&'static str),
+    ) -> Result<(), BoxError> {
+self.0.stop(timeout, &on_step).await
+}
+}

@@ -1,0 +1,19 @@
+//! The size limit of a cluster's Kafka records, which follows from the listeners' settings.
+
+use sluice_limits::BATCH_BYTES;
+use sluice_listener::ListenerConfig;
+
+/// The maximum overhead of a Kafka record, in addition to the batch that it contains.
+const RECORD_OVERHEAD: usize = 64 * 1024;
+
+/// Returns the size of the largest packet that any listener accepts.
+pub(crate) fn max_packet_bytes(listener: &ListenerConfig) -> usize {
+    let tcp_listeners = [&listener.tcp, &listener.ssl, &listener.ws, &listener.wss];
+    let limits = tcp_listeners.into_iter().flatten().map(|tcp| tcp.max_packet_bytes);
+    limits.chain(listener.unix.iter().map(|unix| unix.max_packet_bytes)).max().unwrap_or(0)
+}
+
+pub(crate) fn max_record_bytes(listener: &ListenerConfig) -> usize {
+    // One more packet can be added to a batch that is almost full.
+    max_packet_bytes(listener) + BATCH_BYTES + RECORD_OVERHEAD
+}

@@ -1,0 +1,115 @@
+//! `sluice backup`. It downloads the backup through the REST API, so the broker can be on another
+//! machine or in a container.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use sluice_ctl::{ConnectionArgs, CtlError, download, local_time, private_file};
+use sluice_storage_embedded::{BackupInfo, BackupReader, Contents};
+
+use crate::transfer::backup_file::{ProgressIndicator, Result, STDIO, describe, file_error, open, other_error, report};
+
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    /// The file to write, or - for standard output. An existing file is replaced when the new
+    /// backup is complete.
+    file: PathBuf,
+    /// Only check that an existing backup is complete and not damaged.
+    #[arg(long)]
+    verify: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+pub fn create_or_verify(args: &BackupArgs) -> ExitCode {
+    let outcome =
+        if args.verify { verify(&args.file) } else { create(&args.connection, &args.file) };
+    report(outcome.map(|(info, contents)| {
+        let created = local_time(info.created_at_ms);
+        format!("the backup created at {created} is complete: {}", describe(&contents))
+    }))
+}
+
+fn create(connection: &ConnectionArgs, file: &Path) -> Result<(BackupInfo, Contents)> {
+    // The backup is written to a temporary file and then renamed. The rename would replace a
+    // symbolic link or a special file such as `/dev/stdout`, instead of writing to it.
+    if fs::symlink_metadata(file).is_ok_and(|existing| !existing.is_file()) {
+        return Err(CtlError::Other(format!(
+            "{}: not a regular file; to write to standard output, use {STDIO}",
+            file.display()
+        )));
+    }
+    let source = download(connection, "/api/backup")?;
+    if file == Path::new(STDIO) {
+        return copy_and_check(source, io::stdout());
+    }
+    let mut part = file.as_os_str().to_owned();
+    part.push(".part");
+    let part = PathBuf::from(part);
+    // A backup contains the password hashes of clients and administrators.
+    let copy = private_file::create(&part).map_err(file_error(&part))?;
+    let outcome = copy_and_check(source, &copy).and_then(|outcome| {
+        private_file::rename(&copy, &part, file).map_err(file_error(file))?;
+        Ok(outcome)
+    });
+    if outcome.is_err() {
+        // Report the backup error rather than a failed cleanup.
+        let _removed = fs::remove_file(&part);
+    }
+    outcome
+}
+
+fn copy_and_check(source: impl Read, mut copy: impl Write) -> Result<(BackupInfo, Contents)> {
+    let outcome = check(Tee { source, copy: &mut copy })?;
+    // Standard output buffers the last bytes, and the implicit flush at exit would ignore a write
+    // error.
+    copy.flush().map_err(other_error)?;
+    Ok(outcome)
+}
+
+fn verify(file: &Path) -> Result<(BackupInfo, Contents)> {
+    check(open(file)?)
+}
+
+/// Reads a backup to its end. Fails if it is incomplete or damaged.
+fn check(source: impl Read) -> Result<(BackupInfo, Contents)> {
+    let backup = BackupReader::open(source).map_err(other_error)?;
+    let info = backup.info().clone();
+    let mut progress = ProgressIndicator::new(info.expected_bytes);
+    let contents = backup.verify(&mut |bytes| progress.show(bytes));
+    progress.end();
+    Ok((info, contents.map_err(other_error)?))
+}
+
+/// A reader that also writes a copy of everything that it reads.
+struct Tee<R, W> {
+    source: R,
+    copy: W,
+}
+
+impl<R: Read, W: Write> Read for Tee<R, W> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buf)?;
+        self.copy.write_all(&buf[..count])?;
+        Ok(count)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_fails_if_its_last_bytes_cannot_be_written() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/stored/0.1.0.backup");
+        let backup = fs::read(path).expect("the backup file is readable");
+        // `LineWriter` buffers the last bytes, as standard output does.
+        let copy_into = |space: &mut [u8]| copy_and_check(&backup[..], io::LineWriter::new(space));
+        let mut space = vec![0; backup.len()];
+        assert!(copy_into(&mut space).is_ok());
+        assert!(copy_into(&mut space[1..]).is_err());
+    }
+}

@@ -1,0 +1,27 @@
+//! Provides the backups that the REST API of a running broker sends.
+
+use std::sync::Arc;
+
+use sluice_admin::{BackupSource, WriteBackup};
+use sluice_storage::StorageError;
+use sluice_storage_embedded::Backups;
+
+use super::cluster::ClusterBackups;
+use crate::broker::{Node, StoredData};
+
+/// Returns the source of backups for a node and its storage engine.
+pub fn source(data: StoredData, node: &Node) -> Arc<dyn BackupSource> {
+    match data {
+        StoredData::Folder(backups) => Arc::new(FolderBackups(backups)),
+        StoredData::Cluster(data) => Arc::new(ClusterBackups::new(data, Arc::clone(node.backlogs()))),
+    }
+}
+
+struct FolderBackups(Backups);
+
+impl BackupSource for FolderBackups {
+    fn start(&self) -> Result<Option<WriteBackup>, StorageError> {
+        let Some(backup) = self.0.start()? else { return Ok(None) };
+        Ok(Some(Box::new(move |out| Ok(backup.write(out)?))))
+    }
+}

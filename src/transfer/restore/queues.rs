@@ -1,0 +1,169 @@
+//! Fills new queues with the messages of a cluster's backup, bypassing the log.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::BufReader;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use sluice_migration::ImportedInFlight;
+use sluice_mqtt::PacketId;
+use sluice_storage::{
+    DurableQueues, Position, QueueAppend, QueueEntry, QueueKey, QueuedMessage, RetentionLimits,
+    SourceId, StorageError,
+};
+use sluice_storage_embedded::{BackupReader, ClusterItem};
+use tokio::sync::mpsc;
+
+use crate::transfer::writer::{ImportAppends, restore_packet_ids};
+use crate::error::BoxError;
+use crate::transfer::cluster_format::{decode_message, decode_queue};
+
+/// Limits for one *page*, the messages that are appended together. Below 1000 messages, the Redis
+/// script `append.lua` can use its fast path.
+const PAGE_MESSAGES: usize = 900;
+const PAGE_BYTES: usize = 1 << 20;
+/// How many queues are opened or checked at the same time.
+const PARALLEL_QUEUES: usize = 32;
+/// The limits of an integration's queue until a node applies the configured ones. With the defaults
+/// of a new topic, Kafka could delete an old or large backlog in the meantime.
+const KEEP_EVERYTHING: RetentionLimits =
+    RetentionLimits { max_bytes: 1 << 60, max_age: Duration::from_secs(100 * 365 * 24 * 3600) };
+
+/// The messages of one append. Each has its queue and, if it was in flight, its packet ID.
+type RestoredPage = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;
+
+struct RestoredQueue {
+    incarnation: u64,
+    length: u64,
+    /// The packet IDs of the messages at the head of the queue that were in flight.
+    in_flight: Vec<ImportedInFlight>,
+}
+
+pub(super) struct RestoredQueues {
+    store: Arc<dyn DurableQueues>,
+    queues: HashMap<QueueKey, RestoredQueue>,
+}
+
+impl RestoredQueues {
+    pub(super) fn new(store: Arc<dyn DurableQueues>) -> Self {
+        Self { store, queues: HashMap::new() }
+    }
+
+    /// Creates empty queues with these incarnations.
+    pub(super) async fn create(&mut self, queues: &[(QueueKey, u64)]) -> Result<(), BoxError> {
+        for chunk in queues.chunks(PARALLEL_QUEUES) {
+            let opened = chunk.iter().map(|(key, incarnation)| {
+                let epoch = *incarnation;
+                self.store.open_with_epoch(key, *incarnation, epoch)
+            });
+            match try_join_all(opened).await {
+                // Sequence numbers start at 1, so these queues have never held a message.
+                Ok(states) if states.iter().all(|state| state.next_seq == 1) => {}
+                Ok(_) | Err(StorageError::Fenced) => {
+                    let text = "Redis contains queues of another cluster: use an empty Redis or \
+                                another CACHE_PREFIX";
+                    return Err(text.into());
+                }
+                Err(error) => return Err(error.into()),
+            }
+            for (key, incarnation) in chunk.iter().cloned() {
+                if key.is_integration() {
+                    self.store.apply_retention(&key, incarnation, KEEP_EVERYTHING).await?;
+                }
+                if key.is_application() {
+                    // Opening the queue started a fetch from its Kafka topic. Stop it with an empty
+                    // `ack`, as a connection does when it ends.
+                    self.store.ack(&key, incarnation, &[], 0);
+                }
+                self.queues
+                    .insert(key, RestoredQueue { incarnation, length: 0, in_flight: Vec::new() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores all messages of the backup, with their packet IDs.
+    pub(super) async fn fill(&mut self, backup: File) -> Result<(), BoxError> {
+        let (sender, mut pages) = mpsc::channel(1);
+        let reading = tokio::task::spawn_blocking(move || read_pages(backup, &sender));
+        while let Some(page) = pages.recv().await {
+            self.append(page).await?;
+        }
+        reading.await??;
+        for chunk in Vec::from_iter(&self.queues).chunks(PARALLEL_QUEUES) {
+            let mut pending = ImportAppends::default();
+            for (key, RestoredQueue { incarnation, in_flight, .. }) in chunk {
+                restore_packet_ids(&*self.store, key, *incarnation, in_flight, &mut pending);
+            }
+            pending.wait_until_stored().await?;
+        }
+        Ok(())
+    }
+
+    async fn append(&mut self, page: RestoredPage) -> Result<(), BoxError> {
+        let mut appends: HashMap<QueueKey, QueueAppend> = HashMap::new();
+        for (key, (queued, packet_id)) in page {
+            let queue = self.queues.get_mut(&key).ok_or("the backup has an unknown queue")?;
+            // Keep a packet ID only if all earlier messages of the queue have one, too.
+            if let Some(packet_id) = packet_id
+                && queue.in_flight.len() as u64 == queue.length
+            {
+                queue.in_flight.push(ImportedInFlight { packet_id, has_pubrec: queued.has_pubrec });
+            }
+            queue.length += 1;
+            // Queues detect duplicates by the `SourceId`, which is normally a message's place in
+            // the log. No log has incarnation 0, so messages that are routed after the restore are
+            // not mistaken for duplicates of these.
+            let position = Position { partition: 0, offset: queue.length };
+            let source = SourceId { incarnation: 0, position, index: 0 };
+            let QueuedMessage { message, delivery, subscription_ids, expires_at_ms, group, .. } =
+                queued;
+            let entry =
+                QueueEntry { source, message, delivery, subscription_ids, expires_at_ms, group };
+            let incarnation = queue.incarnation;
+            let new_append =
+                |key: &QueueKey| QueueAppend { queue: key.clone(), incarnation, entries: vec![] };
+            appends.entry(key).or_insert_with_key(new_append).entries.push(entry);
+        }
+        self.store.append(appends.into_values().collect()).await?;
+        Ok(())
+    }
+
+    /// Fails if a queue has not kept all its messages.
+    pub(super) async fn check(&self) -> Result<(), BoxError> {
+        let filled: Vec<_> = self.queues.iter().filter(|(_, queue)| queue.length > 0).collect();
+        for chunk in filled.chunks(PARALLEL_QUEUES) {
+            let summaries =
+                chunk.iter().map(|(key, queue)| self.store.summary(key, queue.incarnation));
+            for ((key, queue), summary) in chunk.iter().zip(try_join_all(summaries).await?) {
+                let stored = summary.messages;
+                let length = queue.length;
+                if stored < length {
+                    return Err(format!("{key} has only {stored} of {length} messages").into());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads the backup and sends its messages to `pages`. This function blocks.
+fn read_pages(backup: File, pages: &mpsc::Sender<RestoredPage>) -> Result<(), BoxError> {
+    let cancelled = |_| StorageError::Unavailable("the restore was cancelled".into());
+    let mut page = RestoredPage::new();
+    let mut bytes = 0;
+    let mut add = |item: ClusterItem<'_>| {
+        let ClusterItem::Message { queue, message } = item else { return Ok(()) };
+        page.push((decode_queue(queue)?, decode_message(message)?));
+        bytes += message.len();
+        if page.len() == PAGE_MESSAGES || bytes > PAGE_BYTES {
+            bytes = 0;
+            pages.blocking_send(std::mem::take(&mut page)).map_err(cancelled)?;
+        }
+        Ok(())
+    };
+    BackupReader::open(BufReader::new(backup))?.read_cluster(&mut add, &mut |_| {})?;
+    Ok(pages.blocking_send(page).map_err(cancelled)?)
+}

@@ -1,0 +1,533 @@
+//! Writes the rows, messages and queues of an import. The broker is not running, so this module
+//! does the work of the dispatcher: it reads the log, and adds the messages to their queues.
+//!
+//! Restoring a cluster's backup also uses this module to write rows, but uses the module
+//! `restore::queues` to fill the queues.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use sluice_migration::{ImportedInFlight, ImportedMessage, ImportedQueuedMessage, ImportedSession};
+use sluice_mqtt::{ClientId, Delivery, PacketId};
+use sluice_routing::{SubscriptionRow, decode_dispatcher_state, dispatcher_state_with_backlogs};
+use sluice_session::OfflineSession;
+use sluice_storage::{
+    AddressedCopy, AppendOutcome, Appended, Batch, BatchBuilder, Committed, CopyOrigin, Durability,
+    DurableQueues, LogBatch, LogConsumer, LogItem, MessageKind, MessageRef, MessageView, NodeId,
+    PacketIdRange, PendingAppend, Position, Publisher, QueueAppend, QueueEntry, QueueKey, Row,
+    SourceId, StorageError, Stores, Table, pending_append, retained_message, retained_row,
+};
+use sluice_telemetry::clock;
+use tokio::time::Instant;
+
+use crate::error::BoxError;
+use crate::broker::PARTITION;
+use crate::config::Config;
+
+/// A batch of messages or rows is closed when it has reached this size.
+const BATCH_BYTES: usize = 256 << 10;
+const BATCH_MESSAGES: usize = 1000;
+/// The maximum number of bytes that a record adds to the key and the value of a row.
+pub(super) const ROW_OVERHEAD: usize = 16;
+/// When this many bytes are awaiting storage, further appends wait.
+const MAX_PENDING_BYTES: usize = 8 << 20;
+/// How long Kafka and Redis may take to make everything durable.
+const DURABLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long rows that storage has refused are offered again. Embedded storage refuses rows while
+/// too many await a checkpoint.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
+const NOT_STORED: &str =
+    "the data could not be stored; check that storage is available and not full";
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+pub(super) struct ImportWriter {
+    stores: Stores,
+    node: NodeId,
+    consumer: Box<dyn LogConsumer>,
+    /// The encoded dispatcher state that each commit stores. It changes only when the backup of a
+    /// cluster is restored (see [`Self::replace_backlogs`]).
+    dispatcher_state: Vec<u8>,
+    /// All records before this position have been processed.
+    position: Position,
+    /// When the import started. Imported messages count as received at this time, and sessions
+    /// without a known disconnect time count as offline since then.
+    now_ms: u64,
+    /// QoS 2 messages whose publishers had not sent PUBREL yet. The dispatcher routes them when the
+    /// broker starts.
+    unreleased: Vec<Unreleased>,
+}
+
+/// The messages of one publisher, and the row that then completes its session.
+struct Unreleased {
+    batch: Arc<Batch>,
+    session: Row,
+}
+
+/// Appends that have been submitted, but whose outcome has not been checked yet.
+#[derive(Default)]
+pub(super) struct ImportAppends {
+    appends: Vec<PendingAppend>,
+    bytes: usize,
+}
+
+impl ImportAppends {
+    /// Waits until everything is stored.
+    pub(super) async fn wait_until_stored(&mut self) -> Result<(), BoxError> {
+        self.bytes = 0;
+        for mut append in self.appends.drain(..) {
+            match append.outcome().await {
+                AppendOutcome::Stored(_) => {}
+                AppendOutcome::NotStored | AppendOutcome::InDoubt => {
+                    return Err(NOT_STORED.into());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ImportWriter {
+    pub(super) fn new(config: &Config, stores: Stores) -> Self {
+        let (committed, consumer) = stores.log.consumer(PARTITION);
+        Self {
+            stores,
+            node: NodeId(Arc::clone(&config.service.id)),
+            consumer,
+            dispatcher_state: committed.state,
+            position: committed.position,
+            now_ms: clock::wall_ms(),
+            unreleased: Vec::new(),
+        }
+    }
+
+    /// Reads the log up to its end, and adds the messages to their queues. Fails if a message is
+    /// not addressed to a queue, because only the dispatcher can find its subscribers.
+    pub(super) async fn process_log(&mut self) -> Result<(), BoxError> {
+        while self.position < self.stores.log.end(PARTITION) {
+            let batch = self.consumer.next().await?;
+            let appends = queue_appends(&batch)?;
+            for appended in self.stores.queues.append(appends).await? {
+                if appended == Appended::NoQueue {
+                    return Err("the log contains messages for a queue that does not exist".into());
+                }
+            }
+            self.commit(batch.end);
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, position: Position) {
+        self.consumer.routed(position);
+        let state = &self.dispatcher_state;
+        self.consumer.commit(position, &mut || state.clone());
+        self.position = position;
+    }
+
+    /// Skips the messages that are still in the log of a cluster, and waits until the end of the
+    /// log is committed, so that no node reads them again. Afterwards, all table rows in the log
+    /// have been copied to their Kafka topics.
+    pub(super) async fn discard_log(&mut self) -> Result<(), BoxError> {
+        let Some(peers) = self.stores.peers.clone() else { return Ok(()) };
+        // Wait until all stopped nodes are removed from the cluster. Otherwise, the next node to
+        // start would resume from the committed position and state of one of them.
+        self.skip_until(|| peers.members().names().count() == 1).await?;
+        let end = self.stores.log.end(PARTITION).offset;
+        self.skip_until(|| {
+            let members = peers.members();
+            members
+                .get(peers.node())
+                .is_some_and(|member| member.commit.min(member.tables_written_below) >= end)
+        })
+        .await
+    }
+
+    /// Waits until Kafka and Redis can no longer lose anything that was written.
+    pub(super) async fn wait_until_durable(&mut self) -> Result<(), BoxError> {
+        let queues = Arc::clone(&self.stores.queues);
+        let written_at = Instant::now();
+        // Force a commit, so that the current dispatcher state is stored.
+        self.advance_log().await?;
+        self.discard_log().await?;
+        self.skip_until(|| queues.durable_before().is_some_and(|before| before >= written_at)).await
+    }
+
+    /// Reads and commits the log without processing it, until `is_done` returns true.
+    async fn skip_until(&mut self, is_done: impl Fn() -> bool) -> Result<(), BoxError> {
+        let deadline = Instant::now() + DURABLE_TIMEOUT;
+        while !is_done() {
+            if Instant::now() > deadline {
+                return Err("timed out waiting for Kafka or Redis to confirm the writes".into());
+            }
+            if self.stores.peers.as_ref().is_some_and(|peers| peers.members().alive().count() > 1) {
+                return Err("another node of the cluster has started".into());
+            }
+            if let Ok(batch) = tokio::time::timeout(POLL_INTERVAL, self.consumer.next()).await {
+                self.commit(batch?.end);
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the backlogs of all shared groups. From the next commit on, the state of the
+    /// dispatcher contains only the backlogs in `new`, each given by its key and incarnation.
+    pub(super) fn replace_backlogs(&mut self, new: &[(QueueKey, u64)]) -> Result<(), BoxError> {
+        let state =
+            std::mem::replace(&mut self.dispatcher_state, dispatcher_state_with_backlogs(new));
+        let (_, old) = decode_dispatcher_state(&Committed { state, ..Committed::default() }, 0)?;
+        for (queue, incarnation) in old.backlogs.queues() {
+            self.stores.queues.remove(&queue, incarnation);
+        }
+        Ok(())
+    }
+
+    /// Appends an empty record, and processes it. This causes a commit. It also moves the end of
+    /// the log, which increases [`Self::next_incarnation`].
+    pub(super) async fn advance_log(&mut self) -> Result<(), BoxError> {
+        self.put_record(Vec::new()).await
+    }
+
+    /// The incarnation for the next session: the offset of the end of the log. The sessions of one
+    /// [`Self::put_sessions`] call get consecutive incarnations, starting with this one.
+    pub(super) fn next_incarnation(&self) -> u64 {
+        self.stores.log.end(PARTITION).offset.max(1)
+    }
+
+    /// Stores rows of sessions and subscriptions. Incarnations are log offsets, so the end of the
+    /// log must move past those of all these sessions. A Kafka offset increases only by one per
+    /// record, so each session gets its own record.
+    pub(super) async fn put_sessions(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
+        let (sessions, others): (Vec<Row>, _) =
+            rows.into_iter().partition(|row| row.table == Table::Sessions);
+        let mut pending = ImportAppends::default();
+        for row in sessions {
+            let (callback, append) = pending_append();
+            self.stores.tables.put(vec![row], Durability::Durable, callback, 0);
+            pending.appends.push(append);
+        }
+        pending.wait_until_stored().await?;
+        self.put(others).await
+    }
+
+    /// Stores rows in records of up to [`BATCH_BYTES`], and processes the log. A larger row gets
+    /// its own record.
+    pub(super) async fn put(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
+        let mut record = Vec::new();
+        let mut bytes = 0;
+        for row in rows {
+            let row_bytes = row.key.len() + row.value.as_ref().map_or(0, Bytes::len) + ROW_OVERHEAD;
+            if bytes + row_bytes > BATCH_BYTES && !record.is_empty() {
+                self.put_record(std::mem::take(&mut record)).await?;
+                bytes = 0;
+            }
+            bytes += row_bytes;
+            record.push(row);
+        }
+        self.put_record(record).await
+    }
+
+    async fn put_record(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
+        self.append_rows(rows).await?;
+        self.process_log().await
+    }
+
+    /// Stores rows in one record, without processing the log.
+    pub(super) async fn append_rows(&mut self, rows: Vec<Row>) -> Result<(), BoxError> {
+        let deadline = Instant::now() + REFUSAL_TIMEOUT;
+        loop {
+            let (callback, mut append) = pending_append();
+            self.stores.tables.put(rows.clone(), Durability::Durable, callback, 0);
+            match append.outcome().await {
+                AppendOutcome::Stored(_) => return Ok(()),
+                AppendOutcome::NotStored if Instant::now() < deadline => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                AppendOutcome::NotStored | AppendOutcome::InDoubt => return Err(NOT_STORED.into()),
+            }
+        }
+    }
+
+    pub(super) async fn store_retained(
+        &mut self,
+        messages: &[Arc<ImportedMessage>],
+    ) -> Result<(), BoxError> {
+        let now_ms = self.now_ms;
+        let row = |message: &Arc<ImportedMessage>| {
+            let mut batch = BatchBuilder::new(sessionless_publisher(&message.publisher), now_ms);
+            batch.push(&MessageView { retain: true, ..view(message, None, now_ms) });
+            retained_row(&MessageRef::new(batch.finish(), 0))
+        };
+        self.put(messages.iter().map(row).collect()).await
+    }
+
+    /// Stores sessions with their subscriptions, queues and packet IDs. Until a session is
+    /// complete, its expiry interval is 0. If the import is interrupted, the broker thus ends the
+    /// session, and no client resumes it without its messages.
+    pub(super) async fn store_sessions(
+        &mut self,
+        sessions: &[ImportedSession],
+        may_exist: bool,
+    ) -> Result<(), BoxError> {
+        let first_incarnation = self.next_incarnation();
+        let numbered: Vec<(u64, &ImportedSession)> = (first_incarnation..).zip(sessions).collect();
+        let incomplete = numbered
+            .iter()
+            .map(|(incarnation, session)| self.session_row(*incarnation, session, Some(0)));
+        self.put_sessions(incomplete.collect()).await?;
+        if may_exist {
+            // Cluster nodes ignore these rows in the log, because they are not claims. They must be
+            // in their table's topic before the old sessions lose their queues.
+            self.discard_log().await?;
+        }
+        let subscriptions = numbered
+            .iter()
+            .flat_map(|(incarnation, session)| subscription_rows(*incarnation, session));
+        self.put(subscriptions.collect()).await?;
+
+        let queues = Arc::clone(&self.stores.queues);
+        let keys: Vec<QueueKey> = sessions.iter().map(queue_key).collect();
+        let opened = numbered
+            .iter()
+            .zip(&keys)
+            .map(|((incarnation, _), key)| queues.open(key, *incarnation));
+        try_join_all(opened).await?;
+
+        let mut pending = ImportAppends::default();
+        for (incarnation, session) in &numbered {
+            for (batch, copies) in queue_batches(&session.queue, self.now_ms) {
+                let (callback, append) = pending_append();
+                pending.bytes += batch.body().len();
+                pending.appends.push(append);
+                self.stores.log.append_addressed(
+                    queue_key(session),
+                    *incarnation,
+                    batch,
+                    copies,
+                    callback,
+                    0,
+                );
+                if pending.bytes > MAX_PENDING_BYTES {
+                    pending.wait_until_stored().await?;
+                    self.process_log().await?;
+                }
+            }
+        }
+        pending.wait_until_stored().await?;
+        self.process_log().await?;
+
+        let mut complete = Vec::new();
+        for (incarnation, session) in &numbered {
+            let in_flight: Vec<ImportedInFlight> =
+                session.queue.iter().map_while(|queued| queued.in_flight).collect();
+            restore_packet_ids(
+                &*queues,
+                &queue_key(session),
+                *incarnation,
+                &in_flight,
+                &mut pending,
+            );
+            let row = self.session_row(*incarnation, session, session.expiry_s);
+            if session.unreleased.is_empty() {
+                complete.push(row);
+            } else {
+                let batch = self.unreleased_batch(*incarnation, session);
+                self.unreleased.push(Unreleased { batch, session: row });
+            }
+        }
+        pending.wait_until_stored().await?;
+        self.put(complete).await
+    }
+
+    fn session_row(
+        &self,
+        incarnation: u64,
+        session: &ImportedSession,
+        expiry_s: Option<u32>,
+    ) -> Row {
+        let ImportedSession { client_id, owner, offline_since_s, .. } = session;
+        let offline = OfflineSession {
+            incarnation,
+            expiry_s,
+            application: false,
+            has_left_group: false,
+            offline_since_ms: offline_since_s.map_or(self.now_ms, |since_s| since_s * 1000),
+            owner: owner.as_deref().map(Into::into),
+        };
+        offline.row(client_id, &self.node)
+    }
+
+    fn unreleased_batch(&self, incarnation: u64, session: &ImportedSession) -> Arc<Batch> {
+        let mut batch = BatchBuilder::new(publisher(&session.client_id, incarnation), self.now_ms);
+        for (packet_id, message) in &session.unreleased {
+            batch.push(&view(message, Some(*packet_id), self.now_ms));
+        }
+        batch.finish()
+    }
+
+    /// Appends the messages that the dispatcher has to route, and then the row `last`, which marks
+    /// the import as complete.
+    pub(super) async fn finish(mut self, last: Row) -> Result<(), BoxError> {
+        if self.unreleased.is_empty() {
+            return self.put(vec![last]).await;
+        }
+        let mut pending = ImportAppends::default();
+        for Unreleased { batch, .. } in &self.unreleased {
+            let (callback, append) = pending_append();
+            self.stores.log.append(Arc::clone(batch), Durability::Durable, callback, 0);
+            pending.appends.push(append);
+            // `TableStore` requires the rows of retained messages to follow their batch directly.
+            let messages = (0..batch.len()).map(|index| MessageRef::new(Arc::clone(batch), index));
+            let retained = messages.filter(|message| message.view().retain);
+            let rows: Vec<Row> = retained.map(|message| retained_row(&message)).collect();
+            if !rows.is_empty() {
+                let (callback, append) = pending_append();
+                self.stores.tables.put(rows, Durability::Durable, callback, 0);
+                pending.appends.push(append);
+            }
+        }
+        pending.wait_until_stored().await?;
+        // Do not use `put`: it would process the log, but these messages are for the dispatcher.
+        for Unreleased { session, .. } in std::mem::take(&mut self.unreleased) {
+            self.append_rows(vec![session]).await?;
+        }
+        self.append_rows(vec![last]).await
+    }
+}
+
+fn subscription_rows(incarnation: u64, session: &ImportedSession) -> Vec<Row> {
+    let rows = session.subscriptions.iter().map(|(filter, options)| {
+        let row = SubscriptionRow { options: *options, incarnation, since: None };
+        let key = SubscriptionRow::key(&session.client_id, filter);
+        Row { table: Table::Subscriptions, key, value: Some(row.encode()) }
+    });
+    rows.collect()
+}
+
+/// Restores the packet IDs of the in-flight messages at the head of a queue. The client may have
+/// received these messages already, so they must be resent with the same IDs.
+pub(super) fn restore_packet_ids(
+    queues: &dyn DurableQueues,
+    key: &QueueKey,
+    incarnation: u64,
+    in_flight: &[ImportedInFlight],
+    pending: &mut ImportAppends,
+) {
+    // Reserve each run of consecutive packet IDs as one range. Sequence numbers start at 1.
+    let mut first_seq = 1;
+    for run in in_flight.chunk_by(|previous, next| previous.packet_id.next() == next.packet_id) {
+        let first_id = run[0].packet_id;
+        let count = run.len() as u16;
+        let range = PacketIdRange { first_seq, first_id, count };
+        let (callback, append) = pending_append();
+        queues.reserve_ids(key, incarnation, range, callback, 0);
+        pending.appends.push(append);
+        first_seq += u64::from(count);
+    }
+    // For these QoS 2 messages, the client has already sent PUBREC.
+    let pubrecs = (1..).zip(in_flight).filter(|(_, message)| message.has_pubrec);
+    let pubrecs: Vec<u64> = pubrecs.map(|(seq, _)| seq).collect();
+    if !pubrecs.is_empty() {
+        let (callback, append) = pending_append();
+        queues.mark_received(key, incarnation, &pubrecs, callback, 0);
+        pending.appends.push(append);
+    }
+}
+
+/// Resets the publisher's epoch in the row of a retained message from another cluster. Epochs start
+/// from the beginning in the new cluster. If the row kept its higher epoch, later messages from the
+/// same client would look older, and could not replace it.
+pub(super) fn retained_without_epoch(row: &Row) -> Result<Row, StorageError> {
+    let Some(value) = &row.value else { return Ok(row.clone()) };
+    let message = retained_message(value)?;
+    let batch = message.batch();
+    let publisher = sessionless_publisher(&batch.publisher().client_id);
+    let mut builder = BatchBuilder::new(publisher, batch.received_at_ms());
+    builder.push(&message.view());
+    Ok(retained_row(&MessageRef::new(builder.finish(), 0)))
+}
+
+fn publisher(client_id: &ClientId, incarnation: u64) -> Arc<Publisher> {
+    Arc::new(Publisher { client_id: client_id.clone(), incarnation, epoch: incarnation })
+}
+
+/// Returns a publisher whose incarnation and epoch are lower than those of any real session.
+fn sessionless_publisher(client_id: &ClientId) -> Arc<Publisher> {
+    publisher(client_id, 0)
+}
+
+fn view(message: &ImportedMessage, packet_id: Option<PacketId>, now_ms: u64) -> MessageView<'_> {
+    let remaining_s = |at_s: u64| at_s.saturating_sub(now_ms / 1000).max(1) as u32;
+    MessageView {
+        kind: MessageKind::Publish,
+        qos: message.qos,
+        retain: message.retain,
+        packet_id,
+        expiry_s: message.expires_at_s.map(remaining_s),
+        topic: &message.topic,
+        properties: &message.properties,
+        payload: &message.payload,
+    }
+}
+
+/// Splits a queue into batches. All messages of a batch have the same publisher.
+fn queue_batches(
+    mut queue: &[ImportedQueuedMessage],
+    now_ms: u64,
+) -> impl Iterator<Item = (Arc<Batch>, Arc<[AddressedCopy]>)> {
+    std::iter::from_fn(move || {
+        let from = &queue.first()?.message.publisher;
+        let mut batch = BatchBuilder::new(sessionless_publisher(from), now_ms);
+        let mut copies = Vec::new();
+        while let Some((next, rest)) = queue.split_first()
+            && next.message.publisher == *from
+            && batch.bytes() < BATCH_BYTES
+            && batch.len() < BATCH_MESSAGES
+        {
+            batch.push(&view(&next.message, None, now_ms));
+            copies.push(addressed_copy(next));
+            queue = rest;
+        }
+        Some((batch.finish(), copies.into()))
+    })
+}
+
+fn queue_key(session: &ImportedSession) -> QueueKey {
+    QueueKey::Device(session.client_id.clone())
+}
+
+fn addressed_copy(queued: &ImportedQueuedMessage) -> AddressedCopy {
+    AddressedCopy {
+        delivery: Delivery { qos: queued.qos, retain: queued.retain },
+        subscription_ids: queued.subscription_id.into_iter().collect(),
+        origin: CopyOrigin::RetainedOrImported,
+    }
+}
+
+/// Converts a batch from the log into the entries to append to queues.
+fn queue_appends(batch: &LogBatch) -> Result<Vec<QueueAppend>, BoxError> {
+    let mut appends = Vec::new();
+    for (position, item) in &batch.items {
+        let LogItem::Addressed { to, incarnation, batch: messages, copies } = item else {
+            let text = "the broker stopped before it had routed all messages: start and stop it \
+                        before the import";
+            return Err(text.into());
+        };
+        let entry = |(index, copy): (usize, &AddressedCopy)| {
+            let message = MessageRef::new(Arc::clone(messages), index);
+            let incarnation = batch.incarnation;
+            let position = *position;
+            QueueEntry {
+                source: SourceId { incarnation, position, index: index as u32 },
+                expires_at_ms: message.expires_at_ms(),
+                message,
+                delivery: copy.delivery,
+                subscription_ids: Arc::clone(&copy.subscription_ids),
+                group: None,
+            }
+        };
+        let entries = copies.iter().enumerate().map(entry).collect();
+        appends.push(QueueAppend { queue: to.clone(), incarnation: *incarnation, entries });
+    }
+    Ok(appends)
+}
