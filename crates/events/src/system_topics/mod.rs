@@ -1,0 +1,94 @@
+//! Topics under `$SYS`: the state of the broker, and clients that connect or disconnect.
+//!
+//! Messages on these topics bypass the log. They go directly to the subscribers that are connected
+//! to this node, at QoS 0. The newest state of the broker is kept in memory for new subscribers.
+
+mod client_events;
+
+use std::sync::Arc;
+
+use parking_lot::RwLock;
+use sluice_mqtt::{ClientId, QoS, matches};
+use sluice_routing::Dispatcher;
+use sluice_storage::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
+use sluice_telemetry::clock;
+
+use crate::history::ClientEvent;
+
+pub struct SystemTopics {
+    dispatcher: Dispatcher,
+    publisher: Arc<Publisher>,
+    /// When this node started.
+    started_ms: u64,
+    /// The newest messages under `$SYS/broker`.
+    state: RwLock<Option<Arc<Batch>>>,
+}
+
+/// A topic and its payload.
+pub type SystemMessage = (String, String);
+
+impl SystemTopics {
+    pub fn new(dispatcher: Dispatcher) -> Self {
+        // No client has an empty ID, so none is mistaken for the publisher of these messages.
+        let publisher = Publisher { client_id: ClientId::new(""), incarnation: 0, epoch: 0 };
+        Self {
+            dispatcher,
+            publisher: Arc::new(publisher),
+            started_ms: clock::wall_ms(),
+            state: RwLock::default(),
+        }
+    }
+
+    /// Returns the messages about the state of the broker that match a filter.
+    pub fn state(&self, filter: &str) -> Vec<MessageRef> {
+        // A wildcard at the start of a filter does not match `$SYS`.
+        if !filter.starts_with('$') {
+            return Vec::new();
+        }
+        let Some(state) = self.state.read().clone() else { return Vec::new() };
+        let messages = (0..state.len()).map(|index| MessageRef::new(Arc::clone(&state), index));
+        messages.filter(|message| matches(filter, message.view().topic)).collect()
+    }
+
+    /// Publishes the state of the broker, and keeps it for new subscribers.
+    pub fn publish_state(&self, messages: &[SystemMessage]) {
+        let batch = self.batch(messages, true);
+        // Store the state before sending it, so that a new subscriber gets either the stored
+        // messages or the live ones.
+        *self.state.write() = Some(Arc::clone(&batch));
+        self.dispatcher.send_unlogged(batch);
+    }
+
+    /// Publishes connect and disconnect events, which may come from any node. Skips events from
+    /// before this node started.
+    pub fn publish_events(&self, events: &[(u64, ClientEvent)]) {
+        let events = events.iter().map(|(_, event)| event);
+        let new_events = events.filter(|event| event.time >= self.started_ms);
+        let message = |event: &ClientEvent| -> Option<SystemMessage> {
+            let topic = client_events::topic(event)?;
+            let (_, subscription_count) = self.dispatcher.subscriptions.matching(&topic, 0);
+            (subscription_count > 0).then(|| (topic, client_events::payload(event)))
+        };
+        let messages: Vec<SystemMessage> = new_events.filter_map(message).collect();
+        if !messages.is_empty() {
+            self.dispatcher.send_unlogged(self.batch(&messages, false));
+        }
+    }
+
+    fn batch(&self, messages: &[SystemMessage], retain: bool) -> Arc<Batch> {
+        let mut batch = BatchBuilder::new(Arc::clone(&self.publisher), clock::wall_ms());
+        for (topic, payload) in messages {
+            batch.push(&MessageView {
+                kind: MessageKind::Publish,
+                qos: QoS::AtMostOnce,
+                retain,
+                packet_id: None,
+                expiry_s: None,
+                topic,
+                properties: &[],
+                payload: payload.as_bytes(),
+            });
+        }
+        batch.finish()
+    }
+}
