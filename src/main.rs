@@ -8,13 +8,13 @@ use std::process::ExitCode;
 
 use clap::{Arg, Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
-use sluice::transfer::backup::{self, BackupArgs};
-use sluice::transfer::restore::{self, RestoreArgs};
+use sluice::broker;
 use sluice::config::{self, Config, LoadedConfig};
-use sluice::transfer::import::{self, ImportArgs};
 use sluice::plan::{self, PlanArgs};
 use sluice::repair::{self, RepairArgs};
-use sluice::broker;
+use sluice::transfer::backup::{self, BackupArgs};
+use sluice::transfer::import::{self, ImportArgs};
+use sluice::transfer::restore::{self, RestoreArgs};
 use sluice_ctl::CtlArgs;
 use sluice_loadgen::BenchArgs;
 

@@ -7,9 +7,9 @@ use std::path::Path;
 use clap::Args;
 use sluice_storage_embedded::Repair;
 
+use crate::config::{Config, EngineKind};
 use crate::error::BoxError;
 use crate::transfer::as_folder_owner;
-use crate::config::{Config, EngineKind};
 
 #[derive(Debug, Args)]
 pub struct RepairArgs {
@@ -18,11 +18,7 @@ pub struct RepairArgs {
     dry_run: bool,
 }
 
-pub fn run(
-    args: &RepairArgs,
-    config: &Config,
-    out: &mut dyn Write,
-) -> Result<(), BoxError> {
+pub fn run(args: &RepairArgs, config: &Config, out: &mut dyn Write) -> Result<(), BoxError> {
     let folder = match config.storage.engine {
         EngineKind::Embedded => &config.storage.embedded.path,
         EngineKind::Cluster => return Err("only a single node has a data folder to repair".into()),

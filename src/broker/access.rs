@@ -9,8 +9,8 @@ use sluice_telemetry::{ListenerKind, LogFormat};
 
 use super::login_key;
 use super::node::Node;
-use crate::error::BoxError;
 use crate::config::Config;
+use crate::error::BoxError;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -38,7 +38,10 @@ pub fn check(config: &Config) -> Result<Vec<String>, ConfigErrors> {
     }
     #[cfg(feature = "cluster")]
     if config.storage.engine == EngineKind::Cluster {
-        report("queue.kafka", without_warnings(super::storage::cluster::kafka_settings(config).check()));
+        report(
+            "queue.kafka",
+            without_warnings(super::storage::cluster::kafka_settings(config).check()),
+        );
         report("redis.ssl", without_warnings(config.storage.redis.check_certificates()));
     }
     report("server.address", check_address(config.admin.bind));

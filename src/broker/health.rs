@@ -3,24 +3,26 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use sluice_admin::{Component, HealthSource, Status};
 use sluice_server::monitoring::Problem;
 use sluice_session::Sessions;
 use sluice_storage::PublishLog;
 
 use super::storage::EngineHealth;
-use sluice_admin::{Component, HealthSource, Status};
 
 /// Checks all components again for each health request; nothing is cached.
 #[derive(Clone)]
 pub(super) struct Health {
     listening: Arc<AtomicBool>,
     log: Arc<dyn PublishLog>,
-engine: EngineHealth,
-sessions: Sessions,
+    engine: EngineHealth,
+    sessions: Sessions,
 }
 
 impl Health {
-pub(super) fn new(log: Arc<dyn PublishLog>, engine: EngineHealth, sessions: Sessions) -> Self { Self { listening: Arc::default(), log, engine, sessions } }
+    pub(super) fn new(log: Arc<dyn PublishLog>, engine: EngineHealth, sessions: Sessions) -> Self {
+        Self { listening: Arc::default(), log, engine, sessions }
+    }
 
     /// Returns the components that do not work as they should. Draining does not count as a
     /// problem.

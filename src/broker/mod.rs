@@ -25,6 +25,7 @@ mod deadline;
 mod health;
 mod incomplete_marker;
 mod limits;
+pub(crate) mod login_key;
 mod node;
 mod open_files;
 mod plan;
@@ -33,7 +34,6 @@ mod running;
 mod startup;
 mod storage;
 mod systemd;
-pub(crate) mod login_key;
 
 pub use check::check;
 pub(crate) use incomplete_marker::{IncompleteCommand, IncompleteMarker};

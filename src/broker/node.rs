@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_delivery::SessionHandles;
+use sluice_events::system_topics::SystemTopics;
 use sluice_limits::{QUEUE_REFILL_LIMIT, WILL_GRACE_MS};
 use sluice_routing::{
     ClusterRouting, Dispatcher, Eligible, GroupBacklogs, GroupRedelivery, Progress, RateLimits,
@@ -13,13 +14,12 @@ use sluice_routing::{
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
 use sluice_session::{Dependencies, Sessions};
-use sluice_events::system_topics::SystemTopics;
 use sluice_storage::{Committed, DurableQueues, LogConsumer, NodeId, PublishLog, Stores};
 use tokio::task::JoinHandle;
 
-use crate::error::BoxError;
 use super::incomplete_marker::{IncompleteCommand, IncompleteMarker};
 use crate::config::Config;
+use crate::error::BoxError;
 
 /// The publish log has only one partition.
 pub(crate) const PARTITION: u32 = 0;
@@ -42,6 +42,7 @@ pub struct Node {
     integrations: Arc<Integrations>,
     security: Arc<Security>,
     session_handles: Arc<SessionHandles>,
+    subscriptions: Arc<Subscriptions>,
     limits: Arc<RateLimits>,
     backlogs: Arc<GroupBacklogs>,
     tasks: Vec<JoinHandle<()>>,
@@ -97,6 +98,10 @@ impl Node {
         &self.session_handles
     }
 
+    pub(super) fn subscriptions(&self) -> &Arc<Subscriptions> {
+        &self.subscriptions
+    }
+
     pub fn backlogs(&self) -> &Arc<GroupBacklogs> {
         &self.backlogs
     }
@@ -145,6 +150,7 @@ impl LoadedNode {
             ..
         } = self;
         let session_handles = Arc::clone(&dispatcher.session_handles);
+        let subscriptions = Arc::clone(&dispatcher.subscriptions);
         let progress = Arc::clone(&dispatcher.progress);
         let backlogs = Arc::clone(&dispatcher.group_state.backlogs);
         let limits = Arc::clone(&dispatcher.limits);
@@ -160,7 +166,16 @@ impl LoadedNode {
         sessions.restore_qos2_exchanges().await;
         tasks.extend(sessions.start());
         tasks.extend(security.start());
-        Node { sessions, integrations, security, session_handles, limits, backlogs, tasks }
+        Node {
+            sessions,
+            integrations,
+            security,
+            session_handles,
+            subscriptions,
+            limits,
+            backlogs,
+            tasks,
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Derives the maximum number of connections from the open file limit (`RLIMIT_NOFILE`).
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use sluice_limits::{ADMIN_CONNECTIONS};
+use sluice_limits::ADMIN_CONNECTIONS;
 use sluice_listener as listener;
 use sluice_storage_embedded::STATE_FILES;
 
@@ -17,7 +17,6 @@ const _: () = {
     let other_files = 180;
     assert!(STATE_FILES + ADMIN_CONNECTIONS + other_files <= RESERVED_FILES);
 };
-
 
 /// Raises the soft limit to the hard limit, and caps `max_connections` so that enough files remain
 /// for storage, HTTP and connections to other services.

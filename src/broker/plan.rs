@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use sluice_admin::PlanInfo;
 use sluice_limits::RateWindows;
 use sluice_telemetry::clock::wall_ms;
-use sluice_admin::PlanInfo;
 
 use crate::config::Config;
 use crate::plan::{Plan, PlanError};
@@ -41,8 +41,8 @@ fn set_limits(config: &mut Config, plan: &Plan) {
 
 /// Describes the plan for the REST API.
 pub(super) fn info(plan: Plan) -> PlanInfo {
-let Plan { name, throughput, sessions, expires_at_s } = plan;
-PlanInfo { name, throughput, sessions, expires_at_s }
+    let Plan { name, throughput, sessions, expires_at_s } = plan;
+    PlanInfo { name, throughput, sessions, expires_at_s }
 }
 
 /// Once the plan has expired, logs a warning every hour.

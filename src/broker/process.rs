@@ -48,4 +48,3 @@ async fn run_until_signal(config: Config, backups: MakeBackupSource) -> Result<(
     };
     broker.run_until(shutdown, deadline).await
 }
-

@@ -67,7 +67,10 @@ pub(super) struct Broker {
 
 impl Broker {
     /// Loads the stored data, and then accepts connections.
-    pub(super) async fn start(mut config: Config, backups: MakeBackupSource) -> Result<Self, BoxError> {
+    pub(super) async fn start(
+        mut config: Config,
+        backups: MakeBackupSource,
+    ) -> Result<Self, BoxError> {
         log_startup(&config);
         open_files::limit_connections(&mut config.listener);
         let plan = plan::apply(&mut config)?;
@@ -95,7 +98,7 @@ impl Broker {
             None => {}
         }
         let node = engine.unless_fenced(loaded.start()).await?;
-let services = engine.services(&config);
+        let services = engine.services(&config);
 
         let mut background = Vec::new();
         if let Some(period) = config.telemetry.stats_period {
@@ -138,9 +141,9 @@ let services = engine.services(&config);
             sessions: node.sessions(),
             integrations: Arc::clone(node.integrations()),
             throughput: node.limits().throughput.clone(),
-plan: plan.map(plan::info),
+            plan: plan.map(plan::info),
             drop_stats: services.drop_stats,
-topics: services.application_topics,
+            topics: services.application_topics,
             backups: backups(services.stored_data, &node),
             storage: storage::name(config.storage.engine),
             measured_storage: services.measured_storage,
@@ -166,7 +169,13 @@ topics: services.application_topics,
         if let Some(interval) = config.system_topics_interval {
             let sessions = node.sessions();
             let system_topics = Arc::clone(sessions.system_topics());
-            let run = monitoring::publish_state(monitoring, system_topics, Arc::clone(node.subscriptions()), move || sessions.total(), interval);
+            let run = monitoring::publish_state(
+                monitoring,
+                system_topics,
+                Arc::clone(node.subscriptions()),
+                move || sessions.total(),
+                interval,
+            );
             background.push(task::spawn("system topics", run));
         }
         let admin = task::spawn("admin", admin.run(stop_admin.clone()));

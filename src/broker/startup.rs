@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sluice_admin::{self as admin, Admin, Component, HealthSource, HttpSocket, Info};
 use sluice_storage::StorageError;
 use sluice_telemetry::task;
 use tokio::task::JoinHandle;
@@ -17,7 +18,6 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::error::BoxError;
-use sluice_admin::{self as admin, Admin, Component, HealthSource, HttpSocket, Info};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 

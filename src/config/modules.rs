@@ -3,19 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sluice_admin as admin;
 use sluice_delivery::{BacklogMemory, DelayedMemory};
+use sluice_events::history;
 use sluice_integrations::TargetRestrictions;
 use sluice_limits::{
     DEFAULT_DELAYED_BYTES, DEFAULT_DELAYED_TOTAL_BYTES, DEFAULT_INBOUND_BUDGET_BYTES, DataLimit, KB,
 };
-use sluice_events::history;
 use sluice_session::{self as session, TotalRate};
 use sluice_settings::Reader;
 use sluice_telemetry::LogFormat;
 
 use super::storage::PIB;
 use super::{Config, EngineKind, ServiceConfig, auto, listeners, memory, security, storage};
-use sluice_admin as admin;
 
 /// A water mark above this value was probably given in bytes instead of KB (OUT-1).
 const MAX_PLAUSIBLE_WATERMARK_KB: usize = 16_384;

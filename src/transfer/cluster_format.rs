@@ -13,7 +13,6 @@ use sluice_storage::{Batch, MessageRef, QueueKey, QueuedMessage, StorageError, T
 pub(super) const NON_SESSION_TABLES: [Table; 5] =
     [Table::Credentials, Table::Blocked, Table::Settings, Table::Integrations, Table::Retained];
 
-
 #[derive(Serialize, Deserialize)]
 struct MessageFields<'a> {
     qos: u8,

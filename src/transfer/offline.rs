@@ -94,7 +94,11 @@ async fn wait_until_only_node(peers: &Peers) -> Result<(), BoxError> {
 
 /// Fails if `length` exceeds the limit of DEVICE queues, because the queue would drop its oldest
 /// messages.
-pub(super) fn check_queue_length(config: &Config, queue: &QueueKey, length: usize) -> Result<(), BoxError> {
+pub(super) fn check_queue_length(
+    config: &Config,
+    queue: &QueueKey,
+    length: usize,
+) -> Result<(), BoxError> {
     let limit = config.storage.device_queue_messages;
     if length <= limit {
         return Ok(());
@@ -114,4 +118,3 @@ pub(super) fn stored_keys(stores: &Stores, table: Table) -> Result<HashSet<Vec<u
     })?;
     Ok(keys)
 }
-

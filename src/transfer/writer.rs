@@ -22,9 +22,9 @@ use sluice_storage::{
 use sluice_telemetry::clock;
 use tokio::time::Instant;
 
-use crate::error::BoxError;
 use crate::broker::PARTITION;
 use crate::config::Config;
+use crate::error::BoxError;
 
 /// A batch of messages or rows is closed when it has reached this size.
 const BATCH_BYTES: usize = 256 << 10;

@@ -50,13 +50,12 @@ impl Component {
         Component { status: Status::OutOfService, ..Component::down(name, problem) }
     }
 
-pub fn up_or_down(name: &'static str, problem: Option<String>) -> Self {
-    match problem {
-        None => Self::up(name),
-        Some(problem) => Self::down(name, problem),
+    pub fn up_or_down(name: &'static str, problem: Option<String>) -> Self {
+        match problem {
+            None => Self::up(name),
+            Some(problem) => Self::down(name, problem),
+        }
     }
-}
-
 }
 
 /// Reports the status of the node's components, such as `listeners`, `storage` and `disk`.

@@ -28,15 +28,15 @@
 //! | admin | 1, plus 1 per HTTP connection | answers HTTP requests |
 //! | REST request | 1 per request that changes something | completes the change even if the HTTP client disconnects |
 
-mod server;
 mod actuator;
-mod config;
-mod health;
-mod probe;
-mod console;
-mod api_explorer;
 mod api;
+mod api_explorer;
+mod config;
+mod console;
+mod health;
 mod http;
+mod probe;
+mod server;
 
 #[cfg(test)]
 mod tests;

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::Value;
+use sluice_limits as limits;
 use sluice_telemetry::task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use sluice_limits as limits;
 
 use super::*;
 use crate::http::connection::ADMIN_REQUEST_MS;

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sluice_session::Sessions;
 use sluice_telemetry::{ListenerKind, metrics, task};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use sluice_session::Sessions;
 use crate::bind::{Accepted, ListeningSocket};
+use crate::config::ListenerConfig;
 use crate::hibernation::Hibernation;
 use crate::limits::{ConnectionLimits, ListenerLimit};
 use crate::pending::{self, ListenerContext, PendingConnection};
 use crate::tls::{self, Certificates, ReloadableTls};
-use crate::config::ListenerConfig;
 
 /// After a failed accept, for example because too many files are open, the listener waits this
 /// long.

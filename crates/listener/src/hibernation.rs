@@ -21,6 +21,7 @@ use mio::{Events, Token};
 use parking_lot::Mutex;
 use sluice_delivery::AckBatch;
 use sluice_limits::SOCKETS_PER_SYSTEM_CALL;
+use sluice_session::AcceptedClient;
 use sluice_storage::AppendSource;
 use sluice_telemetry::{metrics, task};
 use tokio::io::Interest;
@@ -32,7 +33,6 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::batch_io::BatchIo;
 use crate::limits::{AddressPermit, ConnectionPermit};
 use crate::tcp_socket::{Scheduler, TcpHalf};
-use sluice_session::AcceptedClient;
 
 /// How many connections are resumed before other tasks get a turn.
 const EVENTS_PER_POLL: usize = 256;
@@ -273,14 +273,15 @@ impl Hibernation {
 }
 
 impl Scheduler for Hibernation {
-fn runtime(&self) -> &Handle { &self.runtime }
+    fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
 
-fn resume(self: &Arc<Self>, fd: RawFd) {
+    fn resume(self: &Arc<Self>, fd: RawFd) {
         if let Some(connection) = self.take(fd) {
             self.end_hibernation(connection);
         }
     }
-
 }
 
 impl AppendSource for Hibernation {

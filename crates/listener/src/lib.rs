@@ -31,7 +31,6 @@
 //! | certificate reload | 1 if TLS is used | loads changed certificates |
 
 mod accept;
-mod transport;
 mod batch_io;
 mod bind;
 mod config;
@@ -44,6 +43,7 @@ mod proxy;
 mod rate;
 mod tcp_socket;
 mod tls;
+mod transport;
 mod ws;
 
 pub use accept::{BindError, Listeners};
@@ -53,10 +53,9 @@ pub use config::{
 };
 pub use drain::poll_drain;
 pub use networks::Networks;
-pub use transport::Transport;
 pub use rate::ConnectionRateConfig;
 pub use tls::{
     CertificateInfo, Certificates, TlsConfigError, TlsServer, config_errors as tls_config_errors,
     connect_to_own_server,
 };
-
+pub use transport::Transport;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_limits::{source_of};
+use sluice_limits::source_of;
 use sluice_telemetry::{ListenerKind, RejectReason, Throttle};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout_at};

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_limits::{DEFAULT_WRITE_BUFFER_LOW_BYTES, KB};
+use sluice_session::{IncomingConnection, PeerInfo, Sessions};
 use sluice_telemetry::{ListenerKind, RejectReason, Throttle, metrics, task};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead};
+use tokio::io::AsyncRead;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
-use sluice_session::{IncomingConnection, PeerInfo, Sessions};
 
 use crate::bind::Accepted;
 use crate::hibernation::{Hibernation, TcpConnection};
@@ -21,9 +21,9 @@ use crate::limits::{AddressPermit, ConnectionLimits, ConnectionPermit, Handshake
 use crate::networks::Networks;
 use crate::tcp_socket::TcpSocket;
 use crate::tls::{self, ReloadableTls};
+use crate::transport::Transport;
 use crate::ws::Ws;
 use crate::{ListenerConfig, WsConfig, proxy};
-use crate::transport::Transport;
 
 /// `TCP_NOTSENT_LOWAT`: the limit on unsent bytes in the kernel's socket buffer (OUT-1).
 const NOTSENT_LOWAT_BYTES: usize = 128 * KB;

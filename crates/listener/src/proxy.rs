@@ -5,7 +5,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use sluice_limits::{KB};
+use sluice_limits::KB;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// Length of a version 2 PROXY protocol header, without its fixed 16 bytes. With a longer one, the

@@ -16,8 +16,8 @@ use sluice_delivery::{self as delivery, Outbox, OutboxOwner, Socket};
 use sluice_telemetry::task;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::task::coop;
 use tokio::runtime::Handle;
+use tokio::task::coop;
 
 /// Starts the tasks of a connection that has none. It is a type parameter, because a trait object
 /// would enlarge every socket.

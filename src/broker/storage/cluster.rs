@@ -40,86 +40,97 @@ pub(crate) fn kafka_settings(config: &Config) -> KafkaSettings {
     settings
 }
 
-    pub(super) async fn open(
-        config: &Config,
-        waiting_for: &WaitingFor,
-    ) -> Result<(Box<dyn Engine>, Stores), BoxError> {
-        let node_name = config.service.id.to_string();
-        let kafka_settings = kafka_settings(config);
-        let unchecked = kafka_settings.clone();
-        tokio::task::spawn_blocking(move || unchecked.check()).await??;
-        let mut redis_settings = config.storage.redis.clone();
-        redis_settings.queue_limit = config.storage.device_queue_messages as u64;
-        redis_settings.queue_ttl = config.storage.device_message_ttl;
-        redis_settings.quota_windows =
-            limits::bucket_windows(config.session.total_rate.windows.as_ref());
-        redis_settings.device_rate_windows =
-            limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
-        let redis = Redis::start(redis_settings);
-        waiting_for.when_available("Redis", || redis.connect_to_masters()).await?;
-        let open_kafka = || {
-            let settings = kafka_settings.clone();
-            blocking(move || Kafka::open(settings))
-        };
-        let kafka = waiting_for.when_available("Kafka", open_kafka).await?;
-        let states = redis.delivery_states();
-        let queues = redis.queues();
-        let runtime = tokio::runtime::Handle::current();
-        let applications =
-            blocking(move || ApplicationLogs::open(kafka_settings, states, queues, runtime));
-        let applications = applications.await?;
-        let stores = Stores {
-            log: kafka.log(),
-            tables: kafka.tables(),
-            queues: applications.queues(),
-            quota_bucket: redis.quota_bucket(),
-            device_bucket: redis.device_bucket(),
-            peers: Some(kafka.peers()),
-        };
-        Ok((Box::new(ClusterStorage { kafka, applications, redis, node_name }), stores))
-    }
+pub(super) async fn open(
+    config: &Config,
+    waiting_for: &WaitingFor,
+) -> Result<(Box<dyn Engine>, Stores), BoxError> {
+    let node_name = config.service.id.to_string();
+    let kafka_settings = kafka_settings(config);
+    let unchecked = kafka_settings.clone();
+    tokio::task::spawn_blocking(move || unchecked.check()).await??;
+    let mut redis_settings = config.storage.redis.clone();
+    redis_settings.queue_limit = config.storage.device_queue_messages as u64;
+    redis_settings.queue_ttl = config.storage.device_message_ttl;
+    redis_settings.quota_windows =
+        limits::bucket_windows(config.session.total_rate.windows.as_ref());
+    redis_settings.device_rate_windows =
+        limits::bucket_windows(config.routing.device_persisted_rate.as_ref());
+    let redis = Redis::start(redis_settings);
+    waiting_for.when_available("Redis", || redis.connect_to_masters()).await?;
+    let open_kafka = || {
+        let settings = kafka_settings.clone();
+        blocking(move || Kafka::open(settings))
+    };
+    let kafka = waiting_for.when_available("Kafka", open_kafka).await?;
+    let states = redis.delivery_states();
+    let queues = redis.queues();
+    let runtime = tokio::runtime::Handle::current();
+    let applications =
+        blocking(move || ApplicationLogs::open(kafka_settings, states, queues, runtime));
+    let applications = applications.await?;
+    let stores = Stores {
+        log: kafka.log(),
+        tables: kafka.tables(),
+        queues: applications.queues(),
+        quota_bucket: redis.quota_bucket(),
+        device_bucket: redis.device_bucket(),
+        peers: Some(kafka.peers()),
+    };
+    Ok((Box::new(ClusterStorage { kafka, applications, redis, node_name }), stores))
+}
 
 impl Engine for ClusterStorage {
-fn services(&self, config: &Config) -> EngineServices {
-let Self { kafka, applications, redis, node_name } = self;
-let redis_problem = redis.health();
-let node_reports = redis.node_reports(node_name);
-let events = |name| redis.events(name, config.history.max_events);
-EngineServices {
-health: Arc::new(move || Some(Component::up_or_down("queues", redis_problem()))),
-event_logs: EventLogs { clients: events("clients"), changes: events("administration") },
-stored_data: StoredData::Cluster(ClusterData { export: kafka.export(applications, redis), tables: kafka.tables(), peers: kafka.peers(), replica_lag: config.storage.redis.replica_lag }),
-measured_storage: MeasuredStorage::Redis(Arc::clone(&node_reports)),
-application_topics: Some(applications.topics()),
-drop_stats: Some(redis.drop_stats(node_name)),
-node_reports: Some(node_reports),
-disconnects_per_second: config.service.disconnects_per_second,
-}
-}
+    fn services(&self, config: &Config) -> EngineServices {
+        let Self { kafka, applications, redis, node_name } = self;
+        let redis_problem = redis.health();
+        let node_reports = redis.node_reports(node_name);
+        let events = |name| redis.events(name, config.history.max_events);
+        EngineServices {
+            health: Arc::new(move || Some(Component::up_or_down("queues", redis_problem()))),
+            event_logs: EventLogs { clients: events("clients"), changes: events("administration") },
+            stored_data: StoredData::Cluster(ClusterData {
+                export: kafka.export(applications, redis),
+                tables: kafka.tables(),
+                peers: kafka.peers(),
+                replica_lag: config.storage.redis.replica_lag,
+            }),
+            measured_storage: MeasuredStorage::Redis(Arc::clone(&node_reports)),
+            application_topics: Some(applications.topics()),
+            drop_stats: Some(redis.drop_stats(node_name)),
+            node_reports: Some(node_reports),
+            disconnects_per_second: config.service.disconnects_per_second,
+        }
+    }
 
-/// A node is fenced, for example, when it is declared failed.
-fn fenced(&self) -> LocalBoxFuture<'_, String> { Box::pin(async { self.kafka.peers().fenced().await }) }
+    /// A node is fenced, for example, when it is declared failed.
+    fn fenced(&self) -> LocalBoxFuture<'_, String> {
+        Box::pin(async { self.kafka.peers().fenced().await })
+    }
 
     /// Stops the Redis backend before the Kafka backend, so that the final commit of the log covers
     /// only messages that Redis has stored. Raises `timeout` to at least [`MIN_STOP_TIMEOUT`].
     /// Fails if this node is fenced, because it then cannot write that commit.
-    fn stop(self: Box<Self>, timeout: Duration, on_step: &dyn Fn(&'static str)) -> LocalBoxFuture<'_, Result<(), BoxError>> {
-Box::pin(async move {
-        let Self { kafka, applications, redis, .. } = *self;
-        let timeout = timeout.max(MIN_STOP_TIMEOUT);
-        on_step("saving the state of APPLICATION clients");
-        applications.stop(timeout).await?;
-        on_step("writing to Redis");
-        redis.stop(timeout).await?;
-        on_step("writing to Kafka and leaving the cluster");
-        let peers = kafka.peers();
-        let stopped = tokio::task::spawn_blocking(move || kafka.stop()).await?;
-        // A clean stop does not set `is_fenced`: the node stops reading the log before it leaves
-        // the cluster, so it never sees its own removal.
-        if peers.is_fenced() {
-            return Err(fenced_error(&peers.fenced().await));
-        }
-        Ok(stopped?)
-})
+    fn stop(
+        self: Box<Self>,
+        timeout: Duration,
+        on_step: &dyn Fn(&'static str),
+    ) -> LocalBoxFuture<'_, Result<(), BoxError>> {
+        Box::pin(async move {
+            let Self { kafka, applications, redis, .. } = *self;
+            let timeout = timeout.max(MIN_STOP_TIMEOUT);
+            on_step("saving the state of APPLICATION clients");
+            applications.stop(timeout).await?;
+            on_step("writing to Redis");
+            redis.stop(timeout).await?;
+            on_step("writing to Kafka and leaving the cluster");
+            let peers = kafka.peers();
+            let stopped = tokio::task::spawn_blocking(move || kafka.stop()).await?;
+            // A clean stop does not set `is_fenced`: the node stops reading the log before it leaves
+            // the cluster, so it never sees its own removal.
+            if peers.is_fenced() {
+                return Err(fenced_error(&peers.fenced().await));
+            }
+            Ok(stopped?)
+        })
     }
 }

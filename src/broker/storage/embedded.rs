@@ -58,35 +58,44 @@ pub(super) async fn open(config: &Config) -> Result<(Box<dyn Engine>, Stores), B
 }
 
 impl Engine for Embedded {
-fn services(&self, config: &Config) -> EngineServices {
-let embedded = &config.storage.embedded;
-let (folder, min_free_bytes) = (embedded.path.clone(), embedded.min_free_bytes);
-EngineServices {
-health: Arc::new(move || (min_free_bytes > 0).then(|| disk(&folder, min_free_bytes))),
-event_logs: event_logs(config),
-stored_data: StoredData::Folder(self.backups(&embedded.path)),
-measured_storage: MeasuredStorage::Folder(embedded.path.clone()),
-application_topics: None, drop_stats: None, node_reports: None,
-// The clients have no other node to move to.
-disconnects_per_second: 0,
-}
-}
+    fn services(&self, config: &Config) -> EngineServices {
+        let embedded = &config.storage.embedded;
+        let (folder, min_free_bytes) = (embedded.path.clone(), embedded.min_free_bytes);
+        EngineServices {
+            health: Arc::new(move || (min_free_bytes > 0).then(|| disk(&folder, min_free_bytes))),
+            event_logs: event_logs(config),
+            stored_data: StoredData::Folder(self.backups(&embedded.path)),
+            measured_storage: MeasuredStorage::Folder(embedded.path.clone()),
+            application_topics: None,
+            drop_stats: None,
+            node_reports: None,
+            // The clients have no other node to move to.
+            disconnects_per_second: 0,
+        }
+    }
 
-fn fenced(&self) -> LocalBoxFuture<'_, String> { Box::pin(pending()) }
+    fn fenced(&self) -> LocalBoxFuture<'_, String> {
+        Box::pin(pending())
+    }
 
-fn stop(self: Box<Self>, _timeout: Duration, on_step: &dyn Fn(&'static str)) -> LocalBoxFuture<'_, Result<(), BoxError>> {
-Box::pin(async move {
-on_step("writing to disk");
-tokio::task::spawn_blocking(move || Embedded::stop(*self)).await??;
-Ok(())
-})
-}
+    fn stop(
+        self: Box<Self>,
+        _timeout: Duration,
+        on_step: &dyn Fn(&'static str),
+    ) -> LocalBoxFuture<'_, Result<(), BoxError>> {
+        Box::pin(async move {
+            on_step("writing to disk");
+            tokio::task::spawn_blocking(move || Embedded::stop(*self)).await??;
+            Ok(())
+        })
+    }
 }
 
 fn event_logs(config: &Config) -> EventLogs {
-let folder = &config.storage.embedded.path;
-let volume_bytes = config.storage.embedded.volume_bytes.unwrap_or(u64::MAX);
-let max_bytes = (config.history.max_events as u64 * EVENT_BYTES).min(volume_bytes / EVENTS_VOLUME_DIVISOR);
-let open = |name| -> Arc<dyn EventLog> { Arc::new(EventFiles::new(folder, name, max_bytes)) };
-EventLogs { clients: open("clients"), changes: open("administration") }
+    let folder = &config.storage.embedded.path;
+    let volume_bytes = config.storage.embedded.volume_bytes.unwrap_or(u64::MAX);
+    let max_bytes =
+        (config.history.max_events as u64 * EVENT_BYTES).min(volume_bytes / EVENTS_VOLUME_DIVISOR);
+    let open = |name| -> Arc<dyn EventLog> { Arc::new(EventFiles::new(folder, name, max_bytes)) };
+    EventLogs { clients: open("clients"), changes: open("administration") }
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use sluice_admin::{Component, MeasuredStorage};
 use sluice_events::history::EventLogs;
-use sluice_storage::{ApplicationTopics, ClusterExport, DropStats, NodeReports, Peers, StorageError, TableStore};
+use sluice_storage::{
+    ApplicationTopics, ClusterExport, DropStats, NodeReports, Peers, StorageError, TableStore,
+};
 use sluice_storage_embedded::Backups;
 
 use crate::config::Config;
@@ -20,7 +22,11 @@ pub(super) trait Engine {
     fn fenced(&self) -> LocalBoxFuture<'_, String>;
 
     /// Writes all pending data, and stops. Calls `on_step` with a description before each step.
-    fn stop(self: Box<Self>, timeout: Duration, on_step: &dyn Fn(&'static str)) -> LocalBoxFuture<'_, Result<(), BoxError>>;
+    fn stop(
+        self: Box<Self>,
+        timeout: Duration,
+        on_step: &dyn Fn(&'static str),
+    ) -> LocalBoxFuture<'_, Result<(), BoxError>>;
 }
 
 /// The parts of a broker that depend on its engine, apart from the log, the tables and the queues.

@@ -29,8 +29,14 @@ pub(super) fn name(engine: EngineKind) -> &'static str {
 pub(crate) struct StorageEngine(Box<dyn Engine>);
 
 impl StorageEngine {
-    #[cfg_attr(not(feature = "cluster"), allow(unused_variables, reason = "only a cluster waits for services"))]
-    pub(crate) async fn open(config: &Config, waiting_for: &WaitingFor) -> Result<(Self, Stores), BoxError> {
+    #[cfg_attr(
+        not(feature = "cluster"),
+        allow(unused_variables, reason = "only a cluster waits for services")
+    )]
+    pub(crate) async fn open(
+        config: &Config,
+        waiting_for: &WaitingFor,
+    ) -> Result<(Self, Stores), BoxError> {
         let (engine, stores) = match config.storage.engine {
             EngineKind::Embedded => embedded::open(config).await?,
             #[cfg(feature = "cluster")]
@@ -43,10 +49,14 @@ impl StorageEngine {
         Ok((Self(engine), stores))
     }
 
-    pub(super) fn services(&self, config: &Config) -> EngineServices { self.0.services(config) }
+    pub(super) fn services(&self, config: &Config) -> EngineServices {
+        self.0.services(config)
+    }
 
     /// Waits until this node is fenced, and returns the reason. Cancel safe: yes.
-    pub(super) async fn fenced(&self) -> String { self.0.fenced().await }
+    pub(super) async fn fenced(&self) -> String {
+        self.0.fenced().await
+    }
 
     /// Runs a step of startup or of an import, but fails as soon as this node is fenced. A fenced
     /// node may no longer read the log, so a step that waits for the log would never finish.
@@ -67,6 +77,6 @@ impl StorageEngine {
         timeout: Duration,
         on_step: impl Fn(&'static str),
     ) -> Result<(), BoxError> {
-self.0.stop(timeout, &on_step).await
-}
+        self.0.stop(timeout, &on_step).await
+    }
 }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sluice_admin::{BackupSource, WriteBackup};
 use sluice_mqtt::{ClientId, Delivery};
 use sluice_routing::{GroupBacklogs, SubscriptionRow};
 use sluice_session::OfflineSession;
@@ -18,7 +19,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::broker::ClusterData;
 use crate::transfer::cluster_format::{NON_SESSION_TABLES, encode_message, encode_queue};
-use sluice_admin::{BackupSource, WriteBackup};
 
 /// How long a backup waits for a node that is behind.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,7 +10,9 @@ use clap::Args;
 use sluice_ctl::{ConnectionArgs, CtlError, download, local_time, private_file};
 use sluice_storage_embedded::{BackupInfo, BackupReader, Contents};
 
-use crate::transfer::backup_file::{ProgressIndicator, Result, STDIO, describe, file_error, open, other_error, report};
+use crate::transfer::backup_file::{
+    ProgressIndicator, Result, STDIO, describe, file_error, open, other_error, report,
+};
 
 #[derive(Debug, Args)]
 pub struct BackupArgs {

@@ -13,7 +13,9 @@ use crate::broker::{Node, StoredData};
 pub fn source(data: StoredData, node: &Node) -> Arc<dyn BackupSource> {
     match data {
         StoredData::Folder(backups) => Arc::new(FolderBackups(backups)),
-        StoredData::Cluster(data) => Arc::new(ClusterBackups::new(data, Arc::clone(node.backlogs()))),
+        StoredData::Cluster(data) => {
+            Arc::new(ClusterBackups::new(data, Arc::clone(node.backlogs())))
+        }
     }
 }
 

@@ -10,11 +10,11 @@ use sluice_migration::{Import, ImportError, emqx, mosquitto, tbmq};
 use sluice_security::CredentialValue;
 use sluice_telemetry::clock;
 
-use crate::error::BoxError;
-use super::{next_steps, store};
-use crate::config::{Config, ConfigErrors, EngineKind};
 use super::config_file::ConfigFile;
 use super::report::Report;
+use super::{next_steps, store};
+use crate::config::{Config, ConfigErrors, EngineKind};
+use crate::error::BoxError;
 
 const EXIT_FAILURE: u8 = 1;
 const EXIT_INVALID_CONFIG: u8 = 2;

@@ -15,9 +15,9 @@ use rustix::fs::OFlags;
 use rustix::process::geteuid;
 use sluice_settings::{Setting, process_env};
 
+use crate::config::{self, Config, ConfigErrors, Env, Origin};
 use crate::error::BoxError;
 use crate::transfer::folder_owner::FolderOwner;
-use crate::config::{self, Config, ConfigErrors, Env, Origin};
 
 /// The configuration file and the environment variables of the service in the Debian package.
 const SERVICE_CONFIG_FILE: &str = "/etc/sluice/sluice.yml";

@@ -13,8 +13,8 @@ use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
 use super::config_file::ConfigFile;
 use super::report::section;
-use crate::transfer::folder_owner::FolderOwner;
 use crate::config::{Config, EngineKind};
+use crate::transfer::folder_owner::FolderOwner;
 
 /// The sandbox in `config/package/sluice.service` hides these folders, and allows writing only to
 /// the state folder.

@@ -29,7 +29,11 @@ pub(super) struct IncompleteImport(BoxError);
 /// or missing.
 ///
 /// Returns the names of the existing credentials that are not part of the import.
-pub(super) fn import(config: Config, import: Import, overwrite: bool) -> Result<Vec<String>, BoxError> {
+pub(super) fn import(
+    config: Config,
+    import: Import,
+    overwrite: bool,
+) -> Result<Vec<String>, BoxError> {
     if let Some(longest) = import.sessions.iter().max_by_key(|session| session.queue.len()) {
         let queue = QueueKey::Device(longest.client_id.clone());
         check_queue_length(&config, &queue, longest.queue.len())?;

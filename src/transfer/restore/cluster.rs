@@ -14,13 +14,15 @@ use sluice_storage::{NodeId, QueueKey, Row, StorageError, Stores, Table, is_inte
 use sluice_storage_embedded::{BackupReader, ClusterItem, Contents};
 
 use super::queues::RestoredQueues;
-use crate::transfer::writer::{ImportWriter, ROW_OVERHEAD, retained_without_epoch};
-use crate::transfer::offline::{CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores};
-use crate::error::BoxError;
 use crate::broker::{IncompleteCommand, IncompleteMarker};
-use crate::config::record_limit::max_record_bytes;
-use crate::transfer::cluster_format::{NON_SESSION_TABLES, decode_message, decode_queue};
 use crate::config::Config;
+use crate::config::record_limit::max_record_bytes;
+use crate::error::BoxError;
+use crate::transfer::cluster_format::{NON_SESSION_TABLES, decode_message, decode_queue};
+use crate::transfer::offline::{
+    CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores,
+};
+use crate::transfer::writer::{ImportWriter, ROW_OVERHEAD, retained_without_epoch};
 
 /// The contents of a backup, except for its messages.
 #[derive(Default)]

@@ -10,7 +10,9 @@ use sluice_storage_embedded::{BackupReader, Contents};
 
 use super::cluster::restore_cluster;
 use crate::config::{Config, EngineKind};
-use crate::transfer::backup_file::{ProgressIndicator, Result, STDIO, describe, file_error, open, other_error, report};
+use crate::transfer::backup_file::{
+    ProgressIndicator, Result, STDIO, describe, file_error, open, other_error, report,
+};
 use crate::transfer::folder_owner::as_folder_owner;
 
 #[derive(Debug, Args)]
@@ -50,8 +52,7 @@ fn restore_into_folder(args: &RestoreArgs, config: &Config) -> Result<(String, C
 fn restore_into_cluster(args: &RestoreArgs, config: Config) -> Result<(String, Contents)> {
     let file = open_seekable(&args.backup)?;
     let mut progress = ProgressIndicator::new(file.metadata().map_err(other_error)?.len());
-    let contents =
-        restore_cluster(config, file, args.overwrite, &mut |bytes| progress.show(bytes));
+    let contents = restore_cluster(config, file, args.overwrite, &mut |bytes| progress.show(bytes));
     progress.end();
     Ok(("the cluster".into(), contents.map_err(other_error)?))
 }
@@ -67,4 +68,3 @@ fn open_seekable(path: &Path) -> Result<File> {
     io::copy(&mut source, &mut copy).and_then(|_| copy.rewind()).map_err(file_error(&folder))?;
     Ok(copy)
 }
-

@@ -16,9 +16,9 @@ use sluice_storage::{
 use sluice_storage_embedded::{BackupReader, ClusterItem};
 use tokio::sync::mpsc;
 
-use crate::transfer::writer::{ImportAppends, restore_packet_ids};
 use crate::error::BoxError;
 use crate::transfer::cluster_format::{decode_message, decode_queue};
+use crate::transfer::writer::{ImportAppends, restore_packet_ids};
 
 /// Limits for one *page*, the messages that are appended together. Below 1000 messages, the Redis
 /// script `append.lua` can use its fast path.

@@ -11,8 +11,8 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use axum::{Json, RequestPartsExt};
 use serde::de::DeserializeOwned;
-use sluice_security::{Account, Role, raw_value_key};
 use sluice_events::history::History;
+use sluice_security::{Account, Role, raw_value_key};
 
 use super::state::Api;
 use crate::http::connection::ConnectionInfo;

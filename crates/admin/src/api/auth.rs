@@ -11,10 +11,10 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::state::Api;
 use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Viewer};
-use crate::http::error::{ApiError, ErrorBody};
 use super::page::{PageData, PageParams, Pager, SortKey};
+use super::state::Api;
+use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()

@@ -17,8 +17,8 @@ use tokio_util::sync::CancellationToken;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::state::{Api, WriteBackup};
 use super::access::Administrator;
+use super::state::{Api, WriteBackup};
 use crate::http::connection::{ConnectionInfo, RequestGuard};
 use crate::http::error::{ApiError, ErrorBody};
 

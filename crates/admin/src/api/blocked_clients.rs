@@ -13,10 +13,10 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::state::Api;
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
-use crate::http::error::{ApiError, ErrorBody};
 use super::page::{PageData, PageParams, Pager, SortKey, entry_name};
+use super::state::Api;
+use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()

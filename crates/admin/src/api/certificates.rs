@@ -11,8 +11,8 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::state::Api;
 use super::access::{Administrator, Viewer};
+use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {

@@ -16,13 +16,13 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Viewer};
-use crate::http::error::{ApiError, ErrorBody};
 use super::page::{
     PageData, PageParams, Pager, ScanPage, ScanParams, SortKey, TextSearch, contains, entry_name,
     is_listed,
 };
 use super::shares::{self, GroupBody};
 use super::state::{Api, blocking};
+use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()

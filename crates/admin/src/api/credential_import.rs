@@ -13,10 +13,10 @@ use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::state::Api;
 use super::access::{Administrator, ClientAddress, JsonBody};
 use super::credential_columns::{self, Column, ColumnType};
 use super::credentials::credentials_id;
+use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
 /// Credentials that one request can import. A request with more gets status 400.

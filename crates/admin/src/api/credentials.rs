@@ -16,9 +16,9 @@ use utoipa_axum::routes;
 
 use super::access::{Administrator, ClientAddress, JsonBody, QueryParams, Viewer};
 use super::credential_body::CredentialBody;
-use crate::http::error::{ApiError, ErrorBody};
 use super::page::{PageData, PageParams, Pager, SortKey, contains, is_listed};
 use super::state::{Api, blocking};
+use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()

@@ -12,8 +12,8 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{QueryParams, Viewer};
-use crate::http::error::ApiError;
 use super::state::{Api, blocking};
+use crate::http::error::ApiError;
 
 /// The default and the maximum of the parameter `limit`.
 const DEFAULT_LIMIT: usize = 100;

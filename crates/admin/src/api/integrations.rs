@@ -20,10 +20,10 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::state::Api;
 use super::access::{Administrator, JsonBody, QueryParams, Viewer};
-use crate::http::error::{ApiError, ErrorBody};
 use super::page::{PageData, PageParams, Pager, SortKey};
+use super::state::Api;
+use crate::http::error::{ApiError, ErrorBody};
 
 /// Payloads in the list of dead letters are truncated to this size.
 const SHOWN_PAYLOAD_BYTES: usize = 4 << 10;

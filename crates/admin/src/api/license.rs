@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::state::Api;
 use super::access::{Administrator, Viewer};
+use super::state::Api;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(throughput)).routes(routes!(acknowledge))

@@ -23,8 +23,8 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::state::Api;
 use super::access::{Administrator, JsonBody, QueryParams, StreamViewer};
+use super::state::Api;
 use crate::http::connection::{ConnectionInfo, RequestGuard};
 use crate::http::error::{ApiError, ErrorBody};
 

@@ -28,12 +28,12 @@ mod nodes;
 mod overview;
 mod page;
 mod retained;
+mod router;
 mod settings;
 mod shares;
+mod state;
 mod storage;
 mod topics;
-mod router;
-mod state;
 
 pub(crate) use router::router;
 pub use state::{Api, BackupSource, MeasuredStorage, PlanInfo, WriteBackup};

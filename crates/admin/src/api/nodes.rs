@@ -9,8 +9,8 @@ use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::state::Api;
 use super::access::{Administrator, QueryParams};
+use super::state::Api;
 use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {

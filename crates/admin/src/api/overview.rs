@@ -18,10 +18,10 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::state::Api;
 use super::access::{QueryParams, StreamViewer, Viewer};
-use crate::http::connection::ConnectionInfo;
 use super::integrations::without_response_body;
+use super::state::Api;
+use crate::http::connection::ConnectionInfo;
 
 /// The default and the maximum length of a time series.
 const DEFAULT_PERIOD_S: u64 = 15 * 60;

@@ -17,9 +17,9 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::{Administrator, QueryParams, Viewer};
-use crate::http::error::{ApiError, ErrorBody};
 use super::page::{PageData, PageParams, Pager, ScanPage, SortKey, entry_name};
 use super::state::{Api, blocking};
+use crate::http::error::{ApiError, ErrorBody};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new().routes(routes!(list_or_show, delete)).routes(routes!(scan))

@@ -14,14 +14,14 @@ use utoipa::openapi::{
 };
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::http::error::ApiError;
-use super::{
-    access_check, auth, authentication_providers, backup, blocked_clients,
-    certificates, client_details, clients, credential_import, credentials,
-    dropped_messages, history, integrations, license, log_level, messages, nodes, overview,
-    retained, settings, shares, storage, topics,
-};
 use super::state::Api;
+use super::{
+    access_check, auth, authentication_providers, backup, blocked_clients, certificates,
+    client_details, clients, credential_import, credentials, dropped_messages, history,
+    integrations, license, log_level, messages, nodes, overview, retained, settings, shares,
+    storage, topics,
+};
+use crate::http::error::ApiError;
 use crate::{api_explorer, console};
 
 /// The path of the OpenAPI document.
@@ -144,4 +144,3 @@ fn base_document() -> OpenApi {
 async fn document_reply(State(document): State<Arc<str>>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "application/json")], document.to_string())
 }
-

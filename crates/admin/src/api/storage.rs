@@ -14,8 +14,8 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::access::Viewer;
-use crate::http::error::{ApiError, ErrorBody};
 use super::state::{Api, MeasuredStorage, blocking};
+use crate::http::error::{ApiError, ErrorBody};
 
 /// The unit of `st_blocks`, whatever the block size of the file system.
 const STAT_BLOCK_BYTES: u64 = 512;

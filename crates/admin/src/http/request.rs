@@ -63,4 +63,3 @@ async fn run_to_completion(handler: impl Future<Output = Response> + Send + 'sta
     });
     handled.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
 }
-

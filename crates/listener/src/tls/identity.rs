@@ -13,8 +13,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use super::super::{Secret, TlsIdentity};
 use super::files::{TlsConfigError, read_certificates, read_text, setting};
+use crate::{Secret, TlsIdentity};
 
 /// The PEM label of an encrypted PKCS #8 key.
 const ENCRYPTED_LABEL: &str = "ENCRYPTED PRIVATE KEY";

@@ -11,6 +11,7 @@ mod lazy_stream;
 mod local_client;
 mod pooled_reader;
 mod reload;
+mod server_config;
 mod ticket_keys;
 mod trust_anchors;
 
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use rustls::{CertificateError, HandshakeKind, OtherError};
+use sluice_session::TlsPeer;
 use sluice_telemetry::RejectReason;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -28,17 +30,16 @@ use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use sluice_session::TlsPeer;
-use files::load;
 use pooled_reader::PooledReader;
+use server_config::load;
 
 pub use certificate_info::CertificateInfo;
-pub(crate) use files::LoadedTls;
 pub use files::TlsConfigError;
 pub use lazy_stream::TlsServer;
 pub use local_client::connect_to_own_server;
 pub use reload::Certificates;
 pub(crate) use reload::{ReloadableTls, reload_periodically};
+pub(crate) use server_config::LoadedTls;
 
 /// An established TLS connection.
 #[derive(Debug)]

@@ -10,7 +10,8 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 
 use super::certificate_info::CertificateInfo;
-use super::files::{LoadedTls, TlsConfigError, load};
+use super::files::TlsConfigError;
+use super::server_config::{LoadedTls, load};
 use crate::TlsConfig;
 
 /// Changes when a file is modified or replaced.

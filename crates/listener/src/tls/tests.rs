@@ -19,8 +19,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsConnector;
 
-use super::super::{ClientAuth, Secret, TlsConfig, TlsIdentity, TlsVersion};
 use super::*;
+use crate::{ClientAuth, Secret, TlsConfig, TlsIdentity, TlsVersion};
 
 type Issuer = CertifiedIssuer<'static, KeyPair>;
 

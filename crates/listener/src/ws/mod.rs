@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use sluice_limits::{KB};
+use sluice_limits::KB;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use self::frame::{CloseCause, Decoder, code};

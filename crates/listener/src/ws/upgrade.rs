@@ -7,11 +7,11 @@ use std::net::{IpAddr, SocketAddr};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use sluice_limits::{KB};
+use sluice_limits::KB;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::super::WsConfig;
-use super::super::networks::Networks;
+use crate::WsConfig;
+use crate::networks::Networks;
 
 /// Bytes in the request line and headers of a WebSocket upgrade. A longer request gets status 431.
 const UPGRADE_HEAD_BYTES: usize = 8 * KB;

@@ -20,10 +20,9 @@ pub struct DeadLetters {
 }
 
 impl DeadLetters {
-pub(super) fn new(    sessions: Sessions,
-    store: Arc<Store>,
-    targets: Arc<Targets>,
-) -> Self { Self { sessions, store, targets } }
+    pub(super) fn new(sessions: Sessions, store: Arc<Store>, targets: Arc<Targets>) -> Self {
+        Self { sessions, store, targets }
+    }
 
     pub fn count(&self, id: &str) -> usize {
         self.store.dead_letter_count(id)
@@ -36,11 +35,7 @@ pub(super) fn new(    sessions: Sessions,
     /// Resends the dead letters with these numbers, or all of them if `numbers` is `None`.
     /// Deletes those that are delivered or skipped, and returns their count. Stores the new reason
     /// for those that are rejected again.
-    pub async fn send(
-        &self,
-        id: &str,
-        numbers: Option<&[u64]>,
-    ) -> Result<usize, IntegrationError> {
+    pub async fn send(&self, id: &str, numbers: Option<&[u64]>) -> Result<usize, IntegrationError> {
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
         let integration = &stored.integration;
         let settings = IntegrationSettings::read(&integration.r#type, &integration.configuration)

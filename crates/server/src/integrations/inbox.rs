@@ -4,12 +4,12 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use sluice_integrations::{Inbox, ReceivedMessage, StoreFuture, Target};
+use sluice_session::{IntegrationQueue, PublishError, ServerMessage, Sessions};
 use sluice_storage::Publisher;
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 
 use super::error::RESTART_DELAY;
 use super::status::SharedStatus;
-use sluice_session::{IntegrationQueue, PublishError, ServerMessage, Sessions};
 
 /// Publishes received messages under the client ID of the integration's session. A message is never
 /// routed to the integration that published it, so it is not sent back to the target.

@@ -30,8 +30,8 @@ pub struct Integrations {
     sessions: Sessions,
     store: Arc<Store>,
     targets: Arc<Targets>,
-supervisor: Arc<Supervisor>,
-dead_letters: DeadLetters,
+    supervisor: Arc<Supervisor>,
+    dead_letters: DeadLetters,
 }
 
 impl Integrations {
@@ -43,15 +43,21 @@ impl Integrations {
         tables: Arc<dyn TableStore>,
     ) -> Result<Arc<Self>, StorageError> {
         let store = Store::load(tables)?;
-let targets = Arc::new(Targets::new(restrictions));
-let supervisor = Arc::new(Supervisor::new(sessions.clone(), Arc::clone(&store), Arc::clone(&targets)));
-let dead_letters = DeadLetters::new(sessions.clone(), Arc::clone(&store), Arc::clone(&targets));
-Ok(Arc::new(Self { sessions, store, targets, supervisor, dead_letters }))
-}
+        let targets = Arc::new(Targets::new(restrictions));
+        let supervisor =
+            Arc::new(Supervisor::new(sessions.clone(), Arc::clone(&store), Arc::clone(&targets)));
+        let dead_letters =
+            DeadLetters::new(sessions.clone(), Arc::clone(&store), Arc::clone(&targets));
+        Ok(Arc::new(Self { sessions, store, targets, supervisor, dead_letters }))
+    }
 
-pub fn supervisor(&self) -> &Arc<Supervisor> { &self.supervisor }
+    pub fn supervisor(&self) -> &Arc<Supervisor> {
+        &self.supervisor
+    }
 
-pub fn dead_letters(&self) -> &DeadLetters { &self.dead_letters }
+    pub fn dead_letters(&self) -> &DeadLetters {
+        &self.dead_letters
+    }
 
     /// The types of targets that this build supports.
     pub fn types() -> &'static [&'static str] {
@@ -187,8 +193,8 @@ pub fn dead_letters(&self) -> &DeadLetters { &self.dead_letters }
     }
 
     fn validate(&self, draft: Draft) -> Result<ValidatedDraft, IntegrationError> {
-validate(draft, &self.store, self.targets.restrictions())
-}
+        validate(draft, &self.store, self.targets.restrictions())
+    }
 }
 
 async fn check_target(target: &dyn Target) -> Result<(), IntegrationError> {
@@ -205,9 +211,9 @@ fn no_response() -> IntegrationError {
 #[cfg(test)]
 pub(super) mod tests {
     use serde_json::json;
+    use sluice_session::tests::Node;
 
     use super::*;
-    use sluice_session::tests::Node;
     use crate::integrations::store::StoredIntegration;
 
     fn paused_draft(name: &str, url: &str) -> Draft {
@@ -223,7 +229,9 @@ pub(super) mod tests {
     }
 
     /// Saves a paused integration, and returns it.
-    pub(in crate::integrations) async fn paused_integration(node: &Node) -> (Arc<Integrations>, Arc<StoredIntegration>) {
+    pub(in crate::integrations) async fn paused_integration(
+        node: &Node,
+    ) -> (Arc<Integrations>, Arc<StoredIntegration>) {
         let tables = node.memory.stores().tables;
         let integrations = Integrations::load(node.sessions.clone(), Default::default(), tables);
         let integrations = integrations.expect("the table is empty");

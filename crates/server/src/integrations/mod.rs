@@ -22,25 +22,25 @@
 
 mod dead_letters;
 mod error;
-mod manage;
-mod supervisor;
-mod targets;
-mod validation;
 mod example;
 mod inbox;
+mod manage;
 mod settings;
 mod status;
 mod store;
+mod supervisor;
+mod targets;
 mod trend;
+mod validation;
 mod worker;
 
 pub use sluice_integrations::hide_private_settings;
 
-pub use self::example::Example;
-pub use self::status::{IntegrationState, ReceiveFailure, StatusView};
-pub use self::store::{DeadLetter, Integration};
 pub use self::dead_letters::DeadLetters;
 pub use self::error::IntegrationError;
+pub use self::example::Example;
 pub use self::manage::Integrations;
+pub use self::status::{IntegrationState, ReceiveFailure, StatusView};
+pub use self::store::{DeadLetter, Integration};
 pub use self::supervisor::Supervisor;
 pub use self::validation::Draft;

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::TopicFilter;
+use sluice_session::IntegrationQueue;
 use sluice_storage::{DurableQueues, IntegrationProgress, RetentionLimits};
 use sluice_telemetry::clock;
 
 use super::settings::IntegrationSettings;
 use super::trend::{BacklogTrend, Sample};
-use sluice_session::IntegrationQueue;
 
 /// A running integration *keeps up* if its lag is below `batch.maxWaitMs` plus this time, and its
 /// backlog is below [`NORMAL_LIMIT_PERCENT`] of the retention limits. Such a short backlog

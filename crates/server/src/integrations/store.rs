@@ -87,10 +87,10 @@ impl Integration {
     }
 
     pub(super) fn without_secrets(&self) -> Self {
-let mut shown = self.clone();
-hide_secrets(&mut shown.configuration);
-shown
-}
+        let mut shown = self.clone();
+        hide_secrets(&mut shown.configuration);
+        shown
+    }
 
     pub(super) fn row(&self) -> Result<Row, StorageError> {
         let text = serde_json::to_string(self).map_err(|error| {
@@ -200,7 +200,13 @@ impl Store {
     pub(super) fn load(tables: Arc<dyn TableStore>) -> Result<Arc<Self>, StorageError> {
         let state = Mutex::default();
         let adding = tokio::sync::Mutex::default();
-        let store = Arc::new(Self { tables, state, adding, change_lock: tokio::sync::Mutex::default(), changed: watch::Sender::default() });
+        let store = Arc::new(Self {
+            tables,
+            state,
+            adding,
+            change_lock: tokio::sync::Mutex::default(),
+            changed: watch::Sender::default(),
+        });
         let mut loaded = Ok(());
         store.tables.load(Table::Integrations, &mut |position, key, value| {
             if let Err(error) = store.apply_row(position, key, Some(value)) {
@@ -215,12 +221,14 @@ impl Store {
     }
 
     /// Serializes the changes that this node makes to integrations.
-pub(super) fn change_lock(&self) -> &tokio::sync::Mutex<()> { &self.change_lock }
+    pub(super) fn change_lock(&self) -> &tokio::sync::Mutex<()> {
+        &self.change_lock
+    }
 
-pub(super) fn is_current(&self, stored: &StoredIntegration) -> bool {
-let latest = self.get(&stored.integration.id);
-latest.is_some_and(|latest| latest.revision == stored.revision)
-}
+    pub(super) fn is_current(&self, stored: &StoredIntegration) -> bool {
+        let latest = self.get(&stored.integration.id);
+        latest.is_some_and(|latest| latest.revision == stored.revision)
+    }
 
     fn apply_row(
         &self,

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::Value;
+use sluice_session::{IntegrationQueue, Sessions};
 use sluice_storage::{IntegrationProgress, Position};
 use sluice_telemetry::metrics::{IntegrationMetrics, observe_integrations};
 use sluice_telemetry::{clock, task};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use sluice_session::{IntegrationQueue, Sessions};
 
 use super::error::{IntegrationError, RESTART_DELAY};
 use super::inbox::SessionInbox;
@@ -104,10 +104,9 @@ impl RunningIntegration {
 }
 
 impl Supervisor {
-pub(super) fn new(    sessions: Sessions,
-    store: Arc<Store>,
-    targets: Arc<Targets>,
-) -> Self { Self { sessions, store, targets, statuses: Mutex::default() } }
+    pub(super) fn new(sessions: Sessions, store: Arc<Store>, targets: Arc<Targets>) -> Self {
+        Self { sessions, store, targets, statuses: Mutex::default() }
+    }
 
     /// Runs the integrations of this node until `stop` is cancelled.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
@@ -391,11 +390,11 @@ async fn restart_on_failure<F: Future<Output = Result<(), IntegrationError>>>(
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use sluice_session::tests::Node;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
-    use sluice_session::tests::Node;
     use crate::integrations::manage::tests::paused_integration;
 
     /// INT-2: the first worker hangs in a request while the integration is changed twice.
@@ -427,7 +426,7 @@ mod tests {
     async fn a_node_that_regains_an_integration_waits_for_its_previous_worker() {
         let node = Node::new(1 << 20);
         let (integrations, stored) = paused_integration(&node).await;
-let supervisor = integrations.supervisor();
+        let supervisor = integrations.supervisor();
         let id = &stored.integration.id;
         let (alive, mut old_worker) = oneshot::channel::<()>();
         let old = RunningIntegration::start(
@@ -454,7 +453,7 @@ let supervisor = integrations.supervisor();
     async fn a_shutdown_waits_for_an_integration_that_is_already_stopping() {
         let node = Node::new(1 << 20);
         let (integrations, stored) = paused_integration(&node).await;
-let supervisor = integrations.supervisor();
+        let supervisor = integrations.supervisor();
         // The integration hangs while it waits for this lock.
         let _guard = supervisor.store.change_lock().lock().await;
         let stop = CancellationToken::new();

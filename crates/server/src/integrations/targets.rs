@@ -25,14 +25,21 @@ struct OpenTarget {
 }
 
 impl Targets {
-pub(super) fn new(restrictions: TargetRestrictions) -> Self { Self { restrictions, by_id: Mutex::default() } }
+    pub(super) fn new(restrictions: TargetRestrictions) -> Self {
+        Self { restrictions, by_id: Mutex::default() }
+    }
 
-pub(super) fn restrictions(&self) -> &TargetRestrictions { &self.restrictions }
+    pub(super) fn restrictions(&self) -> &TargetRestrictions {
+        &self.restrictions
+    }
 
     /// Returns the target if it is already open with the same settings, and opens it otherwise. Two
     /// instances of a target would conflict: for example, only one can write to a folder, or
     /// connect with the client ID of an MQTT bridge.
-    pub(super) fn open(&self, integration: &Integration) -> Result<Arc<dyn Target>, IntegrationError> {
+    pub(super) fn open(
+        &self,
+        integration: &Integration,
+    ) -> Result<Arc<dyn Target>, IntegrationError> {
         let Integration { id, r#type, configuration, .. } = integration;
         let mut targets = self.by_id.lock();
         let is_same =

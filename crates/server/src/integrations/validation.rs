@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use serde_json::Value;
-use sluice_integrations::{ExclusiveResource, FieldError, Target, TargetRestrictions, keep_secrets};
+use sluice_integrations::{
+    ExclusiveResource, FieldError, Target, TargetRestrictions, keep_secrets,
+};
 use sluice_telemetry::clock;
 
 use super::error::IntegrationError;
@@ -34,76 +36,78 @@ pub(super) struct ValidatedDraft {
     pub(super) is_new: bool,
 }
 
-    /// Validates the draft and creates its target, without connecting to it.
-    pub(super) fn validate(draft: Draft, store: &Store, restrictions: &TargetRestrictions) -> Result<ValidatedDraft, IntegrationError> {
-        let existing =
-            draft.id.as_deref().map(|id| store.get(id).ok_or(IntegrationError::NotFound));
-        let existing = existing.transpose()?;
-        let mut errors = Vec::new();
-        let name = draft.name.trim();
-        let is_taken = |other: &Arc<StoredIntegration>| {
-            other.integration.name == name && Some(&other.integration.id) != draft.id.as_ref()
-        };
-        let reason = match name.chars().count() {
-            1..=MAX_NAME_CHARS if store.all().iter().any(is_taken) => {
-                Some("another integration has this name".to_owned())
-            }
-            1..=MAX_NAME_CHARS => None,
-            _ => Some(format!("expected 1 to {MAX_NAME_CHARS} characters")),
-        };
-        errors.extend(reason.map(|reason| FieldError { field: "name".into(), reason }));
-        if existing.is_none() && store.all().len() >= MAX_INTEGRATIONS {
-            let reason = format!("there are already {MAX_INTEGRATIONS} integrations");
-            errors.push(FieldError { field: "id".into(), reason });
+/// Validates the draft and creates its target, without connecting to it.
+pub(super) fn validate(
+    draft: Draft,
+    store: &Store,
+    restrictions: &TargetRestrictions,
+) -> Result<ValidatedDraft, IntegrationError> {
+    let existing = draft.id.as_deref().map(|id| store.get(id).ok_or(IntegrationError::NotFound));
+    let existing = existing.transpose()?;
+    let mut errors = Vec::new();
+    let name = draft.name.trim();
+    let is_taken = |other: &Arc<StoredIntegration>| {
+        other.integration.name == name && Some(&other.integration.id) != draft.id.as_ref()
+    };
+    let reason = match name.chars().count() {
+        1..=MAX_NAME_CHARS if store.all().iter().any(is_taken) => {
+            Some("another integration has this name".to_owned())
         }
-        errors.extend(conflict(&draft, store));
-        let mut configuration = draft.configuration;
-        if let Some(existing) = &existing
-            && existing.integration.r#type == draft.r#type
-        {
-            keep_secrets(&mut configuration, &existing.integration.configuration)
-                .map_err(IntegrationError::Invalid)?;
-        }
-        let settings = IntegrationSettings::read(&draft.r#type, &configuration)
-            .map_err(|new_errors| errors.extend(new_errors))
-            .ok();
-        errors.extend(IntegrationSettings::unknown_keys(&configuration));
-        let target = sluice_integrations::open(&draft.r#type, &configuration, restrictions);
-        let target = target.map_err(|new_errors| errors.extend(new_errors)).ok();
-        let (Some(settings), Some(target), true) = (settings, target, errors.is_empty()) else {
-            return Err(IntegrationError::Invalid(errors));
-        };
-        let previous = existing.as_ref().map(|existing| &existing.integration);
-        let mut integration = Integration {
-            id: previous.map_or_else(new_id, |previous| previous.id.clone()),
-            created_time: previous.map_or_else(clock::wall_ms, |previous| previous.created_time),
-            name: name.to_owned(),
-            r#type: draft.r#type,
-            enabled: previous.is_none_or(|previous| previous.enabled),
-            disconnected_time: previous.map_or(0, |previous| previous.disconnected_time),
-            removed_receive_filters: previous
-                .map_or_else(Vec::new, |previous| previous.removed_filters_after(&configuration)),
-            configuration,
-            additional_info: draft.additional_info,
-            rewind_to_ms: previous.and_then(|previous| previous.rewind_to_ms),
-        };
-        integration.set_enabled(draft.enabled);
-        Ok(ValidatedDraft { integration, settings, target, is_new: existing.is_none() })
+        1..=MAX_NAME_CHARS => None,
+        _ => Some(format!("expected 1 to {MAX_NAME_CHARS} characters")),
+    };
+    errors.extend(reason.map(|reason| FieldError { field: "name".into(), reason }));
+    if existing.is_none() && store.all().len() >= MAX_INTEGRATIONS {
+        let reason = format!("there are already {MAX_INTEGRATIONS} integrations");
+        errors.push(FieldError { field: "id".into(), reason });
     }
+    errors.extend(conflict(&draft, store));
+    let mut configuration = draft.configuration;
+    if let Some(existing) = &existing
+        && existing.integration.r#type == draft.r#type
+    {
+        keep_secrets(&mut configuration, &existing.integration.configuration)
+            .map_err(IntegrationError::Invalid)?;
+    }
+    let settings = IntegrationSettings::read(&draft.r#type, &configuration)
+        .map_err(|new_errors| errors.extend(new_errors))
+        .ok();
+    errors.extend(IntegrationSettings::unknown_keys(&configuration));
+    let target = sluice_integrations::open(&draft.r#type, &configuration, restrictions);
+    let target = target.map_err(|new_errors| errors.extend(new_errors)).ok();
+    let (Some(settings), Some(target), true) = (settings, target, errors.is_empty()) else {
+        return Err(IntegrationError::Invalid(errors));
+    };
+    let previous = existing.as_ref().map(|existing| &existing.integration);
+    let mut integration = Integration {
+        id: previous.map_or_else(new_id, |previous| previous.id.clone()),
+        created_time: previous.map_or_else(clock::wall_ms, |previous| previous.created_time),
+        name: name.to_owned(),
+        r#type: draft.r#type,
+        enabled: previous.is_none_or(|previous| previous.enabled),
+        disconnected_time: previous.map_or(0, |previous| previous.disconnected_time),
+        removed_receive_filters: previous
+            .map_or_else(Vec::new, |previous| previous.removed_filters_after(&configuration)),
+        configuration,
+        additional_info: draft.additional_info,
+        rewind_to_ms: previous.and_then(|previous| previous.rewind_to_ms),
+    };
+    integration.set_enabled(draft.enabled);
+    Ok(ValidatedDraft { integration, settings, target, is_new: existing.is_none() })
+}
 
-    /// Returns an error if another integration already uses the draft's folder or MQTT client ID.
-    fn conflict(draft: &Draft, store: &Store) -> Option<FieldError> {
-        let needed = ExclusiveResource::of(&draft.r#type, &draft.configuration);
-        let all = store.all().into_iter().map(|stored| stored.integration.without_secrets());
-let mut others =
-            all.filter(|other| Some(&other.id) != draft.id.as_ref());
-        others.find_map(|other| {
-            let used = ExclusiveResource::of(&other.r#type, &other.configuration);
-            let resource = needed.iter().find(|resource| used.contains(resource))?;
-            let reason = format!("already used by the integration {}", other.name);
-            Some(FieldError { field: resource.field.into(), reason })
-        })
-    }
+/// Returns an error if another integration already uses the draft's folder or MQTT client ID.
+fn conflict(draft: &Draft, store: &Store) -> Option<FieldError> {
+    let needed = ExclusiveResource::of(&draft.r#type, &draft.configuration);
+    let all = store.all().into_iter().map(|stored| stored.integration.without_secrets());
+    let mut others = all.filter(|other| Some(&other.id) != draft.id.as_ref());
+    others.find_map(|other| {
+        let used = ExclusiveResource::of(&other.r#type, &other.configuration);
+        let resource = needed.iter().find(|resource| used.contains(resource))?;
+        let reason = format!("already used by the integration {}", other.name);
+        Some(FieldError { field: resource.field.into(), reason })
+    })
+}
 
 /// Returns a random UUID (version 4). `RandomState` gets its keys from the operating system.
 fn new_id() -> String {

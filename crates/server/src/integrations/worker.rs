@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sluice_integrations::{Message, MessageId, Outcome, Target, TemporaryError};
+use sluice_session::IntegrationQueue;
 use sluice_storage::{DurableQueues, MessageRef, Page, QueuedMessage, StorageError};
 use sluice_telemetry::clock;
 use tokio::task::{JoinError, JoinSet};
@@ -27,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 use super::settings::IntegrationSettings;
 use super::status::{IntegrationState, SharedStatus};
 use super::store::{DeadLetter, Store};
-use sluice_session::IntegrationQueue;
 
 /// Limits how far the worker reads ahead of the integration's position: this many full batches,
 /// multiplied by the number of send queues. A single send queue may use the whole limit.

@@ -3,14 +3,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sluice_events::system_topics::{SystemMessage, SystemTopics};
 use sluice_routing::Subscriptions;
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
-use super::SystemMessage;
-use crate::monitoring::{Measure, Monitoring, NodeTotals};
+use super::nodes::Monitoring;
+use super::report::NodeTotals;
+use super::series::Measure;
 
-pub(super) struct BrokerState {
+/// Publishes the state of the broker every `interval`, until the task is aborted.
+pub async fn publish_state(
+    monitoring: Arc<Monitoring>,
+    topics: Arc<SystemTopics>,
+    subscriptions: Arc<Subscriptions>,
+    total_sessions: impl Fn() -> u64,
+    interval: Duration,
+) {
+    let mut state = BrokerState::new(monitoring, subscriptions);
+    loop {
+        topics.publish_state(&state.messages(total_sessions()));
+        tokio::time::sleep(interval).await;
+    }
+}
+
+struct BrokerState {
     monitoring: Arc<Monitoring>,
     subscriptions: Arc<Subscriptions>,
     started: Instant,
@@ -18,12 +35,12 @@ pub(super) struct BrokerState {
 }
 
 impl BrokerState {
-    pub(super) fn new(monitoring: Arc<Monitoring>, subscriptions: Arc<Subscriptions>) -> Self {
+    fn new(monitoring: Arc<Monitoring>, subscriptions: Arc<Subscriptions>) -> Self {
         Self { monitoring, subscriptions, started: Instant::now(), peak_connected: 0 }
     }
 
     /// Returns a message for each topic.
-    pub(super) fn messages(&mut self, sessions: u64) -> Vec<SystemMessage> {
+    fn messages(&mut self, sessions: u64) -> Vec<SystemMessage> {
         let version = format!("sluice version {}", env!("CARGO_PKG_VERSION"));
         let uptime = format!("{} seconds", self.started.elapsed().as_secs());
         let mut values = vec![("version".to_owned(), version), ("uptime".to_owned(), uptime)];

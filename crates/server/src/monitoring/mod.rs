@@ -4,155 +4,22 @@
 //! the cluster, and adds the cluster-wide totals to its time series. Any node can therefore show
 //! the whole cluster. In the same cycle, each node checks whether an administrator wants it to
 //! drain, that is, to disconnect its clients gradually.
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | monitoring | 1 | every 5 s, exchanges reports with other nodes and adds a sample to each time series |
+//! | system topics | 1 if enabled | periodically publishes broker statistics under `$SYS` |
+//! | shared drop statistics | 1 in a cluster | shares the statistics of dropped messages with other nodes |
 
+mod broker_state;
+pub mod drop_stats;
+mod nodes;
 mod report;
 mod series;
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
-
-use parking_lot::{Mutex, RwLock};
-use serde_json::Value;
-use sluice_storage::{NodeReports, StorageError};
-use sluice_telemetry::clock;
-use tokio::sync::watch;
-
-pub use report::{Load, NodeReport, NodeTotals, Problem};
+pub use broker_state::publish_state;
+pub use nodes::Monitoring;
+pub use report::{Load, NodeReport, Problem};
 pub use series::{Measure, TimeSeries};
-
-use report::Reporter;
-use series::Recorder;
-
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// A node that has not reported for this long is considered down.
-const DOWN_AFTER_MS: u64 = 20_000;
-/// The report of a node that has not reported for this long is deleted.
-const REMOVE_AFTER_MS: u64 = 24 * 3600 * 1000;
-
-/// The reports of all nodes, and time series of the whole cluster.
-pub struct Monitoring {
-    node: Arc<str>,
-    /// Whether an administrator has taken this node out of service.
-    draining: watch::Sender<bool>,
-    /// Where the nodes of a cluster exchange their reports. `None` on a single node.
-    store: Option<Arc<dyn NodeReports>>,
-    reports: RwLock<Vec<NodeReport>>,
-    recorder: Mutex<Recorder>,
-}
-
-impl Monitoring {
-    pub fn new(
-        node: Arc<str>,
-        draining: watch::Sender<bool>,
-        store: Option<Arc<dyn NodeReports>>,
-    ) -> Self {
-        Self { node, draining, store, reports: RwLock::default(), recorder: Mutex::default() }
-    }
-
-    /// The ID of this node.
-    pub fn node_id(&self) -> &str {
-        &self.node
-    }
-
-    /// Returns the newest report of every node, this one first.
-    pub fn reports(&self) -> Vec<NodeReport> {
-        let now_ms = clock::wall_ms();
-        let mut reports = self.reports.read().clone();
-        for report in &mut reports {
-            if report.updated_at + DOWN_AFTER_MS < now_ms {
-                report.set_down();
-            }
-        }
-        reports.sort_by_key(|report| (report.node_id != *self.node, report.node_id.clone()));
-        reports
-    }
-
-    /// Returns the measurements of the last `period`.
-    pub fn series(&self, period: Duration) -> TimeSeries {
-        self.recorder.lock().series(period, clock::wall_ms())
-    }
-
-    /// Makes a node drain, or accept clients again. In a cluster, this takes effect at the node's
-    /// next report.
-    pub async fn set_draining(
-        &self,
-        node: &NodeReport,
-        draining: bool,
-    ) -> Result<(), StorageError> {
-        let Some(store) = &self.store else {
-            self.draining.send_replace(draining);
-            return Ok(());
-        };
-        store.set_drain_request(&node.node_id, draining.then_some(node.started_at)).await
-    }
-
-    /// Returns the ID and start time of each node that an administrator has asked to drain. Always
-    /// empty on a single node.
-    pub async fn drain_requests(&self) -> Result<Vec<(String, u64)>, StorageError> {
-        match &self.store {
-            Some(store) => store.drain_requests().await,
-            None => Ok(Vec::new()),
-        }
-    }
-
-    /// Updates the reports and the time series until the task is aborted. `problems` checks the
-    /// health of this node, and `integrations` returns the state of its integrations.
-    pub async fn run(
-        self: Arc<Self>,
-        problems: impl Fn() -> Vec<Problem> + Send + Sync + 'static,
-        integrations: impl Fn() -> BTreeMap<String, Value> + Send + Sync + 'static,
-    ) {
-        let problems = Arc::new(problems);
-        let mut reporter = Reporter::new(Arc::clone(&self.node));
-        loop {
-            let check = Arc::clone(&problems);
-            // The health check may block.
-            let found = tokio::task::spawn_blocking(move || check()).await.unwrap_or_default();
-            // If the store is not available, the node keeps its current drain state.
-            if let Some(store) = &self.store
-                && let Ok(requests) = store.drain_requests().await
-            {
-                // A request contains the start time, so that it does not outlast a restart.
-                let this_run = (self.node.to_string(), reporter.started_at);
-                let is_requested = requests.contains(&this_run);
-                self.draining.send_if_modified(|state| {
-                    std::mem::replace(state, is_requested) != is_requested
-                });
-            }
-            let mut own_report = reporter.report(found, *self.draining.borrow());
-            own_report.integrations = integrations();
-            let others = match &self.store {
-                Some(store) => self.exchange(&**store, &own_report).await,
-                None => Vec::new(),
-            };
-            let now_ms = clock::wall_ms();
-            let load = others
-                .iter()
-                .filter(|report| report.updated_at + DOWN_AFTER_MS >= now_ms)
-                .fold(own_report.load, |sum, report| sum.plus(&report.load));
-            self.recorder.lock().add(now_ms, &load);
-            *self.reports.write() = std::iter::once(own_report).chain(others).collect();
-            tokio::time::sleep(REPORT_INTERVAL).await;
-        }
-    }
-
-    /// Stores the report of this node, and returns those of the other nodes. If the store is not
-    /// available, returns their previous reports.
-    async fn exchange(&self, store: &dyn NodeReports, own_report: &NodeReport) -> Vec<NodeReport> {
-        let text = serde_json::to_string(own_report).unwrap_or_default();
-        let is_other = |report: &NodeReport| report.node_id != *self.node;
-        let Ok(texts) = store.exchange(text).await else {
-            return self.reports.read().iter().filter(|report| is_other(report)).cloned().collect();
-        };
-        let now_ms = clock::wall_ms();
-        let reports = texts.iter().filter_map(|text| serde_json::from_str(text).ok());
-        let mut others: Vec<NodeReport> = reports.filter(is_other).collect();
-        for stale in others.extract_if(.., |other| other.updated_at + REMOVE_AFTER_MS < now_ms) {
-            if let Err(error) = store.remove(&stale.node_id).await {
-                tracing::debug!(%error, node = stale.node_id, "cannot remove a stale node report");
-            }
-        }
-        others
-    }
-}

@@ -102,20 +102,20 @@ impl NodeReport {
 
 /// This node's counters since startup.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct NodeTotals {
-    pub connects: u64,
-    pub messages_in: u64,
-    pub messages_out: u64,
-    pub dropped: u64,
-    pub bytes_in: u64,
-    pub bytes_out: u64,
-    pub cpu_seconds: f64,
-    pub log_syncs: u64,
-    pub log_sync_seconds: f64,
+pub(super) struct NodeTotals {
+    pub(super) connects: u64,
+    pub(super) messages_in: u64,
+    pub(super) messages_out: u64,
+    pub(super) dropped: u64,
+    pub(super) bytes_in: u64,
+    pub(super) bytes_out: u64,
+    pub(super) cpu_seconds: f64,
+    pub(super) log_syncs: u64,
+    pub(super) log_sync_seconds: f64,
 }
 
 impl NodeTotals {
-    pub fn now() -> Self {
+    pub(super) fn now() -> Self {
         let directions = [Direction::Inbound, Direction::Outbound];
         let dropped = DropReason::ALL
             .into_iter()
