@@ -10,7 +10,7 @@ use sluice_limits::{DEFAULT_WRITE_BUFFER_LOW_BYTES, KB};
 use sluice_session::{IncomingConnection, PeerInfo, Sessions};
 use sluice_telemetry::{ListenerKind, RejectReason, Throttle, metrics, task};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::AsyncRead;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};

@@ -85,7 +85,7 @@ impl Engine for Embedded {
     ) -> LocalBoxFuture<'_, Result<(), BoxError>> {
         Box::pin(async move {
             on_step("writing to disk");
-            tokio::task::spawn_blocking(move || Embedded::stop(*self)).await??;
+            tokio::task::spawn_blocking(move || Embedded::stop(&self)).await??;
             Ok(())
         })
     }

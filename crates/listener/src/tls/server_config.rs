@@ -13,7 +13,7 @@ use rustls::{
 };
 use webpki::{BorrowedCertRevocationList, CertRevocationList};
 
-use super::files::{TlsConfigError, read_certificates, read_text, setting};
+use super::files::{TlsConfigError, read_certificates, setting};
 use super::identity::{self, CertificateResolver};
 use super::ticket_keys::TicketKeys;
 use super::trust_anchors::TrustAnchors;

@@ -9,7 +9,7 @@ use serde_json::Value;
 use sluice_session::{IntegrationQueue, Sessions};
 use sluice_storage::{IntegrationProgress, Position};
 use sluice_telemetry::metrics::{IntegrationMetrics, observe_integrations};
-use sluice_telemetry::{clock, task};
+use sluice_telemetry::task;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
