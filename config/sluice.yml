@@ -321,9 +321,7 @@ listener:
   # [KB, 0 to 1048576, default 0] Kernel send buffer for each MQTT connection (`SO_SNDBUF`).
   # Data in this buffer does not count towards the high-water mark. 0 lets the system decide.
   so_send_buffer: "${NETTY_SO_SEND_BUFFER:0}"
-  # [true or false, default true] Under steady load, a single node uses io_uring to serve many TCP
-  # connections with one system call. If the system does not allow io_uring, Sluice uses ordinary
-  # system calls. Set this to false if a seccomp filter kills processes that try io_uring.
+  # [true or false, default true] Ignored; exists so that older configurations stay valid.
   io_uring: "${LISTENER_IO_URING:true}"
   # [messages, 1 to 1000000, default 1000] Maximum number of messages per connection that have been
   # received but not yet stored. At this limit, Sluice pauses reading from the connection. No

@@ -26,6 +26,8 @@ pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> ListenerCon
     let max_unsent_bytes = memory_bytes
         .filter(|bytes| *bytes < 1 << 30 && so_send_buffer_bytes.is_none())
         .map(|bytes| (bytes / 1024) as u32);
+    // Existing configurations contain this setting. Sluice validates its value, but does not use it.
+    r.flag("listener.io_uring");
     ListenerConfig {
         tcp,
         ssl,
@@ -34,7 +36,6 @@ pub(super) fn read(r: &mut Reader<'_>, memory_bytes: Option<u64>) -> ListenerCon
         so_receive_buffer_bytes: buffer_bytes("listener.so_receive_buffer"),
         so_send_buffer_bytes,
         max_unsent_bytes,
-        io_uring: r.flag("listener.io_uring"),
         unix: unix(r, default_proxy),
         max_connections: r.limit("listener.max_connections", "connections", CONNECTIONS_MAX),
         max_connections_per_address: r.limit(

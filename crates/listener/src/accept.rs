@@ -89,7 +89,7 @@ impl Listeners {
             let socket = ListeningSocket::tcp(config, tcp.bind)
                 .map_err(|error| bind_error(error.to_string()))?;
             let is_plain_tcp = tls.is_none() && tcp.ws.is_none();
-            let hibernation = is_plain_tcp.then(|| Hibernation::start(config.io_uring)).transpose();
+            let hibernation = is_plain_tcp.then(Hibernation::start).transpose();
             let context = ListenerContext {
                 hibernation: hibernation.map_err(|error| bind_error(error.to_string()))?,
                 max_packet_bytes: tcp.max_packet_bytes,

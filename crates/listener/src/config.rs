@@ -22,8 +22,6 @@ pub struct ListenerConfig {
     pub so_send_buffer_bytes: Option<usize>,
     /// TCP_NOTSENT_LOWAT: limits the data in a socket's send buffer that is not on its way yet.
     pub max_unsent_bytes: Option<u32>,
-    /// Whether the log thread uses io_uring, if available, for socket I/O (see `hibernation`).
-    pub io_uring: bool,
     /// Maximum number of connections to all listeners. Further clients wait in the listen backlog.
     /// `None` means no limit. At startup, the broker caps this value to fit the open file limit.
     pub max_connections: Option<usize>,
@@ -148,7 +146,6 @@ mod tests {
                 so_receive_buffer_bytes: None,
                 so_send_buffer_bytes: None,
                 max_unsent_bytes: None,
-                io_uring: true,
                 max_connections: None,
                 max_connections_per_address: None,
                 connection_rate: ConnectionRateConfig::default(),

@@ -19,8 +19,6 @@ use mio::event::Event;
 use mio::unix::SourceFd;
 use mio::{Events, Token};
 use parking_lot::Mutex;
-use sluice_delivery::AckBatch;
-use sluice_limits::SOCKETS_PER_SYSTEM_CALL;
 use sluice_session::AcceptedClient;
 use sluice_storage::AppendSource;
 use sluice_telemetry::{metrics, task};
@@ -30,7 +28,6 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::batch_io::BatchIo;
 use crate::limits::{AddressPermit, ConnectionPermit};
 use crate::tcp_socket::{Scheduler, TcpHalf};
 
@@ -62,8 +59,6 @@ pub(crate) struct Hibernation {
     /// event for a connection that the log thread has taken out of `connections`, and lose it.
     poller: Mutex<HibernationPoller>,
     log_is_polling: AtomicBool,
-    /// Used only by the log thread.
-    batch_io: Mutex<BatchIo>,
     /// Notified when the log starts or stops polling.
     polling_changed: Notify,
     /// Needed to spawn session and writer tasks from threads outside the runtime.
@@ -75,8 +70,8 @@ struct HibernationPoller {
     events: Events,
     /// When the sockets were last polled.
     polled_at: Instant,
-    /// Space for one batch of reads. Allocated at the first poll by the log.
-    read_buffers: Vec<u8>,
+    /// Used only by the log thread.
+    read_buffer: [u8; POLLED_READ_BYTES],
 }
 
 impl HibernationPoller {
@@ -93,7 +88,7 @@ impl HibernationPoller {
 impl Hibernation {
     /// Starts the task that watches the sockets. It runs as long as the runtime, because
     /// connections outlive their listener during a shutdown.
-    pub(crate) fn start(use_io_uring: bool) -> io::Result<Arc<Self>> {
+    pub(crate) fn start() -> io::Result<Arc<Self>> {
         let poll = mio::Poll::new()?;
         let events = Events::with_capacity(EVENTS_PER_POLL);
         let hibernation = Arc::new(Self {
@@ -103,10 +98,9 @@ impl Hibernation {
                 poll,
                 events,
                 polled_at: Instant::now(),
-                read_buffers: Vec::new(),
+                read_buffer: [0; POLLED_READ_BYTES],
             }),
             log_is_polling: AtomicBool::new(false),
-            batch_io: Mutex::new(BatchIo::new(use_io_uring)),
             polling_changed: Notify::new(),
             runtime: Handle::current(),
         });
@@ -176,34 +170,24 @@ impl Hibernation {
         Some(connection)
     }
 
-    /// Reads once from each connection, and handles the packets on this thread, as far as possible.
-    /// After `deadline`, session tasks handle them.
-    #[expect(clippy::vec_box, reason = "connections move between lists together with their boxes")]
+    /// Reads once from the connection, and handles the packets on this thread, as far as possible.
     fn read_and_serve(
         self: &Arc<Self>,
-        connections: Vec<Box<TcpConnection>>,
-        buffers: &mut [u8],
-        deadline: Instant,
+        mut connection: Box<TcpConnection>,
+        buffer: &mut [u8; POLLED_READ_BYTES],
     ) {
-        let sockets = connections.iter().map(|connection| connection.client.read.as_fd());
-        let mut reads: Vec<_> = sockets.zip(buffers.chunks_mut(POLLED_READ_BYTES)).collect();
-        let results = self.batch_io.lock().recv_each(&mut reads);
-        metrics::POLLED_READS.add(results.len() as u64);
-        let results = results.into_iter().zip(buffers.chunks(POLLED_READ_BYTES));
-        for (mut connection, (result, buffer)) in connections.into_iter().zip(results) {
-            task::catch_sync_panic("session", || {
-                let is_drained = !matches!(result, Ok(POLLED_READ_BYTES));
-                let client = &mut connection.client;
-                client.add_received(result.map(|bytes| &buffer[..bytes]));
-                if !is_drained {
-                    client.prevent_polling();
-                }
-                if is_drained && Instant::now() <= deadline && client.serve_without_task() {
-                    self.continue_hibernation(connection);
-                } else {
-                    self.end_hibernation(connection);
-                }
-            });
+        let client = &mut connection.client;
+        let result = client.read.try_read(buffer);
+        metrics::POLLED_READS.inc();
+        let is_drained = !matches!(result, Ok(POLLED_READ_BYTES));
+        client.add_received(result.map(|bytes| &buffer[..bytes]));
+        if !is_drained {
+            client.prevent_polling();
+        }
+        if is_drained && client.serve_without_task() {
+            self.continue_hibernation(connection);
+        } else {
+            self.end_hibernation(connection);
         }
     }
 
@@ -297,23 +281,15 @@ impl AppendSource for Hibernation {
             self.polling_stopped();
         }
         let deadline = poller.polled_at + POLL_BUDGET;
-        let HibernationPoller { events, read_buffers, .. } = &mut *poller;
-        read_buffers.resize(SOCKETS_PER_SYSTEM_CALL * POLLED_READ_BYTES, 0);
-        let mut events = events.iter().peekable();
-        while events.peek().is_some() && Instant::now() <= deadline {
-            let mut connections = Vec::with_capacity(SOCKETS_PER_SYSTEM_CALL);
-            let batch = events.by_ref().take(SOCKETS_PER_SYSTEM_CALL);
-            connections.extend(batch.filter_map(|event| self.take_for_polling(event)));
-            self.read_and_serve(connections, read_buffers, deadline);
+        let HibernationPoller { events, read_buffer, .. } = &mut *poller;
+        for event in events.iter() {
+            if Instant::now() > deadline {
+                self.resume(event.token().0 as RawFd);
+            } else if let Some(connection) = self.take_for_polling(event) {
+                task::catch_sync_panic("session", || self.read_and_serve(connection, read_buffer));
+            }
         }
-        events.for_each(|event| self.resume(event.token().0 as RawFd));
         Instant::now() <= deadline
-    }
-
-    fn batch_acks(&self, store: &mut dyn FnMut()) {
-        let acks = AckBatch::begin();
-        store();
-        acks.write(|writes| self.batch_io.lock().send_each(writes));
     }
 
     fn polling_stopped(&self) {

@@ -16,7 +16,6 @@
 //! * `transport` is the byte stream of a connection, and `drain` discards its unread data
 //! * `proxy`, `tls` and `ws` implement the PROXY protocol, TLS and WebSocket
 //! * `bind` opens the listening sockets
-//! * `batch_io` reads or writes many sockets with one system call
 //! * `tcp_socket` and `hibernation` serve plain TCP connections, which need no task while idle
 //! * `pending` performs the handshakes of a new connection, and hands it to its session
 //! * `accept` binds the listeners and accepts connections
@@ -31,7 +30,6 @@
 //! | certificate reload | 1 if TLS is used | loads changed certificates |
 
 mod accept;
-mod batch_io;
 mod bind;
 mod config;
 mod drain;

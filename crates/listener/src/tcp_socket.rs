@@ -107,6 +107,11 @@ impl<S: Scheduler> TcpHalf<S> {
         }
     }
 
+    /// Reads without waiting, and without registering the socket.
+    pub(crate) fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        (&self.socket.stream).read(buffer)
+    }
+
     /// A waker that resumes the connection if it is hibernating. It keeps the socket open.
     pub(crate) fn resume_waker(&self) -> Waker {
         Waker::from(Arc::clone(&self.socket))
