@@ -1,4 +1,10 @@
 //! Connections to external services: name resolution, TLS, and HTTP requests.
+//!
+//! # Tasks
+//!
+//! | task | how many | what it does |
+//! |---|---|---|
+//! | HTTP client connection | 1 per outgoing HTTP connection, and 1 more while a response body arrives | sends requests and receives responses; returns the connection to the pool |
 
 mod connect;
 mod http;

@@ -1,23 +1,26 @@
 //! A client for one external HTTP service.
 //!
 //! Each request has a timeout and a maximum response size. Connections are reused. The client does
-//! not follow redirects or store cookies, and its errors never contain a URL or a body.
+//! not follow redirects, use proxies or store cookies, and its errors never contain a URL or a
+//! body.
 
+mod connector;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::Bytes;
-use hyper::client::conn::http1::{self, SendRequest};
+use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue};
-use hyper::{Method, Request, Uri};
-use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
-use sluice_telemetry::task;
+use hyper::{Method, Request, Response, Uri};
+use hyper_util::client::legacy::{self, Client};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout;
 
+use self::connector::{Connector, ConnectorError, NamedTasks, RequestId};
 use crate::{ConnectError, Endpoint, InvalidSetting, OutboundTlsConfig};
-
-type RequestSender = SendRequest<Full<Bytes>>;
 
 /// How to reach the service.
 #[derive(Default)]
@@ -41,13 +44,13 @@ pub struct HttpClientConfig {
 }
 
 pub struct HttpClient {
-    endpoint: Endpoint,
+    pooled: Client<Connector, Full<Bytes>>,
+    /// Opens a connection for each request.
+    unpooled: Client<Connector, Full<Bytes>>,
     headers: HeaderMap,
     timeout: Duration,
     max_response_bytes: usize,
     skips_long_bodies: bool,
-    idle: Mutex<Vec<RequestSender>>,
-    max_idle: usize,
 }
 
 /// The response of the service.
@@ -62,10 +65,10 @@ pub struct HttpResponse {
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     #[error(transparent)]
-    Connect(#[from] ConnectError),
+    Connect(Arc<ConnectError>),
     /// The connection failed before a response arrived.
     #[error("connection failed: {}", root_cause(.0))]
-    NoResponse(hyper::Error),
+    NoResponse(legacy::Error),
     #[error("invalid response: {0}")]
     InvalidResponse(Box<dyn std::error::Error + Send + Sync>),
     #[error("the URL has an invalid path")]
@@ -87,15 +90,18 @@ impl HttpClient {
             parse_url(&config.url).map_err(|text| InvalidSetting::Url(text.into()))?;
         endpoint.only_public_addresses = config.only_public_addresses;
         endpoint.tls = is_encrypted.then(|| config.tls.load()).transpose()?;
+        let connector = Connector::new(endpoint, config.timeout);
+        let limited = connector.clone().with_max_attempts(config.max_idle);
+        let mut builder = Client::builder(NamedTasks);
+        builder.set_host(false).retry_canceled_requests(false).pool_idle_timeout(None);
         Ok(Self {
-            endpoint,
+            pooled: builder.pool_max_idle_per_host(config.max_idle).build(limited),
+            unpooled: builder.pool_max_idle_per_host(0).build(connector),
             headers: default_headers(config, &authority)
                 .map_err(|text| InvalidSetting::Header(text.into()))?,
             timeout: config.timeout,
             max_response_bytes: config.max_response_bytes,
             skips_long_bodies: config.skips_long_bodies,
-            idle: Mutex::default(),
-            max_idle: config.max_idle,
         })
     }
 
@@ -111,7 +117,7 @@ impl HttpClient {
     ) -> Result<HttpResponse, RequestError> {
         let mut request = Request::new(Full::new(body));
         *request.method_mut() = method;
-        *request.uri_mut() = path.parse().map_err(|_| RequestError::InvalidPath)?;
+        *request.uri_mut() = connector::uri(path).ok_or(RequestError::InvalidPath)?;
         *request.headers_mut() = self.headers.clone();
         request.headers_mut().extend(headers);
         match timeout(self.timeout, self.exchange(request)).await {
@@ -121,57 +127,37 @@ impl HttpClient {
     }
 
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<HttpResponse, RequestError> {
-        // The service may close an idle connection at any time. If a reused connection fails before
-        // the response arrives, send the request again, but only once and on a new connection: the
-        // request itself may have caused the failure.
-        if let Some(idle) = self.take_idle() {
-            match self.send(idle, request.clone()).await {
-                Err(RequestError::NoResponse(_)) => {}
-                result => return result,
-            }
-        }
-        let stream = TokioIo::new(self.endpoint.connect().await?);
-        let (sender, connection) =
-            http1::handshake::<_, Full<Bytes>>(stream).await.map_err(RequestError::NoResponse)?;
-        // The task ends when the sender is dropped. The sender reports connection errors.
-        task::spawn("HTTP client connection", async move { drop(connection.await) });
-        self.send(sender, request).await
-    }
-
-    async fn send(
-        &self,
-        mut sender: RequestSender,
-        request: Request<Full<Bytes>>,
-    ) -> Result<HttpResponse, RequestError> {
-        sender.ready().await.map_err(RequestError::NoResponse)?;
-        let response = sender.send_request(request).await.map_err(RequestError::NoResponse)?;
+        let response = self.send(request).await.map_err(|error| self.request_error(error))?;
         let (head, body) = response.into_parts();
         let body = match Limited::new(body, self.max_response_bytes).collect().await {
-            Ok(body) => {
-                self.return_to_pool(sender);
-                body.to_bytes()
-            }
-            // The connection still contains the rest of the body, so it cannot be used again.
+            Ok(body) => body.to_bytes(),
             Err(error) if self.skips_long_bodies && error.is::<LengthLimitError>() => Bytes::new(),
             Err(error) => return Err(RequestError::InvalidResponse(error)),
         };
         Ok(HttpResponse { status: head.status.as_u16(), headers: head.headers, body })
     }
 
-    fn take_idle(&self) -> Option<RequestSender> {
-        let mut idle = self.idle.lock();
-        while let Some(sender) = idle.pop() {
-            if !sender.is_closed() {
-                return Some(sender);
-            }
+    async fn send(
+        &self,
+        request: Request<Full<Bytes>>,
+    ) -> Result<Response<Incoming>, legacy::Error> {
+        let id = RequestId::next();
+        match id.scope(self.pooled.request(request.clone())).await {
+            // The service may close an idle connection at any time. If a reused connection fails
+            // before the response arrives, send the request again, but only once and on a new
+            // connection: the request itself may have caused the failure.
+            Err(error) if id.failed_on_reused_connection(&error) => {}
+            Err(error) if matches!(ConnectorError::of(&error), Some(ConnectorError::Busy)) => {}
+            result => return result,
         }
-        None
+        self.unpooled.request(request).await
     }
 
-    fn return_to_pool(&self, sender: RequestSender) {
-        let mut idle = self.idle.lock();
-        if idle.len() < self.max_idle && !sender.is_closed() {
-            idle.push(sender);
+    fn request_error(&self, error: legacy::Error) -> RequestError {
+        match ConnectorError::of(&error) {
+            Some(ConnectorError::Connect(error)) => RequestError::Connect(Arc::clone(error)),
+            Some(ConnectorError::Timeout) => RequestError::Timeout(self.timeout),
+            Some(ConnectorError::Busy) | None => RequestError::NoResponse(error),
         }
     }
 }
@@ -236,69 +222,8 @@ pub fn split_url(url: &str) -> (&str, String) {
 
 /// Escapes a value for the path or the query of a URL.
 pub fn percent_encode(value: &str) -> String {
-    let mut text = String::new();
-    for byte in value.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            text.push(char::from(byte));
-        } else {
-            text.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::io::AsyncReadExt;
-
-    use super::*;
-
-    /// The request itself may make the service close the connection, so it is retried only once.
-    #[tokio::test]
-    async fn a_failed_request_is_not_repeated_on_every_idle_connection() {
-        let config = HttpClientConfig {
-            // Nothing listens on this port.
-            url: "http://127.0.0.1:1".into(),
-            timeout: Duration::from_secs(60),
-            max_idle: 3,
-            ..HttpClientConfig::default()
-        };
-        let client = HttpClient::new(&config).expect("the settings are valid");
-        for _ in 0..config.max_idle {
-            let (stream, mut service) = tokio::io::duplex(1024);
-            let handshake = http1::handshake::<_, Full<Bytes>>(TokioIo::new(stream));
-            let (sender, connection) = handshake.await.expect("a connection");
-            task::spawn("connection", async move { drop(connection.await) });
-            // Closes the connection when a request arrives.
-            task::spawn("service", async move { drop(service.read_u8().await) });
-            client.return_to_pool(sender);
-        }
-        let result = client.request(Method::GET, "/", HeaderMap::new(), Bytes::new()).await;
-        assert!(matches!(result, Err(RequestError::Connect(_))), "{result:?}");
-        assert_eq!(client.idle.lock().len(), 2);
-    }
-
-    #[test]
-    fn an_invalid_port_is_rejected_instead_of_replaced_by_the_default() {
-        let port = |url: &str| parse_url(url).ok().map(|(endpoint, ..)| endpoint.port);
-        for url in ["http://a:99999", "http://a:80a/b", "https://[::1]:65536"] {
-            assert_eq!(port(url), None, "{url}");
-        }
-        assert_eq!(port("http://a"), Some(80));
-        assert_eq!(port("http://a:/b"), Some(80));
-        assert_eq!(port("https://[::1]"), Some(443));
-        assert_eq!(port("https://[::1]:8443"), Some(8443));
-    }
-
-    #[test]
-    fn a_url_is_split_into_server_and_path() {
-        for (url, server, path) in [
-            ("https://a", "https://a", "/"),
-            ("https://a:1?b#c", "https://a:1", "/?b"),
-            ("https://a/?next=http://b/c", "https://a", "/?next=http://b/c"),
-            ("a/?next=http://b/c", "a", "/?next=http://b/c"),
-        ] {
-            assert_eq!(split_url(url), (server, path.to_owned()));
-        }
-    }
+    /// Everything but the unreserved characters of RFC 3986.
+    const ESCAPED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(value, ESCAPED).to_string()
 }
