@@ -7,18 +7,18 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 
-pub(super) const READY: &str = "READY=1";
-pub(super) const STOPPING: &str = "STOPPING=1";
-const WATCHDOG: &str = "WATCHDOG=1";
+use sd_notify::NotifyState;
 
-pub(super) fn notify(state: &str) {
+pub(super) fn notify(state: &NotifyState<'_>) {
     let Some(path) = env::var_os("NOTIFY_SOCKET") else { return };
-    if let Err(error) = send(path.as_encoded_bytes(), state) {
+    let state = state.to_string();
+    if let Err(error) = send(path.as_encoded_bytes(), &state) {
         tracing::warn!(%error, state, "cannot notify systemd");
     }
 }
 
-/// A path that begins with `@` is in the abstract namespace.
+/// A path that begins with `@` is in the abstract namespace. `sd_notify::notify` would take it for
+/// the name of a file.
 fn send(path: &[u8], state: &str) -> io::Result<()> {
     let address = match path.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
@@ -29,20 +29,14 @@ fn send(path: &[u8], state: &str) -> io::Result<()> {
 
 /// How often systemd has to be notified. `None`: it does not monitor this process.
 pub(super) fn watchdog_interval() -> Option<Duration> {
-    let number = |name| env::var(name).ok()?.parse::<u64>().ok();
-    let is_for_other_pid =
-        number("WATCHDOG_PID").is_some_and(|pid| pid != u64::from(std::process::id()));
-    if is_for_other_pid {
-        return None;
-    }
     // systemd recommends half the watchdog timeout.
-    number("WATCHDOG_USEC").map(|timeout_us| Duration::from_micros(timeout_us / 2))
+    sd_notify::watchdog_enabled().map(|timeout| timeout / 2)
 }
 
 /// Notifies systemd as long as the runtime that serves clients is responsive.
 pub(super) async fn run_watchdog(interval: Duration) {
     loop {
-        notify(WATCHDOG);
+        notify(&NotifyState::Watchdog);
         tokio::time::sleep(interval).await;
     }
 }
@@ -50,6 +44,8 @@ pub(super) async fn run_watchdog(interval: Duration) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const READY: &str = "READY=1";
 
     #[test]
     fn notifications_reach_pathname_and_abstract_sockets() {
