@@ -217,85 +217,21 @@ pub const GROUP_FILTERS_BYTES: usize = 4 << 20;
 
 // === security ===
 
-/// Entries in one list of authorization rules. A credential with more is refused.
-pub const RULES_PER_LIST: usize = 128;
-/// Length of one rule, of a credential's pattern for a certificate's common name, and of an
-/// account's user name. Longer ones are refused.
-pub const RULE_BYTES: usize = 1024;
-/// Size of one compiled list of regular expressions, and of its cache per thread. Above this, the
-/// credential is refused. If the list exceeds the limit only when it is compiled for a specific
-/// client, that client is refused.
-pub const EXPRESSIONS_BYTES: usize = 1024 * KB;
-/// Nesting depth of a regular expression. A credential with a deeper one is refused.
-pub const EXPRESSION_NESTING: u32 = 32;
-/// Jobs that wait for a hashing thread. Passwords, tokens and administrators each have this limit.
-/// Above it, the newest job from the address with the most jobs is refused with 0x89 (v3: 3).
-pub const HASHING_QUEUE: usize = 4096;
 /// Timeout for each wait during authentication. A client is refused with 0x89 (v3: 3) if it waits
 /// longer for its password check, or for its turn to call the HTTP authentication service. The same
 /// timeout applies to a client's SCRAM response, and to the wait for a reloaded JSON Web Key Set.
 pub const AUTHENTICATION_TIMEOUT_MS: u64 = 10_000;
-/// Clients that wait for the HTTP authentication service; at most half of them from one address.
-/// Further ones are refused with 0x89 (v3: 3).
-pub const HTTP_AUTH_WAITING_CLIENTS: usize = 4096;
-/// Consecutive failed requests after which the HTTP authentication service is not called for a
-/// while.
-pub const HTTP_AUTH_FAILURES: u32 = 3;
-/// How long the HTTP authentication service is not called after [`HTTP_AUTH_FAILURES`] failures.
-/// During this time, clients are refused with 0x88 (v3: 3).
-pub const HTTP_AUTH_PAUSE_MS: u64 = 1000;
-/// Keys in a JSON Web Key Set. A set with more is ignored.
-pub const JWKS_KEYS: usize = 64;
 /// Shortest interval between two requests for a JSON Web Key Set.
 pub const JWKS_REFRESH_MIN_MS: u64 = 5000;
-/// Entries in the cache of responses from the HTTP authentication service. A full cache is cleared.
-pub const PASSWORD_CACHE_ENTRIES: usize = 10_000;
-/// Length of a password. A longer one is treated as wrong.
-pub const PASSWORD_BYTES: usize = 4096;
 /// The maximum of `security.password-hashing.memory-kib`.
 pub const PASSWORD_HASH_KIB: u32 = 1_048_576;
 /// The maximum of `security.password-hashing.iterations`.
 pub const PASSWORD_HASH_PASSES: u32 = 100;
-/// The memory cost of an imported password hash, in KiB, multiplied by its number of iterations.
-/// Checking a password against a hash at this limit takes about a second, and other password checks
-/// wait meanwhile. More expensive hashes are refused.
-pub const IMPORTED_HASH_KIB: u64 = 1_048_576;
-/// Iterations of an imported PBKDF2 hash. See [`IMPORTED_HASH_KIB`].
-pub const IMPORTED_HASH_ITERATIONS: u32 = 1_000_000;
-/// The cost of an imported bcrypt hash; each increment doubles the time. See
-/// [`IMPORTED_HASH_KIB`].
-pub const IMPORTED_HASH_COST: u32 = 14;
 /// Credentials that one request can import. A request with more gets status 400.
 pub const IMPORTED_CREDENTIALS: usize = 1000;
-/// Size of a stored credential or blocked client. Larger ones are refused.
-pub const ENTITY_BYTES: usize = 64 * KB;
-/// Credentials with a regular expression for the common name: each is checked when a TLS client
-/// connects. Further ones are refused.
-pub const CN_EXPRESSIONS: usize = 1024;
-/// Blocked clients of type REGEX: each is checked at every CONNECT. Further ones are refused.
-pub const BLOCKED_EXPRESSIONS: usize = 1024;
-/// Blocked clients. Further ones are refused.
-pub const BLOCKED_CLIENTS: usize = 1_000_000;
-/// Entries in the list of refused clients, which the REST API calls *unauthorized clients*. Above
-/// this, the oldest entry is removed.
-pub const UNAUTHORIZED_CLIENTS: usize = 10_000;
-/// How long a refused client stays in the list, as in TBMQ.
-pub const UNAUTHORIZED_RETENTION_MS: u64 = 3 * 24 * 3600 * 1000;
 
 // === administration ===
 
-/// Accounts of administrators and viewers. Further ones are refused.
-pub const ACCOUNTS: usize = 1000;
-/// Failed logins to one account from one address in [`LOGIN_WINDOW_MS`]. After that many, logins
-/// get status 429 until the window ends.
-pub const LOGIN_FAILURES: u32 = 10;
-/// Failed logins to all accounts from one address. Enforced like [`LOGIN_FAILURES`].
-pub const LOGIN_FAILURES_PER_ADDRESS: u32 = 50;
-/// See [`LOGIN_FAILURES`].
-pub const LOGIN_WINDOW_MS: u64 = 60_000;
-/// Counters of failed logins: one per address, and one per pair of account and address. Above this,
-/// expired counters are removed. If that is not enough, all counters are removed.
-pub const LOGIN_SOURCES: usize = 10_000;
 /// Entries in one page of a REST list. A request for more gets status 400.
 pub const PAGE_ENTRIES: usize = 1000;
 /// Paging through a sorted REST list reaches only this many entries. A request for later ones gets

@@ -17,6 +17,18 @@ use sluice_telemetry::{clock, metrics};
 use super::config::AccountsConfig;
 use super::credential::{decode, encode, random};
 use super::raw_value_key;
+use super::rules::RULE_BYTES;
+
+/// Failed logins to one account from one address in [`LOGIN_WINDOW_MS`]. After that many, logins
+/// get status 429 until the window ends.
+const LOGIN_FAILURES: u32 = 10;
+/// Failed logins to all accounts from one address. Enforced like [`LOGIN_FAILURES`].
+const LOGIN_FAILURES_PER_ADDRESS: u32 = 50;
+/// See [`LOGIN_FAILURES`].
+const LOGIN_WINDOW_MS: u64 = 60_000;
+/// Counters of failed logins: one per address, and one per pair of account and address. Above this,
+/// expired counters are removed. If that is not enough, all counters are removed.
+const LOGIN_SOURCES: usize = 10_000;
 
 const ACCOUNT_KEY_PREFIX: &str = "account/";
 /// The issuer of all tokens.
@@ -97,7 +109,7 @@ impl FailedLogins {
     }
 
     fn is_recent(&self, now_ms: u64) -> bool {
-        now_ms < self.window_start_ms.saturating_add(limits::LOGIN_WINDOW_MS)
+        now_ms < self.window_start_ms.saturating_add(LOGIN_WINDOW_MS)
     }
 }
 
@@ -115,7 +127,7 @@ impl LoginSource {
     fn for_attempt(username: &str, address: Option<IpAddr>) -> [LoginSource; 2] {
         // Account names are limited to `RULE_BYTES`. Count all longer names as the empty name, so
         // that an attacker cannot fill the memory with them.
-        let username = if username.len() > limits::RULE_BYTES { "" } else { username };
+        let username = if username.len() > RULE_BYTES { "" } else { username };
         // All addresses of an IPv6 /64 network count as one.
         let source = address.map(limits::source_of);
         [LoginSource::AccountAndAddress(username.to_owned(), source), LoginSource::Address(source)]
@@ -123,8 +135,8 @@ impl LoginSource {
 
     fn limit(&self) -> u32 {
         match self {
-            LoginSource::AccountAndAddress(..) => limits::LOGIN_FAILURES,
-            LoginSource::Address(_) => limits::LOGIN_FAILURES_PER_ADDRESS,
+            LoginSource::AccountAndAddress(..) => LOGIN_FAILURES,
+            LoginSource::Address(_) => LOGIN_FAILURES_PER_ADDRESS,
         }
     }
 }
@@ -248,10 +260,10 @@ impl Accounts {
             metrics::LOGINS_REFUSED.inc();
             return false;
         }
-        if failed_logins.len() + sources.len() > limits::LOGIN_SOURCES {
+        if failed_logins.len() + sources.len() > LOGIN_SOURCES {
             failed_logins.retain(|_, failed| failed.is_recent(now_ms));
         }
-        if failed_logins.len() + sources.len() > limits::LOGIN_SOURCES {
+        if failed_logins.len() + sources.len() > LOGIN_SOURCES {
             // The map is still full. Forget all failures, because rejecting new logins instead
             // would lock out the administrator, too.
             failed_logins.clear();
@@ -359,7 +371,7 @@ mod tests {
     #[test]
     fn logins_are_limited_by_account_and_address() {
         let accounts = Accounts::default();
-        for _ in 0..limits::LOGIN_FAILURES {
+        for _ in 0..LOGIN_FAILURES {
             assert!(accounts.begin_login("a", address(1), 1000));
         }
         assert!(!accounts.begin_login("a", address(1), 1000));
@@ -367,7 +379,7 @@ mod tests {
         for other in 2..200 {
             assert!(accounts.begin_login("a", address(other), 1000), "{other}");
         }
-        assert!(accounts.begin_login("a", address(1), 1000 + limits::LOGIN_WINDOW_MS));
+        assert!(accounts.begin_login("a", address(1), 1000 + LOGIN_WINDOW_MS));
     }
 
     /// The total number of failures of one address is limited, too. Successful logins do not count.
@@ -376,7 +388,7 @@ mod tests {
         let accounts = Accounts::default();
         assert!(accounts.begin_login("good", address(1), 1000));
         accounts.login_succeeded("good", address(1));
-        for number in 0..limits::LOGIN_FAILURES_PER_ADDRESS {
+        for number in 0..LOGIN_FAILURES_PER_ADDRESS {
             assert!(accounts.begin_login(&number.to_string(), address(1), 1000), "{number}");
         }
         assert!(!accounts.begin_login("good", address(1), 1000));
@@ -387,10 +399,10 @@ mod tests {
     #[test]
     fn many_failed_logins_lock_nobody_out() {
         let accounts = Accounts::default();
-        for source in 0..2 * limits::LOGIN_SOURCES as u32 {
+        for source in 0..2 * LOGIN_SOURCES as u32 {
             assert!(accounts.begin_login("a", Some(IpAddr::from(source.to_be_bytes())), 1000));
         }
-        assert!(accounts.failed_logins.lock().len() <= limits::LOGIN_SOURCES);
+        assert!(accounts.failed_logins.lock().len() <= LOGIN_SOURCES);
     }
 
     /// Anyone can send a login request, so its size must not determine how much memory is kept.
@@ -400,7 +412,7 @@ mod tests {
         assert!(accounts.begin_login(&"a".repeat(60_000), address(1), 1000));
         for source in accounts.failed_logins.lock().keys() {
             if let LoginSource::AccountAndAddress(username, _) = source {
-                assert!(username.len() <= limits::RULE_BYTES, "{} bytes", username.len());
+                assert!(username.len() <= RULE_BYTES, "{} bytes", username.len());
             }
         }
     }

@@ -9,11 +9,15 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use regex::Regex;
 use serde::{Deserialize, Serialize};
-use sluice_limits as limits;
 use sluice_storage::{Position, Row, StorageError, Table, TableObserver};
 use tokio::sync::Notify;
 
-use super::credential::{blocklist_regex, decode, encode};
+use super::credential::{ENTITY_BYTES, blocklist_regex, decode, encode};
+
+/// Blocked clients of type REGEX: each is checked at every CONNECT. Further ones are refused.
+const BLOCKED_EXPRESSIONS: usize = 1024;
+/// Blocked clients. Further ones are refused.
+const BLOCKED_CLIENTS: usize = 1_000_000;
 
 /// How many expired blocks are deleted at a time, which limits the size of the write. The others
 /// are deleted the next time.
@@ -52,7 +56,7 @@ pub struct Block {
 impl Block {
     /// Returns why the block is invalid, or `None` if it is valid.
     pub fn invalid_reason(&self) -> Option<String> {
-        if self.value.is_empty() || self.encode().len() > limits::ENTITY_BYTES {
+        if self.value.is_empty() || self.encode().len() > ENTITY_BYTES {
             return Some("value is empty or too long".into());
         }
         match (self.kind, self.target) {
@@ -219,11 +223,11 @@ impl BlockList {
         if inner.by_id.contains_key(&block.id()) {
             return None;
         }
-        if inner.by_id.len() >= limits::BLOCKED_CLIENTS {
+        if inner.by_id.len() >= BLOCKED_CLIENTS {
             return Some("the maximum number of blocks is reached");
         }
         let expressions = inner.expressions.len();
-        (block.kind == BlockType::Regex && expressions >= limits::BLOCKED_EXPRESSIONS)
+        (block.kind == BlockType::Regex && expressions >= BLOCKED_EXPRESSIONS)
             .then_some("the maximum number of blocks with regular expressions is reached")
     }
 

@@ -5,10 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use sluice_limits as limits;
+use sluice_limits::KB;
 use sluice_storage::{Row, StorageError, Table};
 
-use super::rules::AuthRules;
+use super::expression::{EXPRESSION_NESTING, EXPRESSIONS_BYTES};
+use super::rules::{AuthRules, RULE_BYTES, RULES_PER_LIST};
+
+/// Size of a stored credential or blocked client. Larger ones are refused.
+pub(crate) const ENTITY_BYTES: usize = 64 * KB;
 
 const VERSION: u8 = 1;
 
@@ -200,8 +204,8 @@ impl Credential {
         if self.name.trim().is_empty() {
             return Some("name must not be empty".into());
         }
-        if self.encode().len() > limits::ENTITY_BYTES {
-            return Some(format!("the credential is larger than {} bytes", limits::ENTITY_BYTES));
+        if self.encode().len() > ENTITY_BYTES {
+            return Some(format!("the credential is larger than {ENTITY_BYTES} bytes"));
         }
         match &self.value {
             CredentialValue::Basic(basic) => {
@@ -273,19 +277,16 @@ impl Credential {
 
 impl Certificate {
     pub fn invalid_reason(&self) -> Option<String> {
-        if self.cn.is_empty() || self.cn.len() > limits::RULE_BYTES {
-            return Some(format!("certCnPattern must be 1 to {} bytes", limits::RULE_BYTES));
+        if self.cn.is_empty() || self.cn.len() > RULE_BYTES {
+            return Some(format!("certCnPattern must be 1 to {RULE_BYTES} bytes"));
         }
         if self.is_expression
             && let Err(error) = anchored_regex(&self.cn)
         {
             return Some(error);
         }
-        if self.rules.len() > limits::RULES_PER_LIST {
-            return Some(format!(
-                "authRulesMapping has more than {} entries",
-                limits::RULES_PER_LIST
-            ));
+        if self.rules.len() > RULES_PER_LIST {
+            return Some(format!("authRulesMapping has more than {RULES_PER_LIST} entries"));
         }
         self.rules.iter().find_map(|(_, rules)| rules.invalid_reason())
     }
@@ -324,16 +325,16 @@ pub(super) fn blocklist_regex(text: &str) -> Result<regex::Regex, String> {
 }
 
 fn compile_anchored(text: &str, dot_matches_new_line: bool) -> Result<regex::Regex, String> {
-    if text.len() > limits::RULE_BYTES {
-        return Err(format!("a regular expression is longer than {} bytes", limits::RULE_BYTES));
+    if text.len() > RULE_BYTES {
+        return Err(format!("a regular expression is longer than {RULE_BYTES} bytes"));
     }
     let build = |text: &str| {
         regex::RegexBuilder::new(text)
             .dot_matches_new_line(dot_matches_new_line)
-            .size_limit(limits::EXPRESSIONS_BYTES)
-            .dfa_size_limit(limits::EXPRESSIONS_BYTES)
+            .size_limit(EXPRESSIONS_BYTES)
+            .dfa_size_limit(EXPRESSIONS_BYTES)
             // The anchors and the group that are added below need two more nesting levels.
-            .nest_limit(limits::EXPRESSION_NESTING + 2)
+            .nest_limit(EXPRESSION_NESTING + 2)
             .build()
             .map_err(|error| unsupported_expression(text, &error))
     };

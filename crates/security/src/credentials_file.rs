@@ -4,13 +4,12 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use serde::Deserialize;
-use sluice_limits::ENTITY_BYTES;
 use sluice_settings::{parse_yaml, read_text};
 
 use super::Config;
 use super::credential::{
-    Basic, ClientType, Credential, CredentialKey, CredentialValue, Scram, ScramHash, default_name,
-    new_id,
+    Basic, ClientType, Credential, CredentialKey, CredentialValue, ENTITY_BYTES, Scram, ScramHash,
+    default_name, new_id,
 };
 use super::definition::{Field, Object, RulesDefinition};
 use super::management::{CredentialDraft, check_password_length};

@@ -20,7 +20,14 @@ use regex_syntax::ast::parse::Parser;
 use regex_syntax::ast::{AssertionKind, Ast};
 use regex_syntax::hir::translate::Translator;
 use regex_syntax::hir::{Class, Hir, HirKind};
-use sluice_limits::{EXPRESSION_NESTING, EXPRESSIONS_BYTES};
+use sluice_limits::KB;
+
+/// Size of one compiled list of regular expressions, and of its cache per thread. Above this, the
+/// credential is refused. If the list exceeds the limit only when it is compiled for a specific
+/// client, that client is refused.
+pub(crate) const EXPRESSIONS_BYTES: usize = 1024 * KB;
+/// Nesting depth of a regular expression. A credential with a deeper one is refused.
+pub(crate) const EXPRESSION_NESTING: u32 = 32;
 
 /// Fragments that no client uses are kept until the cache has at least this size.
 const MIN_CACHE_BYTES: usize = EXPRESSIONS_BYTES;

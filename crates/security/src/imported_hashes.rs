@@ -15,10 +15,16 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use sluice_limits::{IMPORTED_HASH_COST, IMPORTED_HASH_ITERATIONS};
 use subtle::ConstantTimeEq;
 
 use super::credential::ScramHash;
+
+/// Iterations of an imported PBKDF2 hash. Other password checks wait while one is computed, so
+/// hashes with more are refused.
+const IMPORTED_HASH_ITERATIONS: u32 = 1_000_000;
+/// The cost of an imported bcrypt hash; each increment doubles the time. See
+/// [`IMPORTED_HASH_ITERATIONS`].
+const IMPORTED_HASH_COST: u32 = 14;
 
 /// A parsed hash. [`ScramHash`] only selects SHA-256 or SHA-512 here; SCRAM is not involved.
 #[derive(Debug, PartialEq, Eq)]

@@ -5,7 +5,6 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use sluice_limits as limits;
 use sluice_storage::{Row, Table};
 use sluice_telemetry::clock;
 
@@ -16,9 +15,16 @@ use super::credential::{
     ClientType, Credential, CredentialKey, CredentialValue, Scram, new_id, random,
 };
 use super::durable_put::put_durably;
-use super::hashing::{Busy, Lane};
+use super::hashing::{Busy, Lane, PASSWORD_BYTES};
 use super::keyed_hashes;
+use super::rules::RULE_BYTES;
 use super::unauthorized::UnauthorizedClient;
+
+/// Credentials with a regular expression for the common name: each is checked when a TLS client
+/// connects. Further ones are refused.
+pub(crate) const CN_EXPRESSIONS: usize = 1024;
+/// Accounts of administrators and viewers. Further ones are refused.
+const ACCOUNTS: usize = 1000;
 
 /// Characters of generated passwords, without those that look similar. `3` occurs twice, to pad the
 /// alphabet to 32 characters.
@@ -168,7 +174,7 @@ impl Security {
             self.credentials.get(&credential.id).is_some_and(|old| is_expression(&old));
         if is_expression(credential)
             && !was_expression
-            && self.credentials.expression_count() >= limits::CN_EXPRESSIONS
+            && self.credentials.expression_count() >= CN_EXPRESSIONS
         {
             return conflict(
                 "the maximum number of credentials with regular expressions is reached",
@@ -278,8 +284,8 @@ impl Security {
 }
 
 pub fn check_password_length(password: &str) -> Result<(), ManageError> {
-    if password.is_empty() || password.len() > limits::PASSWORD_BYTES {
-        let text = format!("the password must be 1 to {} bytes long", limits::PASSWORD_BYTES);
+    if password.is_empty() || password.len() > PASSWORD_BYTES {
+        let text = format!("the password must be 1 to {PASSWORD_BYTES} bytes long");
         return Err(ManageError::Invalid(text));
     }
     Ok(())
@@ -426,7 +432,7 @@ impl Security {
     ) -> Result<Account, ManageError> {
         let username = check_account_name(username)?;
         let old = self.accounts.get(username);
-        if old.is_none() && self.accounts.all().len() >= limits::ACCOUNTS {
+        if old.is_none() && self.accounts.all().len() >= ACCOUNTS {
             return Err(ManageError::Conflict("the maximum number of accounts is reached".into()));
         }
         if role != Role::Administrator {
@@ -515,7 +521,7 @@ impl Security {
 /// Returns the user name as an account stores it.
 pub fn check_account_name(username: &str) -> Result<&str, ManageError> {
     let username = username.trim();
-    let is_too_long = username.len() > limits::RULE_BYTES;
+    let is_too_long = username.len() > RULE_BYTES;
     if username.is_empty() || is_too_long || username.contains(char::is_control) {
         let text = "the user name is empty, too long, or contains control characters";
         return Err(ManageError::Invalid(text.into()));

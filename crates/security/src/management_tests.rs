@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use sluice_limits::CN_EXPRESSIONS;
 use sluice_storage::{Position, Row, TableObserver};
 use sluice_storage_testing::memory::{Memory, MemoryConfig};
 
 use super::accounts::Role;
 use super::blocked::{Block, BlockType};
 use super::credential::{Certificate, ClientType, CredentialValue, Scram, ScramHash};
+use super::management::CN_EXPRESSIONS;
 use super::rules::AuthRules;
 use super::{Config, CredentialDraft, ManageError, PURGE_INTERVAL, Security};
 

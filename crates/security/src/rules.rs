@@ -13,12 +13,17 @@
 
 use regex::RegexBuilder;
 use serde::{Deserialize, Serialize};
-use sluice_limits as limits;
 use sluice_mqtt::{TopicFilter, is_client_event};
 
 use super::credential::unsupported_expression;
-use super::expression::ExpressionList;
+use super::expression::{EXPRESSION_NESTING, ExpressionList};
 use super::template::PlaceholderTemplate;
+
+/// Entries in one list of authorization rules. A credential with more is refused.
+pub(crate) const RULES_PER_LIST: usize = 128;
+/// Length of one rule, of a credential's pattern for a certificate's common name, and of an
+/// account's user name. Longer ones are refused.
+pub(crate) const RULE_BYTES: usize = 1024;
 
 /// The rules of a credential, as they are stored and as the REST API shows them. `publish` and
 /// `subscribe` use the format of TBMQ, another MQTT broker: a list of regular expressions, one of
@@ -137,8 +142,8 @@ impl AuthRules {
             [("pubAuthRulePatterns", &self.publish), ("subAuthRulePatterns", &self.subscribe)];
         for (name, list) in lists {
             let list = list.as_deref().unwrap_or_default();
-            if list.len() > limits::RULES_PER_LIST {
-                return Some(format!("{name} has more than {} entries", limits::RULES_PER_LIST));
+            if list.len() > RULES_PER_LIST {
+                return Some(format!("{name} has more than {RULES_PER_LIST} entries"));
             }
             for text in list {
                 if let Some(error) = expression_error(text) {
@@ -147,8 +152,8 @@ impl AuthRules {
             }
         }
         let rules = self.rules.as_deref().unwrap_or_default();
-        if rules.len() > limits::RULES_PER_LIST {
-            return Some(format!("rules has more than {} entries", limits::RULES_PER_LIST));
+        if rules.len() > RULES_PER_LIST {
+            return Some(format!("rules has more than {RULES_PER_LIST} entries"));
         }
         rules.iter().find_map(|rule| filter_error(&rule.filter)).or_else(|| {
             // Compile with long sample values, to check that the rules stay within the size limit.
@@ -196,8 +201,8 @@ impl PlaceholderValues<'_> {
 }
 
 pub(super) fn expression_error(text: &str) -> Option<String> {
-    if text.len() > limits::RULE_BYTES {
-        return Some(format!("a regular expression is longer than {} bytes", limits::RULE_BYTES));
+    if text.len() > RULE_BYTES {
+        return Some(format!("a regular expression is longer than {RULE_BYTES} bytes"));
     }
     let plain = match fill_with_dummy(text) {
         Ok(plain) => plain,
@@ -205,8 +210,7 @@ pub(super) fn expression_error(text: &str) -> Option<String> {
     };
     // A size limit of 0 stops the build after the syntax check, which is fast. The whole list is
     // compiled later, with the real limit.
-    let parsed =
-        RegexBuilder::new(&plain).size_limit(0).nest_limit(limits::EXPRESSION_NESTING).build();
+    let parsed = RegexBuilder::new(&plain).size_limit(0).nest_limit(EXPRESSION_NESTING).build();
     match parsed {
         Err(regex::Error::CompiledTooBig(_)) | Ok(_) => None,
         Err(error) => Some(unsupported_expression(text, &error)),
@@ -214,8 +218,8 @@ pub(super) fn expression_error(text: &str) -> Option<String> {
 }
 
 fn filter_error(text: &str) -> Option<String> {
-    if text.len() > limits::RULE_BYTES {
-        return Some(format!("a filter is longer than {} bytes", limits::RULE_BYTES));
+    if text.len() > RULE_BYTES {
+        return Some(format!("a filter is longer than {RULE_BYTES} bytes"));
     }
     match fill_with_dummy(text).map(|filter| TopicFilter::new(&filter)) {
         Err(error) => Some(format!("{text:?}: {error}")),

@@ -5,10 +5,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_limits::{UNAUTHORIZED_CLIENTS, UNAUTHORIZED_RETENTION_MS};
 use sluice_telemetry::metrics;
 
 use super::identity::ConnectAttempt;
+
+/// Entries in the list of refused clients, which the REST API calls *unauthorized clients*. Above
+/// this, the oldest entry is removed.
+const UNAUTHORIZED_CLIENTS: usize = 10_000;
+/// How long a refused client stays in the list, as in TBMQ.
+const UNAUTHORIZED_RETENTION_MS: u64 = 3 * 24 * 3600 * 1000;
 
 /// Longer strings from clients are truncated, because anybody can fill this list.
 const MAX_TEXT_BYTES: usize = 256;

@@ -7,7 +7,6 @@ mod threads;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use argon2::{Algorithm, Argon2, Params, Version};
-use sluice_limits as limits;
 use sluice_telemetry::metrics;
 
 use super::config::HashingConfig;
@@ -17,6 +16,13 @@ use threads::Threads;
 
 pub(super) use queue::Lane;
 pub(super) use threads::Busy;
+
+/// Length of a password. A longer one is treated as wrong.
+pub(crate) const PASSWORD_BYTES: usize = 4096;
+/// The memory cost of an imported password hash, in KiB, multiplied by its number of iterations.
+/// Checking a password against a hash at this limit takes about a second, and other password checks
+/// wait meanwhile. More expensive hashes are refused.
+const IMPORTED_HASH_KIB: u64 = 1_048_576;
 
 pub(super) struct HashingPool {
     threads: Threads,
@@ -110,7 +116,7 @@ impl HashingPool {
 
     /// Prepares a check. `None`: the password is too long to be correct.
     pub(super) fn check(&self, hash: &str, password: &[u8]) -> Option<PasswordCheck> {
-        (password.len() <= limits::PASSWORD_BYTES).then(|| PasswordCheck {
+        (password.len() <= PASSWORD_BYTES).then(|| PasswordCheck {
             argon2: self.argon2.clone(),
             hash: hash.to_owned(),
             password: password.to_vec(),
@@ -137,7 +143,7 @@ impl HashingPool {
         source: JobSource,
         password: &[u8],
     ) -> Result<(), Busy> {
-        if password.len() > limits::PASSWORD_BYTES {
+        if password.len() > PASSWORD_BYTES {
             return Ok(());
         }
         #[cfg(test)]
@@ -182,7 +188,7 @@ pub(super) fn hash_error(hash: &str) -> Option<String> {
     let memory = params.m_cost();
     let passes = params.t_cost();
     let cost = u64::from(memory) * u64::from(passes);
-    let limit = limits::IMPORTED_HASH_KIB;
+    let limit = IMPORTED_HASH_KIB;
     (cost > limit).then(|| {
         format!(
             "the password hash is too expensive: m={memory} KiB multiplied by t={passes} is {cost} \
@@ -216,7 +222,7 @@ mod tests {
             assert_eq!(pool.verify(Lane::Passwords, None, &hash, b"Secret").await, Ok(false));
         }
         assert_ne!(hash, pool.hash(None, b"secret").await.expect("the queue has space"));
-        let long = vec![b'x'; limits::PASSWORD_BYTES + 1];
+        let long = vec![b'x'; PASSWORD_BYTES + 1];
         assert_eq!(pool.verify(Lane::Passwords, None, &hash, &long).await, Ok(false));
     }
 

@@ -9,6 +9,10 @@ use std::time::Duration;
 
 use sluice_limits as limits;
 
+/// Jobs that wait for a hashing thread. Passwords, tokens and administrators each have this limit.
+/// Above it, the newest job from the address with the most jobs is refused with 0x89 (v3: 3).
+const HASHING_QUEUE: usize = 4096;
+
 /// The purpose of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
@@ -77,7 +81,7 @@ impl<J> LaneQueue<J> {
     }
 
     fn push(&mut self, source: JobSource, job: J) {
-        if self.len >= limits::HASHING_QUEUE {
+        if self.len >= HASHING_QUEUE {
             let with_job = self.jobs.get(&source).map_or(0, VecDeque::len) + 1;
             let longest = self.jobs.values_mut().max_by_key(|jobs| jobs.len());
             let Some(longer) = longest.filter(|jobs| jobs.len() > with_job) else { return };
@@ -121,11 +125,11 @@ mod tests {
     #[test]
     fn addresses_take_turns_and_the_busiest_one_loses_jobs() {
         let mut queue = JobQueue::new();
-        for number in std::iter::repeat_n(1, limits::HASHING_QUEUE + 1).chain([2, 3]) {
+        for number in std::iter::repeat_n(1, HASHING_QUEUE + 1).chain([2, 3]) {
             queue.push(Lane::Passwords, address(number), number);
         }
         let jobs = drain(queue);
-        assert_eq!(jobs.len(), limits::HASHING_QUEUE);
+        assert_eq!(jobs.len(), HASHING_QUEUE);
         assert_eq!(jobs[..4], [1, 2, 3, 1]);
     }
 
@@ -141,12 +145,12 @@ mod tests {
     #[test]
     fn an_administrator_does_not_wait_for_a_fleet() {
         let mut queue = JobQueue::new();
-        for number in 0..2 * limits::HASHING_QUEUE {
+        for number in 0..2 * HASHING_QUEUE {
             queue.push(Lane::Passwords, address(number), "device");
         }
         queue.push(Lane::Administration, address(0), "administrator");
         let jobs = drain(queue);
-        assert_eq!((jobs[0], jobs.len()), ("administrator", limits::HASHING_QUEUE + 1));
+        assert_eq!((jobs[0], jobs.len()), ("administrator", HASHING_QUEUE + 1));
     }
 
     #[test]

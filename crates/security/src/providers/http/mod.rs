@@ -36,6 +36,18 @@ use crate::identity::{
 };
 use crate::open_access::MissingRules;
 
+/// Clients that wait for the HTTP authentication service; at most half of them from one address.
+/// Further ones are refused with 0x89 (v3: 3).
+const HTTP_AUTH_WAITING_CLIENTS: usize = 4096;
+/// Consecutive failed requests after which the HTTP authentication service is not called for a
+/// while.
+const HTTP_AUTH_FAILURES: u32 = 3;
+/// How long the HTTP authentication service is not called after [`HTTP_AUTH_FAILURES`] failures.
+/// During this time, clients are refused with 0x88 (v3: 3).
+const HTTP_AUTH_PAUSE_MS: u64 = 1000;
+/// Entries in the cache of responses from the HTTP authentication service. A full cache is cleared.
+const PASSWORD_CACHE_ENTRIES: usize = 10_000;
+
 const ENABLED: &str = "security.mqtt.http.enabled";
 
 inventory::submit!(Provider {
@@ -261,11 +273,11 @@ impl HttpAuthenticator {
         let mut circuit_breaker = self.circuit_breaker.lock();
         *circuit_breaker = match *circuit_breaker {
             _ if !is_down => CircuitBreaker::Closed(0),
-            CircuitBreaker::Closed(failed) if failed + 1 < limits::HTTP_AUTH_FAILURES => {
+            CircuitBreaker::Closed(failed) if failed + 1 < HTTP_AUTH_FAILURES => {
                 CircuitBreaker::Closed(failed + 1)
             }
             CircuitBreaker::Closed(_) | CircuitBreaker::Open(_) => {
-                let pause = Duration::from_millis(limits::HTTP_AUTH_PAUSE_MS);
+                let pause = Duration::from_millis(HTTP_AUTH_PAUSE_MS);
                 CircuitBreaker::Open(Instant::now() + pause)
             }
         };
@@ -290,10 +302,10 @@ impl HttpAuthenticator {
         let address = address.map(limits::source_of);
         let mut waiting = self.waiting.lock();
         let from_address = waiting.by_address.get(&address).copied().unwrap_or(0);
-        let is_full = waiting.total >= limits::HTTP_AUTH_WAITING_CLIENTS;
+        let is_full = waiting.total >= HTTP_AUTH_WAITING_CLIENTS;
         // One address may fill only half of the queue, so that it cannot lock out all others.
         // Clients without an address are local, and may fill all of it.
-        if is_full || (address.is_some() && from_address >= limits::HTTP_AUTH_WAITING_CLIENTS / 2) {
+        if is_full || (address.is_some() && from_address >= HTTP_AUTH_WAITING_CLIENTS / 2) {
             return None;
         }
         waiting.total += 1;
@@ -331,7 +343,7 @@ impl HttpAuthenticator {
             return;
         }
         let mut cache = self.cache.lock();
-        if cache.len() >= limits::PASSWORD_CACHE_ENTRIES {
+        if cache.len() >= PASSWORD_CACHE_ENTRIES {
             cache.clear();
         }
         cache.insert(key, (Instant::now(), decision.clone()));
@@ -425,7 +437,7 @@ mod tests {
         let provider = HttpAuthenticator::new(&config).expect("the settings are valid");
         let wait = |address: &str| provider.enqueue(Some(address.parse().expect("an address")));
         let waiting: Vec<_> =
-            (0..limits::HTTP_AUTH_WAITING_CLIENTS / 2).map(|_| wait("2001:db8::1")).collect();
+            (0..HTTP_AUTH_WAITING_CLIENTS / 2).map(|_| wait("2001:db8::1")).collect();
         assert!(wait("2001:db8::2").is_none());
         assert!(wait("2001:db8:0:1::1").is_some());
         drop(waiting);
@@ -465,7 +477,7 @@ mod tests {
         let long = "%".repeat(30_000);
         let username = Some(long.as_str());
         let attempt = ConnectAttempt { client_id: "c", username, password: None, peer: &peer };
-        for _ in 0..limits::HTTP_AUTH_FAILURES {
+        for _ in 0..HTTP_AUTH_FAILURES {
             assert!(matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_))));
         }
         assert_eq!(*provider.circuit_breaker.lock(), CircuitBreaker::Closed(0));
@@ -490,7 +502,7 @@ mod tests {
         let peer = PeerIdentity::default();
         let attempt =
             ConnectAttempt { client_id: "c", username: None, password: None, peer: &peer };
-        for _ in 0..limits::HTTP_AUTH_FAILURES {
+        for _ in 0..HTTP_AUTH_FAILURES {
             let close = async {
                 let (mut stream, _) = service.accept().await.expect("a connection");
                 stream.read_u8().await.expect("a request");
@@ -501,7 +513,7 @@ mod tests {
         assert_eq!(*provider.circuit_breaker.lock(), CircuitBreaker::Closed(0));
         // A service that cannot be reached still opens the circuit breaker.
         drop(service);
-        for _ in 0..limits::HTTP_AUTH_FAILURES {
+        for _ in 0..HTTP_AUTH_FAILURES {
             assert!(matches!(provider.check(&attempt).await, Ok(AuthOutcome::Unavailable(_))));
         }
         assert!(matches!(*provider.circuit_breaker.lock(), CircuitBreaker::Open(_)));

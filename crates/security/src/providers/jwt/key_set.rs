@@ -19,6 +19,9 @@ use tokio::time::{Instant, timeout};
 use super::{EDDSA, RSA, decode_header};
 use crate::raw_value_key;
 
+/// Keys in a JSON Web Key Set. A set with more is ignored.
+const JWKS_KEYS: usize = 64;
+
 /// The minimum time between a load and a reload that a token triggers. A failed load is retried
 /// after the same pause, or after the refresh interval if that is shorter.
 const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(limits::JWKS_REFRESH_MIN_MS);
@@ -192,8 +195,8 @@ impl KeySet {
         }
         let set: JwkSet = serde_json::from_slice(&response.body)
             .map_err(|error| format!("invalid key set: {error}"))?;
-        if set.keys.len() > limits::JWKS_KEYS {
-            return Err(format!("the key set has more than {} keys", limits::JWKS_KEYS));
+        if set.keys.len() > JWKS_KEYS {
+            return Err(format!("the key set has more than {JWKS_KEYS} keys"));
         }
         if set.keys.is_empty() {
             // The issuer has revoked all keys. The error causes a warning and an early retry.
