@@ -41,7 +41,7 @@ fn watermark_and_credit_allocate_nothing() {
 /// and does not wait for the locks that protect the statistics of dropped messages.
 #[tokio::test]
 async fn a_dropped_message_allocates_nothing_and_waits_for_no_lock() {
-    let queues = Memory::new(MemoryConfig::default()).stores().queues;
+    let queues = Memory::new(MemoryConfig::default()).stores().queues.session;
     let mut outbox_settings = settings(10);
     outbox_settings.client_id = sluice_mqtt::ClientId::new(CLIENT_ID);
     let outbox = Outbox::new(outbox_settings, config(), queues);

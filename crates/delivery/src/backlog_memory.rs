@@ -1,6 +1,6 @@
 //! A node-wide budget for the memory that the limits of each connection allow: its write buffer,
-//! its delayed messages up to the high-water mark, and its unacknowledged messages of shared groups.
-//! Without it, memory use would grow by more than a MiB for each client that stops reading.
+//! its delayed messages up to the high-water mark, and its unacknowledged messages of shared
+//! groups. Without it, memory use would grow by more than a MiB for each client that stops reading.
 //!
 //! While the budget is exhausted, a connection that is behind may hold only [`UNIT_BYTES`].
 //! Connections that keep up may exceed the budget by half, so that they can still take a burst.

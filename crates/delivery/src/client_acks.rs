@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use sluice_mqtt::codec::{self, AckKind};
 use sluice_mqtt::{PacketId, ReasonCode};
-use sluice_storage::{AppendCallback, AppendOutcome, QueueKey};
+use sluice_storage::{AppendCallback, AppendOutcome, Incarnation, QueueKey};
 use sluice_telemetry::{fail_point, metrics};
 
 use super::Outbox;
@@ -102,7 +102,7 @@ impl Outbox {
         let client = &state.settings().client_id;
         let acks = acks.len();
         let done = finished.len();
-        // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
+        // `step` refers to "Steps of a PUBLISH" in the crate documentation.
         tracing::trace!(step = 12, %client, acks, done, "acknowledged");
         self.flush(state);
         self.store_reservation(reservation);
@@ -186,7 +186,12 @@ impl Outbox {
         }
     }
 
-    fn store_pubrecs(&self, queue: &QueueKey, incarnation: u64, pubrecs: &[(PacketId, u64)]) {
+    fn store_pubrecs(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        pubrecs: &[(PacketId, u64)],
+    ) {
         let Some(outbox) = self.this.upgrade() else { return };
         let ids = pubrecs.iter().map(|(id, _)| *id).collect();
         let seqs: Vec<u64> = pubrecs.iter().map(|(_, seq)| *seq).collect();

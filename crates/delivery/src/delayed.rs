@@ -141,8 +141,8 @@ impl DelayedMessages {
         Some(next)
     }
 
-    /// Removes the newest message if it uses [`DelayedMemory`], unless it is from a group's backlog.
-    /// The oldest message always stays, because sending it is what ends the stall.
+    /// Removes the newest message if it uses [`DelayedMemory`], unless it is from a group's
+    /// backlog. The oldest message always stays, because sending it is what ends the stall.
     fn pop_newest_reserved(&mut self) -> Option<DelayedMessage> {
         self.messages.iter().skip(1).next_back().filter(|newest| {
             newest.memory.bytes > 0 && !newest.group.is_some_and(|group| group.from_backlog)

@@ -120,7 +120,7 @@ impl Fixture {
             problem_information: true,
             permissions: None,
         };
-        let queues = Memory::new(MemoryConfig::default()).stores().queues;
+        let queues = Memory::new(MemoryConfig::default()).stores().queues.session;
         let (broker_end, client) = tokio::io::duplex(SOCKET_BYTES);
         let socket =
             TestSocket { broker_end: Mutex::new(broker_end), started: 0.into(), running: 0.into() };

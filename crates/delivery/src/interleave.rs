@@ -210,7 +210,7 @@ enum WriterTask {
 fn run_connection(writer_task: WriterTask) {
     EXPLORING.set(true);
     let socket = Arc::new(TestSocket::default());
-    let queues = Memory::new(MemoryConfig::default()).stores().queues;
+    let queues = Memory::new(MemoryConfig::default()).stores().queues.session;
     // Two messages exceed the high-water mark, so QoS 1 messages also wait for the socket.
     let config = DeliveryConfig {
         write_buffer_high_bytes: 1500,

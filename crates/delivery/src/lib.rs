@@ -6,6 +6,25 @@
 //! buffer allow. It does not decide who receives a message, and never waits for the session task.
 //!
 //! Labels such as OUT-1 and RM-2 refer to docs/requirements.md.
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | writer | 1 per connection; on plain TCP, only while data remains unwritten | writes the outbox to the socket, and reads the durable queue when there is space |
+//!
+//! # Steps of a PUBLISH
+//!
+//! These steps follow routing. The numbers appear as `step=N` in the trace log.
+//!
+//! * **Step 10**, in the dispatcher: [`Outbox::offer_queued`] encodes the PUBLISH if the copy is
+//!   next in the queue, its packet ID is reserved, and the client can take it. Otherwise, the copy
+//!   stays in the queue, and the writer task sends it later.
+//! * **Step 11**, in the dispatcher: on plain TCP, `write_now` in `socket` writes as much as the
+//!   socket accepts. The writer task writes the rest, and all data on other transports.
+//! * **Step 12**, in the subscriber's session task: [`Outbox::acknowledge`] handles the PUBACK,
+//!   which removes the copy from the queue and frees credit. Without a PUBACK, Sluice resends the
+//!   message with DUP after the next CONNECT.
 
 mod ack_batch;
 mod ack_timer;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::{Mutex, MutexGuard};
 use sluice_mqtt::codec::{self, AckKind, EncodeLimits, MAX_PACKET_SIZE, Packet};
 use sluice_mqtt::{PacketId, QoS, ReasonCode, is_client_event};
-use sluice_storage::{Batch, DurableQueues, QueueKey, QueueState};
+use sluice_storage::{Batch, QueueKey, QueueState, SessionQueues};
 use tokio::sync::Notify;
 
 use super::ack_batch::AckBatch;
@@ -87,7 +87,7 @@ impl Drop for RetainedSender {
 pub struct Outbox {
     pub(super) state: Lock<WriteState>,
     pub(super) config: Arc<DeliveryConfig>,
-    pub(super) queues: Arc<dyn DurableQueues>,
+    pub(super) queues: Arc<dyn SessionQueues>,
     /// Wakes the writer task: there is something to write to the socket or to read from the queue,
     /// or the outbox was closed.
     pub(super) writer: Notify,
@@ -103,7 +103,7 @@ impl Outbox {
     pub fn new(
         settings: OutboxSettings,
         config: Arc<DeliveryConfig>,
-        queues: Arc<dyn DurableQueues>,
+        queues: Arc<dyn SessionQueues>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             state: Lock::new(WriteState::new(settings, &config)),
@@ -418,9 +418,9 @@ impl Outbox {
                 let _fits = Self::encode_control(&mut state, last);
             }
             if let Some(queue) = state.queue.take() {
-                // Calling `ack` with an empty list tells storage that the connection has ended, and
+                // This tells storage that the connection has ended, and
                 // which messages were sent on it.
-                self.queues.ack(&queue.queue, queue.incarnation, &[], queue.sent_below());
+                self.queues.close(&queue.queue, queue.incarnation, queue.sent_below());
             }
             state.close();
         }

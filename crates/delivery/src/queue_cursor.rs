@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::num::NonZeroU64;
 
 use sluice_mqtt::PacketId;
-use sluice_storage::{PacketIdRange, QueueKey, QueueState};
+use sluice_storage::{Incarnation, PacketIdRange, QueueKey, QueueState};
 
 use super::ack_timer::AckTimer;
 use super::pause::Pause;
@@ -27,7 +27,7 @@ const RESERVE_BELOW: u64 = 512;
 #[derive(Debug)]
 pub(super) struct QueueCursor {
     pub queue: QueueKey,
-    pub incarnation: u64,
+    pub incarnation: Incarnation,
     /// The sequence number of the next message to send. All earlier messages were sent on this
     /// connection, or are not in the queue any more.
     pub next_seq: u64,
@@ -262,7 +262,12 @@ mod tests {
 
     fn cursor(id_ranges: Vec<PacketIdRange>, end_seq: u64, sent_below: u64) -> QueueCursor {
         let queue = QueueKey::Device(ClientId::new("c"));
-        let state = QueueState { incarnation: 1, next_seq: end_seq, sent_below, id_ranges };
+        let state = QueueState {
+            incarnation: Incarnation::new(1),
+            next_seq: end_seq,
+            sent_below,
+            id_ranges,
+        };
         QueueCursor::new(queue, &state)
     }
 

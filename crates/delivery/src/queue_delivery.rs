@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use sluice_limits::QUEUE_PAGE_MESSAGES;
 use sluice_mqtt::{QoS, ReasonCode};
-use sluice_storage::{DurableQueues, Page, QueueEntry, QueueKey, QueuedMessage, StorageError};
+use sluice_storage::{
+    Incarnation, Page, QueueEntry, QueueKey, QueuedMessage, SessionQueues, StorageError,
+};
 use sluice_telemetry::{clock, metrics};
 use tokio::time::Instant;
 
@@ -22,7 +24,7 @@ pub(super) enum WriterAction {
     /// Read a page of the client's queue, with sequence numbers above `after_seq`.
     ReadQueue {
         queue: QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         after_seq: u64,
         max_messages: usize,
     },
@@ -40,7 +42,7 @@ impl Outbox {
     /// messages that are replayed after a SUBSCRIBE.
     pub fn offer_queued(
         &self,
-        incarnation: u64,
+        incarnation: Incarnation,
         first_seq: u64,
         entries: &[QueueEntry],
         live: bool,
@@ -88,7 +90,7 @@ impl Outbox {
     /// Tells the outbox that the queue may contain messages that were not offered to it, for
     /// example because another node has added them. `end` is the sequence number after the queue's
     /// last message.
-    pub fn queue_extended(&self, incarnation: u64, end: u64) {
+    pub fn queue_extended(&self, incarnation: Incarnation, end: u64) {
         let mut state = self.state.lock();
         if let Some(cursor) = state.queue.as_deref_mut()
             && cursor.incarnation == incarnation
@@ -103,7 +105,7 @@ impl Outbox {
     }
 
     /// Tells storage which messages were sent, so that the queue limit does not drop them (DEV-5).
-    /// This is rarely needed, because every call to [`DurableQueues::ack`] reports the same. The
+    /// This is rarely needed, because every call to [`SessionQueues::ack`] reports the same. The
     /// state stays locked, so that this report cannot follow the final one in [`Self::close`].
     fn report_send_position_if_due(&self, state: &mut WriteState) {
         let Some(cursor) = state.queue.as_deref_mut() else { return };
@@ -189,7 +191,7 @@ impl Outbox {
         }
     }
 
-    pub(super) fn queues(&self) -> Arc<dyn DurableQueues> {
+    pub(super) fn queues(&self) -> Arc<dyn SessionQueues> {
         Arc::clone(&self.queues)
     }
 

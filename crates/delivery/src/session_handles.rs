@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use sluice_mqtt::{ByClientId, ClientId, HasClientId};
+use sluice_storage::{AtomicEpoch, Epoch, Incarnation, LogOffset};
 
 use super::Outbox;
 
@@ -44,17 +45,17 @@ pub struct SessionHandle {
     /// publisher, according to the part of the log that the dispatcher has read. The dispatcher
     /// ignores a QoS 2 PUBLISH from an older connection, because the message may be a duplicate.
     /// Only in a cluster.
-    finished_epoch: AtomicU64,
+    finished_epoch: AtomicEpoch,
 }
 
 /// The node that claimed a session, and the log offset of the claim.
-type NodeClaim = (Arc<str>, u64);
+type NodeClaim = (Arc<str>, LogOffset);
 
 /// The state of a session at one moment, as far as routing needs it.
 #[derive(Clone, Default)]
 pub struct SessionSnapshot {
-    /// 0 in the default snapshot, which stands for a session that has ended.
-    pub incarnation: u64,
+    /// [`Incarnation::NONE`] in the default snapshot, which stands for a session that has ended.
+    pub incarnation: Incarnation,
     /// QoS 1 and 2 messages are stored in the session's queue.
     pub persistent: bool,
     /// The session belongs to an APPLICATION client, which has a different kind of queue.
@@ -116,16 +117,16 @@ impl SessionHandle {
         self.claim.lock().as_deref().cloned()
     }
 
-    pub fn set_claim(&self, node: &Arc<str>, offset: u64) {
+    pub fn set_claim(&self, node: &Arc<str>, offset: LogOffset) {
         *self.claim.lock() = Some(Box::new((Arc::clone(node), offset)));
     }
 
-    pub fn finished_epoch(&self) -> u64 {
+    pub fn finished_epoch(&self) -> Epoch {
         self.finished_epoch.load(Ordering::Relaxed)
     }
 
     /// Has no effect if a higher epoch is already set.
-    pub fn set_finished_epoch(&self, epoch: u64) {
+    pub fn set_finished_epoch(&self, epoch: Epoch) {
         self.finished_epoch.fetch_max(epoch, Ordering::Relaxed);
     }
 
@@ -141,7 +142,7 @@ impl SessionHandle {
 
     /// Attaches the outbox of a connection. Returns `false` if the handle now belongs to another
     /// session.
-    pub fn attach(&self, incarnation: u64, outbox: Arc<Outbox>) -> bool {
+    pub fn attach(&self, incarnation: Incarnation, outbox: Arc<Outbox>) -> bool {
         let mut state = self.state.lock();
         let is_current = state.incarnation == incarnation;
         if is_current {
@@ -197,7 +198,7 @@ impl SessionHandles {
             remote: AtomicBool::new(false),
             connected_remotely: AtomicBool::new(false),
             claim: Mutex::default(),
-            finished_epoch: AtomicU64::new(0),
+            finished_epoch: AtomicEpoch::default(),
         });
         inner.by_client.insert(ByClientId(Arc::clone(&handle)));
         if id as usize == inner.by_id.len() {

@@ -83,7 +83,7 @@ impl WriteState {
         let Some(out) = &mut self.out else { return false };
         let released = out.advance(written);
         let client = &self.settings().client_id;
-        // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
+        // `step` refers to "Steps of a PUBLISH" in the crate documentation.
         tracing::trace!(step = 11, %client, bytes = written, "writing at once");
         metrics::SENT_BYTES.add(released.sent as u64);
         self.bytes_released(released.memory) || self.watermark.buffered() == 0

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::{Delivery, QoS};
-use sluice_storage::{DecisionKey, Position};
+use sluice_storage::{DecisionKey, GroupId, Position};
 
 use super::tests::{batch_with_payload, config, settings};
 use super::write_state::WriteState;
@@ -121,7 +121,7 @@ async fn a_reading_client_takes_a_burst_while_stalled_clients_hold_both_budgets(
 #[tokio::test(start_paused = true)]
 async fn one_group_member_that_never_acknowledges_does_not_exhaust_the_budget() {
     let config = DeliveryConfig { backlog_memory: BacklogMemory::new(16 * MIB), ..small_machine() };
-    let source = DecisionKey { position: Position::default(), index: 0, group: 1 };
+    let source = DecisionKey::for_group(Position::default(), 0, GroupId::new(1));
     let group = Some(GroupCopy { source, from_backlog: false });
     let mut member = WriteState::new(settings(u16::MAX), &config);
     for _ in 0..2000 {

@@ -7,10 +7,11 @@ use sluice_limits::quota::TokenReservation;
 use sluice_mqtt::codec::{self, AckKind, Packet, Peer};
 use sluice_mqtt::{ClientId, Delivery, PacketId, ProtocolVersion, QoS, ReasonCode};
 use sluice_storage::{
-    Batch, BatchBuilder, DecisionKey, DurableQueues, MessageKind, MessageRef, MessageView,
-    PacketIdRange, Position, Publisher, QueueAppend, QueueEntry, QueueKey, SourceId, StorageError,
-    pending_append,
+    Batch, BatchBuilder, DecisionKey, Epoch, GroupId, Incarnation, LogIncarnation, LogOffset,
+    MessageKind, MessageRef, MessageView, PacketIdRange, Position, Publisher, QueueAppend,
+    QueueEntry, QueueHandles, QueueKey, SourceId, StorageError, pending_append,
 };
+use sluice_storage_testing::contract::FIRST;
 use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 use sluice_telemetry::task;
 use tokio::io::{AsyncReadExt, DuplexStream};
@@ -66,7 +67,11 @@ pub(super) fn batch_with_payload(
     retain: bool,
     payload_bytes: usize,
 ) -> Arc<Batch> {
-    let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch: 1 };
+    let publisher = Publisher {
+        client_id: ClientId::new("p"),
+        incarnation: Incarnation::new(1),
+        epoch: Epoch::new(1),
+    };
     let mut builder = BatchBuilder::new(Arc::new(publisher), sluice_telemetry::clock::wall_ms());
     for number in 0..count {
         let mut payload = vec![0; payload_bytes];
@@ -94,11 +99,11 @@ impl OutboxOwner for NoOwner {
 /// An outbox with a queue and a writer task, and the client's end of the socket.
 struct Fixture {
     outbox: Arc<Outbox>,
-    queues: Arc<dyn DurableQueues>,
+    queues: QueueHandles,
     queue: QueueKey,
     socket: DuplexStream,
     undecoded: Vec<u8>,
-    last_offset: u64,
+    last_offset: LogOffset,
     memory: Memory,
 }
 
@@ -113,8 +118,8 @@ impl Fixture {
         let memory = Memory::new(MemoryConfig::default());
         let queues = memory.stores().queues;
         let queue = QueueKey::Device(ClientId::new("c"));
-        let state = queues.open(&queue, 1).await.expect("the queue can be opened");
-        let outbox = Outbox::new(settings(receive_maximum), config(), Arc::clone(&queues));
+        let state = queues.session.open(&queue, FIRST).await.expect("the queue can be opened");
+        let outbox = Outbox::new(settings(receive_maximum), config(), Arc::clone(&queues.session));
         // The socket holds less than one packet, so that the outbox fills up.
         let (broker_end, socket) = tokio::io::duplex(PAYLOAD_BYTES);
         let writing = Arc::clone(&outbox);
@@ -122,7 +127,15 @@ impl Fixture {
         if persistent {
             outbox.attach_queue(queue.clone(), &state);
         }
-        Self { outbox, queues, queue, socket, undecoded: Vec::new(), last_offset: 0, memory }
+        Self {
+            outbox,
+            queues,
+            queue,
+            socket,
+            undecoded: Vec::new(),
+            last_offset: LogOffset::ZERO,
+            memory,
+        }
     }
 
     /// Stores messages in the queue and offers them, as the dispatcher does.
@@ -135,7 +148,7 @@ impl Fixture {
         self.last_offset += 1;
         let position = Position { partition: 0, offset: self.last_offset };
         let entry = |index| QueueEntry {
-            source: SourceId { incarnation: 1, position, index: index as u32 },
+            source: SourceId { incarnation: LogIncarnation::new(1), position, index: index as u32 },
             message: MessageRef::new(Arc::clone(&batch), index),
             delivery: Delivery { qos, retain: false },
             subscription_ids: Arc::from([]),
@@ -143,13 +156,16 @@ impl Fixture {
             group: None,
         };
         let entries: Vec<_> = (0..count).map(entry).collect();
-        let append =
-            QueueAppend { queue: self.queue.clone(), incarnation: 1, entries: entries.clone() };
-        let results = self.queues.append(vec![append]).await.expect("the queue is open");
+        let append = QueueAppend {
+            queue: self.queue.clone(),
+            incarnation: Incarnation::new(1),
+            entries: entries.clone(),
+        };
+        let results = self.queues.append.append(vec![append]).await.expect("the queue is open");
         let sluice_storage::Appended::Added { first_seq, .. } = results[0] else {
             panic!("the queue is open");
         };
-        let (incarnation, live) = (1, true);
+        let (incarnation, live) = (FIRST, true);
         self.outbox.offer_queued(incarnation, first_seq, &entries, live);
     }
 
@@ -209,8 +225,10 @@ impl Fixture {
     /// Ends the connection, and resumes the session on a new one.
     async fn reconnect(&mut self) {
         self.outbox.close(None);
-        let state = self.queues.open(&self.queue, 1).await.expect("the queue can be opened");
-        self.outbox = Outbox::new(self.outbox.settings(), config(), Arc::clone(&self.queues));
+        let state =
+            self.queues.session.open(&self.queue, FIRST).await.expect("the queue can be opened");
+        self.outbox =
+            Outbox::new(self.outbox.settings(), config(), Arc::clone(&self.queues.session));
         let (broker_end, socket) = tokio::io::duplex(PAYLOAD_BYTES);
         self.socket = socket;
         let writing = Arc::clone(&self.outbox);
@@ -446,13 +464,17 @@ async fn the_byte_limits_of_unacknowledged_and_delayed_messages_count_the_client
     let memory = Memory::new(MemoryConfig::default());
     let mut config = Arc::into_inner(config()).expect("not shared");
     config.delayed_messages = 1000;
-    let outbox = Outbox::new(settings(1000), Arc::new(config), memory.stores().queues);
+    let outbox = Outbox::new(settings(1000), Arc::new(config), memory.stores().queues.session);
     let client_id = ClientId::new(&"p".repeat(65_535));
-    let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
+    let publisher = Publisher { client_id, incarnation: Incarnation::new(1), epoch: Epoch::new(1) };
     let mut builder = BatchBuilder::new(Arc::new(publisher), sluice_telemetry::clock::wall_ms());
     builder.push(&batch_with_payload(1, QoS::AtLeastOnce, false, 4).view(0));
     let batch = builder.finish();
-    let source = DecisionKey { position: Position { partition: 0, offset: 1 }, index: 0, group: 1 };
+    let source = DecisionKey::for_group(
+        Position { partition: 0, offset: LogOffset::new(1) },
+        0,
+        GroupId::new(1),
+    );
     for _ in 0..600 {
         let copy = Outgoing {
             batch: &batch,
@@ -479,9 +501,13 @@ async fn the_byte_limits_of_unacknowledged_and_delayed_messages_count_the_client
 #[tokio::test(start_paused = true)]
 async fn unacknowledged_group_messages_have_a_byte_limit() {
     let memory = Memory::new(MemoryConfig::default());
-    let outbox = Outbox::new(settings(1000), config(), memory.stores().queues);
+    let outbox = Outbox::new(settings(1000), config(), memory.stores().queues.session);
     let batch = batch_with_payload(1, QoS::AtLeastOnce, false, 1 << 20);
-    let source = DecisionKey { position: Position { partition: 0, offset: 1 }, index: 0, group: 1 };
+    let source = DecisionKey::for_group(
+        Position { partition: 0, offset: LogOffset::new(1) },
+        0,
+        GroupId::new(1),
+    );
     let live = Some(GroupCopy { source, from_backlog: false });
     let from_backlog = Some(GroupCopy { source, from_backlog: true });
     let read_all = || {
@@ -571,7 +597,7 @@ async fn two_replays_send_the_same_retained_message() {
 #[tokio::test(start_paused = true)]
 async fn a_replay_sends_a_topic_whose_live_message_was_dropped() {
     let memory = Memory::new(MemoryConfig::default());
-    let outbox = Outbox::new(settings(10), config(), memory.stores().queues);
+    let outbox = Outbox::new(settings(10), config(), memory.stores().queues.session);
     let replay = outbox.begin_retained_replay();
     let offer = |qos, retain| {
         let batch = batch(1, qos, retain);
@@ -659,7 +685,12 @@ async fn delivery_continues_after_a_gap_that_skips_a_reservation() {
     fixture.publish(3000).await;
     // Keep the sequence numbers 1, 600 and 3000, which are the messages 0, 599 and 2999.
     let gaps: Vec<u64> = (2..600).chain(601..3000).collect();
-    fixture.queues.remove_entries(&fixture.queue, 1, &gaps).await.expect("the queue is open");
+    fixture
+        .queues
+        .append
+        .remove_entries(&fixture.queue, FIRST, &gaps)
+        .await
+        .expect("the queue is open");
     let first = fixture.read().await;
     fixture.make_storage_slow();
     fixture.acknowledge(&first);
@@ -690,7 +721,7 @@ async fn an_early_pubrec_gets_no_pubrel_before_the_repeated_publish() {
 #[tokio::test(start_paused = true)]
 async fn a_replay_continues_when_all_delayed_messages_have_expired() {
     let memory = Memory::new(MemoryConfig::default());
-    let outbox = Outbox::new(settings(1000), config(), memory.stores().queues);
+    let outbox = Outbox::new(settings(1000), config(), memory.stores().queues.session);
     let batch = batch(12, QoS::AtLeastOnce, false);
     let copy = |index| Outgoing {
         batch: &batch,
@@ -727,7 +758,7 @@ async fn a_message_waits_while_its_packet_id_is_in_flight() {
     for first_seq in [1, 2] {
         let range = PacketIdRange { first_seq, first_id: PacketId::MIN, count: 1 };
         let (callback, mut pending) = pending_append();
-        fixture.queues.reserve_ids(&fixture.queue, 1, range, callback, 0);
+        fixture.queues.session.reserve_ids(&fixture.queue, FIRST, range, callback, 0);
         assert!(matches!(pending.outcome().await, sluice_storage::AppendOutcome::Stored(_)));
     }
     // An outbox learns the stored ranges only when its queue is attached.

@@ -4,7 +4,7 @@
 use sluice_limits::QUEUE_PAGE_BYTES;
 use sluice_mqtt::codec::{AckKind, PublishHeader};
 use sluice_mqtt::{Delivery, PacketId, QoS};
-use sluice_storage::{Batch, PacketIdRange, QueueKey};
+use sluice_storage::{Batch, Incarnation, PacketIdRange, QueueKey};
 use sluice_telemetry::{ConnectionDrops, CountGuard, DropReason, clock, metrics};
 use tokio::time::Instant;
 
@@ -77,7 +77,7 @@ pub(super) struct WriteState {
 #[derive(Debug)]
 pub(super) struct IdReservation {
     pub(super) queue: QueueKey,
-    pub(super) incarnation: u64,
+    pub(super) incarnation: Incarnation,
     pub(super) range: PacketIdRange,
 }
 
@@ -482,7 +482,7 @@ impl WriteState {
             aliases.remember(view.topic, alias);
         }
         self.metrics.count_sent(copy.delivery.qos);
-        // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
+        // `step` refers to "Steps of a PUBLISH" in the crate documentation.
         tracing::trace!(step = 10, client = %self.settings.client_id, topic = view.topic,
             qos = copy.delivery.qos.bits(), id = id.map(PacketId::get), dup, "encoded");
         SendOutcome::Sent

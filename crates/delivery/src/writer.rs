@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use sluice_limits::QUEUE_PAGE_BYTES;
 use sluice_storage::{
-    AppendOutcome, BoxFuture, DurableQueues, Page, QueueKey, StorageError, pending_append,
+    AppendOutcome, BoxFuture, Incarnation, Page, QueueKey, SessionQueues, StorageError,
+    pending_append,
 };
 use sluice_telemetry::metrics;
 use tokio::io::AsyncWrite;
@@ -149,9 +150,9 @@ async fn read_during(
 /// PUBRECs again before any PUBREL is sent (INV-1): the previous connection may have ended before
 /// they were durable.
 async fn read_queue(
-    queues: &dyn DurableQueues,
+    queues: &dyn SessionQueues,
     queue: &QueueKey,
-    incarnation: u64,
+    incarnation: Incarnation,
     after_seq: u64,
     max_messages: usize,
     max_bytes: usize,
@@ -197,7 +198,7 @@ async fn write_all(
     mut buffer: Box<OutBuffer>,
 ) -> io::Result<()> {
     let client = || outbox.settings().client_id;
-    // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
+    // `step` refers to "Steps of a PUBLISH" in the crate documentation.
     tracing::trace!(step = 11, client = %client(), bytes = buffer.len(), "writing");
     // Set when the outbox is closing: a slow client must not delay the close.
     let mut deadline = None;

@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod compatibility;
 pub mod contract;
 pub mod memory;
+mod offsets;
 pub mod simulated;
 pub mod slow_kafka;
 

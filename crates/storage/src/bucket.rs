@@ -1,11 +1,26 @@
-//! An in-process token bucket for a single node (QUO-1).
+//! Token buckets: the trait, and an in-process bucket for a single node (QUO-1).
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{BoxFuture, StorageError, TokenBucket};
+use crate::operation::{BoxFuture, StorageError};
+
+/// A rate limit for the whole cluster (QUO-1).
+pub trait TokenBucket: Send + Sync {
+    /// Takes up to `n` tokens, and returns the number taken.
+    fn draw(&self, n: u64) -> BoxFuture<'_, Result<u64, StorageError>>;
+
+    /// Like [`Self::draw`], without waiting. Returns `None` if the bucket is in another process,
+    /// such as Redis.
+    fn draw_now(&self, _n: u64) -> Option<u64> {
+        None
+    }
+
+    /// Puts unused tokens back into the bucket, up to its capacity.
+    fn refund(&self, n: u64) -> BoxFuture<'_, Result<(), StorageError>>;
+}
 
 /// A rate limit: `capacity` tokens, which are refilled evenly over `period`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

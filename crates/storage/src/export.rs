@@ -6,10 +6,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sluice_mqtt::PacketId;
 
-use super::copy_origin::{CopyOrigin, SourceQueue};
-use super::queue_key::QueueKey;
-use super::record::MessageRef;
-use super::traits::{LogItem, QueueState, QueuedMessage, StorageError};
+use crate::ids::{GroupId, Incarnation, LogOffset, QueueKey};
+use crate::log::{CopyOrigin, LogItem, SourceQueue};
+use crate::operation::StorageError;
+use crate::queue::QueuedMessage;
+use crate::record::MessageRef;
 
 /// A backup fails if its [`ReturnedMessages`] exceed this size.
 const MAX_RETURNED_BYTES: usize = 64 << 20;
@@ -22,10 +23,10 @@ pub type VisitQueued<'a> =
 /// Reads the storage of a cluster without affecting queues or connections.
 pub trait ClusterExport: Send + Sync {
     /// Returns a log offset above all records that any node has stored so far. This call blocks.
-    fn log_end(&self) -> Result<u64, StorageError>;
+    fn log_end(&self) -> Result<LogOffset, StorageError>;
 
     /// Returns the offset below which this node has read all records of the log.
-    fn read_to(&self) -> u64;
+    fn read_to(&self) -> LogOffset;
 
     /// A counter that increases whenever this node notices a restart or failover of Redis.
     fn redis_master_changes(&self) -> usize;
@@ -36,29 +37,13 @@ pub trait ClusterExport: Send + Sync {
     /// blocks.
     fn read_queues(
         &self,
-        queues: &[(QueueKey, u64)],
+        queues: &[(QueueKey, Incarnation)],
         visit: &mut VisitQueued<'_>,
     ) -> Result<(), StorageError>;
 
     /// Starts to collect [`ReturnedMessages`] from the log, and continues until the returned `Arc`
     /// is dropped. Returns `None` if an earlier call is still collecting.
     fn start_collecting_returns(&self) -> Option<Arc<ReturnedMessages>>;
-}
-
-impl QueueState {
-    /// The packet ID of an entry that may have been sent. `None` for all other entries.
-    pub fn sent_id(&self, seq: u64) -> Option<PacketId> {
-        if seq >= self.sent_below {
-            return None;
-        }
-        self.id_ranges.iter().rev().find_map(|range| {
-            let index =
-                seq.checked_sub(range.first_seq).filter(|offset| *offset < range.count.into())?;
-            // Packet IDs wrap around from 65,535 to 1.
-            let id = (u64::from(range.first_id.get()) - 1 + index) % u64::from(u16::MAX) + 1;
-            PacketId::new(id as u16)
-        })
-    }
 }
 
 /// Unacknowledged messages that members have returned to their shared groups during a backup. They
@@ -68,8 +53,8 @@ pub struct ReturnedMessages(Mutex<ReturnedMessagesState>);
 
 #[derive(Debug, Default)]
 struct ReturnedMessagesState {
-    /// Each message with the hash of its group's filter.
-    messages: Vec<(u64, MessageRef)>,
+    /// Each message with its group.
+    messages: Vec<(GroupId, MessageRef)>,
     /// The queue and the sequence number of each entry collected so far. This detects duplicates:
     /// several nodes can return the same entry.
     entries: HashSet<(Arc<SourceQueue>, u64)>,
@@ -79,24 +64,24 @@ struct ReturnedMessagesState {
 impl ReturnedMessages {
     /// Adds the messages that this log record moves from a member's queue back to a shared group.
     pub fn add(&self, item: &LogItem) {
-        let LogItem::Addressed { batch, copies, .. } = item else { return };
+        let LogItem::Addressed(record) = item else { return };
         let mut collected = self.0.lock();
-        for (index, copy) in copies.iter().enumerate() {
+        for (index, copy) in record.copies().iter().enumerate() {
             if let CopyOrigin::Moved(moved) = &copy.origin
                 && moved.from.queue.client().is_some()
                 && collected.bytes <= MAX_RETURNED_BYTES
                 && collected.entries.insert((Arc::clone(&moved.from), moved.seq))
             {
-                let message = MessageRef::new(Arc::clone(batch), index).detached();
+                let message = MessageRef::new(Arc::clone(record.batch()), index).detached();
                 collected.bytes += message.batch().memory();
                 collected.messages.push((moved.group, message));
             }
         }
     }
 
-    /// Takes the collected messages, each with the hash of its group's filter. Fails if they
+    /// Takes the collected messages, each with its group. Fails if they
     /// exceeded the size limit.
-    pub fn take(&self) -> Result<Vec<(u64, MessageRef)>, StorageError> {
+    pub fn take(&self) -> Result<Vec<(GroupId, MessageRef)>, StorageError> {
         let collected = std::mem::take(&mut *self.0.lock());
         if collected.bytes > MAX_RETURNED_BYTES {
             let text = "shared subscribers returned too many messages; try the backup again later";

@@ -1,45 +1,70 @@
 //! The traits that every storage engine implements, and the records that they exchange.
 //!
-//! [`traits`] defines the durability and ordering that an engine must guarantee. This crate knows
-//! nothing about sockets, subscriptions or any particular engine.
+//! The documentation of each trait and its module is the complete contract, including durability
+//! and ordering. `sluice-storage-testing` has the contract tests that every engine must pass. This
+//! crate knows nothing about sockets, subscriptions or any particular engine.
+//!
+//! Each module uses only those above it:
+//!
+//! | module | contents |
+//! |---|---|
+//! | `operation` | the future and the error of a storage operation |
+//! | `ids` | offsets, epochs, incarnations, and the keys of queues |
+//! | `codec` | the encoding of fields and table rows, and the version of the stored data |
+//! | `record` | [`Batch`], the format of stored messages |
+//! | `append` | [`AppendCallback`], which receives the outcome of a write |
+//! | `cluster` | membership and placement, as functions of the log |
+//! | `peers` | [`Peers`], a running node's view of the cluster, and backpressure |
+//! | `log` | [`PublishLog`] and [`LogConsumer`] |
+//! | `tables` | [`TableStore`] and its observers |
+//! | `queue` | the durable queues, with one trait for each caller ([`QueueHandles`]) |
+//! | `bucket` | [`TokenBucket`] |
+//! | `monitoring` | events, node reports and drop statistics, which a store may lose |
+//! | `export` | [`ClusterExport`], which reads a running cluster for a backup |
+//! | `stores` | [`Stores`], the handles that an engine gives to a node |
 
-mod backpressure;
+mod append;
 mod bucket;
 pub mod cluster;
-mod copy_origin;
-mod data_format;
-mod event_log;
+mod codec;
 mod export;
-mod field_reader;
+mod ids;
+mod log;
+mod monitoring;
+mod operation;
 mod peers;
-mod pending_append;
-mod queue_key;
+mod queue;
 pub mod record;
-mod replay_start;
-mod retained;
-pub mod traits;
+mod stores;
+mod tables;
 
-pub use backpressure::Backpressure;
-pub use bucket::{LocalBucket, Window};
-pub use copy_origin::{CopyOrigin, DecisionKey, MovedFrom, SourceQueue};
-pub use data_format::DataFormat;
-pub use event_log::{EventLog, NodeReports, StorageUse, StoredEvent};
-pub use export::{ClusterExport, ReturnedMessages, VisitQueued};
-pub use field_reader::{FieldReader, put_varint};
-pub use peers::Peers;
-pub use pending_append::{PendingAppend, WarnOnFailure, pending_append};
-pub use queue_key::{INTEGRATION_PREFIX, QueueKey, is_integration};
-pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
-pub use replay_start::ReplayStart;
-pub use retained::{
-    retained_message, retained_row, retained_row_with_publisher, retained_rows_for_put,
-    stored_value,
+pub use append::{
+    AppendCallback, AppendOutcome, Durability, PendingAppend, WarnOnFailure, pending_append,
 };
-pub use traits::{
-    AddressedCopy, AppendCallback, AppendOutcome, AppendSource, Appended, ApplicationTopics,
-    BoxFuture, ClusterChange, Committed, DropStats, DropStatsRow, Durability, DurableQueues,
-    IntegrationProgress, LogBatch, LogConsumer, LogItem, NodeId, PacketIdRange, Page, Position,
-    PublishLog, QueueAppend, QueueEntry, QueuePointer, QueueState, QueueSummary, QueuedMessage,
-    ResolvedRow, Resolver, RetentionLimits, Row, SourceId, StorageError, Stores, Table,
-    TableObserver, TableStore, TokenBucket, TopicOwner,
+pub use bucket::{LocalBucket, TokenBucket, Window};
+pub use cluster::{ApplicationTopics, ReplayStart, TopicOwner};
+pub use codec::{DataFormat, FieldReader, decode_leading_row, decode_row, encode_row, put_varint};
+pub use export::{ClusterExport, ReturnedMessages, VisitQueued};
+pub use ids::{
+    AtomicEpoch, AtomicLogOffset, DecisionSubject, Epoch, GroupId, INTEGRATION_PREFIX, Incarnation,
+    LogIncarnation, LogOffset, NodeId, Position, QueueKey, RunId, SourceId, is_integration,
+};
+pub use log::{
+    AddressedCopy, AddressedKind, AddressedRecord, AppendSource, ClusterChange, Committed,
+    CopyOrigin, DecisionKey, Fence, LogBatch, LogConsumer, LogItem, MovedFrom, PublishLog,
+    RetainingLog, SourceQueue,
+};
+pub use monitoring::{DropStats, DropStatsRow, EventLog, NodeReports, StorageUse, StoredEvent};
+pub use operation::{BoxFuture, StorageError};
+pub use peers::{Backpressure, Peers};
+pub use queue::{
+    Appended, IntegrationProgress, IntegrationQueues, PacketIdRange, Page, QueueAppend,
+    QueueAppender, QueueEntry, QueueHandles, QueueInspector, QueueLifecycle, QueuePointer,
+    QueueReader, QueueState, QueueSummary, QueuedMessage, RetentionLimits, SeqSet, SessionQueues,
+};
+pub use record::{Batch, BatchBuilder, MessageKind, MessageRef, MessageView, Publisher};
+pub use stores::Stores;
+pub use tables::{
+    Resolve, ResolvedRow, Resolver, Row, Table, TableObserver, TableStore, retained_message,
+    retained_row, retained_row_with_publisher, retained_rows_for_put, stored_value,
 };

@@ -21,8 +21,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_mqtt::{ClientId, PacketId, QoS};
 
-use super::field_reader::FieldReader;
-use super::traits::StorageError;
+use crate::codec::FieldReader;
+use crate::ids::{Epoch, Incarnation};
+use crate::operation::StorageError;
 
 /// The only supported version of the batch format.
 pub const BATCH_VERSION: u8 = 1;
@@ -46,17 +47,16 @@ const UNUSED_FLAGS: u8 = 0b1100_0000;
 pub struct Publisher {
     pub client_id: ClientId,
     /// Identifies the session. It is the epoch of the session's first connection.
-    pub incarnation: u64,
-    /// Identifies the connection. Later connections of a client have higher epochs. In a cluster,
-    /// it is the log offset of the connection's claim. It is 0 if there is no connection, as for a
-    /// message from an administrator.
-    pub epoch: u64,
+    pub incarnation: Incarnation,
+    /// Identifies the connection, or is [`Epoch::NONE`].
+    pub epoch: Epoch,
 }
 
 impl Publisher {
-    /// Whether `other` is a later connection of the same client. `false` if either epoch is 0.
+    /// Whether `other` is a later connection of the same client. `false` if either has no
+    /// connection.
     pub fn is_before(&self, other: &Publisher) -> bool {
-        self.client_id == other.client_id && (1..other.epoch).contains(&self.epoch)
+        self.client_id == other.client_id && self.epoch.is_before(other.epoch)
     }
 }
 
@@ -229,8 +229,8 @@ impl Batch {
         let mut reader = FieldReader::open("batch", &body, BATCH_VERSION)?;
         let _reserved = reader.u8()?;
         let id_len = reader.u16()?;
-        let incarnation = reader.u64()?;
-        let epoch = reader.u64()?;
+        let incarnation = Incarnation::new(reader.u64()?);
+        let epoch = Epoch::new(reader.u64()?);
         let received_at_ms = reader.u64()?;
         let client_id = ClientId::new(read_text(&mut reader, id_len)?);
         let mut entries = Vec::new();
@@ -341,8 +341,8 @@ impl BatchBuilder {
             Vec::with_capacity(HEADER_BYTES + id.len() + MESSAGE_HEADER_BYTES + message_bytes);
         body.extend_from_slice(&[BATCH_VERSION, 0]);
         body.extend_from_slice(&(id.len() as u16).to_le_bytes());
-        body.extend_from_slice(&publisher.incarnation.to_le_bytes());
-        body.extend_from_slice(&publisher.epoch.to_le_bytes());
+        body.extend_from_slice(&publisher.incarnation.get().to_le_bytes());
+        body.extend_from_slice(&publisher.epoch.get().to_le_bytes());
         body.extend_from_slice(&received_at_ms.to_le_bytes());
         body.extend_from_slice(id);
         // Most batches have one message. With more capacity, `finish` would have to reallocate.
@@ -469,7 +469,11 @@ mod tests {
 
     fn sample() -> BatchBuilder {
         let client_id = ClientId::new("a{b}");
-        let publisher = Arc::new(Publisher { client_id, incarnation: 7, epoch: 9 });
+        let publisher = Arc::new(Publisher {
+            client_id,
+            incarnation: Incarnation::new(7),
+            epoch: Epoch::new(9),
+        });
         let mut builder = BatchBuilder::new(publisher, 1_000);
         builder.push(&MessageView {
             kind: MessageKind::Publish,
@@ -502,7 +506,11 @@ mod tests {
     #[test]
     fn a_long_client_id_does_not_make_a_batch_much_larger_than_its_messages() {
         let client_id = ClientId::new(&"i".repeat(1024));
-        let publisher = Arc::new(Publisher { client_id, incarnation: 7, epoch: 9 });
+        let publisher = Arc::new(Publisher {
+            client_id,
+            incarnation: Incarnation::new(7),
+            epoch: Epoch::new(9),
+        });
         for (count, expected) in [(2, false), (4, true)] {
             let mut builder = BatchBuilder::new(Arc::clone(&publisher), 1_000);
             for _ in 0..count {

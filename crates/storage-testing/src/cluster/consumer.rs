@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    BoxFuture, ClusterChange, LogBatch, LogConsumer, LogItem, Position, Row, StorageError,
+    BoxFuture, ClusterChange, LogBatch, LogConsumer, LogItem, LogOffset, Position, Row,
+    StorageError,
 };
 use tokio::sync::Notify;
 
@@ -43,25 +44,25 @@ pub(super) struct Unrouted {
 
 struct Inner {
     /// The entries, with their positions in the log.
-    entries: VecDeque<(u64, UnroutedEntry)>,
+    entries: VecDeque<(LogOffset, UnroutedEntry)>,
     /// The node has read everything below this position.
-    read_to: u64,
+    read_to: LogOffset,
     /// The end of the last batch that was given to the dispatcher.
-    delivered_to: u64,
+    delivered_to: LogOffset,
     /// The messages that await routing, including those that the dispatcher has already taken.
     lag: VecDeque<UnroutedBatch>,
 }
 
 /// A batch of messages that has not been routed yet.
 struct UnroutedBatch {
-    position: u64,
+    position: LogOffset,
     bytes: u64,
     received_at_ms: u64,
 }
 
 /// Rows of `Table::Retained`, and the position of their record in the log.
 struct RetainedRows {
-    position: u64,
+    position: LogOffset,
     rows: Vec<Row>,
 }
 
@@ -73,21 +74,21 @@ enum ConsumerStep {
 }
 
 impl Unrouted {
-    pub(super) fn new(from: u64) -> Self {
+    pub(super) fn new(from: LogOffset) -> Self {
         let (entries, lag) = (VecDeque::new(), VecDeque::new());
         let inner = Inner { entries, read_to: from, delivered_to: from, lag };
         Self { inner: Mutex::new(inner), has_entries: Notify::new() }
     }
 
-    fn push(&self, position: u64, entry: Option<UnroutedEntry>) {
+    fn push(&self, position: LogOffset, entry: Option<UnroutedEntry>) {
         let mut inner = self.inner.lock();
         inner.entries.extend(entry.map(|entry| (position, entry)));
-        inner.read_to = inner.read_to.max(position + 1);
+        inner.read_to = inner.read_to.max(position.next());
         drop(inner);
         self.has_entries.notify_one();
     }
 
-    pub(super) fn push_messages(&self, position: u64, item: LogItem, retained: Vec<Row>) {
+    pub(super) fn push_messages(&self, position: LogOffset, item: LogItem, retained: Vec<Row>) {
         let batch = item.batch();
         let bytes = batch.body().len() as u64;
         let unrouted = UnroutedBatch { position, bytes, received_at_ms: batch.received_at_ms() };
@@ -95,13 +96,13 @@ impl Unrouted {
         self.push(position, Some(UnroutedEntry::Messages(item, retained)));
     }
 
-    pub(super) fn push_retained(&self, position: u64, rows: Vec<Row>) {
+    pub(super) fn push_retained(&self, position: LogOffset, rows: Vec<Row>) {
         self.push(position, (!rows.is_empty()).then_some(UnroutedEntry::Retained(rows)));
     }
 
     pub(super) fn push_change(
         &self,
-        position: u64,
+        position: LogOffset,
         change: ClusterChange,
         boundary: BatchBoundary,
     ) {
@@ -109,11 +110,11 @@ impl Unrouted {
     }
 
     /// Skips a record that contains nothing for the dispatcher.
-    pub(super) fn skip(&self, position: u64) {
+    pub(super) fn skip(&self, position: LogOffset) {
         self.push(position, None);
     }
 
-    pub(super) fn read_to(&self) -> u64 {
+    pub(super) fn read_to(&self) -> LogOffset {
         self.inner.lock().read_to
     }
 
@@ -124,7 +125,7 @@ impl Unrouted {
         (bytes, inner.lag.front().map(|batch| batch.received_at_ms))
     }
 
-    fn routed(&self, end_offset: u64) {
+    fn routed(&self, end_offset: LogOffset) {
         self.inner.lock().lag.retain(|batch| batch.position >= end_offset);
     }
 
@@ -133,7 +134,7 @@ impl Unrouted {
         let (mut items, mut changes, mut retained) = (Vec::new(), Vec::new(), None);
         while let Some((position, entry)) = inner.entries.pop_front() {
             let has_addressed =
-                || items.iter().any(|(_, item)| matches!(item, LogItem::Addressed { .. }));
+                || items.iter().any(|(_, item)| matches!(item, LogItem::Addressed(_)));
             match entry {
                 UnroutedEntry::Messages(item, rows) if items.len() < max_items => {
                     items.push((at(position), item));

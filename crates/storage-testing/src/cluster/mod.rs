@@ -12,7 +12,7 @@
 //! ```text
 //! append, put ─▶ write ─▶ SharedLog ─▶ read ─┬─▶ Unrouted ─▶ dispatcher
 //!                                            └─▶ observers of the tables
-//! DurableQueues calls ─▶ Pipeline ─▶ QueueServer
+//! queue calls ─▶ Pipeline ─▶ QueueServer
 //! ```
 //!
 //! Like the in-memory engine for a single node, this one is deterministic: it uses Tokio's clock
@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_storage::{LocalBucket, Stores, Table};
+use sluice_storage::{LocalBucket, QueueHandles, Stores, Table};
 use sluice_telemetry::task;
 use tokio::task::JoinHandle;
 
@@ -176,7 +176,7 @@ impl ClusterNode {
         Stores {
             log: Arc::new(LogStores(Arc::clone(&self.log))),
             tables: Arc::new(LogStores(Arc::clone(&self.log))),
-            queues: Arc::<NodeQueues>::clone(&self.queues),
+            queues: QueueHandles::new(Arc::clone(&self.queues)),
             quota_bucket: Arc::new(LocalBucket::new(&[])),
             device_bucket: Arc::new(LocalBucket::new(&[])),
             peers: Some(Arc::clone(&self.log.peers)),

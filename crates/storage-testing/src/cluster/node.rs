@@ -1,15 +1,16 @@
 //! The publish log and the tables of one node in the in-memory cluster engine.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::cluster::MembershipRecord;
 use sluice_storage::{
-    AddressedCopy, AppendCallback, AppendOutcome, Batch, ClusterChange, Committed, DecisionKey,
-    Durability, LogConsumer, LogItem, MessageRef, Peers, Position, PublishLog, QueueKey, Table,
+    AddressedCopy, AddressedRecord, AppendCallback, AppendOutcome, AppendSource, AtomicLogOffset,
+    Batch, ClusterChange, Committed, DecisionKey, Durability, LogConsumer, LogIncarnation, LogItem,
+    LogOffset, MessageRef, Peers, Position, PublishLog, RetainingLog, RunId, Table,
     retained_row_with_publisher,
 };
 use sluice_telemetry::clock::wall_ms;
@@ -23,12 +24,13 @@ use super::pending::NodeAppends;
 use super::shared_log::{SharedLog, SharedLogEntry, SharedRecord, SimulatedCommit};
 use super::tables::SimulatedObservers;
 use crate::memory::Rng;
+use crate::offsets::offsets_from;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A node is declared failed after this time without a heartbeat.
 const FAILURE_TIMEOUT_MS: u64 = 6000;
 /// The incarnation of the shared log. The value is arbitrary, because the log is never recreated.
-pub(super) const INCARNATION: u64 = 77;
+pub(super) const INCARNATION: LogIncarnation = LogIncarnation::new(77);
 /// The append number of membership records, which have no callback. Other appends start at 1.
 const NO_APPEND: u64 = 0;
 /// The maximum time that a starting node needs to read the commits.
@@ -38,7 +40,7 @@ const MAX_TABLE_LOAD_TIME: Duration = Duration::from_millis(500);
 /// The minimum time between two stored commits.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) fn at(offset: u64) -> Position {
+pub(super) fn at(offset: LogOffset) -> Position {
     Position { partition: 0, offset }
 }
 
@@ -51,9 +53,9 @@ pub(super) struct NodeLog {
     /// log.
     pub(super) committed: SimulatedCommit,
     /// The end of the log when the node loaded its tables.
-    pub(super) end_at_start: u64,
+    pub(super) end_at_start: LogOffset,
     /// Higher than the position of every message append for which a response has arrived.
-    known_end: AtomicU64,
+    known_end: AtomicLogOffset,
     /// The records that the next write request will send to the shared log, each with a number that
     /// identifies its append.
     unsent: Mutex<Unsent>,
@@ -81,7 +83,7 @@ impl NodeLog {
     /// Reads the committed log positions of all nodes, and joins the cluster.
     pub(super) async fn join(shared: Arc<SharedLog>, name: &str, mut rng: Rng) -> Arc<Self> {
         // The *run* is a random number that identifies this start of the node.
-        let run = 1 + rng.below(1 << 30);
+        let run = RunId::new(1 + rng.below(1 << 30));
         let link = Arc::new(Link::new(rng));
         let (earlier_run_commit, committed) = shared.start_commit(name);
         let members = (*committed.members).clone();
@@ -102,7 +104,7 @@ impl NodeLog {
             peers: Arc::new(peers),
             committed,
             end_at_start,
-            known_end: AtomicU64::new(end_at_start),
+            known_end: AtomicLogOffset::new(end_at_start),
             unsent: Mutex::default(),
             has_unsent: Notify::new(),
             messages: NodeAppends::default(),
@@ -190,7 +192,7 @@ impl NodeLog {
         }
     }
 
-    pub(super) fn commit(&self, position: u64, state: Vec<u8>) {
+    pub(super) fn commit(&self, position: LogOffset, state: Vec<u8>) {
         let members = self.shared.members_at(position);
         *self.unstored_commit.lock() = Some(SimulatedCommit { position, members, state });
         self.has_commit.notify_one();
@@ -211,13 +213,12 @@ impl NodeLog {
     fn group_decisions(&self) -> Vec<(Position, DecisionKey)> {
         let from = self.committed.position;
         let mut decided = Vec::new();
-        for position in from..self.end_at_start {
+        for position in offsets_from(from).take_while(|position| *position < self.end_at_start) {
             let logged = self.shared.get(position).filter(|logged| !logged.is_void);
-            if let Some(SharedRecord::Messages {
-                item: LogItem::Addressed { copies, .. }, ..
-            }) = logged.as_ref().map(|logged| &logged.record)
+            if let Some(SharedRecord::Messages { item: LogItem::Addressed(record), .. }) =
+                logged.as_ref().map(|logged| &logged.record)
             {
-                let decisions = copies.iter().filter_map(AddressedCopy::decision);
+                let decisions = record.copies().iter().filter_map(AddressedCopy::decision);
                 let new = decisions.filter(|decision| decision.position.offset >= from);
                 decided.extend(new.map(|decision| (at(position), decision)));
             }
@@ -227,7 +228,7 @@ impl NodeLog {
 
     // === reading ===
 
-    fn read(&self, position: u64, logged: &Arc<SharedLogEntry>) {
+    fn read(&self, position: LogOffset, logged: &Arc<SharedLogEntry>) {
         let is_own = logged.run == self.peers.run();
         let complete = |outcome| {
             if is_own {
@@ -301,9 +302,9 @@ pub(super) async fn write(node: Arc<NodeLog>) {
                 request.iter().map(|append| is_message(append).then_some(append.0)).collect();
             let first = node.shared.append(node.peers.run(), node.peers.node(), request);
             node.link.transfer(Traffic::LogWrites).await;
-            for (position, number) in (first..).zip(message_numbers) {
+            for (position, number) in offsets_from(first).zip(message_numbers) {
                 if let Some(number) = number {
-                    node.known_end.fetch_max(position + 1, Ordering::Relaxed);
+                    node.known_end.fetch_max(position.next(), Ordering::Relaxed);
                     node.messages.complete(number, AppendOutcome::Stored(at(position)));
                     node.awaiting_reader.report_awaiting_reader(number);
                 }
@@ -369,38 +370,17 @@ impl PublishLog for LogStores {
         self.0.submit(SharedRecord::Messages { item, retained: Vec::new() }, callback, append_id);
     }
 
-    fn supports_append_and_retain(&self) -> bool {
-        true
-    }
-
-    fn append_and_retain(
-        &self,
-        batch: Arc<Batch>,
-        retained: &[u32],
-        callback: Arc<dyn AppendCallback>,
-        append_id: u64,
-    ) {
-        let row = |index: &u32| {
-            retained_row_with_publisher(&MessageRef::new(Arc::clone(&batch), *index as usize))
-        };
-        let retained = retained.iter().map(row).collect();
-        self.0.submit(
-            SharedRecord::Messages { item: LogItem::Publishes(batch), retained },
-            callback,
-            append_id,
-        );
+    fn retaining(&self) -> Option<&dyn RetainingLog> {
+        Some(self)
     }
 
     fn append_addressed(
         &self,
-        to: QueueKey,
-        incarnation: u64,
-        batch: Arc<Batch>,
-        copies: Arc<[AddressedCopy]>,
+        record: AddressedRecord,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let item = LogItem::Addressed { to, incarnation, batch, copies };
+        let item = LogItem::Addressed(record);
         self.0.submit(SharedRecord::Messages { item, retained: Vec::new() }, callback, append_id);
     }
 
@@ -425,5 +405,36 @@ impl PublishLog for LogStores {
 
     fn problem(&self) -> Option<String> {
         None
+    }
+
+    fn max_message_bytes(&self) -> usize {
+        usize::MAX
+    }
+
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
+    /// This log does not poll.
+    fn set_source(&self, _source: Weak<dyn AppendSource>) {}
+}
+
+impl RetainingLog for LogStores {
+    fn append_and_retain(
+        &self,
+        batch: Arc<Batch>,
+        retained: &[u32],
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        let row = |index: &u32| {
+            retained_row_with_publisher(&MessageRef::new(Arc::clone(&batch), *index as usize))
+        };
+        let retained = retained.iter().map(row).collect();
+        self.0.submit(
+            SharedRecord::Messages { item: LogItem::Publishes(batch), retained },
+            callback,
+            append_id,
+        );
     }
 }

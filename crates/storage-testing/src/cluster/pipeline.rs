@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_storage::{QueueKey, StorageError};
+use sluice_storage::{Incarnation, QueueKey, StorageError};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ pub(super) enum ServerRequest {
     Write(ServerWrite),
     Read {
         queue: QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         read: QueueRead,
     },
     /// Answered once all earlier calls have been executed.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    Appended, PacketIdRange, Page, QueueEntry, QueueKey, QueueState, QueueSummary, ReplayStart,
-    StorageError,
+    Appended, Epoch, Incarnation, PacketIdRange, Page, QueueEntry, QueueKey, QueueState,
+    QueueSummary, ReplayStart, StorageError,
 };
 use tokio::sync::Notify;
 
@@ -14,16 +14,15 @@ use crate::memory::MemoryQueue;
 
 /// The maximum number of unsent messages in a queue (DEV-5). APPLICATION queues have no limit here.
 pub(super) const QUEUE_LIMIT: u64 = 10_000;
-/// The epoch of a write that does not come from a connection. Newer connections do not fence it.
-pub(super) const NO_EPOCH: u64 = 0;
 
 /// An idempotent change to one queue.
 #[derive(Clone, Debug)]
 pub(super) struct ServerWrite {
     pub(super) queue: QueueKey,
-    pub(super) incarnation: u64,
-    /// The epoch of the connection that makes the change, or [`NO_EPOCH`].
-    pub(super) epoch: u64,
+    pub(super) incarnation: Incarnation,
+    /// The epoch of the connection that makes the change, or [`Epoch::NONE`], which is never
+    /// fenced.
+    pub(super) epoch: Epoch,
     pub(super) change: QueueChange,
 }
 
@@ -35,8 +34,12 @@ pub(super) enum QueueChange {
         seqs: Vec<u64>,
         /// The connection has sent the messages below this sequence number.
         sent_below: u64,
+    },
+    /// The connection has ended, and has sent nothing from `sent_below` on.
+    Close {
+        sent_below: u64,
         /// The master's term (the number of failovers), as the node knew it when it sent this
-        /// acknowledgement. `None` shortly after a failover.
+        /// change. `None` shortly after a failover.
         term_when_sent: Option<u64>,
     },
     /// The connection has sent the messages below this sequence number, and is still open.
@@ -53,7 +56,7 @@ pub(super) enum QueueChange {
 
 #[derive(Clone, Debug)]
 pub(super) enum QueueRead {
-    Page { epoch: u64, after: u64, max_messages: usize, max_bytes: usize },
+    Page { epoch: Epoch, after: u64, max_messages: usize, max_bytes: usize },
     Summary,
 }
 
@@ -115,8 +118,9 @@ impl QueueServer {
                 let limit = if key.is_application() { u64::MAX } else { QUEUE_LIMIT };
                 return ServerReply::Appended(queue.append(entries, limit));
             }
-            QueueChange::Ack { seqs, sent_below, term_when_sent } => {
-                queue.ack(&seqs, sent_below);
+            QueueChange::Ack { seqs, sent_below } => queue.ack(&seqs, sent_below),
+            QueueChange::Close { sent_below, term_when_sent } => {
+                queue.close(sent_below);
                 // After a failover, do not treat `sent_below` as exact: the new master may not know
                 // that a later connection sent more messages.
                 if term_when_sent != Some(term) {
@@ -136,7 +140,12 @@ impl QueueServer {
         ServerReply::Done
     }
 
-    pub(super) fn read(&self, key: &QueueKey, incarnation: u64, read: &QueueRead) -> ServerReply {
+    pub(super) fn read(
+        &self,
+        key: &QueueKey,
+        incarnation: Incarnation,
+        read: &QueueRead,
+    ) -> ServerReply {
         let mut state = self.state.lock();
         let Some(queue) = state.queue(key, incarnation) else { return ServerReply::Fenced };
         match *read {
@@ -200,12 +209,12 @@ impl QueueServer {
 }
 
 impl QueueServerState {
-    fn queue(&mut self, key: &QueueKey, incarnation: u64) -> Option<&mut MemoryQueue> {
+    fn queue(&mut self, key: &QueueKey, incarnation: Incarnation) -> Option<&mut MemoryQueue> {
         let queue = self.queues.get_mut(key)?;
         (queue.incarnation == incarnation).then(|| Arc::make_mut(queue))
     }
 
-    fn open(&mut self, key: QueueKey, incarnation: u64, epoch: u64) -> ServerReply {
+    fn open(&mut self, key: QueueKey, incarnation: Incarnation, epoch: Epoch) -> ServerReply {
         let queue =
             self.queues.entry(key).or_insert_with(|| Arc::new(MemoryQueue::new(incarnation)));
         let queue = Arc::make_mut(queue);
@@ -223,7 +232,7 @@ impl QueueServerState {
         ServerReply::Opened { state, reported_sent_below }
     }
 
-    fn restore(&mut self, key: QueueKey, incarnation: u64, start: ReplayStart) {
+    fn restore(&mut self, key: QueueKey, incarnation: Incarnation, start: ReplayStart) {
         let existing = self.queues.get(&key).map(|queue| queue.incarnation);
         if existing > Some(incarnation) || (existing == Some(incarnation) && start.is_estimate) {
             return;

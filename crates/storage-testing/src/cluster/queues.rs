@@ -1,4 +1,4 @@
-//! Implements `DurableQueues` for one node of the simulated cluster.
+//! Implements the queue traits for one node of the simulated cluster.
 //!
 //! The queue server simulates a Redis master with a replica. A failover can lose the newest writes,
 //! so the node keeps its recent writes and *replays* them on the new master.
@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Appended, BoxFuture, DurableQueues, PacketIdRange, Page,
-    Position, QueueAppend, QueueKey, QueueState, QueueSummary, ReplayStart, StorageError,
+    AppendCallback, AppendOutcome, Appended, BoxFuture, Epoch, Incarnation, IntegrationProgress,
+    IntegrationQueues, LogBatch, PacketIdRange, Page, Position, QueueAppend, QueueAppender,
+    QueueInspector, QueueKey, QueueLifecycle, QueuePointer, QueueReader, QueueState, QueueSummary,
+    ReplayStart, RetentionLimits, SessionQueues, StorageError,
 };
 use sluice_telemetry::clock::wall_ms;
 use sluice_telemetry::task;
@@ -21,10 +23,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::link::Link;
 use super::pipeline::{OnReply, Pipeline, ServerRequest, SimulatedCall, TIMEOUT, run};
 use super::queue_server::{
-    NO_EPOCH, QUEUE_LIMIT, QueueChange, QueueRead, QueueServer, ServerReply, ServerWrite,
+    QUEUE_LIMIT, QueueChange, QueueRead, QueueServer, ServerReply, ServerWrite,
 };
 use super::tracer::{self, Tracer};
 use super::{REPLICA_LAG, Traffic};
+use crate::memory::no_integrations;
 
 /// The default time to live of queued messages: seven days (DEV-6).
 const TTL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
@@ -34,7 +37,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Cached state of a queue that this node has opened.
 #[derive(Clone, Copy, Debug, Default)]
 struct CachedQueue {
-    epoch: u64,
+    epoch: Epoch,
     next_seq: u64,
 }
 
@@ -63,7 +66,9 @@ struct UnreplicatedWrite {
 
 /// For each queue and incarnation, the sequence number at which the replay of `writes` starts. The
 /// replayed entries must get the same numbers as on the old master.
-fn replay_starts(writes: &VecDeque<UnreplicatedWrite>) -> BTreeMap<(QueueKey, u64), ReplayStart> {
+fn replay_starts(
+    writes: &VecDeque<UnreplicatedWrite>,
+) -> BTreeMap<(QueueKey, Incarnation), ReplayStart> {
     let mut replay_starts = BTreeMap::new();
     for UnreplicatedWrite { write, next_seq, duplicates, .. } in writes.iter().rev() {
         let Some(next_seq) = *next_seq else { continue };
@@ -152,7 +157,11 @@ impl NodeQueues {
                 let queue = (write.queue.clone(), write.incarnation);
                 if let Some(start) = replay_starts.remove(&queue) {
                     let change = QueueChange::Restore(start);
-                    self.execute_write(&ServerWrite { epoch: NO_EPOCH, change, ..write.clone() });
+                    self.execute_write(&ServerWrite {
+                        epoch: Epoch::NONE,
+                        change,
+                        ..write.clone()
+                    });
                 }
                 self.execute_write(write);
                 // The replayed write can be lost again.
@@ -242,15 +251,15 @@ impl NodeQueues {
 
     // === calls ===
 
-    fn epoch(&self, queue: &QueueKey) -> u64 {
-        self.open.lock().get(queue).map_or(NO_EPOCH, |open| open.epoch)
+    fn epoch(&self, queue: &QueueKey) -> Epoch {
+        self.open.lock().get(queue).map_or(Epoch::NONE, |open| open.epoch)
     }
 
     fn write_request(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
         change: QueueChange,
     ) -> ServerRequest {
         ServerRequest::Write(ServerWrite { queue: queue.clone(), incarnation, epoch, change })
@@ -307,12 +316,12 @@ async fn monitor_master(node: Arc<NodeQueues>) {
     }
 }
 
-impl DurableQueues for NodeQueues {
+impl QueueLifecycle for NodeQueues {
     fn open_with_epoch(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
         let open = self.write_request(queue, incarnation, epoch, QueueChange::Open);
         let reply = self.call(&self.sessions, open);
@@ -336,61 +345,17 @@ impl DurableQueues for NodeQueues {
         })
     }
 
-    fn append(
-        &self,
-        appends: Vec<QueueAppend>,
-    ) -> BoxFuture<'_, Result<Vec<Appended>, StorageError>> {
-        let mut replies = Vec::new();
-        for QueueAppend { queue, incarnation, mut entries } in appends {
-            for entry in &mut entries {
-                let received_ms = entry.message.batch().received_at_ms();
-                entry.expires_at_ms.get_or_insert(received_ms + TTL_MS);
-            }
-            let append =
-                self.write_request(&queue, incarnation, NO_EPOCH, QueueChange::Append(entries));
-            replies.push(self.call(&self.appends, append));
-        }
-        Box::pin(async move {
-            let mut appended = Vec::with_capacity(replies.len());
-            for reply in replies {
-                appended.push(match reply.await? {
-                    ServerReply::Appended(appended) => appended,
-                    ServerReply::Fenced => Appended::NoQueue,
-                    other => return Err(other.unexpected()),
-                });
-            }
-            Ok(appended)
-        })
+    fn remove(&self, queue: &QueueKey, incarnation: Incarnation) {
+        self.open.lock().remove(queue);
+        self.send(self.write_request(queue, incarnation, Epoch::NONE, QueueChange::Remove));
     }
+}
 
-    fn restore(
-        &self,
-        queue: &QueueKey,
-        incarnation: u64,
-    ) -> BoxFuture<'_, Result<(), StorageError>> {
-        // If the queue is not open here, another node may have it open. In that case, use the
-        // current time in milliseconds as the next sequence number, because it exceeds every
-        // number that any node has used.
-        let known = self.open.lock().get(queue).map(|open| open.next_seq);
-        let restore = QueueChange::Restore(ReplayStart {
-            seq: known.unwrap_or_else(wall_ms),
-            is_estimate: false,
-        });
-        let reply =
-            self.call(&self.sessions, self.write_request(queue, incarnation, NO_EPOCH, restore));
-        Box::pin(async move { reply.await.map(|_| ()) })
-    }
-
-    fn durable_before(&self) -> Option<Instant> {
-        let master = *self.master.lock();
-        let durable_before = master.last_reply.checked_sub(REPLICA_LAG)?;
-        (durable_before >= master.since).then_some(durable_before)
-    }
-
+impl QueueReader for NodeQueues {
     fn read(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         after: u64,
         max_messages: usize,
         max_bytes: usize,
@@ -407,21 +372,105 @@ impl DurableQueues for NodeQueues {
             }
         })
     }
+}
 
-    fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64) {
-        let epoch = self.epoch(queue);
-        if seqs.is_empty() {
-            // An empty acknowledgement means that the connection has ended.
-            self.open.lock().remove(queue);
+impl QueueAppender for NodeQueues {
+    fn append(
+        &self,
+        appends: Vec<QueueAppend>,
+    ) -> BoxFuture<'_, Result<Vec<Appended>, StorageError>> {
+        let mut replies = Vec::new();
+        for QueueAppend { queue, incarnation, mut entries } in appends {
+            for entry in &mut entries {
+                let received_ms = entry.message.batch().received_at_ms();
+                entry.expires_at_ms.get_or_insert(received_ms + TTL_MS);
+            }
+            let append =
+                self.write_request(&queue, incarnation, Epoch::NONE, QueueChange::Append(entries));
+            replies.push(self.call(&self.appends, append));
         }
+        Box::pin(async move {
+            let mut appended = Vec::with_capacity(replies.len());
+            for reply in replies {
+                appended.push(match reply.await? {
+                    ServerReply::Appended(appended) => appended,
+                    ServerReply::Fenced => Appended::NoQueue,
+                    other => return Err(other.unexpected()),
+                });
+            }
+            Ok(appended)
+        })
+    }
+
+    /// These queues store whole messages.
+    fn try_append_pointers(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _batch: &LogBatch,
+        _pointers: &[QueuePointer],
+    ) -> bool {
+        false
+    }
+
+    fn restore(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        // If the queue is not open here, another node may have it open. In that case, use the
+        // current time in milliseconds as the next sequence number, because it exceeds every
+        // number that any node has used.
+        let known = self.open.lock().get(queue).map(|open| open.next_seq);
+        let restore = QueueChange::Restore(ReplayStart {
+            seq: known.unwrap_or_else(wall_ms),
+            is_estimate: false,
+        });
+        let reply =
+            self.call(&self.sessions, self.write_request(queue, incarnation, Epoch::NONE, restore));
+        Box::pin(async move { reply.await.map(|_| ()) })
+    }
+
+    fn shard(&self, _queue: &QueueKey) -> usize {
+        0
+    }
+
+    fn durable_before(&self) -> Option<Instant> {
+        let master = *self.master.lock();
+        let durable_before = master.last_reply.checked_sub(REPLICA_LAG)?;
+        (durable_before >= master.since).then_some(durable_before)
+    }
+
+    fn remove_entries(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        seqs: &[u64],
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        let removal = QueueChange::RemoveEntries(seqs.to_vec());
+        self.send(self.write_request(queue, incarnation, Epoch::NONE, removal));
+        let executed = self.call(&self.sessions, ServerRequest::Barrier);
+        Box::pin(async move { executed.await.map(|_| ()) })
+    }
+}
+
+impl SessionQueues for NodeQueues {
+    fn ack(&self, queue: &QueueKey, incarnation: Incarnation, seqs: &[u64], sent_below: u64) {
+        let ack = QueueChange::Ack { seqs: seqs.to_vec(), sent_below };
+        self.send(self.write_request(queue, incarnation, self.epoch(queue), ack));
+    }
+
+    fn close(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
+        let epoch = self.epoch(queue);
+        self.open.lock().remove(queue);
         let SimulatedMaster { term, since, is_after_failover, .. } = *self.master.lock();
         let is_recovering = is_after_failover && since.elapsed() < REPLICA_LAG;
         let term_when_sent = (!is_recovering).then_some(term);
-        let ack = QueueChange::Ack { seqs: seqs.to_vec(), sent_below, term_when_sent };
-        self.send(self.write_request(queue, incarnation, epoch, ack));
+        let close = QueueChange::Close { sent_below, term_when_sent };
+        self.send(self.write_request(queue, incarnation, epoch, close));
     }
 
-    fn mark_sent(&self, queue: &QueueKey, incarnation: u64, sent_below: u64) {
+    fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         let epoch = self.epoch(queue);
         self.send(self.write_request(queue, incarnation, epoch, QueueChange::Sent(sent_below)));
     }
@@ -430,22 +479,10 @@ impl DurableQueues for NodeQueues {
         (!queue.is_application()).then_some(QUEUE_LIMIT)
     }
 
-    fn remove_entries(
-        &self,
-        queue: &QueueKey,
-        incarnation: u64,
-        seqs: &[u64],
-    ) -> BoxFuture<'_, Result<(), StorageError>> {
-        let removal = QueueChange::RemoveEntries(seqs.to_vec());
-        self.send(self.write_request(queue, incarnation, NO_EPOCH, removal));
-        let executed = self.call(&self.sessions, ServerRequest::Barrier);
-        Box::pin(async move { executed.await.map(|_| ()) })
-    }
-
     fn mark_received(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         seqs: &[u64],
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -458,7 +495,7 @@ impl DurableQueues for NodeQueues {
     fn reserve_ids(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         range: PacketIdRange,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -467,10 +504,52 @@ impl DurableQueues for NodeQueues {
             self.write_request(queue, incarnation, self.epoch(queue), QueueChange::Reserve(range));
         self.send_durable(change, callback, append_id);
     }
+}
 
-    fn remove(&self, queue: &QueueKey, incarnation: u64) {
-        self.open.lock().remove(queue);
-        self.send(self.write_request(queue, incarnation, NO_EPOCH, QueueChange::Remove));
+/// An integration can read its queue, but positions and retention are not simulated.
+impl IntegrationQueues for NodeQueues {
+    fn apply_retention(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _limits: RetentionLimits,
+    ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
+        Box::pin(async { Err(no_integrations()) })
+    }
+
+    fn count_from(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _position: u64,
+    ) -> Option<u64> {
+        None
+    }
+
+    fn set_position(&self, _queue: &QueueKey, _incarnation: Incarnation, _position: u64) {}
+
+    fn flush_position(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(async { Err(no_integrations()) })
+    }
+
+    fn find_by_time(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _received_ms: u64,
+    ) -> BoxFuture<'_, Result<u64, StorageError>> {
+        Box::pin(async { Err(no_integrations()) })
+    }
+}
+
+impl QueueInspector for NodeQueues {
+    /// A cluster does not list its queues.
+    fn list(&self) -> Vec<(QueueKey, Incarnation)> {
+        Vec::new()
     }
 
     fn depth(&self, queue: &QueueKey) -> u64 {
@@ -481,7 +560,7 @@ impl DurableQueues for NodeQueues {
     fn summary(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
         let request =
             ServerRequest::Read { queue: queue.clone(), incarnation, read: QueueRead::Summary };

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::cluster::{Members, MembershipRecord};
-use sluice_storage::{LogItem, MessageKind, Row, Table};
+use sluice_storage::{LogItem, LogOffset, MessageKind, Row, RunId, Table};
 use tokio::sync::Notify;
 
 use super::tracer::{self, Tracer};
+use crate::offsets::{FIRST_OFFSET, offsets_from};
 
 /// If the log grows beyond this many records, the nodes are in an endless loop. A timeout cannot
 /// detect such a loop, because simulated time may not advance during it.
@@ -19,7 +20,7 @@ const MAX_RECORDS: u64 = 20_000;
 /// A record of the log. Its position is its index plus 1.
 pub(super) struct SharedLogEntry {
     /// The writer's *run*: a random number that a node picks each time it starts.
-    pub(super) run: u64,
+    pub(super) run: RunId,
     /// Identifies the append within that run.
     pub(super) number: u64,
     pub(super) record: SharedRecord,
@@ -51,7 +52,7 @@ impl SharedRecord {
             Self::Messages { item: LogItem::Publishes(batch), .. } => {
                 batch.views().all(|view| view.kind == MessageKind::Will)
             }
-            Self::Messages { item: LogItem::Addressed { .. }, .. } | Self::Rows { .. } => true,
+            Self::Messages { item: LogItem::Addressed(_), .. } | Self::Rows { .. } => true,
             Self::Membership(_) => false,
         }
     }
@@ -60,7 +61,7 @@ impl SharedRecord {
 /// How far a node has routed the log, and the dispatcher's state at that position.
 #[derive(Clone, Default)]
 pub(super) struct SimulatedCommit {
-    pub(super) position: u64,
+    pub(super) position: LogOffset,
     pub(super) members: Arc<Members>,
     pub(super) state: Vec<u8>,
 }
@@ -69,9 +70,9 @@ pub(super) struct SimulatedCommit {
 #[derive(Default)]
 struct TableRows {
     /// Each row with its position.
-    rows: Vec<(u64, Row)>,
+    rows: Vec<(LogOffset, Row)>,
     /// All rows of the log below this position are included.
-    complete_below: u64,
+    complete_below: LogOffset,
 }
 
 pub(super) struct SharedLog {
@@ -96,12 +97,20 @@ impl SharedLog {
 
     /// Appends the records that `node` sent in one request, each with the number of its append.
     /// Returns the position of the first record.
-    pub(super) fn append(&self, run: u64, node: &str, records: Vec<(u64, SharedRecord)>) -> u64 {
+    pub(super) fn append(
+        &self,
+        run: RunId,
+        node: &str,
+        records: Vec<(u64, SharedRecord)>,
+    ) -> LogOffset {
         let mut state = self.state.lock();
-        let first = state.log.len() as u64 + 1;
+        let first = FIRST_OFFSET + state.log.len() as u64;
         for (number, record) in records {
-            let position = state.log.len() as u64 + 1;
-            assert!(position <= MAX_RECORDS, "the nodes are stuck in a loop writing to the log");
+            let position = FIRST_OFFSET + state.log.len() as u64;
+            assert!(
+                position.get() <= MAX_RECORDS,
+                "the nodes are stuck in a loop writing to the log"
+            );
             let is_void = record.needs_live_node() && !state.members.is_active(run);
             self.tracer.record(node, || tracer::describe_record(position, &record, is_void));
             if let SharedRecord::Membership(membership) = &record {
@@ -118,16 +127,16 @@ impl SharedLog {
     }
 
     /// The position of the next record.
-    pub(super) fn end(&self) -> u64 {
-        self.state.lock().log.len() as u64 + 1
+    pub(super) fn end(&self) -> LogOffset {
+        FIRST_OFFSET + self.state.lock().log.len() as u64
     }
 
-    pub(super) fn get(&self, position: u64) -> Option<Arc<SharedLogEntry>> {
-        self.state.lock().log.get(position as usize - 1).cloned()
+    pub(super) fn get(&self, position: LogOffset) -> Option<Arc<SharedLogEntry>> {
+        self.state.lock().log.get((position - FIRST_OFFSET) as usize).cloned()
     }
 
     /// Waits until there is a record at this position.
-    pub(super) async fn wait_for(&self, position: u64) {
+    pub(super) async fn wait_for(&self, position: LogOffset) {
         loop {
             let arrived = self.arrived.notified();
             tokio::pin!(arrived);
@@ -140,10 +149,10 @@ impl SharedLog {
     }
 
     /// The cluster members before the record at this position.
-    pub(super) fn members_at(&self, position: u64) -> Arc<Members> {
+    pub(super) fn members_at(&self, position: LogOffset) -> Arc<Members> {
         let state = self.state.lock();
         // Positions start at 1, so the previous record has the index `position - 2`.
-        let before = position.checked_sub(2).and_then(|index| state.log.get(index as usize));
+        let before = position.get().checked_sub(2).and_then(|index| state.log.get(index as usize));
         before.map(|logged| Arc::clone(&logged.members)).unwrap_or_default()
     }
 
@@ -170,12 +179,16 @@ impl SharedLog {
     ///
     /// The newest commit lists the cluster's members. The node starts from the oldest commit of any
     /// of these members, because all of them have routed the log up to that position.
-    pub(super) fn start_commit(&self, node: &str) -> (u64, SimulatedCommit) {
+    pub(super) fn start_commit(&self, node: &str) -> (LogOffset, SimulatedCommit) {
         let state = self.state.lock();
-        let routed_below = state.commits.get(node).map_or(0, |commit| commit.position);
+        let routed_below =
+            state.commits.get(node).map_or(LogOffset::ZERO, |commit| commit.position);
         let newest = state.commits.values().max_by_key(|commit| commit.position);
         let Some(newest) = newest else {
-            return (routed_below, SimulatedCommit { position: 1, ..SimulatedCommit::default() });
+            return (
+                routed_below,
+                SimulatedCommit { position: FIRST_OFFSET, ..SimulatedCommit::default() },
+            );
         };
         let members = state.commits.iter().filter(|(node, _)| newest.members.contains(node));
         let oldest = members.map(|(_, commit)| commit).min_by_key(|commit| commit.position);
@@ -190,17 +203,19 @@ impl SharedLog {
     pub(super) fn table(
         &self,
         table: Table,
-        end: u64,
-        mut resolve: impl FnMut(u64, Row, &[(u64, Row)]) -> Option<Row>,
-    ) -> Vec<(u64, Row)> {
+        end: LogOffset,
+        mut resolve: impl FnMut(LogOffset, Row, &[(LogOffset, Row)]) -> Option<Row>,
+    ) -> Vec<(LogOffset, Row)> {
         let (mut known, log) = {
             let mut state = self.state.lock();
             let known = std::mem::take(state.tables.entry(table).or_default());
-            let from = (known.complete_below.max(1) - 1) as usize;
+            let from = known.complete_below.distance_from(FIRST_OFFSET) as usize;
             (known, state.log.get(from..).unwrap_or_default().to_vec())
         };
-        let first = known.complete_below.max(1);
-        for (position, logged) in (first..end).zip(&log) {
+        let first = known.complete_below.max(FIRST_OFFSET);
+        for (position, logged) in
+            offsets_from(first).take_while(|position| *position < end).zip(&log)
+        {
             if logged.is_void {
                 continue;
             }
@@ -239,14 +254,14 @@ impl SharedLog {
     /// # Panics
     ///
     /// Panics if two nodes disagree about a session.
-    pub(super) fn store_rows(&self, position: u64, rows: &[Row]) {
+    pub(super) fn store_rows(&self, position: LogOffset, rows: &[Row]) {
         let mut state = self.state.lock();
         for table in Table::ALL {
             let known = state.tables.entry(table).or_default();
             let new = rows.iter().filter(|row| row.table == table);
             if position >= known.complete_below {
                 known.rows.extend(new.map(|row| (position, row.clone())));
-                known.complete_below = position + 1;
+                known.complete_below = position.next();
             } else if table == Table::Sessions {
                 let from = known.rows.partition_point(|(row_position, _)| *row_position < position);
                 let stored = known.rows[from..]

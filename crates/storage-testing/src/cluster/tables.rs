@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    AppendCallback, ClusterChange, Durability, Position, ResolvedRow, Resolver, Row, StorageError,
-    Table, TableObserver, TableStore, retained_message, stored_value,
+    AppendCallback, ClusterChange, Durability, LogOffset, Position, ResolvedRow, Resolver, Row,
+    StorageError, Table, TableObserver, TableStore, retained_message, stored_value,
 };
 
 use super::node::{LogStores, NodeLog, at};
@@ -22,13 +22,18 @@ pub(super) struct SimulatedObservers {
 
 impl SimulatedObservers {
     /// Applies the table's resolver. Returns `None` if the row has no effect.
-    fn resolve(&self, position: u64, row: Row) -> Option<ResolvedRow> {
+    fn resolve(&self, position: LogOffset, row: Row) -> Option<ResolvedRow> {
         let observer = self.by_table.get(&row.table);
         let current = observer.and_then(|observer| observer.current_value(&row.key));
         self.resolve_with(position, current.as_ref().map(|(_, value)| &**value), row)
     }
 
-    fn resolve_with(&self, position: u64, current: Option<&[u8]>, row: Row) -> Option<ResolvedRow> {
+    fn resolve_with(
+        &self,
+        position: LogOffset,
+        current: Option<&[u8]>,
+        row: Row,
+    ) -> Option<ResolvedRow> {
         match self.resolvers.get(&row.table) {
             Some(resolver) => (resolver.resolve)(at(position), current, row),
             None => Some(ResolvedRow { row, claimant: None }),
@@ -37,7 +42,7 @@ impl SimulatedObservers {
 }
 
 /// Whether the row would replace a retained message from a later connection of the same client.
-fn is_outdated(current: Option<&(u64, Bytes)>, value: &Bytes) -> bool {
+fn is_outdated(current: Option<&(LogOffset, Bytes)>, value: &Bytes) -> bool {
     let message = |value| retained_message(value).ok();
     let messages = current.and_then(|(_, current)| message(current)).zip(message(value));
     messages.is_some_and(|(current, new)| {
@@ -50,7 +55,7 @@ impl NodeLog {
     /// successful claim among them.
     pub(super) fn apply_rows(
         &self,
-        position: u64,
+        position: LogOffset,
         rows: &[Row],
         is_durable: bool,
     ) -> Vec<ClusterChange> {
@@ -77,7 +82,7 @@ impl NodeLog {
     }
 
     /// Applies rows of retained messages once the dispatcher has routed all earlier records.
-    pub(super) fn apply_retained(&self, position: u64, rows: &[Row]) {
+    pub(super) fn apply_retained(&self, position: LogOffset, rows: &[Row]) {
         let observer = self.observers.lock().by_table.get(&Table::Retained).cloned();
         for row in rows {
             if let Some(observer) = &observer {
@@ -87,9 +92,9 @@ impl NodeLog {
     }
 
     /// The rows of a table that had taken effect when this node started.
-    fn stored_rows(&self, table: Table) -> Vec<(u64, Row)> {
+    fn stored_rows(&self, table: Table) -> Vec<(LogOffset, Row)> {
         let observers = self.observers.lock();
-        let mut resolve = |position, row: Row, known: &[(u64, Row)]| {
+        let mut resolve = |position, row: Row, known: &[(LogOffset, Row)]| {
             let newest = known.iter().rev().find(|(_, known)| known.key == row.key);
             let current = newest.and_then(|(_, row)| row.value.clone());
             observers.resolve_with(position, current.as_deref(), row).map(|resolved| resolved.row)
@@ -123,9 +128,9 @@ impl TableStore for LogStores {
             | Table::Credentials
             | Table::Blocked
             | Table::Settings
-            | Table::Integrations => u64::MAX,
+            | Table::Integrations => LogOffset::MAX,
         };
-        let mut newest: BTreeMap<Bytes, (u64, Bytes)> = BTreeMap::new();
+        let mut newest: BTreeMap<Bytes, (LogOffset, Bytes)> = BTreeMap::new();
         for (position, row) in self.0.stored_rows(table) {
             if position >= end {
                 break;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use sluice_storage::cluster::MembershipRecord;
-use sluice_storage::{Batch, LogItem, QueueEntry};
+use sluice_storage::{Batch, LogItem, LogOffset, QueueEntry};
 
 use super::queue_server::{QueueChange, ServerReply, ServerWrite};
 use super::shared_log::SharedRecord;
@@ -50,15 +50,15 @@ fn describe_batch(batch: &Batch) -> String {
 /// Returns `None` for heartbeats. `is_void` means that the record has no effect, because its writer
 /// was no longer a live member.
 pub(super) fn describe_record(
-    position: u64,
+    position: LogOffset,
     record: &SharedRecord,
     is_void: bool,
 ) -> Option<String> {
     let text = match record {
         SharedRecord::Messages { item: LogItem::Publishes(batch), .. } => describe_batch(batch),
-        SharedRecord::Messages { item: LogItem::Addressed { to, batch, copies, .. }, .. } => {
-            let origins: Vec<_> = copies.iter().map(|copy| &copy.origin).collect();
-            format!("for {to}: {} {origins:?}", describe_batch(batch))
+        SharedRecord::Messages { item: LogItem::Addressed(record), .. } => {
+            let origins: Vec<_> = record.copies().iter().map(|copy| &copy.origin).collect();
+            format!("for {}: {} {origins:?}", record.to(), describe_batch(record.batch()))
         }
         SharedRecord::Rows { rows, .. } => {
             let row = |row: &sluice_storage::Row| {

@@ -9,13 +9,19 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Appended, Batch, BatchBuilder, Committed, Durability, LogBatch,
-    LogConsumer, LogItem, MessageKind, MessageRef, MessageView, PacketIdRange, Page, Position,
-    Publisher, QueueAppend, QueueEntry, QueueKey, Row, SourceId, Stores, Table, TableObserver,
+    AppendCallback, AppendOutcome, Appended, Batch, BatchBuilder, Committed, Durability, Epoch,
+    Incarnation, LogBatch, LogConsumer, MessageKind, MessageRef, MessageView, PacketIdRange, Page,
+    Position, Publisher, QueueAppend, QueueEntry, QueueKey, Row, SourceId, Stores, Table,
+    TableObserver,
 };
 use tokio::sync::Notify;
 
 use super::{Backend, Factory, Options};
+
+/// The incarnation of a client's first session.
+pub const FIRST: Incarnation = Incarnation::new(1);
+/// The incarnation of the session that replaces it.
+pub const SECOND: Incarnation = Incarnation::new(2);
 
 /// A test case fails if one of its operations takes longer than this.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -103,7 +109,8 @@ pub(super) const RECEIVED_AT_MS: u64 = 1_000_000;
 /// A batch with one QoS 1 message for each text. `expiry_s` is the publisher's expiry interval.
 pub fn batch_of(publisher: &str, texts: &[&str], expiry_s: Option<u32>) -> Arc<Batch> {
     let client_id = ClientId::new(publisher);
-    let publisher = Arc::new(Publisher { client_id, incarnation: 3, epoch: 4 });
+    let publisher =
+        Arc::new(Publisher { client_id, incarnation: Incarnation::new(3), epoch: Epoch::new(4) });
     let mut builder = BatchBuilder::new(publisher, RECEIVED_AT_MS);
     for text in texts {
         builder.push(&MessageView {
@@ -131,7 +138,7 @@ pub(super) const QOS1: Delivery = Delivery { qos: QoS::AtLeastOnce, retain: fals
 pub(super) fn messages(batch: &LogBatch) -> Vec<(SourceId, MessageRef)> {
     let mut messages = Vec::new();
     for (position, item) in &batch.items {
-        let (LogItem::Publishes(item_batch) | LogItem::Addressed { batch: item_batch, .. }) = item;
+        let item_batch = item.batch();
         for index in 0..item_batch.len() {
             let incarnation = batch.incarnation;
             let source = SourceId { incarnation, position: *position, index: index as u32 };
@@ -319,7 +326,7 @@ impl Harness {
 
     /// Reads as [`Self::drain`] does, and appends the messages to the queue like the dispatcher.
     /// Returns one result for each batch.
-    pub async fn route(&mut self, queue: &QueueKey, incarnation: u64) -> Vec<Appended> {
+    pub async fn route(&mut self, queue: &QueueKey, incarnation: Incarnation) -> Vec<Appended> {
         let mut results = Vec::new();
         while self.read <= self.last_published {
             let batch = self.next().await;
@@ -331,27 +338,39 @@ impl Harness {
     pub async fn enqueue(
         &mut self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         entries: Vec<QueueEntry>,
     ) -> Appended {
         let append = QueueAppend { queue: queue.clone(), incarnation, entries };
-        let results = within_timeout("an append", self.stores.queues.append(vec![append])).await;
+        let results =
+            within_timeout("an append", self.stores.queues.append.append(vec![append])).await;
         results.expect("the append succeeds")[0]
     }
 
-    pub async fn open(&self, queue: &QueueKey, incarnation: u64) -> sluice_storage::QueueState {
+    pub async fn open(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+    ) -> sluice_storage::QueueState {
         let opened =
-            within_timeout("a queue to open", self.stores.queues.open(queue, incarnation)).await;
+            within_timeout("a queue to open", self.stores.queues.session.open(queue, incarnation))
+                .await;
         opened.expect("the queue can be opened")
     }
 
-    pub async fn page(&self, queue: &QueueKey, incarnation: u64, after: u64, max: usize) -> Page {
-        let read = self.stores.queues.read(queue, incarnation, after, max, usize::MAX);
+    pub async fn page(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        after: u64,
+        max: usize,
+    ) -> Page {
+        let read = self.stores.queues.session.read(queue, incarnation, after, max, usize::MAX);
         within_timeout("a page", read).await.expect("the queue can be read")
     }
 
     /// Reads the whole queue, page by page. Returns the sequence number and text of each message.
-    pub async fn queue(&self, queue: &QueueKey, incarnation: u64) -> Vec<(u64, String)> {
+    pub async fn queue(&self, queue: &QueueKey, incarnation: Incarnation) -> Vec<(u64, String)> {
         // Small pages make even short queues span several of them.
         const PAGE_MESSAGES: usize = 3;
         let (mut after, mut messages) = (0, Vec::new());
@@ -368,15 +387,37 @@ impl Harness {
         }
     }
 
-    pub async fn mark_received(&mut self, queue: &QueueKey, incarnation: u64, seqs: &[u64]) {
+    pub async fn mark_received(
+        &mut self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        seqs: &[u64],
+    ) {
         let append_id = self.next_append_id();
-        self.stores.queues.mark_received(queue, incarnation, seqs, self.callback(), append_id);
+        self.stores.queues.session.mark_received(
+            queue,
+            incarnation,
+            seqs,
+            self.callback(),
+            append_id,
+        );
         self.outcomes.stored(append_id).await;
     }
 
-    pub async fn reserve(&mut self, queue: &QueueKey, incarnation: u64, range: PacketIdRange) {
+    pub async fn reserve(
+        &mut self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        range: PacketIdRange,
+    ) {
         let append_id = self.next_append_id();
-        self.stores.queues.reserve_ids(queue, incarnation, range, self.callback(), append_id);
+        self.stores.queues.session.reserve_ids(
+            queue,
+            incarnation,
+            range,
+            self.callback(),
+            append_id,
+        );
         self.outcomes.stored(append_id).await;
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_storage::{
-    AddressedCopy, CopyOrigin, DecisionKey, Durability, LogItem, MovedFrom, QueueKey, SourceQueue,
-    Table,
+    AddressedCopy, AddressedRecord, CopyOrigin, DecisionKey, Durability, Epoch, GroupId,
+    Incarnation, LogItem, MovedFrom, QueueKey, SourceQueue, Table,
 };
 
 use super::harness::{QOS1, batch_of, device_queue, messages, row, text};
@@ -129,17 +129,19 @@ pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
     // large numbers test the encoding; 268,435,455 is the highest subscription ID.
     let from = SourceQueue {
         queue: QueueKey::DeviceGroup(Arc::from("g/+")),
-        incarnation: 9,
-        epoch: Some(3),
+        incarnation: Incarnation::new(9),
+        epoch: Some(Epoch::new(3)),
     };
-    let moved_from = MovedFrom { from: Arc::new(from), seq: 1 << 40, group: u64::MAX };
+    let moved_from =
+        MovedFrom { from: Arc::new(from), seq: 1 << 40, group: GroupId::new(u64::MAX) };
     let moved = AddressedCopy { origin: CopyOrigin::Moved(moved_from), ..copy(&[1, 268_435_455]) };
     let copies: Arc<[AddressedCopy]> = Arc::from([copy(&[]), moved]);
     let before = harness.append(&["before"], Durability::Durable);
     let append_id = harness.next_append_id();
     let batch = batch_of("node", &["a", "b"], Some(9));
     let (to, callback) = (device_queue("c"), harness.callback());
-    harness.stores.log.append_addressed(to, 5, batch, Arc::clone(&copies), callback, append_id);
+    let record = AddressedRecord::new(to, Incarnation::new(5), batch, Arc::clone(&copies));
+    harness.stores.log.append_addressed(record, callback, append_id);
     harness.outcomes.stored(append_id).await;
     harness.outcomes.stored(before).await;
     for round in 0..2 {
@@ -148,11 +150,14 @@ pub async fn addressed_copies_are_returned_unchanged(factory: &dyn Factory) {
             items.extend(harness.next().await.items);
         }
         assert!(matches!(items[0].1, LogItem::Publishes(_)));
-        let LogItem::Addressed { to, incarnation, batch, copies: found } = &items[1].1 else {
+        let LogItem::Addressed(found) = &items[1].1 else {
             panic!("round {round}: {:?} is not an addressed copy", items[1].1);
         };
-        assert_eq!((to, *incarnation, found), (&device_queue("c"), 5, &copies));
-        let payloads: Vec<&[u8]> = batch.views().map(|view| view.payload).collect();
+        assert_eq!(
+            (found.to(), found.incarnation().get(), found.copies()),
+            (&device_queue("c"), 5, &copies)
+        );
+        let payloads: Vec<&[u8]> = found.batch().views().map(|view| view.payload).collect();
         assert_eq!(payloads, [b"a", b"b"]);
         harness.crash().await;
     }
@@ -166,7 +171,8 @@ pub async fn group_members_chosen_since_the_commit_are_restored(factory: &dyn Fa
     let first = harness.publish(&["a", "b"]).await;
     let mut stored_decisions = Vec::new();
     for index in 0..2 {
-        let decision = DecisionKey { position: first, index, group: u64::MAX - u64::from(index) };
+        let decision =
+            DecisionKey::for_group(first, index, GroupId::new(u64::MAX - u64::from(index)));
         let ids = Arc::from([]);
         let copies = [AddressedCopy {
             delivery: QOS1,
@@ -175,7 +181,8 @@ pub async fn group_members_chosen_since_the_commit_are_restored(factory: &dyn Fa
         }];
         let (append_id, batch) = (harness.next_append_id(), batch_of("publisher", &["copy"], None));
         let (to, callback) = (device_queue("c"), harness.callback());
-        harness.stores.log.append_addressed(to, 5, batch, Arc::from(copies), callback, append_id);
+        let record = AddressedRecord::new(to, Incarnation::new(5), batch, Arc::from(copies));
+        harness.stores.log.append_addressed(record, callback, append_id);
         stored_decisions.push((harness.outcomes.stored(append_id).await, decision));
     }
     harness.crash().await;

@@ -17,7 +17,9 @@ pub use application_cases::{
     application_queues_are_read_in_order, application_queues_end_with_their_session,
     application_queues_keep_their_send_position, application_queues_survive_restarts,
 };
-pub use harness::{AppendOutcomes, Harness, RecordedRows, batch_of, device_queue, text};
+pub use harness::{
+    AppendOutcomes, FIRST, Harness, RecordedRows, SECOND, batch_of, device_queue, text,
+};
 pub use log_cases::{
     a_consumer_continues_after_its_last_commit, a_second_consumer_of_a_partition_panics,
     addressed_copies_are_returned_unchanged, appends_complete_and_are_consumed_in_order,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use sluice_storage::{PacketIdRange, QueueKey};
 
-use super::harness::{device_queue, id_range, text};
+use super::harness::{FIRST, device_queue, id_range, text};
 use super::{Factory, Harness, Options};
 
 const STEPS: u32 = 120;
@@ -76,7 +76,7 @@ impl Model {
 async fn read_all(harness: &Harness, queue: &QueueKey) -> Vec<(u64, String, bool)> {
     let (mut after, mut messages) = (0, Vec::new());
     loop {
-        let page = harness.page(queue, 1, after, 5).await;
+        let page = harness.page(queue, FIRST, after, 5).await;
         let Some(last) = page.messages.last() else { return messages };
         after = last.seq;
         messages.extend(
@@ -96,27 +96,31 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
             let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
             harness.publish(&texts).await;
             if rng.below(3) > 0 {
-                harness.route(queue, 1).await;
+                harness.route(queue, FIRST).await;
             }
         }
         // Acknowledge messages, sometimes out of order.
         4..7 => {
-            harness.route(queue, 1).await;
+            harness.route(queue, FIRST).await;
             let queued = read_all(harness, queue).await;
             let start = if rng.below(3) == 0 { rng.below(4) as usize } else { 0 };
             let picked = queued.iter().skip(start).take(1 + rng.below(6) as usize);
             let seqs: Vec<u64> = picked.map(|(seq, ..)| *seq).collect();
             let sent_below = seqs.last().map_or(0, |last| last + 1);
-            harness.stores.queues.ack(queue, 1, &seqs, sent_below);
+            if seqs.is_empty() {
+                harness.stores.queues.session.close(queue, FIRST, sent_below);
+            } else {
+                harness.stores.queues.session.ack(queue, FIRST, &seqs, sent_below);
+            }
             model.acked.extend(&seqs);
             model.acked_since_crash.extend(&seqs);
         }
         // Record PUBRECs.
         7 => {
-            harness.route(queue, 1).await;
+            harness.route(queue, FIRST).await;
             let queued = read_all(harness, queue).await;
             let seqs: Vec<u64> = queued.iter().take(2).map(|(seq, ..)| *seq).collect();
-            harness.mark_received(queue, 1, &seqs).await;
+            harness.mark_received(queue, FIRST, &seqs).await;
             model.pubrecs.extend(&seqs);
         }
         // Reserve packet IDs.
@@ -124,12 +128,12 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
             let first =
                 model.id_ranges.last().map_or(1, |range| range.first_seq + u64::from(range.count));
             let reserved = id_range(first, 1 + (first % 60_000) as u16, 1 + rng.below(9) as u16);
-            harness.reserve(queue, 1, reserved).await;
+            harness.reserve(queue, FIRST, reserved).await;
             model.id_ranges.push(reserved);
         }
         // Commit.
         9 | 10 => {
-            harness.route(queue, 1).await;
+            harness.route(queue, FIRST).await;
             harness.commit("state");
         }
         // Restart or crash.
@@ -141,7 +145,7 @@ async fn step(harness: &mut Harness, queue: &QueueKey, model: &mut Model, rng: &
                 harness.crash().await;
                 model.acked_since_crash.clear();
             }
-            harness.route(queue, 1).await;
+            harness.route(queue, FIRST).await;
         }
     }
 }
@@ -155,17 +159,17 @@ pub async fn queues_survive_random_crashes(factory: &dyn Factory) {
         // Spread the seed over 64 bits. With a small seed, the first numbers are not random enough.
         let mut rng = Xorshift(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
         let (mut model, queue) = (Model::default(), device_queue("c"));
-        harness.open(&queue, 1).await;
+        harness.open(&queue, FIRST).await;
         for number in 0..STEPS {
             step(&mut harness, &queue, &mut model, &mut rng).await;
             if number % CHECK_EVERY != 0 {
                 continue;
             }
-            harness.route(&queue, 1).await;
+            harness.route(&queue, FIRST).await;
             let context = format!("seed {seed}, step {number}");
             let found = read_all(&harness, &queue).await;
             model.check(&found, &context);
-            let state = harness.open(&queue, 1).await;
+            let state = harness.open(&queue, FIRST).await;
             assert_eq!(state.next_seq, model.published + 1, "{context}");
             let is_needed = |range: &&PacketIdRange| {
                 let covered = range.first_seq..range.first_seq + u64::from(range.count);

@@ -9,13 +9,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Durability, LogItem, PacketIdRange, Position, QueueKey, Row,
-    Table, TableObserver,
+    AppendCallback, AppendOutcome, Durability, Incarnation, LogIncarnation, LogItem, LogOffset,
+    PacketIdRange, Position, QueueKey, Row, Table, TableObserver,
 };
 use tokio::sync::Notify;
 
 use super::queue::MemoryQueue;
 use super::{Faults, MemoryConfig};
+use crate::offsets::FIRST_OFFSET;
 
 const MAX_SNAPSHOTS: usize = 4;
 
@@ -28,16 +29,16 @@ pub(super) enum MemoryRecord {
         rows: Arc<[Row]>,
         unsynced: bool,
     },
-    Open(QueueKey, u64),
-    Remove(QueueKey, u64),
+    Open(QueueKey, Incarnation),
+    Remove(QueueKey, Incarnation),
     /// The sequence numbers of the entries whose PUBREC has arrived.
-    Received(QueueKey, u64, Vec<u64>),
-    PacketIdRange(QueueKey, u64, PacketIdRange),
+    Received(QueueKey, Incarnation, Vec<u64>),
+    PacketIdRange(QueueKey, Incarnation, PacketIdRange),
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct LoggedRecord {
-    pub(super) offset: u64,
+    pub(super) offset: LogOffset,
     pub(super) record: MemoryRecord,
     pub(super) durable: bool,
 }
@@ -50,16 +51,16 @@ pub(super) struct SubmittedAppend {
 }
 
 /// The offset and the value of the newest row, for each table and key.
-pub(super) type RowsByKey = BTreeMap<(Table, Bytes), (u64, Bytes)>;
+pub(super) type RowsByKey = BTreeMap<(Table, Bytes), (LogOffset, Bytes)>;
 pub(super) type QueuesByKey = BTreeMap<QueueKey, Arc<MemoryQueue>>;
 
 /// The commit, the queues and the rows at one moment.
 #[derive(Clone, Debug)]
 struct Snapshot {
     /// The snapshot includes all records below this offset.
-    applied_below: u64,
+    applied_below: LogOffset,
     /// The offset of the last commit, and the consumer's state.
-    commit: (u64, Vec<u8>),
+    commit: (LogOffset, Vec<u8>),
     queues: QueuesByKey,
     rows: Arc<RowsByKey>,
     routing_rows: Arc<RowsByKey>,
@@ -88,7 +89,7 @@ impl Rng {
 }
 
 pub(super) struct EngineState {
-    pub(super) incarnation: u64,
+    pub(super) incarnation: LogIncarnation,
     pub(super) rng: Rng,
     pub(super) faults: Faults,
     /// The maximum number of unsent messages in a DEVICE queue.
@@ -99,19 +100,19 @@ pub(super) struct EngineState {
     pending: VecDeque<SubmittedAppend>,
     pub(super) log: VecDeque<LoggedRecord>,
     /// The offset of the next record.
-    pub(super) end: u64,
+    pub(super) end: LogOffset,
     /// The log's consumer (the dispatcher) sees only the records below this offset. Their appends
     /// have completed.
-    pub(super) visible: u64,
+    pub(super) visible: LogOffset,
     pub(super) consumer_opened: bool,
     /// The offset that the consumer reads next.
-    pub(super) next: u64,
+    pub(super) next: LogOffset,
     /// The end of the last batch that the consumer has returned.
-    pub(super) batch_end: u64,
+    pub(super) batch_end: LogOffset,
     /// The consumer has finished with the records below this offset. The others count as lag.
-    pub(super) processed: u64,
+    pub(super) processed: LogOffset,
     /// The offset of the last commit, and the consumer's state.
-    pub(super) commit: (u64, Vec<u8>),
+    pub(super) commit: (LogOffset, Vec<u8>),
     pub(super) rows: Arc<RowsByKey>,
     /// Subscriptions and retained messages as of the last commit.
     pub(super) routing_rows: Arc<RowsByKey>,
@@ -148,7 +149,7 @@ impl Engine {
     pub(super) fn new(config: &MemoryConfig) -> Self {
         let mut rng = Rng(config.seed);
         let state = EngineState {
-            incarnation: 1 + rng.below(1 << 30),
+            incarnation: LogIncarnation::new(1 + rng.below(1 << 30)),
             rng,
             faults: Faults::default(),
             limit: config.queue_limit,
@@ -156,13 +157,13 @@ impl Engine {
             stopped: false,
             pending: VecDeque::new(),
             log: VecDeque::new(),
-            end: 1,
-            visible: 1,
+            end: FIRST_OFFSET,
+            visible: FIRST_OFFSET,
             consumer_opened: false,
-            next: 1,
-            batch_end: 1,
-            processed: 1,
-            commit: (1, Vec::new()),
+            next: FIRST_OFFSET,
+            batch_end: FIRST_OFFSET,
+            processed: FIRST_OFFSET,
+            commit: (FIRST_OFFSET, Vec::new()),
             rows: Arc::default(),
             routing_rows: Arc::default(),
             queues: BTreeMap::new(),
@@ -240,7 +241,7 @@ pub(super) fn complete_now(engine: &Engine) {
     }
 }
 
-fn put(rows: &mut RowsByKey, offset: u64, row: &Row) {
+fn put(rows: &mut RowsByKey, offset: LogOffset, row: &Row) {
     let key = (row.table, row.key.clone());
     match &row.value {
         Some(value) => rows.insert(key, (offset, value.clone())),
@@ -283,7 +284,7 @@ impl EngineState {
     }
 
     /// Applies a record, and returns the rows for observers.
-    fn apply(&mut self, offset: u64, record: &MemoryRecord) -> Notifications {
+    fn apply(&mut self, offset: LogOffset, record: &MemoryRecord) -> Notifications {
         match record {
             MemoryRecord::Item(_) => {}
             MemoryRecord::Rows { rows, unsynced } => {
@@ -331,13 +332,13 @@ impl EngineState {
         Vec::new()
     }
 
-    fn record_row(&mut self, offset: u64, row: &Row) {
+    fn record_row(&mut self, offset: LogOffset, row: &Row) {
         put(Arc::make_mut(&mut self.rows), offset, row);
     }
 
     /// Adds the subscriptions and retained messages between the last commit and `end` to
     /// `routing_rows`, so that a replay from `end` starts with them.
-    pub(super) fn commit_routing_rows(&mut self, end: u64) {
+    pub(super) fn commit_routing_rows(&mut self, end: LogOffset) {
         for (offset, row) in self.routing_rows_from(self.commit.0) {
             if offset < end {
                 put(Arc::make_mut(&mut self.routing_rows), offset, &row);
@@ -346,7 +347,7 @@ impl EngineState {
     }
 
     /// The durable rows of subscriptions and retained messages, from an offset on.
-    pub(super) fn routing_rows_from(&self, from: u64) -> Vec<(u64, Row)> {
+    pub(super) fn routing_rows_from(&self, from: LogOffset) -> Vec<(LogOffset, Row)> {
         let first = self.log.partition_point(|logged| logged.offset < from);
         let mut found = Vec::new();
         for LoggedRecord { offset, record, .. } in self.log.range(first..) {
@@ -359,7 +360,11 @@ impl EngineState {
         found
     }
 
-    pub(super) fn queue(&mut self, key: &QueueKey, incarnation: u64) -> Option<&mut MemoryQueue> {
+    pub(super) fn queue(
+        &mut self,
+        key: &QueueKey,
+        incarnation: Incarnation,
+    ) -> Option<&mut MemoryQueue> {
         let queue = self.queues.get_mut(key)?;
         (queue.incarnation == incarnation).then(|| Arc::make_mut(queue))
     }
@@ -379,7 +384,8 @@ impl EngineState {
             self.snapshots.pop_front();
         }
         let oldest = self.snapshots.front();
-        let needed = oldest.map_or(0, |oldest| oldest.commit.0.min(oldest.applied_below));
+        let needed =
+            oldest.map_or(LogOffset::ZERO, |oldest| oldest.commit.0.min(oldest.applied_below));
         while self.log.front().is_some_and(|logged| logged.offset < needed) {
             self.log.pop_front();
         }
@@ -398,7 +404,7 @@ impl EngineState {
         let chosen = self.snapshots.len().checked_sub(snapshots_to_skip + 1);
         let snapshot = chosen.and_then(|chosen| self.snapshots.get(chosen)).cloned();
         // If the log still has its first record, recovery can also start from the empty state.
-        let is_complete = self.log.front().map_or(self.end, |first| first.offset) == 1;
+        let is_complete = self.log.front().map_or(self.end, |first| first.offset) == FIRST_OFFSET;
         let oldest = self.snapshots.front().cloned();
         let fallback = if is_complete { None } else { oldest };
         self.reopen(snapshot.or(fallback), false)
@@ -436,8 +442,8 @@ impl EngineState {
 
     fn reopen(&mut self, snapshot: Option<Snapshot>, is_clean: bool) -> EngineState {
         let empty = || Snapshot {
-            applied_below: 1,
-            commit: (1, Vec::new()),
+            applied_below: FIRST_OFFSET,
+            commit: (FIRST_OFFSET, Vec::new()),
             queues: BTreeMap::new(),
             rows: Arc::default(),
             routing_rows: Arc::default(),

@@ -1,10 +1,11 @@
 //! The [`PublishLog`] and [`LogConsumer`] of the in-memory engine.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use sluice_storage::{
-    AddressedCopy, AppendCallback, Batch, BoxFuture, Committed, DecisionKey, Durability, LogBatch,
-    LogConsumer, LogItem, Position, PublishLog, QueueKey, Row, StorageError, Table, TableObserver,
+    AddressedRecord, AppendCallback, AppendSource, Batch, BoxFuture, Committed, DecisionKey,
+    Durability, LogBatch, LogConsumer, LogItem, LogOffset, Position, PublishLog, RetainingLog, Row,
+    StorageError, Table, TableObserver,
 };
 use sluice_telemetry::clock::wall_ms;
 
@@ -24,7 +25,7 @@ struct MemoryConsumer {
     engine: Arc<Engine>,
 }
 
-fn at(offset: u64) -> Position {
+fn at(offset: LogOffset) -> Position {
     Position { partition: 0, offset }
 }
 
@@ -46,14 +47,11 @@ impl PublishLog for MemoryLog {
 
     fn append_addressed(
         &self,
-        to: QueueKey,
-        incarnation: u64,
-        batch: Arc<Batch>,
-        copies: Arc<[AddressedCopy]>,
+        record: AddressedRecord,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let item = LogItem::Addressed { to, incarnation, batch, copies };
+        let item = LogItem::Addressed(record);
         self.engine.submit(MemoryRecord::Item(item), Durability::Durable, callback, append_id);
     }
 
@@ -87,13 +85,26 @@ impl PublishLog for MemoryLog {
         let state = self.engine.state.lock();
         state.faults.rejects_all().then(|| "every append is refused".into())
     }
+
+    fn max_message_bytes(&self) -> usize {
+        usize::MAX
+    }
+
+    fn retaining(&self) -> Option<&dyn RetainingLog> {
+        None
+    }
+
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
+    /// This log does not poll.
+    fn set_source(&self, _source: Weak<dyn AppendSource>) {}
 }
 
 fn batch(logged: &LoggedRecord) -> Option<&Arc<Batch>> {
     match &logged.record {
-        MemoryRecord::Item(LogItem::Publishes(batch) | LogItem::Addressed { batch, .. }) => {
-            Some(batch)
-        }
+        MemoryRecord::Item(item) => Some(item.batch()),
         MemoryRecord::Rows { .. }
         | MemoryRecord::Open(..)
         | MemoryRecord::Remove(..)
@@ -103,10 +114,10 @@ fn batch(logged: &LoggedRecord) -> Option<&Arc<Batch>> {
 }
 
 fn group_decisions(logged: &LoggedRecord) -> Vec<(Position, DecisionKey)> {
-    let MemoryRecord::Item(LogItem::Addressed { copies, .. }) = &logged.record else {
+    let MemoryRecord::Item(LogItem::Addressed(record)) = &logged.record else {
         return Vec::new();
     };
-    copies.iter().filter_map(|copy| Some((at(logged.offset), copy.decision()?))).collect()
+    record.copies().iter().filter_map(|copy| Some((at(logged.offset), copy.decision()?))).collect()
 }
 
 enum LogRead {
@@ -140,7 +151,7 @@ impl EngineState {
                             reached_end = false;
                             break;
                         }
-                        self.next = logged.offset + 1;
+                        self.next = logged.offset.next();
                         let observer = self.observers.get(&Table::Retained).cloned();
                         return LogRead::Retained(observer, at(logged.offset), rows);
                     }
@@ -150,7 +161,7 @@ impl EngineState {
                 | MemoryRecord::Received(..)
                 | MemoryRecord::PacketIdRange(..) => {}
             }
-            self.next = logged.offset + 1;
+            self.next = logged.offset.next();
         }
         if reached_end {
             self.next = self.visible.max(self.next);
@@ -199,4 +210,7 @@ impl LogConsumer for MemoryConsumer {
             state.snapshot();
         }
     }
+
+    /// `next` applies the retained messages and updates the lag.
+    fn routed(&mut self, _end: Position) {}
 }

@@ -13,7 +13,7 @@ mod tables;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sluice_storage::{LocalBucket, Stores, Window};
+use sluice_storage::{LocalBucket, QueueHandles, Stores, Window};
 use sluice_telemetry::task;
 
 use self::engine::Engine;
@@ -21,6 +21,7 @@ pub(crate) use self::engine::Rng;
 use self::log::MemoryLog;
 pub(crate) use self::queue::MemoryQueue;
 use self::queues::MemoryQueues;
+pub(crate) use self::queues::no_integrations;
 use self::tables::MemoryTables;
 
 /// Faults to inject. By default, there are none.
@@ -89,7 +90,7 @@ impl Memory {
         Stores {
             log: Arc::new(MemoryLog { engine: engine() }),
             tables: Arc::new(MemoryTables { engine: engine() }),
-            queues: Arc::new(MemoryQueues { engine: engine() }),
+            queues: QueueHandles::new(Arc::new(MemoryQueues { engine: engine() })),
             quota_bucket: Arc::new(LocalBucket::new(&self.config.quota_windows)),
             device_bucket: Arc::new(LocalBucket::new(&[])),
             peers: None,

@@ -3,20 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sluice_storage::{
-    Appended, PacketIdRange, Page, QueueEntry, QueueState, QueueSummary, QueuedMessage, SourceId,
+    Appended, Epoch, Incarnation, LogIncarnation, PacketIdRange, Page, QueueEntry, QueueState,
+    QueueSummary, QueuedMessage, SourceId,
 };
 use sluice_telemetry::{Direction, DropReason, dropped};
 
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryQueue {
-    pub(crate) incarnation: u64,
+    pub(crate) incarnation: Incarnation,
     /// The epoch of the newest connection. Only used if several nodes share the queue.
-    epoch: u64,
+    epoch: Epoch,
     next_seq: u64,
     entries: BTreeMap<u64, QueueEntry>,
     /// The last message that was appended from each log incarnation and partition. Messages up to
     /// this one are duplicates.
-    last_sources: BTreeMap<(u64, u32), SourceId>,
+    last_sources: BTreeMap<(LogIncarnation, u32), SourceId>,
     /// The reserved packet IDs, by the first sequence number of each range.
     id_ranges: BTreeMap<u64, PacketIdRange>,
     /// The QoS 2 entries for which the client has sent PUBREC.
@@ -42,10 +43,10 @@ fn end_seq(range: &PacketIdRange) -> u64 {
 }
 
 impl MemoryQueue {
-    pub(crate) fn new(incarnation: u64) -> Self {
+    pub(crate) fn new(incarnation: Incarnation) -> Self {
         Self {
             incarnation,
-            epoch: 0,
+            epoch: Epoch::NONE,
             next_seq: 1,
             entries: BTreeMap::new(),
             last_sources: BTreeMap::new(),
@@ -60,9 +61,10 @@ impl MemoryQueue {
     }
 
     /// Returns whether a newer connection has replaced the one with this epoch, and records the
-    /// highest epoch seen. Epoch 0 means that the caller is not a connection, and is never fenced.
-    pub(crate) fn record_epoch_and_check_fenced(&mut self, epoch: u64) -> bool {
-        let is_fenced = epoch != 0 && epoch < self.epoch;
+    /// highest epoch seen. [`Epoch::NONE`] means that the caller is not a connection, and is never
+    /// fenced.
+    pub(crate) fn record_epoch_and_check_fenced(&mut self, epoch: Epoch) -> bool {
+        let is_fenced = epoch != Epoch::NONE && epoch < self.epoch;
         self.epoch = self.epoch.max(epoch);
         is_fenced
     }
@@ -134,12 +136,16 @@ impl MemoryQueue {
             self.trimmed.remove(seq);
         }
         self.sent_below = self.sent_below.max(sent_below);
-        // Only the last `ack` of a connection has an empty `seqs`, so nothing is sent after it.
-        self.sent_below_exact = seqs.is_empty();
+        self.sent_below_exact = false;
         let lowest = self.lowest_unacked();
         self.id_ranges.retain(|_, range| end_seq(range) > lowest);
         let (entries, next) = (&self.entries, self.next_seq);
         self.pubrecs.retain(|seq| *seq >= next || entries.contains_key(seq));
+    }
+
+    pub(crate) fn close(&mut self, sent_below: u64) {
+        self.ack(&[], sent_below);
+        self.sent_below_exact = true;
     }
 
     pub(crate) fn mark_sent(&mut self, sent_below: u64) {

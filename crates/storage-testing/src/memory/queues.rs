@@ -1,11 +1,14 @@
-//! The [`DurableQueues`] of the in-memory engine.
+//! The queues of the in-memory engine.
 
 use std::sync::Arc;
 
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Appended, BoxFuture, Durability, DurableQueues, PacketIdRange,
-    Page, QueueAppend, QueueKey, QueueState, QueueSummary, StorageError, pending_append,
+    AppendCallback, AppendOutcome, Appended, BoxFuture, Durability, Epoch, Incarnation,
+    IntegrationProgress, IntegrationQueues, LogBatch, PacketIdRange, Page, QueueAppend,
+    QueueAppender, QueueInspector, QueueKey, QueueLifecycle, QueuePointer, QueueReader, QueueState,
+    QueueSummary, RetentionLimits, SessionQueues, StorageError, pending_append,
 };
+use tokio::time::Instant;
 
 use super::engine::{Engine, MemoryRecord};
 
@@ -18,8 +21,12 @@ fn unavailable(reason: &str) -> StorageError {
     StorageError::Unavailable(reason.into())
 }
 
+pub(crate) fn no_integrations() -> StorageError {
+    StorageError::Rejected("this storage engine does not support integrations".into())
+}
+
 impl MemoryQueues {
-    fn attach(&self, key: &QueueKey, incarnation: u64) -> Option<QueueState> {
+    fn attach(&self, key: &QueueKey, incarnation: Incarnation) -> Option<QueueState> {
         let mut state = self.engine.state.lock();
         let queue = state.queue(key, incarnation).filter(|queue| !queue.removal_pending)?;
         Some(queue.attach())
@@ -28,7 +35,7 @@ impl MemoryQueues {
     async fn open_queue(
         &self,
         key: QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> Result<QueueState, StorageError> {
         if let Some(state) = self.attach(&key, incarnation) {
             return Ok(state);
@@ -52,12 +59,12 @@ impl MemoryQueues {
     }
 }
 
-impl DurableQueues for MemoryQueues {
+impl QueueLifecycle for MemoryQueues {
     fn open_with_epoch(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
-        _epoch: u64,
+        incarnation: Incarnation,
+        _epoch: Epoch,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
         let queue = queue.clone();
         Box::pin(async move {
@@ -66,6 +73,36 @@ impl DurableQueues for MemoryQueues {
         })
     }
 
+    fn remove(&self, queue: &QueueKey, incarnation: Incarnation) {
+        if let Some(found) = self.engine.state.lock().queue(queue, incarnation) {
+            found.removal_pending = true;
+        }
+        let record = MemoryRecord::Remove(queue.clone(), incarnation);
+        let (callback, _) = pending_append();
+        self.engine.submit(record, Durability::Durable, callback, 0);
+    }
+}
+
+impl QueueReader for MemoryQueues {
+    fn read(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        after: u64,
+        max_messages: usize,
+        max_bytes: usize,
+    ) -> BoxFuture<'_, Result<Page, StorageError>> {
+        let queue = queue.clone();
+        Box::pin(async move {
+            self.check_running()?;
+            let mut state = self.engine.state.lock();
+            let queue = state.queue(&queue, incarnation).ok_or(StorageError::Fenced)?;
+            Ok(queue.page(after, max_messages, max_bytes))
+        })
+    }
+}
+
+impl QueueAppender for MemoryQueues {
     fn append(
         &self,
         appends: Vec<QueueAppend>,
@@ -92,30 +129,62 @@ impl DurableQueues for MemoryQueues {
         })
     }
 
-    fn read(
+    /// These queues store whole messages.
+    fn try_append_pointers(
         &self,
-        queue: &QueueKey,
-        incarnation: u64,
-        after: u64,
-        max_messages: usize,
-        max_bytes: usize,
-    ) -> BoxFuture<'_, Result<Page, StorageError>> {
-        let queue = queue.clone();
-        Box::pin(async move {
-            self.check_running()?;
-            let mut state = self.engine.state.lock();
-            let queue = state.queue(&queue, incarnation).ok_or(StorageError::Fenced)?;
-            Ok(queue.page(after, max_messages, max_bytes))
-        })
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _batch: &LogBatch,
+        _pointers: &[QueuePointer],
+    ) -> bool {
+        false
     }
 
-    fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64) {
+    /// This engine does not lose queues while it runs.
+    fn restore(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn shard(&self, _queue: &QueueKey) -> usize {
+        0
+    }
+
+    /// Queues are stored together with the commit, so a commit need not wait.
+    fn durable_before(&self) -> Option<Instant> {
+        Some(Instant::now())
+    }
+
+    fn remove_entries(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        seqs: &[u64],
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        if let Some(queue) = self.engine.state.lock().queue(queue, incarnation) {
+            queue.remove_entries(seqs);
+        }
+        Box::pin(async { Ok(()) })
+    }
+}
+
+impl SessionQueues for MemoryQueues {
+    fn ack(&self, queue: &QueueKey, incarnation: Incarnation, seqs: &[u64], sent_below: u64) {
         if let Some(queue) = self.engine.state.lock().queue(queue, incarnation) {
             queue.ack(seqs, sent_below);
         }
     }
 
-    fn mark_sent(&self, queue: &QueueKey, incarnation: u64, sent_below: u64) {
+    fn close(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
+        if let Some(queue) = self.engine.state.lock().queue(queue, incarnation) {
+            queue.close(sent_below);
+        }
+    }
+
+    fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         if let Some(queue) = self.engine.state.lock().queue(queue, incarnation) {
             queue.mark_sent(sent_below);
         }
@@ -125,22 +194,10 @@ impl DurableQueues for MemoryQueues {
         (!queue.is_application()).then(|| self.engine.state.lock().limit)
     }
 
-    fn remove_entries(
-        &self,
-        queue: &QueueKey,
-        incarnation: u64,
-        seqs: &[u64],
-    ) -> BoxFuture<'_, Result<(), StorageError>> {
-        if let Some(queue) = self.engine.state.lock().queue(queue, incarnation) {
-            queue.remove_entries(seqs);
-        }
-        Box::pin(async { Ok(()) })
-    }
-
     fn mark_received(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         seqs: &[u64],
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -152,7 +209,7 @@ impl DurableQueues for MemoryQueues {
     fn reserve_ids(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         range: PacketIdRange,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -160,14 +217,52 @@ impl DurableQueues for MemoryQueues {
         let record = MemoryRecord::PacketIdRange(queue.clone(), incarnation, range);
         self.engine.submit(record, Durability::Durable, callback, append_id);
     }
+}
 
-    fn remove(&self, queue: &QueueKey, incarnation: u64) {
-        if let Some(found) = self.engine.state.lock().queue(queue, incarnation) {
-            found.removal_pending = true;
-        }
-        let record = MemoryRecord::Remove(queue.clone(), incarnation);
-        let (callback, _) = pending_append();
-        self.engine.submit(record, Durability::Durable, callback, 0);
+/// An integration can read its queue, but positions and retention are not simulated.
+impl IntegrationQueues for MemoryQueues {
+    fn apply_retention(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _limits: RetentionLimits,
+    ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
+        Box::pin(async { Err(no_integrations()) })
+    }
+
+    fn count_from(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _position: u64,
+    ) -> Option<u64> {
+        None
+    }
+
+    fn set_position(&self, _queue: &QueueKey, _incarnation: Incarnation, _position: u64) {}
+
+    fn flush_position(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(async { Err(no_integrations()) })
+    }
+
+    fn find_by_time(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _received_ms: u64,
+    ) -> BoxFuture<'_, Result<u64, StorageError>> {
+        Box::pin(async { Err(no_integrations()) })
+    }
+}
+
+impl QueueInspector for MemoryQueues {
+    /// This engine does not report queues without an owner.
+    fn list(&self) -> Vec<(QueueKey, Incarnation)> {
+        Vec::new()
     }
 
     fn depth(&self, queue: &QueueKey) -> u64 {
@@ -177,7 +272,7 @@ impl DurableQueues for MemoryQueues {
     fn summary(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
         let mut state = self.engine.state.lock();
         let summary = state.queue(queue, incarnation).map(|queue| queue.summary());

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use crate::ids::RunId;
+
 /// Decides when a node has failed. The caller provides the time in milliseconds.
 #[derive(Debug)]
 pub struct FailureDetector {
@@ -12,7 +14,7 @@ pub struct FailureDetector {
     own_timeout_ms: u64,
     /// When this node last received a heartbeat from each of the others. The key is the ID of the
     /// run, which changes whenever a node restarts.
-    last_received_ms: HashMap<u64, u64>,
+    last_received_ms: HashMap<RunId, u64>,
     own_heartbeats: Option<OwnHeartbeats>,
 }
 
@@ -29,7 +31,7 @@ impl FailureDetector {
     }
 
     /// Records a heartbeat from another node, which is identified by its run.
-    pub fn received(&mut self, run: u64, now_ms: u64) {
+    pub fn received(&mut self, run: RunId, now_ms: u64) {
         self.last_received_ms.insert(run, now_ms);
     }
 
@@ -49,8 +51,8 @@ impl FailureDetector {
 
     /// Returns which of these runs have failed. After the log was unavailable, all timeouts start
     /// again.
-    pub fn failed(&mut self, runs: impl Iterator<Item = u64>, now_ms: u64) -> Vec<u64> {
-        let runs: Vec<u64> = runs.collect();
+    pub fn failed(&mut self, runs: impl Iterator<Item = RunId>, now_ms: u64) -> Vec<RunId> {
+        let runs: Vec<RunId> = runs.collect();
         self.last_received_ms.retain(|run, _| runs.contains(run));
         let Some(since) = self.log_available_since(now_ms) else { return Vec::new() };
         let mut failed = Vec::new();
@@ -73,7 +75,7 @@ mod tests {
     fn receive_heartbeats(detector: &mut FailureDetector, from: u64, to: u64, live_runs: &[u64]) {
         for now in (from..to).step_by(1000) {
             detector.received_own(now);
-            live_runs.iter().for_each(|run| detector.received(*run, now));
+            live_runs.iter().for_each(|run| detector.received(RunId::new(*run), now));
         }
     }
 
@@ -82,11 +84,11 @@ mod tests {
     fn a_node_without_heartbeats_has_failed() {
         let mut detector = FailureDetector::new(6000, 2500);
         receive_heartbeats(&mut detector, 0, 10_000, &[1, 2]);
-        assert!(detector.failed([1, 2].into_iter(), 10_000).is_empty());
+        assert!(detector.failed([1, 2].into_iter().map(RunId::new), 10_000).is_empty());
         receive_heartbeats(&mut detector, 10_000, 15_000, &[1]);
-        assert!(detector.failed([1, 2].into_iter(), 14_500).is_empty());
+        assert!(detector.failed([1, 2].into_iter().map(RunId::new), 14_500).is_empty());
         receive_heartbeats(&mut detector, 15_000, 17_000, &[1]);
-        assert_eq!(detector.failed([1, 2].into_iter(), 16_500), [2]);
+        assert_eq!(detector.failed([1, 2].into_iter().map(RunId::new), 16_500), [RunId::new(2)]);
     }
 
     /// If no heartbeat arrives at all, the log is unavailable, and no node is declared failed.
@@ -94,13 +96,16 @@ mod tests {
     fn no_node_fails_while_the_log_is_unavailable() {
         let mut detector = FailureDetector::new(6000, 2500);
         receive_heartbeats(&mut detector, 0, 3000, &[1]);
-        assert!(detector.failed([1].into_iter(), 30_000).is_empty());
+        assert!(detector.failed([1].into_iter().map(RunId::new), 30_000).is_empty());
         detector.received_own(30_000);
-        assert!(detector.failed([1].into_iter(), 30_100).is_empty());
+        assert!(detector.failed([1].into_iter().map(RunId::new), 30_100).is_empty());
         receive_heartbeats(&mut detector, 31_000, 36_000, &[]);
-        assert!(detector.failed([1].into_iter(), 35_500).is_empty());
+        assert!(detector.failed([1].into_iter().map(RunId::new), 35_500).is_empty());
         receive_heartbeats(&mut detector, 36_000, 37_000, &[]);
-        assert_eq!(detector.failed([1].into_iter(), 36_000), [1]);
-        assert!(detector.failed([7].into_iter(), 36_000).is_empty(), "run 7 has just joined");
+        assert_eq!(detector.failed([1].into_iter().map(RunId::new), 36_000), [RunId::new(1)]);
+        assert!(
+            detector.failed([7].into_iter().map(RunId::new), 36_000).is_empty(),
+            "run 7 has just joined"
+        );
     }
 }

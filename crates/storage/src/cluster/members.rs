@@ -5,36 +5,37 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::placement::rendezvous;
+use crate::ids::{GroupId, LogOffset, RunId};
 
 /// A log record in which a node reports its own status or that of another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MembershipRecord {
     /// The node starts a new run, which lasts until its process exits. The node has loaded all the
     /// state needed to route the log from offset `commit` on.
-    Joined { node: String, commit: u64 },
+    Joined { node: String, commit: LogOffset },
     /// The node has shut down cleanly.
     Left { node: String },
     /// The node has sent no heartbeat for too long. The record is ignored if its author is no
     /// longer alive, or if `run` has already ended.
-    Failed { node: String, run: u64 },
+    Failed { node: String, run: RunId },
     /// The node is alive. It has routed everything below `commit`. If it is the
     /// [`Members::table_writer`], the table topics (compacted Kafka topics) contain all table rows
     /// below the offset `tables_written_below`.
-    Heartbeat { node: String, commit: u64, tables_written_below: u64 },
+    Heartbeat { node: String, commit: LogOffset, tables_written_below: LogOffset },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Identifies the node's process. It changes whenever the node restarts.
-    pub run: u64,
+    pub run: RunId,
     /// The position of the node's `Joined` record.
-    pub joined: u64,
+    pub joined: LogOffset,
     /// The node has routed everything below this offset.
-    pub commit: u64,
+    pub commit: LogOffset,
     /// See [`MembershipRecord::Heartbeat`].
-    pub tables_written_below: u64,
+    pub tables_written_below: LogOffset,
     /// The position at which the node left or failed.
-    pub left_at: Option<u64>,
+    pub left_at: Option<LogOffset>,
     /// Whether the node failed rather than shut down cleanly. This field is not serialized, so
     /// it is `true` only on nodes that have read the `Failed` record themselves.
     #[serde(skip)]
@@ -46,13 +47,13 @@ pub struct Member {
 pub struct Members {
     nodes: BTreeMap<String, Member>,
     /// The position at which a node last joined, left or failed.
-    changed: u64,
+    changed: LogOffset,
 }
 
 impl Members {
     /// Applies a record that `run` has written at `position`. Returns whether a node has joined,
     /// left or failed.
-    pub fn apply(&mut self, position: u64, run: u64, record: &MembershipRecord) -> bool {
+    pub fn apply(&mut self, position: LogOffset, run: RunId, record: &MembershipRecord) -> bool {
         let changed = match record {
             MembershipRecord::Joined { node, commit } => {
                 // Keep the lower commit, so that the log keeps the records that an earlier run did
@@ -62,7 +63,7 @@ impl Members {
                     run,
                     joined: position,
                     commit,
-                    tables_written_below: 0,
+                    tables_written_below: LogOffset::ZERO,
                     left_at: None,
                     failed: false,
                 };
@@ -93,7 +94,7 @@ impl Members {
         self.nodes.get_mut(node).filter(|member| member.left_at.is_none())
     }
 
-    fn mark_left(&mut self, position: u64, node: &str, run: u64, failed: bool) -> bool {
+    fn mark_left(&mut self, position: LogOffset, node: &str, run: RunId, failed: bool) -> bool {
         let Some(member) = self.alive_mut(node).filter(|member| member.run == run) else {
             return false;
         };
@@ -113,7 +114,7 @@ impl Members {
     fn finished(&self) -> Option<&str> {
         // Without a live node, nobody has taken over the work.
         self.alive().next()?;
-        let is_finished = |name: &str, left_at: u64| {
+        let is_finished = |name: &str, left_at: LogOffset| {
             let mut others = self.nodes.iter().filter(|(other, _)| *other != name);
             others.all(|(_, other)| {
                 let may_take_over = other.left_at.is_none_or(|position| position > left_at);
@@ -128,7 +129,7 @@ impl Members {
 
     /// Whether the run belongs to a node that is alive. If it does not, the run's table rows,
     /// addressed copies, Wills and reports of failures are ignored.
-    pub fn is_active(&self, run: u64) -> bool {
+    pub fn is_active(&self, run: RunId) -> bool {
         self.nodes.values().any(|member| member.run == run && member.left_at.is_none())
     }
 
@@ -164,7 +165,7 @@ impl Members {
     /// Returns the node that owns a session. `client` is the hash of the client ID, `claimed_by` is
     /// the node that wrote the session's claim, and `claimed` is the claim's position. If the run
     /// that wrote the claim has ended, all nodes choose the same new owner.
-    pub fn owner(&self, client: u64, claimed_by: &str, claimed: u64) -> Option<&str> {
+    pub fn owner(&self, client: u64, claimed_by: &str, claimed: LogOffset) -> Option<&str> {
         match self.nodes.get_key_value(claimed_by) {
             Some((name, member)) if member.left_at.is_none() && member.joined <= claimed => {
                 Some(name)
@@ -173,27 +174,37 @@ impl Members {
         }
     }
 
+    /// The live node that picks the members of a shared group.
+    pub fn coordinator(&self, group: GroupId) -> Option<&str> {
+        self.rendezvous(group.get())
+    }
+
     /// Chooses the live node that is responsible for a key.
-    pub fn rendezvous(&self, key: u64) -> Option<&str> {
+    fn rendezvous(&self, key: u64) -> Option<&str> {
         rendezvous(key, self.alive().map(|(name, _)| name))
     }
 
     /// The position at which a node last joined, left or failed.
-    pub fn last_change(&self) -> u64 {
+    pub fn last_change(&self) -> LogOffset {
         self.changed
     }
 
     /// Returns the position below which the node has routed and queued all messages, or 0 if the
     /// node has not reported a commit beyond the last membership change. Such a change can give the
     /// node more sessions, whose messages it has not queued yet.
-    pub fn completed_below(&self, node: &str) -> u64 {
-        let commit = self.nodes.get(node).map_or(0, |member| member.commit);
-        if commit > self.changed { commit } else { 0 }
+    pub fn completed_below(&self, node: &str) -> LogOffset {
+        let commit = self.nodes.get(node).map_or(LogOffset::ZERO, |member| member.commit);
+        if commit > self.changed { commit } else { LogOffset::ZERO }
+    }
+
+    /// Returns the lowest commit of all nodes.
+    pub fn min_commit(&self) -> Option<LogOffset> {
+        self.nodes.values().map(|member| member.commit).min()
     }
 
     /// Returns the lowest commit of all nodes other than `except`. None of them needs the records
     /// below it.
-    pub fn min_commit_except(&self, except: &str) -> Option<u64> {
+    pub fn min_commit_except(&self, except: &str) -> Option<LogOffset> {
         let others = self.nodes.iter().filter(|(name, _)| *name != except);
         others.map(|(_, member)| member.commit).min()
     }
@@ -203,19 +214,35 @@ impl Members {
 mod tests {
     use super::*;
 
+    fn at(offset: u64) -> LogOffset {
+        LogOffset::new(offset)
+    }
+
+    fn run(number: u64) -> RunId {
+        RunId::new(number)
+    }
+
     fn joined(node: &str, commit: u64) -> MembershipRecord {
-        MembershipRecord::Joined { node: node.into(), commit }
+        MembershipRecord::Joined { node: node.into(), commit: at(commit) }
     }
 
     fn heartbeat(node: &str, commit: u64) -> MembershipRecord {
-        MembershipRecord::Heartbeat { node: node.into(), commit, tables_written_below: 0 }
+        MembershipRecord::Heartbeat {
+            node: node.into(),
+            commit: at(commit),
+            tables_written_below: LogOffset::ZERO,
+        }
     }
 
     /// The nodes a, b and c, with the runs 100 to 102. They join at the positions 10 to 12.
     fn three_nodes() -> Members {
         let mut members = Members::default();
         for (index, node) in ["a", "b", "c"].into_iter().enumerate() {
-            assert!(members.apply(10 + index as u64, 100 + index as u64, &joined(node, 5)));
+            assert!(members.apply(
+                at(10 + index as u64),
+                run(100 + index as u64),
+                &joined(node, 5)
+            ));
         }
         members
     }
@@ -224,19 +251,23 @@ mod tests {
     #[test]
     fn only_the_first_failure_record_of_a_run_counts() {
         let mut members = three_nodes();
-        let failed = MembershipRecord::Failed { node: "b".into(), run: 101 };
-        assert!(members.apply(20, 100, &failed));
-        assert!(!members.apply(21, 102, &failed), "already known");
-        assert!(!members.is_active(101) && !members.is_alive("b"));
+        let failed = MembershipRecord::Failed { node: "b".into(), run: run(101) };
+        assert!(members.apply(at(20), run(100), &failed));
+        assert!(!members.apply(at(21), run(102), &failed), "already known");
+        assert!(!members.is_active(run(101)) && !members.is_alive("b"));
         assert!(
-            !members.apply(22, 101, &MembershipRecord::Failed { node: "a".into(), run: 100 }),
+            !members.apply(
+                at(22),
+                run(101),
+                &MembershipRecord::Failed { node: "a".into(), run: run(100) }
+            ),
             "written by a failed node"
         );
-        assert!(members.apply(23, 200, &joined("b", 5)));
-        assert!(!members.apply(24, 100, &failed), "the record is about an earlier run");
-        assert!(members.is_active(200) && members.is_alive("b"));
-        assert!(!members.apply(25, 101, &heartbeat("b", 99)));
-        assert_eq!(members.completed_below("b"), 0);
+        assert!(members.apply(at(23), run(200), &joined("b", 5)));
+        assert!(!members.apply(at(24), run(100), &failed), "the record is about an earlier run");
+        assert!(members.is_active(run(200)) && members.is_alive("b"));
+        assert!(!members.apply(at(25), run(101), &heartbeat("b", 99)));
+        assert_eq!(members.completed_below("b"), at(0));
     }
 
     /// A session belongs to the run that claimed it. After that run has ended, all nodes choose the
@@ -244,15 +275,19 @@ mod tests {
     #[test]
     fn all_nodes_choose_the_same_new_owner() {
         let mut members = three_nodes();
-        assert_eq!(members.owner(7, "b", 15), Some("b"));
-        members.apply(20, 100, &MembershipRecord::Failed { node: "b".into(), run: 101 });
-        let successor = members.owner(7, "b", 15).expect("a node is alive").to_owned();
+        assert_eq!(members.owner(7, "b", at(15)), Some("b"));
+        members.apply(
+            at(20),
+            run(100),
+            &MembershipRecord::Failed { node: "b".into(), run: run(101) },
+        );
+        let successor = members.owner(7, "b", at(15)).expect("a node is alive").to_owned();
         assert!(successor == "a" || successor == "c");
-        members.apply(30, 200, &joined("b", 5));
-        let owner = members.owner(7, "b", 15);
+        members.apply(at(30), run(200), &joined("b", 5));
+        let owner = members.owner(7, "b", at(15));
         assert_eq!(owner, members.rendezvous(7), "the new run has not claimed it");
-        assert_eq!(members.owner(7, "b", 31), Some("b"));
-        assert_eq!(Members::default().owner(7, "b", 1), None);
+        assert_eq!(members.owner(7, "b", at(31)), Some("b"));
+        assert_eq!(Members::default().owner(7, "b", at(1)), None);
     }
 
     /// A departed node stays listed until its work has been taken over, so that its commit keeps
@@ -261,32 +296,40 @@ mod tests {
     fn a_node_is_kept_until_its_work_is_taken_over() {
         let mut members = three_nodes();
         for (index, node) in ["a", "b", "c"].into_iter().enumerate() {
-            members.apply(15, 100 + index as u64, &heartbeat(node, 14));
+            members.apply(at(15), run(100 + index as u64), &heartbeat(node, 14));
         }
-        members.apply(20, 100, &MembershipRecord::Failed { node: "b".into(), run: 101 });
-        members.apply(30, 100, &heartbeat("a", 29));
-        assert_eq!(members.min_commit_except("a"), Some(14), "c's commit is still 14");
-        members.apply(31, 100, &MembershipRecord::Failed { node: "c".into(), run: 102 });
+        members.apply(
+            at(20),
+            run(100),
+            &MembershipRecord::Failed { node: "b".into(), run: run(101) },
+        );
+        members.apply(at(30), run(100), &heartbeat("a", 29));
+        assert_eq!(members.min_commit_except("a"), Some(at(14)), "c's commit is still 14");
+        members.apply(
+            at(31),
+            run(100),
+            &MembershipRecord::Failed { node: "c".into(), run: run(102) },
+        );
         assert!(
             members.contains("b") && members.contains("c"),
             "c failed before it had taken over b's work"
         );
-        members.apply(40, 100, &heartbeat("a", 39));
+        members.apply(at(40), run(100), &heartbeat("a", 39));
         assert_eq!(members.min_commit_except("a"), None);
-        assert_eq!(members.completed_below("a"), 39);
+        assert_eq!(members.completed_below("a"), at(39));
     }
 
     #[test]
     fn the_last_node_is_kept_after_it_has_left() {
         let mut members = Members::default();
-        members.apply(1, 9, &joined("a", 1));
-        members.apply(2, 9, &heartbeat("a", 2));
-        assert!(members.apply(5, 9, &MembershipRecord::Left { node: "a".into() }));
+        members.apply(at(1), run(9), &joined("a", 1));
+        members.apply(at(2), run(9), &heartbeat("a", 2));
+        assert!(members.apply(at(5), run(9), &MembershipRecord::Left { node: "a".into() }));
         assert!(members.contains("a") && members.table_writer().is_none());
-        assert!(members.apply(6, 10, &joined("a", 2)));
+        assert!(members.apply(at(6), run(10), &joined("a", 2)));
         assert_eq!(
             (members.table_writer(), members.get("a").map(|a| a.joined)),
-            (Some("a"), Some(6))
+            (Some("a"), Some(at(6)))
         );
     }
 }

@@ -11,6 +11,8 @@ use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::ids::RunId;
+
 /// A node becomes overloaded when its backlog reaches either size, and recovers below half of both.
 /// The buffer for the backlog is larger, because publishers take a moment to pause.
 const HIGH_WATER_MESSAGES: usize = 32_768;
@@ -38,7 +40,7 @@ struct LoadState {
     has_caught_up: bool,
     queues_are_unavailable: bool,
     /// When the request of each other node expires. The key is the node's run.
-    requests: HashMap<u64, Instant>,
+    requests: HashMap<RunId, Instant>,
 }
 
 impl LoadState {
@@ -108,7 +110,7 @@ impl Backpressure {
     }
 
     /// Records that another node has made or withdrawn a request.
-    pub fn set_request(&self, run: u64, wants_pause: bool) {
+    pub fn set_request(&self, run: RunId, wants_pause: bool) {
         let mut state = self.state.lock();
         if wants_pause {
             state.requests.insert(run, Instant::now() + REQUEST_LIFETIME);
@@ -191,11 +193,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn publishers_resume_when_all_requests_are_withdrawn_or_have_expired() {
         let node = Backpressure::default();
-        node.set_request(1, true);
-        node.set_request(1, false);
+        node.set_request(RunId::new(1), true);
+        node.set_request(RunId::new(1), false);
         assert!(!node.should_pause_publishers());
-        node.set_request(2, true);
-        node.set_request(1, false);
+        node.set_request(RunId::new(2), true);
+        node.set_request(RunId::new(1), false);
         assert!(node.should_pause_publishers());
         advance(REQUEST_LIFETIME).await;
         assert!(!node.should_pause_publishers());

@@ -9,7 +9,7 @@
 //! two consecutive releases can use the same data, and an upgrade can be rolled back
 //! (docs/upgrades.md).
 
-use crate::StorageError;
+use crate::operation::StorageError;
 
 /// The newest data format that this release can read.
 const READABLE_FORMAT: u32 = 1;

@@ -48,7 +48,7 @@ impl QueueKey {
     }
 
     /// Whether the queue belongs to an integration. Such a queue keeps messages after they have
-    /// been sent ([`IntegrationProgress`](super::IntegrationProgress)).
+    /// been sent ([`IntegrationProgress`](crate::IntegrationProgress)).
     pub fn is_integration(&self) -> bool {
         matches!(self, QueueKey::Application(id) if is_integration(id.as_str()))
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::traits::{AppendCallback, AppendOutcome};
+use super::callback::{AppendCallback, AppendOutcome};
 
 struct OneshotCallback(Mutex<Option<oneshot::Sender<AppendOutcome>>>);
 

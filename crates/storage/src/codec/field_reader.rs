@@ -1,6 +1,6 @@
 //! Reads and writes the fields of stored records.
 
-use super::traits::StorageError;
+use crate::operation::StorageError;
 
 /// Reads the fields of a record in order. Numbers are little-endian.
 #[derive(Debug)]

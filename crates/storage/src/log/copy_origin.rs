@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use super::queue_key::QueueKey;
-use super::traits::{AddressedCopy, Position};
+use sluice_mqtt::ClientId;
+
+use crate::ids::{DecisionSubject, Epoch, GroupId, Incarnation, LogOffset, Position, QueueKey};
 
 /// The key of a routing decision: a message in the log, and a shared group that it matches. The key
 /// does not contain the outcome, such as the chosen member, so it is also used to identify the
@@ -17,9 +18,26 @@ pub struct DecisionKey {
     pub position: Position,
     /// The index of the message in its batch.
     pub index: u32,
-    /// The hash of the group's filter, including `$share/` and the group's name. For a refused copy
-    /// that belongs to no group, this is the hash of the client ID.
-    pub group: u64,
+    /// The shared group, or the client for a refused copy that belongs to no group.
+    pub subject: DecisionSubject,
+}
+
+impl DecisionKey {
+    #[inline]
+    pub fn for_group(position: Position, index: u32, group: GroupId) -> Self {
+        Self { position, index, subject: DecisionSubject::group(group) }
+    }
+
+    /// The shared group. If the subject is a client, the result matches no group.
+    #[inline]
+    pub fn group(&self) -> GroupId {
+        GroupId::new(self.subject.get())
+    }
+
+    /// Whether the decision is about this client's copy for a subscription that is not shared.
+    pub fn is_for_client(&self, client_id: &ClientId) -> bool {
+        self.subject == DecisionSubject::client(client_id)
+    }
 }
 
 /// A queue that messages are moved from.
@@ -29,10 +47,10 @@ pub struct SourceQueue {
     /// The incarnation of the queue. If a member of a shared group has no durable queue, the field
     /// has another meaning. In a cluster, it is the epoch of the member's connection. On a single
     /// node, it is a log offset (see [`MovedFrom::returned`]).
-    pub incarnation: u64,
+    pub incarnation: Incarnation,
     /// For the queue of a session in a cluster: the message is moved only if the connection with
     /// this epoch is still the session's latest.
-    pub epoch: Option<u64>,
+    pub epoch: Option<Epoch>,
 }
 
 /// The queue entry that a copy was moved from. If several records move the same entry, only the
@@ -43,8 +61,8 @@ pub struct MovedFrom {
     /// The sequence number of the entry. If the copy was never in a durable queue, the highest bit
     /// is set, and the other bits identify the copy and the reason for the move.
     pub seq: u64,
-    /// The hash of the filter of the message's shared group.
-    pub group: u64,
+    /// The message's shared group.
+    pub group: GroupId,
 }
 
 impl MovedFrom {
@@ -57,16 +75,25 @@ impl MovedFrom {
     /// `seq` is the index in the batch, with the highest bit set to mean "no queue entry".
     pub fn returned(source: DecisionKey) -> Self {
         let queue = QueueKey::DeviceGroup(Arc::from(""));
-        let from = SourceQueue { queue, incarnation: source.position.offset, epoch: None };
-        Self { from: Arc::new(from), seq: (1 << 63) | u64::from(source.index), group: source.group }
+        let from = SourceQueue {
+            queue,
+            incarnation: Incarnation::at(source.position.offset),
+            epoch: None,
+        };
+        Self {
+            from: Arc::new(from),
+            seq: (1 << 63) | u64::from(source.index),
+            group: source.group(),
+        }
     }
 
     /// The inverse of [`Self::returned`]: returns its `source`, or `None` if this value was not
     /// created by that function.
     pub fn returned_source(&self) -> Option<DecisionKey> {
         let is_return = matches!(&self.from.queue, QueueKey::DeviceGroup(name) if name.is_empty());
-        let position = Position { partition: 0, offset: self.from.incarnation };
-        is_return.then_some(DecisionKey { position, index: self.seq as u32, group: self.group })
+        let position =
+            Position { partition: 0, offset: LogOffset::new(self.from.incarnation.get()) };
+        is_return.then_some(DecisionKey::for_group(position, self.seq as u32, self.group))
     }
 }
 
@@ -81,26 +108,4 @@ pub enum CopyOrigin {
     Decided(DecisionKey),
     /// A message for a shared group was moved from another queue, or a member has given it back.
     Moved(MovedFrom),
-}
-
-impl AddressedCopy {
-    /// The decision that this copy records. A [return](MovedFrom::returned) also counts as one: it
-    /// decides that the message goes to the backlog of its group.
-    pub fn decision(&self) -> Option<DecisionKey> {
-        match &self.origin {
-            CopyOrigin::RetainedOrImported => None,
-            CopyOrigin::Decided(decision) => Some(*decision),
-            CopyOrigin::Moved(moved_from) => moved_from.returned_source(),
-        }
-    }
-
-    /// The hash of the filter of the message's shared group, if it has one. For a refused copy that
-    /// belongs to no group, this is the hash of the client ID (see [`DecisionKey::group`]).
-    pub fn group(&self) -> Option<u64> {
-        match &self.origin {
-            CopyOrigin::RetainedOrImported => None,
-            CopyOrigin::Decided(decision) => Some(decision.group),
-            CopyOrigin::Moved(moved_from) => Some(moved_from.group),
-        }
-    }
 }

@@ -1,7 +1,7 @@
-//! Monitoring data shared by all nodes: event logs and node status reports. It is only for
-//! operators, so a store may lose it.
+//! Monitoring data shared by all nodes: event logs, node status reports and drop statistics. It is
+//! only for operators, so a store may lose it.
 
-use super::traits::{BoxFuture, StorageError};
+use crate::operation::{BoxFuture, StorageError};
 
 /// An event as JSON, with its position in the log. Positions increase.
 pub type StoredEvent = (u64, String);
@@ -48,4 +48,26 @@ pub struct StorageUse {
     pub used_bytes: u64,
     /// `None`: there is no limit.
     pub free_bytes: Option<u64>,
+}
+
+/// The key and the encoded value of a row of drop statistics.
+pub type DropStatsRow = (Vec<u8>, Vec<u8>);
+
+/// Dropped-message statistics shared by the nodes of a cluster. They are for operators only, so a
+/// store may lose them.
+pub trait DropStats: Send + Sync {
+    /// Stores these rows for this node. With `replace_all`, also deletes this node's other rows.
+    /// Returns `true` if another node has deleted the rows of all nodes since the last call.
+    fn put<'a>(
+        &'a self,
+        replace_all: bool,
+        rows: &'a [DropStatsRow],
+    ) -> BoxFuture<'a, Result<bool, StorageError>>;
+
+    /// Returns the rows of all other nodes.
+    fn rows_of_other_nodes(&self) -> BoxFuture<'_, Result<Vec<DropStatsRow>, StorageError>>;
+
+    /// Deletes the rows of all nodes in the store. The other nodes find out through [`Self::put`]
+    /// and clear their local copies. The caller must clear its own copy.
+    fn delete(&self) -> BoxFuture<'_, Result<(), StorageError>>;
 }

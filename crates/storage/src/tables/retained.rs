@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::record::{Batch, MessageKind, MessageRef};
-use super::traits::{Row, StorageError, Table};
+use super::store::{Row, Table};
+use crate::operation::StorageError;
+use crate::record::{Batch, MessageKind, MessageRef};
 
 const VERSION: u8 = 1;
 

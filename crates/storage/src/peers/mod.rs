@@ -1,15 +1,18 @@
 //! This node's view of the cluster. The reader of the log updates it; sessions and the dispatcher
 //! use it. A *run* is one process of a node, from startup to exit.
 
+mod backpressure;
+
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::Backpressure;
+pub use self::backpressure::Backpressure;
 use crate::cluster::{FailureDetector, Members, MembershipRecord, hash_name};
+use crate::ids::{AtomicLogOffset, LogOffset, RunId};
 
 /// If this node does not read back its own heartbeats for this long, it assumes that Kafka is
 /// unavailable, and declares no other node failed.
@@ -19,7 +22,7 @@ const OWN_HEARTBEAT_TIMEOUT_MS: u64 = 3000;
 pub struct Peers {
     pub backpressure: Arc<Backpressure>,
     node: Arc<str>,
-    run: u64,
+    run: RunId,
     members: watch::Sender<Arc<Members>>,
     /// Why this run was fenced, and must stop. `None` if it was not.
     fenced: watch::Sender<Option<String>>,
@@ -30,11 +33,11 @@ pub struct Peers {
     joined: AtomicBool,
     has_seen_other_heartbeat: AtomicBool,
     /// The offset of this node's last stored commit. The next heartbeat reports it.
-    commit: AtomicU64,
+    commit: AtomicLogOffset,
     /// The compacted Kafka topics contain all table rows below this offset. The next heartbeat
     /// reports the offset if this node writes those topics ([`Self::is_table_writer`]).
-    tables_written_below: AtomicU64,
-    earlier_run_commit: u64,
+    tables_written_below: AtomicLogOffset,
+    earlier_run_commit: LogOffset,
 }
 
 impl Peers {
@@ -43,9 +46,9 @@ impl Peers {
     /// failed after `timeout_ms` without a heartbeat.
     pub fn new(
         node: &str,
-        run: u64,
+        run: RunId,
         members: Members,
-        earlier_run_commit: u64,
+        earlier_run_commit: LogOffset,
         timeout_ms: u64,
     ) -> Self {
         Self {
@@ -58,15 +61,15 @@ impl Peers {
             started: Instant::now(),
             joined: AtomicBool::new(false),
             has_seen_other_heartbeat: AtomicBool::new(false),
-            commit: AtomicU64::new(0),
-            tables_written_below: AtomicU64::new(0),
+            commit: AtomicLogOffset::default(),
+            tables_written_below: AtomicLogOffset::default(),
             earlier_run_commit,
         }
     }
 
     /// An earlier run of this node has routed all messages below this offset. This includes picking
     /// the members of shared groups that receive them.
-    pub fn earlier_run_commit(&self) -> u64 {
+    pub fn earlier_run_commit(&self) -> LogOffset {
         self.earlier_run_commit
     }
 
@@ -74,7 +77,7 @@ impl Peers {
         &self.node
     }
 
-    pub fn run(&self) -> u64 {
+    pub fn run(&self) -> RunId {
         self.run
     }
 
@@ -91,7 +94,7 @@ impl Peers {
     /// Whether this node owns the client's session. `claimed_by` is the node that wrote the
     /// session's claim, and `claimed` is the claim's position. The node `claimed_by` remains the
     /// owner until it leaves the cluster, fails or restarts. Then the session is reassigned.
-    pub fn owns(&self, client: &str, claimed_by: &str, claimed: u64) -> bool {
+    pub fn owns(&self, client: &str, claimed_by: &str, claimed: LogOffset) -> bool {
         let members = self.members.borrow();
         members.owner(hash_name(client), claimed_by, claimed) == Some(&*self.node)
     }
@@ -151,7 +154,7 @@ impl Peers {
 
     /// Applies a record that `run` has written at `position`. For failure detection, every
     /// membership record counts as a heartbeat.
-    pub fn apply(&self, position: u64, run: u64, record: &MembershipRecord) {
+    pub fn apply(&self, position: LogOffset, run: RunId, record: &MembershipRecord) {
         let now_ms = self.now_ms();
         match run == self.run {
             true => self.failures.lock().received_own(now_ms),
@@ -184,10 +187,10 @@ impl Peers {
     }
 
     /// Nodes whose heartbeats have timed out, with their runs.
-    pub fn failed_nodes(&self) -> Vec<(String, u64)> {
+    pub fn failed_nodes(&self) -> Vec<(String, RunId)> {
         let members = self.members();
         let others = members.alive().filter(|(node, _)| *node != &*self.node);
-        let others: Vec<(String, u64)> =
+        let others: Vec<(String, RunId)> =
             others.map(|(node, member)| (node.to_owned(), member.run)).collect();
         let runs = others.iter().map(|(_, run)| *run);
         let failed = self.failures.lock().failed(runs, self.now_ms());
@@ -195,7 +198,7 @@ impl Peers {
     }
 
     /// Records the offsets of a stored commit, which the next heartbeat reports.
-    pub fn record_commit(&self, commit: u64, tables_written_below: u64) {
+    pub fn record_commit(&self, commit: LogOffset, tables_written_below: LogOffset) {
         self.commit.fetch_max(commit, Ordering::Release);
         self.tables_written_below.fetch_max(tables_written_below, Ordering::Release);
     }
@@ -207,7 +210,7 @@ impl Peers {
             commit: self.commit.load(Ordering::Acquire),
             tables_written_below: match self.is_table_writer() {
                 true => self.tables_written_below.load(Ordering::Acquire),
-                false => 0,
+                false => LogOffset::ZERO,
             },
         }
     }

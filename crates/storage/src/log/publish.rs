@@ -1,0 +1,109 @@
+//! Writing to the log.
+
+use std::sync::{Arc, Weak};
+
+use super::addressed::AddressedRecord;
+use super::consumer::{Committed, LogConsumer};
+use crate::append::{AppendCallback, Durability};
+use crate::ids::Position;
+use crate::record::Batch;
+
+/// The log of all received PUBLISH packets. Each packet is written to the log before it is routed
+/// (IN-1).
+///
+/// * The appends of one publisher are stored in the order of the calls. They complete, and reach
+///   the consumer, in the same order (for an exception, see
+///   [`AppendCallback::waits_for_read_back`]). `append` never blocks, so the caller must limit the
+///   number of pending appends.
+/// * A `Durable` append completes once the record would survive a crash, and an `Unsynced` one when
+///   its position is known. The consumer sees a batch only once it has the requested durability.
+///   It may also see a batch whose append completes as `InDoubt`.
+/// * After a crash, the log contains every `Durable` record that was reported as `Stored`. It may
+///   contain others.
+/// * A record is kept until every consumer has committed it and no queue points to it (IN-8).
+/// * If the storage medium fails, an append completes as `NotStored` if it was definitely not
+///   written, and otherwise as `InDoubt`. A failed sync is not repeated for the same data. Later
+///   appends still complete, and the log recovers without a restart.
+pub trait PublishLog: Send + Sync {
+    fn append(
+        &self,
+        batch: Arc<Batch>,
+        durability: Durability,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    );
+
+    /// The maximum size of a message's topic, properties and payload. A message that a listener
+    /// accepts always fits. Other messages may be too large, such as a message from an
+    /// administrator, or a retained message from before the packet size limit was lowered.
+    fn max_message_bytes(&self) -> usize;
+
+    /// Returns `None` if the log cannot store a retained message and its table row in one record.
+    /// The caller must then write two records, and ensure that no other record for that topic comes
+    /// between them.
+    fn retaining(&self) -> Option<&dyn RetainingLog>;
+
+    /// Appends a record for one queue or session. The append is durable.
+    fn append_addressed(
+        &self,
+        record: AddressedRecord,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    );
+
+    /// Opens the consumer of a partition, which continues after its last commit.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the partition already has a consumer.
+    fn consumer(&self, partition: u32) -> (Committed, Box<dyn LogConsumer>);
+
+    /// The position of the next record. The records of all completed appends are below it.
+    fn end(&self, partition: u32) -> Position;
+
+    /// The size in bytes of the records awaiting dispatch, and the age of the oldest one in
+    /// milliseconds. If either is too high, clients are slowed down (IN-8).
+    fn lag(&self) -> (u64, u64);
+
+    /// Why the log cannot store messages, or `None` if it can.
+    fn problem(&self) -> Option<String>;
+
+    /// Describes data lost to unreadable records, if any. The rest of the store remains usable.
+    fn damage(&self) -> Option<String>;
+
+    /// Offers the log an [`AppendSource`] to poll. The log may ignore it, and uses at most one.
+    fn set_source(&self, source: Weak<dyn AppendSource>);
+}
+
+/// A log that stores retained messages and their table rows in one record.
+pub trait RetainingLog {
+    /// Like a durable [`PublishLog::append`], but the messages whose indices are in `retained` also
+    /// replace the retained messages of their topics. An empty payload deletes the retained
+    /// message. The append and the replacement have the same position, so a new subscriber receives
+    /// each message either live or as retained, but not twice.
+    fn append_and_retain(
+        &self,
+        batch: Arc<Batch>,
+        retained: &[u32],
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    );
+}
+
+/// A source of appends, such as the sockets of a listener, that the log can poll just before it
+/// writes (docs/decisions/031).
+pub trait AppendSource: Send + Sync {
+    /// Appends the messages that have arrived, without waiting for more. The log calls this again
+    /// within milliseconds, unless its disk stalls or it calls [`Self::polling_stopped`].
+    ///
+    /// Returns `false` if there was too much work for one poll. The source then does the rest on
+    /// other threads.
+    fn poll(self: Arc<Self>) -> bool;
+
+    /// Must call `store`, which stores a group of appends and invokes their callbacks. The source
+    /// may hold back its acknowledgements until `store` returns, to send them together.
+    fn batch_acks(&self, store: &mut dyn FnMut());
+
+    /// From now on, the source must append messages without being polled.
+    fn polling_stopped(&self);
+}

@@ -1,0 +1,32 @@
+//! The durable queues of persistent clients, shared groups and integrations. DEVICE queues are
+//! limited by their number of messages, and APPLICATION queues by size and age (APP-3).
+//!
+//! | caller | trait |
+//! |---|---|
+//! | the dispatcher | [`QueueAppender`] |
+//! | a client's connection | [`SessionQueues`] |
+//! | an integration | [`IntegrationQueues`] |
+//! | administration and monitoring | [`QueueInspector`] |
+//!
+//! [`QueueLifecycle`] and [`QueueReader`] contain the methods that several of them need.
+//!
+//! Except for `open` and `open_with_epoch`, a call has no effect if its incarnation differs from
+//! the queue's. `read` returns `Fenced` if the incarnation differs or the queue does not exist.
+
+mod append;
+mod handles;
+mod inspect;
+mod integration;
+mod lifecycle;
+mod read;
+mod seq_set;
+mod session;
+
+pub use append::{Appended, QueueAppend, QueueAppender, QueueEntry, QueuePointer};
+pub use handles::QueueHandles;
+pub use inspect::{QueueInspector, QueueSummary};
+pub use integration::{IntegrationProgress, IntegrationQueues, RetentionLimits};
+pub use lifecycle::{PacketIdRange, QueueLifecycle, QueueState};
+pub use read::{Page, QueueReader, QueuedMessage};
+pub use seq_set::SeqSet;
+pub use session::SessionQueues;

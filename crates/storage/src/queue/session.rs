@@ -1,0 +1,56 @@
+//! A connection's access to the queue of its session.
+
+use std::sync::Arc;
+
+use super::lifecycle::{PacketIdRange, QueueLifecycle};
+use super::read::QueueReader;
+use crate::append::AppendCallback;
+use crate::ids::{Incarnation, QueueKey};
+
+/// Records how far a connection has delivered its queue.
+///
+/// `ack` removes entries and ignores unknown sequence numbers. A crash may undo it; then the
+/// message is sent again with DUP=1. `mark_received` and `reserve_ids` are durable once their
+/// callbacks report `Stored`. Until then, PUBREL must not be sent, and the packet IDs must not be
+/// used.
+pub trait SessionQueues: QueueLifecycle + QueueReader {
+    /// Removes messages that need not be sent again: they were acknowledged, have expired, or are
+    /// too large for the client.
+    ///
+    /// The connection has sent the messages below `sent_below`; a later connection resends them
+    /// with DUP=1.
+    fn ack(&self, queue: &QueueKey, incarnation: Incarnation, seqs: &[u64], sent_below: u64);
+
+    /// Reports that the connection has ended, and guarantees that it sent nothing from `sent_below`
+    /// on. Without this call, and after a crash or a Redis failover, every message with a reserved
+    /// packet ID counts as sent.
+    fn close(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64);
+
+    /// Reports that the connection has sent the messages below `sent_below`, so that the queue
+    /// limit does not remove them (DEV-5). The connection stays open and may send more. A crash may
+    /// undo the call. Only needed for queues with a [`Self::message_limit`].
+    fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64);
+
+    /// How many unsent messages the queue keeps. `None` if their number is not limited.
+    fn message_limit(&self, queue: &QueueKey) -> Option<u64>;
+
+    /// Marks entries whose PUBREC has arrived.
+    fn mark_received(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        seqs: &[u64],
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    );
+
+    /// Stores a range of packet IDs, so that its messages keep their IDs after a crash.
+    fn reserve_ids(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        range: PacketIdRange,
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    );
+}

@@ -1,0 +1,10 @@
+//! Tables of key-value rows, which are ordered with the messages of the log.
+
+mod retained;
+mod store;
+
+pub use retained::{
+    retained_message, retained_row, retained_row_with_publisher, retained_rows_for_put,
+    stored_value,
+};
+pub use store::{Resolve, ResolvedRow, Resolver, Row, Table, TableObserver, TableStore};
