@@ -17,4 +17,4 @@ pub use kafka::{ApplicationLogs, Kafka, KafkaSettings};
 pub use redis_settings::{RedisAddress, RedisKind, RedisPassword, RedisSettings, RedisTls};
 
 #[cfg(feature = "engine")]
-pub use self::redis::{DeliveryStateStore, Redis};
+pub use self::redis::{DeliveryStateStore, DeviceQueues, Redis};

@@ -2,10 +2,12 @@
 //! queues, and messages to the buffer from which the log's consumer (the dispatcher) reads.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use sluice_storage::{Batch, LogItem, Row, StorageError, Table};
+use sluice_storage::{
+    AddressedRecord, AtomicLogOffset, Batch, LogItem, LogOffset, Row, StorageError, Table,
+};
 
 use super::checkpoint::CheckpointTrigger;
 use super::consumer_buffer::{BufferedItem, ConsumerBuffer, PendingItem, item_bytes};
@@ -21,7 +23,7 @@ pub(super) struct FrameApplier {
     pub(super) queues: Arc<Queues>,
     pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     /// All frames below this offset are applied.
-    pub(super) applied: Arc<AtomicU64>,
+    pub(super) applied: Arc<AtomicLogOffset>,
     /// Items of applied frames. They go to the consumer buffer once their appends have completed.
     pub(super) new_items: Vec<PendingItem>,
     pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
@@ -50,7 +52,7 @@ pub(super) fn log_item(
             "addressed frame: the number of messages is wrong".into(),
         ));
     }
-    Ok(LogItem::Addressed { to, incarnation, batch, copies })
+    Ok(LogItem::Addressed(AddressedRecord::new(to, incarnation, batch, copies)))
 }
 
 fn only_retained(rows: &Arc<[Row]>) -> Arc<[Row]> {
@@ -61,7 +63,7 @@ fn only_retained(rows: &Arc<[Row]>) -> Arc<[Row]> {
 }
 
 impl FrameApplier {
-    fn try_apply(&mut self, offset: u64, frame: &Frame) -> Result<(), StorageError> {
+    fn try_apply(&mut self, offset: LogOffset, frame: &Frame) -> Result<(), StorageError> {
         match frame.kind {
             FrameKind::Publishes | FrameKind::Addressed => {
                 let item =
@@ -87,7 +89,7 @@ impl FrameApplier {
 
     /// Applies table rows. `unsynced` rows (see `Durability::Unsynced`) are passed to the
     /// `TableObserver`, but are not stored in the database.
-    fn apply_rows(&mut self, offset: u64, rows: &Arc<[Row]>, unsynced: bool) {
+    fn apply_rows(&mut self, offset: LogOffset, rows: &Arc<[Row]>, unsynced: bool) {
         let mut has_retained = false;
         for row in rows.iter() {
             if !unsynced {
@@ -105,21 +107,21 @@ impl FrameApplier {
         }
     }
 
-    fn push_item(&mut self, offset: u64, item: BufferedItem) {
+    fn push_item(&mut self, offset: LogOffset, item: BufferedItem) {
         let bytes = item_bytes(&item);
         self.new_items.push(PendingItem { offset, item, bytes });
     }
 }
 
 impl Applier for FrameApplier {
-    fn apply(&mut self, offset: u64, frame: &Frame) {
+    fn apply(&mut self, offset: LogOffset, frame: &Frame) {
         if let Err(error) = self.try_apply(offset, frame) {
             // This process has just encoded the frame, so the error is a bug.
-            tracing::error!(offset, kind = ?frame.kind, %error, "cannot apply a log frame");
+            tracing::error!(offset = offset.get(), kind = ?frame.kind, %error, "cannot apply a log frame");
         }
     }
 
-    fn frames_applied(&mut self, end: u64) {
+    fn frames_applied(&mut self, end: LogOffset) {
         let start = self.applied.swap(end, Ordering::AcqRel);
         let settings = &self.consumer_buffer.settings;
         if self.tables.dirty_bytes() > settings.max_unsaved_row_bytes / 8
@@ -133,7 +135,7 @@ impl Applier for FrameApplier {
         self.checkpoint_trigger.request_now();
     }
 
-    fn appends_completed(&mut self, end: u64) {
+    fn appends_completed(&mut self, end: LogOffset) {
         self.consumer_buffer.push(&mut self.new_items, end);
     }
 }
@@ -148,7 +150,7 @@ impl Applier for FrameApplier {
 pub(super) fn replay(
     tables: &Tables,
     queues: &Queues,
-    offset: u64,
+    offset: LogOffset,
     kind: FrameKind,
     metadata: &Bytes,
     body: &Bytes,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use sluice_storage::StorageError;
+use sluice_storage::{LogOffset, StorageError};
 use sluice_storage_io::{Disk, Space};
 
 use crate::records::Checkpoint;
@@ -84,7 +84,10 @@ pub(super) fn check_log_completes(
 }
 
 /// Whether trimming the journal would drop the only copy of a message.
-fn drops_relocated_messages(state: &StateFiles, first_offset: u64) -> Result<bool, StorageError> {
+fn drops_relocated_messages(
+    state: &StateFiles,
+    first_offset: LogOffset,
+) -> Result<bool, StorageError> {
     let mut dropped = BTreeSet::new();
     for index in state.journal.kept.end..state.journal.len() {
         for (key, value) in state.changes(index, Space::Relocated)? {
@@ -103,7 +106,7 @@ fn drops_relocated_messages(state: &StateFiles, first_offset: u64) -> Result<boo
     Ok(!dropped.is_empty())
 }
 
-pub(super) fn replay_from(checkpoint: &Checkpoint) -> u64 {
+pub(super) fn replay_from(checkpoint: &Checkpoint) -> LogOffset {
     checkpoint.applied.min(checkpoint.committed)
 }
 
@@ -112,7 +115,7 @@ pub(super) fn check_log(
     disk: &Arc<dyn Disk>,
     checkpoint: Option<&Checkpoint>,
 ) -> Result<CheckedLog, StorageError> {
-    let log = CheckedLog::check(disk, checkpoint.map_or(0, replay_from))?;
+    let log = CheckedLog::check(disk, checkpoint.map_or(LogOffset::ZERO, replay_from))?;
     let problem = match checkpoint {
         // The checkpoint record is written before the first frame.
         None if log.has_frames() => "has records, but there is no state folder with a checkpoint",

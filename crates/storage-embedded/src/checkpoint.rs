@@ -9,12 +9,12 @@
 //! The module `queue` explains the terms *chunk* and *cold entry*.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ahash::AHashSet;
 use parking_lot::Mutex;
-use sluice_storage::{QueueKey, StorageError, Table};
+use sluice_storage::{AtomicLogOffset, LogOffset, QueueKey, StorageError, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
 use sluice_telemetry::clock::expiry_ms;
 use sluice_telemetry::metrics;
@@ -142,7 +142,7 @@ pub(super) struct Checkpointer {
     pub(super) consumer_buffer: Arc<ConsumerBuffer>,
     pub(super) wal: Wal,
     /// The log below this offset has been applied to the tables and queues in memory.
-    pub(super) applied: Arc<AtomicU64>,
+    pub(super) applied: Arc<AtomicLogOffset>,
     pub(super) checkpoint_trigger: Arc<CheckpointTrigger>,
     /// The error message of the last checkpoint, if it failed.
     pub(super) problem: Arc<Mutex<Option<String>>>,
@@ -161,7 +161,7 @@ pub(super) struct CheckpointProgress {
     /// When the database was last synced.
     pub(super) synced: Instant,
     /// The synced database covers the log up to this offset.
-    pub(super) synced_to: u64,
+    pub(super) synced_to: LogOffset,
     /// The database has changed since the last sync.
     pub(super) unsynced: bool,
     pub(super) retention: RetentionProgress,

@@ -11,10 +11,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_mqtt::{Delivery, QoS};
-use sluice_storage::{FieldReader, StorageError, put_varint};
+use sluice_storage::{FieldReader, GroupId, LogOffset, SeqSet, StorageError, put_varint};
 
 use super::format::{put_difference, read_difference};
-use super::ranges::Ranges;
 use super::version_1;
 
 /// A chunk is closed when it has `max(FULL_ENTRIES, number of chunks in the queue)` entries.
@@ -47,7 +46,7 @@ const GAP: u8 = 3;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum MessageLocation {
     /// In the log: the offset of a frame, and the message's index in the frame's batch.
-    Pointer { offset: u64, index: u32 },
+    Pointer { offset: LogOffset, index: u32 },
     /// In the entry: a batch that contains only this message.
     Inline(Bytes),
 }
@@ -58,7 +57,7 @@ pub(super) struct ChunkEntry {
     pub(super) delivery: Delivery,
     pub(super) subscription_ids: Arc<[u32]>,
     pub(super) expires_at_ms: Option<u64>,
-    pub(super) group: Option<u64>,
+    pub(super) group: Option<GroupId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +65,7 @@ pub(super) struct Chunk {
     /// The sequence number of the first entry. It is also the chunk's key.
     pub(super) first: u64,
     /// No entry of the chunk points below this log offset.
-    pub(super) min_offset: u64,
+    pub(super) min_offset: LogOffset,
 }
 
 /// A closed chunk that is not in the database yet.
@@ -132,7 +131,9 @@ impl Chunks {
         let open = self.open.get_or_insert_with(|| {
             let min_offset = match &entry.location {
                 MessageLocation::Pointer { offset, .. } => *offset,
-                MessageLocation::Inline(_) => self.list.back().map_or(0, |last| last.min_offset),
+                MessageLocation::Inline(_) => {
+                    self.list.back().map_or(LogOffset::ZERO, |last| last.min_offset)
+                }
             };
             self.list.push_back(Chunk { first: seq, min_offset });
             self.list_changed = true;
@@ -181,7 +182,7 @@ impl Chunks {
     }
 
     /// Removes chunks whose entries are all acknowledged.
-    fn drop_acknowledged(&mut self, unacked: &Ranges) {
+    fn drop_acknowledged(&mut self, unacked: &SeqSet) {
         let chunk_ends = self.list.iter().skip(1).map(|next| next.first).chain([self.end]);
         let is_acknowledged = |(chunk, end): (&Chunk, u64)| {
             unacked.above(chunk.first.saturating_sub(1)).next().is_none_or(|seq| seq >= end)
@@ -245,7 +246,7 @@ impl Chunks {
     /// The keys of the first and the last chunk that may point into the log range `from..to`. This
     /// includes removed chunks that are still in the database, because they would reappear after
     /// a crash.
-    pub(super) fn pointing_into(&self, from: u64, to: u64) -> Option<(u64, u64)> {
+    pub(super) fn pointing_into(&self, from: LogOffset, to: LogOffset) -> Option<(u64, u64)> {
         let deleted = self.deleted.iter().filter(|chunk| chunk.min_offset < to);
         // Pointers never decrease within a queue, so the next higher `min_offset` in the list is an
         // upper bound for a chunk's pointers. A chunk that begins with an inline message repeats
@@ -253,7 +254,8 @@ impl Chunks {
         // `min_offset` below `from` may reach into the range.
         let last_below =
             self.list.partition_point(|chunk| chunk.min_offset < from).saturating_sub(1);
-        let min_offset = self.list.get(last_below).map_or(0, |chunk| chunk.min_offset);
+        let min_offset =
+            self.list.get(last_below).map_or(LogOffset::ZERO, |chunk| chunk.min_offset);
         let start = self.list.partition_point(|chunk| chunk.min_offset < min_offset);
         let end = self.list.partition_point(|chunk| chunk.min_offset < to);
         let chunks = deleted.chain(self.list.range(start.min(end)..end));
@@ -265,7 +267,7 @@ impl Chunks {
 
     /// A lower bound for the offsets that entries point to, including the entries of removed chunks
     /// that are still in the database.
-    pub(super) fn lowest_offset(&self) -> Option<u64> {
+    pub(super) fn lowest_offset(&self) -> Option<LogOffset> {
         self.deleted.iter().chain(self.list.front()).map(|chunk| chunk.min_offset).min()
     }
 
@@ -275,7 +277,7 @@ impl Chunks {
     /// must be deleted from the database.
     pub(super) fn write_unstored(
         &mut self,
-        unacked: &Ranges,
+        unacked: &SeqSet,
         put: &mut dyn FnMut(u64, Vec<u8>),
     ) -> Vec<Chunk> {
         self.drop_acknowledged(unacked);
@@ -346,14 +348,14 @@ struct OpenChunk {
 /// The values of the previous entry, against which the next one is encoded.
 #[derive(Debug)]
 struct DeltaBase {
-    offset: u64,
+    offset: LogOffset,
     expires_at_ms: u64,
     ids: Arc<[u32]>,
 }
 
 impl DeltaBase {
     fn new() -> Self {
-        Self { offset: 0, expires_at_ms: 0, ids: Arc::from([]) }
+        Self { offset: LogOffset::ZERO, expires_at_ms: 0, ids: Arc::from([]) }
     }
 }
 
@@ -399,11 +401,11 @@ impl OpenChunk {
             previous.ids = Arc::clone(ids);
         }
         if let Some(group) = entry.group {
-            put_varint(out, group);
+            put_varint(out, group.get());
         }
         match &entry.location {
             MessageLocation::Pointer { offset, index } => {
-                put_difference(out, *offset, previous.offset);
+                put_difference(out, offset.get(), previous.offset.get());
                 put_varint(out, u64::from(*index));
                 previous.offset = *offset;
             }
@@ -444,9 +446,9 @@ pub(super) fn visit_chunk(
             let ids = (0..reader.varint()?).map(|_| Ok(reader.varint()? as u32));
             previous.ids = ids.collect::<Result<_, StorageError>>()?;
         }
-        let group = if flags & GROUP != 0 { Some(reader.varint()?) } else { None };
+        let group = if flags & GROUP != 0 { Some(GroupId::new(reader.varint()?)) } else { None };
         let location = if flags & INLINE == 0 {
-            previous.offset = read_difference(&mut reader, previous.offset)?;
+            previous.offset = LogOffset::new(read_difference(&mut reader, previous.offset.get())?);
             MessageLocation::Pointer { offset: previous.offset, index: reader.varint()? as u32 }
         } else {
             let len = reader.varint()? as usize;

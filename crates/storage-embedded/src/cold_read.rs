@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::{Batch, MessageRef, QueuedMessage, StorageError};
+use sluice_storage::{Batch, LogOffset, MessageRef, QueuedMessage, StorageError};
 use sluice_storage_io::{Database, Space};
 
 use super::chunks::{ChunkEntry, MessageLocation, PageSources, visit_chunk};
@@ -25,7 +25,7 @@ const SHARED_FRAME_BYTES: usize = 64 << 10;
 /// The large frames that sessions are sending, by offset. The weak references point to a frame's
 /// bytes rather than its `Batch`, because connections hold only the bytes.
 #[derive(Debug, Default)]
-pub(super) struct SharedFrames(Mutex<HashMap<u64, WeakFrame>>);
+pub(super) struct SharedFrames(Mutex<HashMap<LogOffset, WeakFrame>>);
 
 /// The body and the `indices` of a [`StoredFrame`].
 type WeakFrame = (Weak<Bytes>, Option<Arc<[u32]>>);
@@ -40,13 +40,13 @@ impl AsRef<[u8]> for TrackedBytes {
 }
 
 impl SharedFrames {
-    fn get(&self, offset: u64) -> Option<StoredFrame> {
+    fn get(&self, offset: LogOffset) -> Option<StoredFrame> {
         let (body, indices) = self.0.lock().get(&offset)?.clone();
         StoredFrame::from_shared(body.upgrade()?, indices)
     }
 
     /// Makes a large frame available to other sessions.
-    fn share(&self, offset: u64, frame: StoredFrame) -> StoredFrame {
+    fn share(&self, offset: LogOffset, frame: StoredFrame) -> StoredFrame {
         if frame.batch.body().len() < SHARED_FRAME_BYTES {
             return frame;
         }
@@ -87,7 +87,7 @@ pub(super) struct MessageReader<'a> {
     wal: &'a Wal,
     database: &'a dyn Database,
     /// Neighbouring entries usually point into the same frame, so the last one is cached.
-    last: Option<(u64, Result<StoredFrame, StorageError>)>,
+    last: Option<(LogOffset, Result<StoredFrame, StorageError>)>,
     shared_frames: Option<&'a SharedFrames>,
 }
 
@@ -115,7 +115,7 @@ impl<'a> MessageReader<'a> {
     /// was removed.
     pub(super) fn at(
         &mut self,
-        offset: u64,
+        offset: LogOffset,
         index: u32,
     ) -> Result<Option<MessageRef>, StorageError> {
         let frame = match &self.last {
@@ -142,7 +142,7 @@ impl<'a> MessageReader<'a> {
         Ok(Some(MessageRef::new(frame.batch, in_batch)))
     }
 
-    fn shared_frame(&self, offset: u64) -> Result<StoredFrame, StorageError> {
+    fn shared_frame(&self, offset: LogOffset) -> Result<StoredFrame, StorageError> {
         let Some(shared_frames) = self.shared_frames else { return self.read_frame(offset) };
         if let Some(known) = shared_frames.get(offset) {
             return Ok(known);
@@ -150,7 +150,7 @@ impl<'a> MessageReader<'a> {
         Ok(shared_frames.share(offset, self.read_frame(offset)?))
     }
 
-    fn read_frame(&self, offset: u64) -> Result<StoredFrame, StorageError> {
+    fn read_frame(&self, offset: LogOffset) -> Result<StoredFrame, StorageError> {
         let log_error = match self.read_log(offset) {
             Ok(frame) => return Ok(frame),
             Err(error) => error,
@@ -161,7 +161,7 @@ impl<'a> MessageReader<'a> {
         Ok(StoredFrame { batch: Arc::new(batch), indices: Some(indices) })
     }
 
-    fn read_log(&self, offset: u64) -> Result<StoredFrame, StorageError> {
+    fn read_log(&self, offset: LogOffset) -> Result<StoredFrame, StorageError> {
         let (kind, _, body) = self.wal.read(offset)?;
         if !matches!(kind, FrameKind::Publishes | FrameKind::Addressed) {
             let text = format!("a queue entry points to a {kind:?} frame at {offset}");

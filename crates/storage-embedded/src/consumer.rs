@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sluice_storage::{
-    BoxFuture, LogBatch, LogConsumer, LogItem, Position, Row, StorageError, Table,
+    BoxFuture, LogBatch, LogConsumer, LogItem, LogOffset, Position, Row, StorageError, Table,
 };
 use tokio::time::Instant;
 
@@ -42,20 +42,20 @@ struct ReadBack {
     items: Vec<(Position, LogItem)>,
     /// Rows of retained messages, and their offset. They must be applied after earlier items are
     /// routed and before later ones are, so `items` is empty if this is set.
-    retained: Option<(u64, Vec<Row>)>,
+    retained: Option<(LogOffset, Vec<Row>)>,
     bytes: usize,
     messages: usize,
-    next_offset: u64,
+    next_offset: LogOffset,
 }
 
 impl Consumer {
     /// Passes rows of retained messages to the `TableObserver`. The module `applier` leaves this to
     /// the consumer, so that it happens after all earlier messages are routed.
-    fn apply_rows(&self, offset: u64, rows: &[Row]) {
+    fn apply_rows(&self, offset: LogOffset, rows: &[Row]) {
         self.tables.notify_retained(offset, rows);
     }
 
-    async fn read_back(&self, from: u64, to: u64) -> Result<LogBatch, StorageError> {
+    async fn read_back(&self, from: LogOffset, to: LogOffset) -> Result<LogBatch, StorageError> {
         let wal = self.wal.clone();
         let EmbeddedSettings { batch_bytes, batch_messages, .. } = self.consumer_buffer.settings;
         let read = self
@@ -84,7 +84,7 @@ impl ReadBack {
     /// Adds a frame. Returns `false` if it must wait for the next batch.
     fn add_frame(
         &mut self,
-        offset: u64,
+        offset: LogOffset,
         kind: FrameKind,
         metadata: &Bytes,
         body: Bytes,
@@ -145,4 +145,7 @@ impl LogConsumer for Consumer {
             self.consumer_buffer.commit(position.offset, encoded);
         }
     }
+
+    /// `next` applies the retained messages and updates the lag.
+    fn routed(&mut self, _end: Position) {}
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sluice_storage::{LogBatch, LogItem, Position, Row};
+use sluice_storage::{LogBatch, LogIncarnation, LogItem, LogOffset, Position, Row};
 use sluice_telemetry::clock::wall_ms;
 use tokio::sync::Notify;
 
@@ -21,7 +21,7 @@ pub(super) enum BufferedItem {
 
 #[derive(Debug)]
 pub(super) struct PendingItem {
-    pub(super) offset: u64,
+    pub(super) offset: LogOffset,
     pub(super) item: BufferedItem,
     pub(super) bytes: usize,
 }
@@ -31,7 +31,7 @@ pub(super) struct ConsumerBuffer {
     state: Mutex<BufferState>,
     pub(super) arrived: Notify,
     pub(super) settings: EmbeddedSettings,
-    pub(super) log_incarnation: u64,
+    pub(super) log_incarnation: LogIncarnation,
 }
 
 #[derive(Debug)]
@@ -39,18 +39,18 @@ struct BufferState {
     ring: VecDeque<PendingItem>,
     bytes: usize,
     /// The ring contains all items from this offset to `end`.
-    front: u64,
-    end: u64,
+    front: LogOffset,
+    end: LogOffset,
     /// The offset that the consumer reads next.
-    next: u64,
+    next: LogOffset,
     /// The end offset of the last batch that the consumer has received.
-    batch_end: u64,
+    batch_end: LogOffset,
     /// The consumer has processed everything below this offset.
-    processed: u64,
+    processed: LogOffset,
     /// Arrival time of the oldest unprocessed item, in wall-clock milliseconds.
     oldest_ms: u64,
     /// The offset of the last commit.
-    committed: u64,
+    committed: LogOffset,
     /// The dispatcher's encoded state at that commit.
     dispatcher_state: Arc<Vec<u8>>,
     /// Set if the next commit must not be skipped, because it is the first one or a checkpoint has
@@ -63,11 +63,11 @@ struct BufferState {
 pub(super) enum BufferRead {
     Batch(LogBatch),
     /// Rows of retained messages, and their offset.
-    Retained(u64, Arc<[Row]>),
+    Retained(LogOffset, Arc<[Row]>),
     /// The items at the offsets `from..to` are no longer in memory, and must be read from the log.
     Lagging {
-        from: u64,
-        to: u64,
+        from: LogOffset,
+        to: LogOffset,
     },
     Empty,
 }
@@ -75,10 +75,10 @@ pub(super) enum BufferRead {
 impl ConsumerBuffer {
     pub(super) fn new(
         settings: EmbeddedSettings,
-        log_incarnation: u64,
-        committed: u64,
+        log_incarnation: LogIncarnation,
+        committed: LogOffset,
         dispatcher_state: Vec<u8>,
-        end: u64,
+        end: LogOffset,
     ) -> Self {
         let state = BufferState {
             ring: VecDeque::new(),
@@ -99,7 +99,7 @@ impl ConsumerBuffer {
 
     /// Opens the consumer, and returns the last commit. Returns `None` if the consumer is already
     /// open.
-    pub(super) fn open(&self) -> Option<(u64, Vec<u8>)> {
+    pub(super) fn open(&self) -> Option<(LogOffset, Vec<u8>)> {
         let mut state = self.state.lock();
         let was_open = std::mem::replace(&mut state.opened, true);
         (!was_open).then(|| (state.committed, state.dispatcher_state.to_vec()))
@@ -107,7 +107,7 @@ impl ConsumerBuffer {
 
     /// Adds new items, and evicts the oldest ones beyond the memory limits. The log calls this once
     /// for each group of frames that it has written together.
-    pub(super) fn push(&self, new_items: &mut Vec<PendingItem>, end: u64) {
+    pub(super) fn push(&self, new_items: &mut Vec<PendingItem>, end: LogOffset) {
         {
             let mut state = self.state.lock();
             if state.next == state.processed && state.is_drained() {
@@ -171,7 +171,7 @@ impl ConsumerBuffer {
         BufferRead::Batch(self.batch(items, state.next))
     }
 
-    pub(super) fn batch(&self, items: Vec<(Position, LogItem)>, end: u64) -> LogBatch {
+    pub(super) fn batch(&self, items: Vec<(Position, LogItem)>, end: LogOffset) -> LogBatch {
         LogBatch {
             incarnation: self.log_incarnation,
             changes: Vec::new(),
@@ -182,7 +182,7 @@ impl ConsumerBuffer {
 
     /// Continues at `offset` after a batch was read from the log. `first` is that batch's first
     /// item.
-    pub(super) fn resume_at(&self, first: Option<&LogItem>, offset: u64) {
+    pub(super) fn resume_at(&self, first: Option<&LogItem>, offset: LogOffset) {
         let mut state = self.state.lock();
         state.next = offset;
         state.batch_end = offset;
@@ -195,7 +195,7 @@ impl ConsumerBuffer {
     /// Otherwise, the commit at `position` is skipped. The state is wanted for the first commit,
     /// if a checkpoint has asked for it, or if the consumer has caught up and `may_encode` is set.
     /// `may_encode` is false if the state is large and was encoded recently.
-    pub(super) fn wants_state(&self, position: u64, may_encode: bool) -> bool {
+    pub(super) fn wants_state(&self, position: LogOffset, may_encode: bool) -> bool {
         let mut state = self.state.lock();
         // A checkpoint may have moved the commit to the end of the log.
         let position = position.max(state.committed);
@@ -204,7 +204,7 @@ impl ConsumerBuffer {
         state.state_wanted || (idle && may_encode)
     }
 
-    pub(super) fn commit(&self, position: u64, encoded: Vec<u8>) {
+    pub(super) fn commit(&self, position: LogOffset, encoded: Vec<u8>) {
         let mut state = self.state.lock();
         state.committed = position.max(state.committed);
         state.dispatcher_state = Arc::new(encoded);
@@ -212,7 +212,7 @@ impl ConsumerBuffer {
     }
 
     /// Returns the commit for a checkpoint to store, and asks the dispatcher for a newer one.
-    pub(super) fn checkpoint(&self) -> (u64, Arc<Vec<u8>>) {
+    pub(super) fn checkpoint(&self) -> (LogOffset, Arc<Vec<u8>>) {
         let mut state = self.state.lock();
         state.state_wanted = true;
         // No item is left for the consumer, so its state is also valid at the end of the log.
@@ -228,15 +228,15 @@ impl ConsumerBuffer {
 
     /// Unprocessed bytes and the age of the oldest unprocessed item in milliseconds. `applied` is
     /// the current end of the log.
-    pub(super) fn lag(&self, applied: u64) -> (u64, u64) {
+    pub(super) fn lag(&self, applied: LogOffset) -> (u64, u64) {
         let state = self.state.lock();
         let idle = state.is_drained() && state.processed >= state.next;
         if idle {
             // Frames above `end` were just written to the log, and are about to be pushed.
-            return (applied.saturating_sub(state.end), 0);
+            return (applied.distance_from(state.end), 0);
         }
         let end = state.end.max(applied);
-        (end.saturating_sub(state.processed), wall_ms().saturating_sub(state.oldest_ms))
+        (end.distance_from(state.processed), wall_ms().saturating_sub(state.oldest_ms))
     }
 
     #[cfg(test)]
@@ -264,7 +264,7 @@ fn arrival_ms(item: &LogItem) -> u64 {
         LogItem::Publishes(batch) => batch.received_at_ms(),
         // Copies of retained messages and shared subscription messages may be old, so their age is
         // measured from now.
-        LogItem::Addressed { .. } => wall_ms(),
+        LogItem::Addressed(_) => wall_ms(),
     }
 }
 
@@ -292,7 +292,13 @@ mod tests {
 
     /// A buffer whose last item arrived long ago.
     fn idle_buffer() -> ConsumerBuffer {
-        let buffer = ConsumerBuffer::new(EmbeddedSettings::default(), 1, 0, Vec::new(), 0);
+        let buffer = ConsumerBuffer::new(
+            EmbeddedSettings::default(),
+            LogIncarnation::new(1),
+            LogOffset::new(0),
+            Vec::new(),
+            LogOffset::new(0),
+        );
         buffer.state.lock().oldest_ms = 0;
         buffer
     }
@@ -300,7 +306,7 @@ mod tests {
     /// The end of the log advances shortly before the new items are pushed to the buffer.
     #[test]
     fn idle_time_is_not_lag() {
-        assert_eq!(idle_buffer().lag(100), (100, 0));
+        assert_eq!(idle_buffer().lag(LogOffset::new(100)), (100, 0));
     }
 
     /// Most table rows advance the end of the log without adding an item. Here, each group of rows
@@ -308,9 +314,9 @@ mod tests {
     #[test]
     fn a_stream_of_table_rows_is_not_lag() {
         let buffer = idle_buffer();
-        buffer.state.lock().end = 100;
+        buffer.state.lock().end = LogOffset::new(100);
         assert!(matches!(buffer.take(), BufferRead::Batch(_)));
-        buffer.push(&mut Vec::new(), 200);
-        assert!(buffer.lag(200).1 < 3_600_000);
+        buffer.push(&mut Vec::new(), LogOffset::new(200));
+        assert!(buffer.lag(LogOffset::new(200)).1 < 3_600_000);
     }
 }

@@ -1,16 +1,18 @@
-//! Implements `DurableQueues` with `Queues`, the write-ahead log and the database.
+//! Implements the queue traits with `Queues`, the write-ahead log and the database.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Appended, BoxFuture, Durability, DurableQueues,
-    IntegrationProgress, LogBatch, PacketIdRange, Page, QueueAppend, QueueKey, QueuePointer,
-    QueueState, QueueSummary, QueuedMessage, RetentionLimits, StorageError, pending_append,
+    AppendCallback, AppendOutcome, Appended, BoxFuture, Durability, Epoch, Incarnation,
+    IntegrationProgress, IntegrationQueues, LogBatch, PacketIdRange, Page, QueueAppend,
+    QueueAppender, QueueInspector, QueueKey, QueueLifecycle, QueuePointer, QueueReader, QueueState,
+    QueueSummary, QueuedMessage, RetentionLimits, SessionQueues, StorageError, pending_append,
 };
 use sluice_storage_io::Database;
 use sluice_telemetry::clock::expiry_ms;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::checkpoint::{CheckpointKind, CheckpointTrigger, Checkpointer};
 use super::cold_read::{PageRead, PageRequest, SharedFrames, read_cold};
@@ -53,7 +55,12 @@ pub(super) fn log_range(wal: &Wal) -> LogRange {
 }
 
 /// Writes the removal of a queue to the log. If that fails, the next checkpoint tries again.
-pub(super) fn submit_removal(wal: &Wal, queues: &Arc<Queues>, key: QueueKey, incarnation: u64) {
+pub(super) fn submit_removal(
+    wal: &Wal,
+    queues: &Arc<Queues>,
+    key: QueueKey,
+    incarnation: Incarnation,
+) {
     let metadata = queue_frame(&key, incarnation);
     let frame = Frame { kind: FrameKind::QueueRemove, metadata, body: Bytes::new(), decoded: None };
     let callback = RemovalCallback { queues: Arc::clone(queues), key, incarnation };
@@ -63,7 +70,7 @@ pub(super) fn submit_removal(wal: &Wal, queues: &Arc<Queues>, key: QueueKey, inc
 struct RemovalCallback {
     queues: Arc<Queues>,
     key: QueueKey,
-    incarnation: u64,
+    incarnation: Incarnation,
 }
 
 impl AppendCallback for RemovalCallback {
@@ -93,7 +100,7 @@ impl EmbeddedQueues {
     async fn open_queue(
         &self,
         key: QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> Result<QueueState, StorageError> {
         if let Some(state) = self.queues.attach(&key, incarnation) {
             return Ok(state);
@@ -116,7 +123,7 @@ impl EmbeddedQueues {
     async fn page(
         &self,
         key: QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         after: u64,
         sent_to: u64,
         max_messages: usize,
@@ -180,7 +187,7 @@ impl EmbeddedQueues {
     async fn received_ms(
         &self,
         key: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         seq: u64,
     ) -> Result<Option<u64>, StorageError> {
         let after = seq.saturating_sub(1);
@@ -196,7 +203,7 @@ impl EmbeddedQueues {
     async fn first_received_since(
         &self,
         key: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         since_ms: u64,
     ) -> Result<u64, StorageError> {
         let IntegrationProgress { first_seq, next_seq, .. } =
@@ -218,7 +225,7 @@ impl EmbeddedQueues {
     async fn remove_received_before(
         &self,
         key: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         since_ms: u64,
     ) -> Result<(), StorageError> {
         // Read only one message at first, because usually there is nothing to remove.
@@ -274,16 +281,36 @@ fn unacknowledged(
     (page, lost)
 }
 
-impl DurableQueues for EmbeddedQueues {
+impl QueueLifecycle for EmbeddedQueues {
     fn open_with_epoch(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
-        _epoch: u64,
+        incarnation: Incarnation,
+        _epoch: Epoch,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
         Box::pin(self.open_queue(queue.clone(), incarnation))
     }
 
+    fn remove(&self, queue: &QueueKey, incarnation: Incarnation) {
+        self.queues.mark_removal_pending(queue, incarnation);
+        submit_removal(&self.wal, &self.queues, queue.clone(), incarnation);
+    }
+}
+
+impl QueueReader for EmbeddedQueues {
+    fn read(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        after: u64,
+        max_messages: usize,
+        max_bytes: usize,
+    ) -> BoxFuture<'_, Result<Page, StorageError>> {
+        Box::pin(self.page(queue.clone(), incarnation, after, after, max_messages, max_bytes))
+    }
+}
+
+impl QueueAppender for EmbeddedQueues {
     fn append(
         &self,
         appends: Vec<QueueAppend>,
@@ -305,7 +332,7 @@ impl DurableQueues for EmbeddedQueues {
     fn try_append_pointers(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         batch: &LogBatch,
         pointers: &[QueuePointer],
     ) -> bool {
@@ -317,24 +344,47 @@ impl DurableQueues for EmbeddedQueues {
         added.is_some()
     }
 
-    fn read(
+    /// This engine does not lose queues while it runs.
+    fn restore(
         &self,
-        queue: &QueueKey,
-        incarnation: u64,
-        after: u64,
-        max_messages: usize,
-        max_bytes: usize,
-    ) -> BoxFuture<'_, Result<Page, StorageError>> {
-        Box::pin(self.page(queue.clone(), incarnation, after, after, max_messages, max_bytes))
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(async { Ok(()) })
     }
 
-    fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64) {
+    fn shard(&self, _queue: &QueueKey) -> usize {
+        0
+    }
+
+    /// Queues are stored together with the commit, so a commit need not wait.
+    fn durable_before(&self) -> Option<Instant> {
+        Some(Instant::now())
+    }
+
+    fn remove_entries(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        seqs: &[u64],
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
+        self.queues.remove_entries(queue, incarnation, seqs);
+        Box::pin(async { Ok(()) })
+    }
+}
+
+impl SessionQueues for EmbeddedQueues {
+    fn ack(&self, queue: &QueueKey, incarnation: Incarnation, seqs: &[u64], sent_below: u64) {
         if self.queues.ack(queue, incarnation, seqs, sent_below) {
             self.checkpoint_trigger.request_soon();
         }
     }
 
-    fn mark_sent(&self, queue: &QueueKey, incarnation: u64, sent_below: u64) {
+    fn close(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
+        self.queues.close(queue, incarnation, sent_below);
+    }
+
+    fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         self.queues.mark_sent(queue, incarnation, sent_below);
     }
 
@@ -342,20 +392,10 @@ impl DurableQueues for EmbeddedQueues {
         self.queues.message_limit(queue)
     }
 
-    fn remove_entries(
-        &self,
-        queue: &QueueKey,
-        incarnation: u64,
-        seqs: &[u64],
-    ) -> BoxFuture<'_, Result<(), StorageError>> {
-        self.queues.remove_entries(queue, incarnation, seqs);
-        Box::pin(async { Ok(()) })
-    }
-
     fn mark_received(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         seqs: &[u64],
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -367,7 +407,7 @@ impl DurableQueues for EmbeddedQueues {
     fn reserve_ids(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         range: PacketIdRange,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -379,37 +419,13 @@ impl DurableQueues for EmbeddedQueues {
             append_id,
         );
     }
+}
 
-    fn remove(&self, queue: &QueueKey, incarnation: u64) {
-        self.queues.mark_removal_pending(queue, incarnation);
-        submit_removal(&self.wal, &self.queues, queue.clone(), incarnation);
-    }
-
-    fn list(&self) -> Vec<(QueueKey, u64)> {
-        self.queues.list()
-    }
-
-    fn depth(&self, queue: &QueueKey) -> u64 {
-        self.queues.depth(queue)
-    }
-
-    fn summary(
-        &self,
-        queue: &QueueKey,
-        incarnation: u64,
-    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
-        let queue = queue.clone();
-        Box::pin(async move {
-            let messages = self.queues.depth(&queue);
-            let oldest_ms = self.received_ms(&queue, incarnation, 0).await?;
-            Ok(QueueSummary { messages, oldest_ms })
-        })
-    }
-
+impl IntegrationQueues for EmbeddedQueues {
     fn apply_retention(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         limits: RetentionLimits,
     ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
         let queue = queue.clone();
@@ -422,7 +438,17 @@ impl DurableQueues for EmbeddedQueues {
         })
     }
 
-    fn set_position(&self, queue: &QueueKey, incarnation: u64, position: u64) {
+    /// The sequence numbers are consecutive.
+    fn count_from(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _position: u64,
+    ) -> Option<u64> {
+        None
+    }
+
+    fn set_position(&self, queue: &QueueKey, incarnation: Incarnation, position: u64) {
         if self.queues.set_position(queue, incarnation, position, &log_range(&self.wal)) {
             self.checkpoint_trigger.request_soon();
         }
@@ -431,7 +457,7 @@ impl DurableQueues for EmbeddedQueues {
     fn flush_position(
         &self,
         _queue: &QueueKey,
-        _incarnation: u64,
+        _incarnation: Incarnation,
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         // An integration's position is not written to the log, so only a checkpoint stores it.
         let checkpointer = Arc::clone(&self.checkpointer);
@@ -444,10 +470,33 @@ impl DurableQueues for EmbeddedQueues {
     fn find_by_time(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         received_ms: u64,
     ) -> BoxFuture<'_, Result<u64, StorageError>> {
         let queue = queue.clone();
         Box::pin(async move { self.first_received_since(&queue, incarnation, received_ms).await })
+    }
+}
+
+impl QueueInspector for EmbeddedQueues {
+    fn list(&self) -> Vec<(QueueKey, Incarnation)> {
+        self.queues.list()
+    }
+
+    fn depth(&self, queue: &QueueKey) -> u64 {
+        self.queues.depth(queue)
+    }
+
+    fn summary(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
+        let queue = queue.clone();
+        Box::pin(async move {
+            let messages = self.queues.depth(&queue);
+            let oldest_ms = self.received_ms(&queue, incarnation, 0).await?;
+            Ok(QueueSummary { messages, oldest_ms })
+        })
     }
 }

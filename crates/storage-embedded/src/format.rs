@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
-use sluice_storage::traits::AddressedCopy;
 use sluice_storage::{
-    CopyOrigin, DecisionKey, FieldReader, MovedFrom, PacketIdRange, Position, QueueKey, Row,
-    SourceQueue, StorageError, Table, put_varint,
+    AddressedCopy, CopyOrigin, DecisionKey, DecisionSubject, Epoch, FieldReader, GroupId,
+    Incarnation, LogOffset, MovedFrom, PacketIdRange, Position, QueueKey, Row, SourceQueue,
+    StorageError, Table, put_varint,
 };
 
 const VERSION: u8 = 1;
@@ -56,10 +56,10 @@ pub(super) fn read_subscription_ids(
 }
 
 /// Reads a queue's key and incarnation.
-fn read_queue(reader: &mut FieldReader<'_>) -> Result<(QueueKey, u64), StorageError> {
+fn read_queue(reader: &mut FieldReader<'_>) -> Result<(QueueKey, Incarnation), StorageError> {
     let len = reader.u32()? as usize;
     let bytes = reader.take(len)?;
-    Ok((read_key(bytes)?, reader.u64()?))
+    Ok((read_key(bytes)?, Incarnation::new(reader.u64()?)))
 }
 
 /// Reads the origin of an addressed copy. `previous` is the queue that the previous moved copy
@@ -71,20 +71,20 @@ fn read_origin(
     match reader.u8()? {
         RETAINED => Ok(CopyOrigin::RetainedOrImported),
         DECIDED => {
-            let position = Position { partition: 0, offset: reader.u64()? };
+            let position = Position { partition: 0, offset: LogOffset::new(reader.u64()?) };
             let index = reader.u32()?;
-            let group = reader.u64()?;
-            Ok(CopyOrigin::Decided(DecisionKey { position, index, group }))
+            let subject = DecisionSubject::new(reader.u64()?);
+            Ok(CopyOrigin::Decided(DecisionKey { position, index, subject }))
         }
         tag @ (MOVED | MOVED_FROM_SAME_QUEUE) => {
             if tag == MOVED {
                 let (queue, incarnation) = read_queue(reader)?;
-                let epoch = if reader.u8()? == 1 { Some(reader.u64()?) } else { None };
+                let epoch = if reader.u8()? == 1 { Some(Epoch::new(reader.u64()?)) } else { None };
                 *previous = Some(Arc::new(SourceQueue { queue, incarnation, epoch }));
             }
             let from =
                 previous.clone().ok_or_else(|| reader.damaged("a moved copy without a source"))?;
-            let group = reader.u64()?;
+            let group = GroupId::new(reader.u64()?);
             let seq = reader.u64()?;
             Ok(CopyOrigin::Moved(MovedFrom { from, seq, group }))
         }
@@ -170,28 +170,28 @@ pub(super) fn read_key(bytes: &[u8]) -> Result<QueueKey, StorageError> {
 
 /// Starts a frame's metadata with a queue's key and incarnation. `extra_bytes` is a capacity hint
 /// for the fields that the caller adds.
-fn queue_metadata(key: &QueueKey, incarnation: u64, extra_bytes: usize) -> Vec<u8> {
+fn queue_metadata(key: &QueueKey, incarnation: Incarnation, extra_bytes: usize) -> Vec<u8> {
     let key = key_bytes(key);
     let mut out = new_record(16 + key.len() + extra_bytes);
     out.put_u32_le(key.len() as u32);
     out.extend_from_slice(&key);
-    out.put_u64_le(incarnation);
+    out.put_u64_le(incarnation.get());
     out
 }
 
 // === opening and removing queues ===
 
-pub(super) fn queue_frame(key: &QueueKey, incarnation: u64) -> Bytes {
+pub(super) fn queue_frame(key: &QueueKey, incarnation: Incarnation) -> Bytes {
     queue_metadata(key, incarnation, 0).into()
 }
 
-pub(super) fn read_queue_frame(metadata: &[u8]) -> Result<(QueueKey, u64), StorageError> {
+pub(super) fn read_queue_frame(metadata: &[u8]) -> Result<(QueueKey, Incarnation), StorageError> {
     read_queue(&mut open_record("queue frame", metadata)?)
 }
 
 // === entries whose PUBREC has arrived ===
 
-pub(super) fn pubrec_frame(key: &QueueKey, incarnation: u64, seqs: &[u64]) -> Bytes {
+pub(super) fn pubrec_frame(key: &QueueKey, incarnation: Incarnation, seqs: &[u64]) -> Bytes {
     let mut out = queue_metadata(key, incarnation, 8 * seqs.len());
     seqs.iter().for_each(|seq| out.put_u64_le(*seq));
     out.into()
@@ -199,7 +199,7 @@ pub(super) fn pubrec_frame(key: &QueueKey, incarnation: u64, seqs: &[u64]) -> By
 
 pub(super) fn read_pubrec_frame(
     metadata: &[u8],
-) -> Result<(QueueKey, u64, Vec<u64>), StorageError> {
+) -> Result<(QueueKey, Incarnation, Vec<u64>), StorageError> {
     let mut reader = open_record("PUBREC frame", metadata)?;
     let (key, incarnation) = read_queue(&mut reader)?;
     let mut seqs = Vec::with_capacity(reader.len() / 8);
@@ -211,7 +211,11 @@ pub(super) fn read_pubrec_frame(
 
 // === reserved packet IDs ===
 
-pub(super) fn id_range_frame(key: &QueueKey, incarnation: u64, range: &PacketIdRange) -> Bytes {
+pub(super) fn id_range_frame(
+    key: &QueueKey,
+    incarnation: Incarnation,
+    range: &PacketIdRange,
+) -> Bytes {
     let mut out = queue_metadata(key, incarnation, 12);
     put_id_range(&mut out, range);
     out.into()
@@ -219,7 +223,7 @@ pub(super) fn id_range_frame(key: &QueueKey, incarnation: u64, range: &PacketIdR
 
 pub(super) fn read_id_range_frame(
     metadata: &[u8],
-) -> Result<(QueueKey, u64, PacketIdRange), StorageError> {
+) -> Result<(QueueKey, Incarnation, PacketIdRange), StorageError> {
     let mut reader = open_record("id range frame", metadata)?;
     let (key, incarnation) = read_queue(&mut reader)?;
     Ok((key, incarnation, read_id_range(&mut reader)?))
@@ -227,7 +231,11 @@ pub(super) fn read_id_range_frame(
 
 // === addressed copies ===
 
-pub(super) fn addressed_frame(to: &QueueKey, incarnation: u64, copies: &[AddressedCopy]) -> Bytes {
+pub(super) fn addressed_frame(
+    to: &QueueKey,
+    incarnation: Incarnation,
+    copies: &[AddressedCopy],
+) -> Bytes {
     const ESTIMATED_COPY_BYTES: usize = 29;
     let mut out = queue_metadata(to, incarnation, ESTIMATED_COPY_BYTES * copies.len());
     let mut previous: Option<&Arc<SourceQueue>> = None;
@@ -236,11 +244,11 @@ pub(super) fn addressed_frame(to: &QueueKey, incarnation: u64, copies: &[Address
         put_ids(&mut out, &copy.subscription_ids);
         match &copy.origin {
             CopyOrigin::RetainedOrImported => out.push(RETAINED),
-            CopyOrigin::Decided(DecisionKey { position, index, group }) => {
+            CopyOrigin::Decided(DecisionKey { position, index, subject }) => {
                 out.push(DECIDED);
-                out.put_u64_le(position.offset);
+                out.put_u64_le(position.offset.get());
                 out.put_u32_le(*index);
-                out.put_u64_le(*group);
+                out.put_u64_le(subject.get());
             }
             CopyOrigin::Moved(MovedFrom { from, seq, group }) => {
                 let is_same_queue = previous.is_some_and(|previous| previous == from);
@@ -249,7 +257,7 @@ pub(super) fn addressed_frame(to: &QueueKey, incarnation: u64, copies: &[Address
                     put_source(&mut out, from);
                 }
                 previous = Some(from);
-                out.put_u64_le(*group);
+                out.put_u64_le(group.get());
                 out.put_u64_le(*seq);
             }
         }
@@ -261,15 +269,15 @@ fn put_source(out: &mut Vec<u8>, from: &SourceQueue) {
     let key = key_bytes(&from.queue);
     out.put_u32_le(key.len() as u32);
     out.extend_from_slice(&key);
-    out.put_u64_le(from.incarnation);
+    out.put_u64_le(from.incarnation.get());
     out.push(u8::from(from.epoch.is_some()));
     if let Some(epoch) = from.epoch {
-        out.put_u64_le(epoch);
+        out.put_u64_le(epoch.get());
     }
 }
 
 /// The key and the incarnation of the target queue, and one copy for each message of the frame.
-pub(super) type AddressedFrameMetadata = (QueueKey, u64, Arc<[AddressedCopy]>);
+pub(super) type AddressedFrameMetadata = (QueueKey, Incarnation, Arc<[AddressedCopy]>);
 
 pub(super) fn read_addressed_frame(
     metadata: &[u8],
@@ -358,22 +366,27 @@ mod tests {
     #[test]
     fn metadata_is_decoded_as_it_was_encoded() {
         let seqs = [1, 5, u64::MAX];
-        let read = read_pubrec_frame(&pubrec_frame(&device_queue(), 7, &seqs)).expect("reads");
-        assert_eq!(read, (device_queue(), 7, seqs.to_vec()));
+        let read = read_pubrec_frame(&pubrec_frame(&device_queue(), Incarnation::new(7), &seqs))
+            .expect("reads");
+        assert_eq!(read, (device_queue(), Incarnation::new(7), seqs.to_vec()));
         let range = PacketIdRange { first_seq: 9, first_id: PacketId::MAX, count: 64 };
-        let read = read_id_range_frame(&id_range_frame(&device_queue(), 8, &range)).expect("reads");
-        assert_eq!(read, (device_queue(), 8, range));
+        let read =
+            read_id_range_frame(&id_range_frame(&device_queue(), Incarnation::new(8), &range))
+                .expect("reads");
+        assert_eq!(read, (device_queue(), Incarnation::new(8), range));
         let delivery = Delivery { qos: QoS::ExactlyOnce, retain: true };
-        let position = Position { partition: 0, offset: 1 << 40 };
+        let position = Position { partition: 0, offset: LogOffset::new(1 << 40) };
         let ids = Arc::from([1, 268_435_455]);
-        let source = |epoch| Arc::new(SourceQueue { queue: device_queue(), incarnation: 4, epoch });
-        let moved_from = |from: &Arc<SourceQueue>, seq| {
-            CopyOrigin::Moved(MovedFrom { from: Arc::clone(from), seq, group: 9 })
+        let source = |epoch| {
+            Arc::new(SourceQueue { queue: device_queue(), incarnation: Incarnation::new(4), epoch })
         };
-        let (first, other) = (source(None), source(Some(u64::MAX)));
+        let moved_from = |from: &Arc<SourceQueue>, seq| {
+            CopyOrigin::Moved(MovedFrom { from: Arc::clone(from), seq, group: GroupId::new(9) })
+        };
+        let (first, other) = (source(None), source(Some(Epoch::new(u64::MAX))));
         let copies = [
             CopyOrigin::RetainedOrImported,
-            CopyOrigin::Decided(DecisionKey { position, index: 7, group: u64::MAX }),
+            CopyOrigin::Decided(DecisionKey::for_group(position, 7, GroupId::new(u64::MAX))),
             moved_from(&first, 1),
             moved_from(&first, 2),
             moved_from(&other, u64::MAX),
@@ -384,8 +397,9 @@ mod tests {
             origin,
         });
         let group = QueueKey::DeviceGroup(Arc::from("g"));
-        let read = read_addressed_frame(&addressed_frame(&group, 3, &copies)).expect("reads");
-        assert_eq!(read, (group, 3, Arc::from(copies)));
+        let read = read_addressed_frame(&addressed_frame(&group, Incarnation::new(3), &copies))
+            .expect("reads");
+        assert_eq!(read, (group, Incarnation::new(3), Arc::from(copies)));
         let rows = [
             Row { table: Table::Settings, key: Bytes::from("k"), value: Some(Bytes::new()) },
             Row { table: Table::Retained, key: Bytes::new(), value: None },
@@ -398,14 +412,15 @@ mod tests {
     /// STO-14: the error for an unknown version names the version.
     #[test]
     fn the_error_names_an_unsupported_version() {
-        let mut metadata = queue_frame(&device_queue(), 7).to_vec();
+        let mut metadata = queue_frame(&device_queue(), Incarnation::new(7)).to_vec();
         metadata[0] = 9;
         let refused = read_queue_frame(&metadata).expect_err("refused").to_string();
         assert!(refused.contains("queue frame: unsupported version 9"), "{refused}");
         // Truncated metadata is an error, too.
         for len in 0..metadata.len() {
             assert!(
-                read_queue_frame(&queue_frame(&device_queue(), 7)[..len]).is_err(),
+                read_queue_frame(&queue_frame(&device_queue(), Incarnation::new(7))[..len])
+                    .is_err(),
                 "cut at {len}"
             );
         }

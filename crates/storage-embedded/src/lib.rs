@@ -4,6 +4,22 @@
 //! Messages and table rows are written to one write-ahead log ([`wal`]). Checkpoints save the
 //! tables and queues in a fjall database. After a crash, the engine replays the part of the log
 //! that the last checkpoint does not cover.
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | log thread | 1, plus a short-lived one per new file | writes the log, tells sessions that their batches are stored, and under steady load reads TCP sockets (docs/decisions/031) |
+//! | log helper | at most 1 per worker thread, after a sync that covers many publishers | sends their acknowledgements |
+//! | checkpoint thread | 1 | saves the tables and queues to fjall |
+//!
+//! # Steps of a PUBLISH
+//!
+//! The numbers appear as `step=N` in the trace log. In step 5, `publish_log` submits a batch to the
+//! log thread. In **step 6**, that thread writes the batches of all connections, syncs once, and
+//! invokes each callback (`write_frames` in `wal/writer.rs`). Once a batch is stored, `applier`
+//! puts it into the dispatcher's buffer (`consumer_buffer`). Steps 9 and 12 add a copy to a queue
+//! and remove it (`durable_queues`). The dispatcher's commit is stored at the next checkpoint.
 
 mod applier;
 mod backup;
@@ -31,7 +47,6 @@ mod queue;
 mod queue_limits;
 mod queue_meta;
 mod queues;
-mod ranges;
 mod records;
 mod relocated;
 mod repair;

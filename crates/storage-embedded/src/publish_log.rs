@@ -1,14 +1,13 @@
 //! Implements `PublishLog`: writes batches to the write-ahead log and opens the consumer.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::traits::AddressedCopy;
 use sluice_storage::{
-    AppendCallback, AppendSource, Batch, Committed, DecisionKey, Durability, LogConsumer, LogItem,
-    Position, PublishLog, QueueKey,
+    AddressedRecord, AppendCallback, AppendSource, AtomicLogOffset, Batch, Committed, DecisionKey,
+    Durability, LogConsumer, LogItem, Position, PublishLog, RetainingLog,
 };
 use tokio::time::Instant;
 
@@ -31,7 +30,7 @@ pub(super) struct EmbeddedLog {
     pub(super) tables: Arc<Tables>,
     pub(super) driver: Driver,
     /// All frames below this log offset have been applied to the tables and queues in memory.
-    pub(super) applied: Arc<AtomicU64>,
+    pub(super) applied: Arc<AtomicLogOffset>,
     /// The decisions that recovery found in the log. They are passed to the dispatcher when it
     /// opens its consumer.
     pub(super) decided: Mutex<GroupDecisions>,
@@ -54,19 +53,23 @@ impl PublishLog for EmbeddedLog {
         self.wal.submit(frame, durability, callback, append_id);
     }
 
+    fn max_message_bytes(&self) -> usize {
+        usize::MAX
+    }
+
+    fn retaining(&self) -> Option<&dyn RetainingLog> {
+        None
+    }
+
     fn append_addressed(
         &self,
-        to: QueueKey,
-        incarnation: u64,
-        batch: Arc<Batch>,
-        copies: Arc<[AddressedCopy]>,
+        record: AddressedRecord,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let metadata = addressed_frame(&to, incarnation, &copies);
-        let body = batch.body().clone();
-        let decoded =
-            Some(Decoded::Addressed(LogItem::Addressed { to, incarnation, batch, copies }));
+        let metadata = addressed_frame(record.to(), record.incarnation(), record.copies());
+        let body = record.batch().body().clone();
+        let decoded = Some(Decoded::Addressed(LogItem::Addressed(record)));
         let frame = Frame { kind: FrameKind::Addressed, metadata, body, decoded };
         self.wal.submit(frame, Durability::Durable, callback, append_id);
     }

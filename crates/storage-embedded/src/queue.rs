@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use sluice_mqtt::QoS;
 use sluice_storage::{
-    Appended, IntegrationProgress, LogBatch, PacketIdRange, QueueEntry, QueuePointer, QueueState,
-    QueuedMessage, SourceId,
+    Appended, Incarnation, IntegrationProgress, LogBatch, LogOffset, PacketIdRange, QueueEntry,
+    QueuePointer, QueueState, QueuedMessage, SourceId,
 };
 
 use super::chunks::{Chunk, ChunkEntry, Chunks, MessageLocation, PageSources};
@@ -116,7 +116,7 @@ fn range_end(range: &PacketIdRange) -> u64 {
 }
 
 impl Queue {
-    pub(super) fn new(number: u64, incarnation: u64) -> Self {
+    pub(super) fn new(number: u64, incarnation: Incarnation) -> Self {
         let meta = QueueMeta { number, incarnation, next_seq: 1, ..QueueMeta::default() };
         Self { expiries: ExpiryOrder::new(), ..Self::from_stored(meta, VecDeque::new()) }
     }
@@ -549,7 +549,7 @@ impl Queue {
         let before = self.chunks.unstored_bytes();
         // One entry is reused, to avoid changing a reference count for each message.
         let mut entry = ChunkEntry {
-            location: MessageLocation::Pointer { offset: 0, index: 0 },
+            location: MessageLocation::Pointer { offset: LogOffset::ZERO, index: 0 },
             delivery: pointers[0].delivery,
             subscription_ids: Arc::default(),
             expires_at_ms: None,
@@ -630,8 +630,7 @@ impl Queue {
 
     // === reading and acknowledging ===
 
-    /// Removes acknowledged entries. A call with empty `seqs` is the connection's last one, so its
-    /// `sent_below` is exact.
+    /// Removes acknowledged entries.
     pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) -> CounterDelta {
         let mut delta = CounterDelta::default();
         for &seq in seqs {
@@ -642,14 +641,19 @@ impl Queue {
                 self.trimmed.remove(&seq);
             }
         }
+        self.mark_sent(sent_below);
+        self.mark_progress();
+        self.prune_metadata(&mut delta);
+        delta
+    }
+
+    /// Records the exact send position of a connection that has ended.
+    pub(super) fn close(&mut self, sent_below: u64) -> CounterDelta {
+        let mut delta = CounterDelta::default();
         self.meta.sent_below = self.meta.sent_below.max(sent_below);
-        self.meta.sent_below_exact = seqs.is_empty();
-        if seqs.is_empty() {
-            self.read_below = 0;
-            self.meta.has_reader = false;
-        } else {
-            self.mark_progress();
-        }
+        self.meta.sent_below_exact = true;
+        self.read_below = 0;
+        self.meta.has_reader = false;
         self.prune_metadata(&mut delta);
         delta
     }
@@ -984,12 +988,13 @@ fn location_of(entry: &QueueEntry, log_range: &LogRange) -> MessageLocation {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::PacketId;
+    use sluice_storage::Incarnation;
 
     use super::{PacketIdRange, Queue};
 
     #[test]
     fn an_unacknowledged_entry_does_not_keep_later_id_ranges() {
-        let mut queue = Queue::new(1, 1);
+        let mut queue = Queue::new(1, Incarnation::new(1));
         queue.meta.unacked.extend(10, 1);
         queue.meta.unacked.extend(41, 1);
         queue.meta.next_seq = 85;
@@ -1005,7 +1010,7 @@ mod tests {
     #[test]
     fn a_scan_after_a_replay_counts_only_unsent_entries_as_dropped() {
         for (sent, unsent_dropped) in [(120, 0), (15, 5)] {
-            let mut queue = Queue::new(1, 1);
+            let mut queue = Queue::new(1, Incarnation::new(1));
             queue.reserve(PacketIdRange { first_seq: 1, first_id: PacketId::MIN, count: sent });
             queue.recover();
             queue.meta.unacked.extend(1, 120);

@@ -5,11 +5,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use sluice_mqtt::QoS;
-use sluice_storage::{PacketIdRange, SourceId};
+use sluice_storage::{Incarnation, LogIncarnation, LogOffset, PacketIdRange, SeqSet, SourceId};
 
 use super::chunks::Chunk;
 use super::queue_limits::SizeExtents;
-use super::ranges::Ranges;
 
 /// The stored state of a queue without its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,7 +17,7 @@ pub(super) struct QueueMeta {
     /// its chunks start with this number.
     pub(super) number: u64,
     /// Distinguishes the session from earlier ones of the same client.
-    pub(super) incarnation: u64,
+    pub(super) incarnation: Incarnation,
     /// The sequence number that the next entry gets. The first entry has the number 1.
     pub(super) next_seq: u64,
     /// Entries below this sequence number were sent, as last reported by the connection or
@@ -34,7 +33,7 @@ pub(super) struct QueueMeta {
     /// The reserved packet IDs.
     pub(super) id_ranges: VecDeque<PacketIdRange>,
     /// The sequence numbers of all entries that are in the queue, sent or not.
-    pub(super) unacked: Ranges,
+    pub(super) unacked: SeqSet,
     /// QoS 2 entries whose PUBREC is stored. After a crash, an entry that is listed here can be
     /// missing until the log replay adds it again.
     pub(super) pubrecs: BTreeSet<u64>,
@@ -77,8 +76,8 @@ pub(super) struct Expiry {
 /// The part of the log that entries can point to.
 #[derive(Clone, Debug)]
 pub(super) struct LogRange {
-    pub(super) incarnation: u64,
-    pub(super) offsets: Range<u64>,
+    pub(super) incarnation: LogIncarnation,
+    pub(super) offsets: Range<LogOffset>,
 }
 
 /// Whether messages must be evicted from memory early.

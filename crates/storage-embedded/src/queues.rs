@@ -7,13 +7,13 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use ahash::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use sluice_storage::{
-    Appended, IntegrationProgress, LogBatch, QueueAppend, QueueKey, QueuePointer, QueueState,
-    QueuedMessage, StorageError,
+    Appended, AtomicLogOffset, Incarnation, IntegrationProgress, LogBatch, LogOffset, QueueAppend,
+    QueueKey, QueuePointer, QueueState, QueuedMessage, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped};
 
@@ -60,14 +60,14 @@ pub(super) struct Queues {
     removed: Mutex<Vec<(QueueKey, u64)>>,
     /// Queues whose removal the log could not store, with their incarnations. The next checkpoint
     /// submits the removals again.
-    failed_removals: Mutex<Vec<(QueueKey, u64)>>,
+    failed_removals: Mutex<Vec<(QueueKey, Incarnation)>>,
     /// Full queues, with their numbers. The next checkpoint removes their expired entries.
     expiry_scans: Mutex<Vec<(QueueKey, u64)>>,
     /// The queues of integrations. Never lock a shard while holding this lock.
     integrations: Mutex<HashSet<QueueKey, RandomState>>,
     /// Messages below this log offset are being replayed: they were added once before the restart.
     /// Any drops that they caused were counted then, and must not be counted again.
-    replay_end: AtomicU64,
+    replay_end: AtomicLogOffset,
 }
 
 #[derive(Debug, Default)]
@@ -79,7 +79,11 @@ pub(super) struct QueueShard {
 
 impl QueueShard {
     /// Returns the queue, and marks it for the next checkpoint.
-    fn find_and_mark_dirty(&mut self, key: &QueueKey, incarnation: u64) -> Option<&mut Queue> {
+    fn find_and_mark_dirty(
+        &mut self,
+        key: &QueueKey,
+        incarnation: Incarnation,
+    ) -> Option<&mut Queue> {
         let queue = self.queues.get_mut(key)?;
         if queue.meta.incarnation != incarnation {
             return None;
@@ -91,7 +95,7 @@ impl QueueShard {
         Some(queue)
     }
 
-    fn find(&mut self, key: &QueueKey, incarnation: u64) -> Option<&mut Queue> {
+    fn find(&mut self, key: &QueueKey, incarnation: Incarnation) -> Option<&mut Queue> {
         self.queues.get_mut(key).filter(|queue| queue.meta.incarnation == incarnation)
     }
 }
@@ -124,7 +128,7 @@ impl Queues {
             failed_removals: Mutex::new(Vec::new()),
             expiry_scans: Mutex::new(Vec::new()),
             integrations: Mutex::new(HashSet::with_hasher(hasher.clone())),
-            replay_end: AtomicU64::new(0),
+            replay_end: AtomicLogOffset::default(),
         }
     }
 
@@ -212,7 +216,7 @@ impl Queues {
     }
 
     /// The dispatcher will process the log up to `end` again.
-    pub(super) fn set_replay_end(&self, end: u64) {
+    pub(super) fn set_replay_end(&self, end: LogOffset) {
         self.replay_end.store(end, Ordering::Relaxed);
     }
 
@@ -221,7 +225,7 @@ impl Queues {
     /// Applies a queue frame. Applying it again has no effect.
     pub(super) fn apply(
         &self,
-        offset: u64,
+        offset: LogOffset,
         kind: FrameKind,
         metadata: &[u8],
     ) -> Result<(), StorageError> {
@@ -247,16 +251,16 @@ impl Queues {
         Ok(())
     }
 
-    fn apply_open(&self, offset: u64, key: QueueKey, incarnation: u64) {
+    fn apply_open(&self, offset: LogOffset, key: QueueKey, incarnation: Incarnation) {
         let mut shard = self.shard(&key);
         if let Some(known) = shard.queues.get(&key) {
             // A queue whose number is at or above the offset was opened by this frame or a later
             // one. Two requests for the same incarnation open the queue only once.
-            if known.meta.number >= offset || known.meta.incarnation == incarnation {
+            if known.meta.number >= offset.get() || known.meta.incarnation == incarnation {
                 return;
             }
         }
-        let mut fresh = self.register_if_integration(&key, Queue::new(offset, incarnation));
+        let mut fresh = self.register_if_integration(&key, Queue::new(offset.get(), incarnation));
         // No connection attaches to a backlog. Its members count as present until they stall.
         fresh.meta.has_reader = key.group_filter().is_some();
         if let Some(old) = shard.queues.insert(key.clone(), fresh) {
@@ -268,11 +272,11 @@ impl Queues {
         shard.find_and_mark_dirty(&key, incarnation);
     }
 
-    fn apply_remove(&self, offset: u64, key: &QueueKey, incarnation: u64) {
+    fn apply_remove(&self, offset: LogOffset, key: &QueueKey, incarnation: Incarnation) {
         let mut shard = self.shard(key);
         let Entry::Occupied(known) = shard.queues.entry(key.clone()) else { return };
         let meta = &known.get().meta;
-        if meta.number > offset || meta.incarnation != incarnation {
+        if meta.number > offset.get() || meta.incarnation != incarnation {
             return;
         }
         let old = known.remove();
@@ -289,13 +293,13 @@ impl Queues {
     /// an older frame if the queue was removed and then opened again with the same incarnation.
     fn apply_change(
         &self,
-        offset: u64,
+        offset: LogOffset,
         key: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         change: impl FnOnce(&mut Queue),
     ) {
         self.modify(key, incarnation, |queue| {
-            if queue.meta.number < offset {
+            if queue.meta.number < offset.get() {
                 change(queue);
             }
         });
@@ -312,7 +316,7 @@ impl Queues {
     }
 
     /// Changes the queue, if it exists with this incarnation, and marks it for the next checkpoint.
-    fn modify(&self, key: &QueueKey, incarnation: u64, change: impl FnOnce(&mut Queue)) {
+    fn modify(&self, key: &QueueKey, incarnation: Incarnation, change: impl FnOnce(&mut Queue)) {
         if let Some(queue) = self.shard(key).find_and_mark_dirty(key, incarnation) {
             change(queue);
         }
@@ -322,7 +326,7 @@ impl Queues {
 
     /// Prepares the queue for a new connection, and returns its state. Returns `None` if the queue
     /// does not exist or is being removed.
-    pub(super) fn attach(&self, key: &QueueKey, incarnation: u64) -> Option<QueueState> {
+    pub(super) fn attach(&self, key: &QueueKey, incarnation: Incarnation) -> Option<QueueState> {
         let mut shard = self.shard(key);
         let queue = shard.find(key, incarnation).filter(|queue| !queue.removal_pending)?;
         let (state, lost) = queue.attach();
@@ -386,7 +390,7 @@ impl Queues {
     pub(super) fn append_pointers(
         &self,
         key: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         batch: &LogBatch,
         pointers: &[QueuePointer],
         log_range: &LogRange,
@@ -411,7 +415,7 @@ impl Queues {
     pub(super) fn locate_page(
         &self,
         key: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         after: u64,
         sent_to: u64,
         max_messages: usize,
@@ -475,7 +479,7 @@ impl Queues {
     pub(super) fn ack(
         &self,
         key: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         seqs: &[u64],
         sent_below: u64,
     ) -> bool {
@@ -494,7 +498,13 @@ impl Queues {
         is_due
     }
 
-    pub(super) fn mark_sent(&self, key: &QueueKey, incarnation: u64, sent_below: u64) {
+    pub(super) fn close(&self, key: &QueueKey, incarnation: Incarnation, sent_below: u64) {
+        let mut delta = CounterDelta::default();
+        self.modify(key, incarnation, |queue| delta = queue.close(sent_below));
+        self.apply_delta(key, delta);
+    }
+
+    pub(super) fn mark_sent(&self, key: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         self.modify(key, incarnation, |queue| queue.mark_sent(sent_below));
     }
 
@@ -577,19 +587,24 @@ impl Queues {
     pub(super) fn progress(
         &self,
         key: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> Result<IntegrationProgress, StorageError> {
         let mut shard = self.shard(key);
         shard.find(key, incarnation).map(|queue| queue.progress()).ok_or(StorageError::Fenced)
     }
 
-    pub(super) fn set_retention_bytes(&self, key: &QueueKey, incarnation: u64, max_bytes: u64) {
+    pub(super) fn set_retention_bytes(
+        &self,
+        key: &QueueKey,
+        incarnation: Incarnation,
+        max_bytes: u64,
+    ) {
         let mut delta = CounterDelta::default();
         self.modify(key, incarnation, |queue| delta = queue.set_retention_bytes(max_bytes));
         self.apply_delta(key, delta);
     }
 
-    pub(super) fn remove_below(&self, key: &QueueKey, incarnation: u64, end: u64) {
+    pub(super) fn remove_below(&self, key: &QueueKey, incarnation: Incarnation, end: u64) {
         let mut delta = CounterDelta::default();
         self.modify(key, incarnation, |queue| queue.remove_below(end, &mut delta));
         self.apply_delta(key, delta);
@@ -600,7 +615,7 @@ impl Queues {
     pub(super) fn set_position(
         &self,
         key: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         position: u64,
         log_range: &LogRange,
     ) -> bool {
@@ -622,7 +637,7 @@ impl Queues {
         self.update(key, queue_number, |queue| (queue.remove_unreadable(seqs), true));
     }
 
-    pub(super) fn remove_entries(&self, key: &QueueKey, incarnation: u64, seqs: &[u64]) {
+    pub(super) fn remove_entries(&self, key: &QueueKey, incarnation: Incarnation, seqs: &[u64]) {
         let mut delta = CounterDelta::default();
         self.modify(key, incarnation, |queue| {
             delta = queue.remove_entries(seqs);
@@ -637,18 +652,18 @@ impl Queues {
     /// Called when a removal is submitted to the log. From now on, [`Self::attach`] returns `None`.
     /// A later request to open the queue must therefore go through the log, and is applied after
     /// the removal.
-    pub(super) fn mark_removal_pending(&self, key: &QueueKey, incarnation: u64) {
+    pub(super) fn mark_removal_pending(&self, key: &QueueKey, incarnation: Incarnation) {
         if let Some(queue) = self.shard(key).find(key, incarnation) {
             queue.removal_pending = true;
         }
     }
 
-    pub(super) fn removal_failed(&self, key: QueueKey, incarnation: u64) {
+    pub(super) fn removal_failed(&self, key: QueueKey, incarnation: Incarnation) {
         self.failed_removals.lock().push((key, incarnation));
     }
 
     /// Takes the failed removals that are still pending.
-    pub(super) fn take_failed_removals(&self) -> Vec<(QueueKey, u64)> {
+    pub(super) fn take_failed_removals(&self) -> Vec<(QueueKey, Incarnation)> {
         let mut failed = std::mem::take(&mut *self.failed_removals.lock());
         failed.retain(|(key, incarnation)| {
             self.shard(key).find(key, *incarnation).is_some_and(|queue| queue.removal_pending)
@@ -657,7 +672,7 @@ impl Queues {
     }
 
     /// All queues, with their incarnations.
-    pub(super) fn list(&self) -> Vec<(QueueKey, u64)> {
+    pub(super) fn list(&self) -> Vec<(QueueKey, Incarnation)> {
         let mut queues = Vec::new();
         for shard in &self.shards {
             for (key, queue) in &shard.lock().queues {
@@ -783,7 +798,7 @@ mod tests {
     use std::sync::Arc;
 
     use sluice_mqtt::{Delivery, QoS};
-    use sluice_storage::{MessageRef, Position, QueueEntry, SourceId};
+    use sluice_storage::{LogIncarnation, MessageRef, Position, QueueEntry, SourceId};
     use sluice_storage_testing::contract::{batch_of, device_queue};
 
     use super::*;
@@ -794,7 +809,7 @@ mod tests {
     #[test]
     fn older_frames_have_no_effect() {
         let queues = Queues::new(EmbeddedSettings::default());
-        let (key, first, second) = (device_queue("c"), 1, 2);
+        let (key, first, second) = (device_queue("c"), Incarnation::new(1), Incarnation::new(2));
         let frames = [
             (10, FrameKind::QueueOpen, first),
             (15, FrameKind::QueueRemove, first),
@@ -803,13 +818,13 @@ mod tests {
         let replay = || {
             for (offset, kind, incarnation) in frames {
                 let metadata = queue_frame(&key, incarnation);
-                queues.apply(offset, kind, &metadata).expect("applies");
+                queues.apply(LogOffset::new(offset), kind, &metadata).expect("applies");
             }
         };
         replay();
-        let position = Position { partition: 0, offset: 30 };
+        let position = Position { partition: 0, offset: LogOffset::new(30) };
         let entry = QueueEntry {
-            source: SourceId { incarnation: 1, position, index: 0 },
+            source: SourceId { incarnation: LogIncarnation::new(1), position, index: 0 },
             message: MessageRef::new(batch_of("p", &["one"], None), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -817,7 +832,10 @@ mod tests {
             group: None,
         };
         let append = QueueAppend { queue: key.clone(), incarnation: second, entries: vec![entry] };
-        let log_range = LogRange { incarnation: 1, offsets: 0..100 };
+        let log_range = LogRange {
+            incarnation: LogIncarnation::new(1),
+            offsets: LogOffset::new(0)..LogOffset::new(100),
+        };
         assert_eq!(
             queues.append(append, &log_range, 0),
             Appended::Added { first_seq: 1, skipped: 0 }

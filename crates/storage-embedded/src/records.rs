@@ -4,14 +4,16 @@
 use std::collections::VecDeque;
 
 use bytes::BufMut;
-use sluice_storage::{FieldReader, Position, SourceId, StorageError, put_varint};
+use sluice_storage::{
+    FieldReader, Incarnation, LogIncarnation, LogOffset, Position, SeqSet, SourceId, StorageError,
+    put_varint,
+};
 
 use super::chunks::Chunk;
 use super::format::{
     new_record, open_record, put_difference, put_id_range, read_difference, read_id_range,
 };
 use super::queue_meta::QueueMeta;
-use super::ranges::Ranges;
 use super::version_1;
 
 pub(super) const CHECKPOINT_KEY: &[u8] = b"checkpoint";
@@ -20,15 +22,15 @@ pub(super) const CHECKPOINT_KEY: &[u8] = b"checkpoint";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Checkpoint {
     /// The incarnation of the log.
-    pub(super) log: u64,
+    pub(super) log: LogIncarnation,
     /// The database contains the changes to tables and queues from all log records below this
     /// offset. For subscriptions and retained messages, it contains those below `committed`
     /// instead.
-    pub(super) applied: u64,
+    pub(super) applied: LogOffset,
     /// The log offset of the dispatcher's last commit. `state` is the dispatcher's state at that
     /// offset. `committed` can be above `applied`, because the log and the dispatcher keep running
     /// while a checkpoint reads the two offsets.
-    pub(super) committed: u64,
+    pub(super) committed: LogOffset,
     pub(super) state: Vec<u8>,
     /// Set by a clean shutdown: no message was sent to a client after this checkpoint.
     pub(super) clean: bool,
@@ -37,9 +39,9 @@ pub(super) struct Checkpoint {
 impl Checkpoint {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = new_record(32 + self.state.len());
-        out.put_u64_le(self.log);
-        out.put_u64_le(self.applied);
-        out.put_u64_le(self.committed);
+        out.put_u64_le(self.log.get());
+        out.put_u64_le(self.applied.get());
+        out.put_u64_le(self.committed.get());
         out.push(u8::from(self.clean));
         out.extend_from_slice(&self.state);
         out
@@ -48,9 +50,9 @@ impl Checkpoint {
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, StorageError> {
         let mut reader = open_record("checkpoint record", bytes)?;
         Ok(Self {
-            log: reader.u64()?,
-            applied: reader.u64()?,
-            committed: reader.u64()?,
+            log: LogIncarnation::new(reader.u64()?),
+            applied: LogOffset::new(reader.u64()?),
+            committed: LogOffset::new(reader.u64()?),
             clean: reader.u8()? == 1,
             state: reader.rest().to_vec(),
         })
@@ -60,17 +62,17 @@ impl Checkpoint {
 // === rows ===
 
 /// Encodes the value of a table row, and the log offset at which the row was written.
-pub(super) fn row_record(offset: u64, value: &[u8]) -> Vec<u8> {
+pub(super) fn row_record(offset: LogOffset, value: &[u8]) -> Vec<u8> {
     let mut out = new_record(9 + value.len());
-    out.put_u64_le(offset);
+    out.put_u64_le(offset.get());
     out.extend_from_slice(value);
     out
 }
 
 /// Returns the log offset and the value of a table row.
-pub(super) fn read_row(bytes: &[u8]) -> Result<(u64, &[u8]), StorageError> {
+pub(super) fn read_row(bytes: &[u8]) -> Result<(LogOffset, &[u8]), StorageError> {
     let mut reader = open_record("table row", bytes)?;
-    Ok((reader.u64()?, reader.rest()))
+    Ok((LogOffset::new(reader.u64()?), reader.rest()))
 }
 
 // === queues ===
@@ -90,7 +92,7 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
     let mut out = Vec::with_capacity(128);
     out.push(QUEUE_VERSION);
     out.put_u64_le(meta.number);
-    out.put_u64_le(meta.incarnation);
+    out.put_u64_le(meta.incarnation.get());
     out.put_u64_le(meta.next_seq);
     out.put_u64_le(meta.sent_below);
     out.push(u8::from(meta.sent_below_exact));
@@ -99,9 +101,9 @@ pub(super) fn queue_record(meta: &QueueMeta, chunks: &VecDeque<Chunk>) -> Vec<u8
     // The queue uses it to skip duplicates during a replay.
     out.put_u32_le(meta.last_sources.len() as u32);
     for last in &meta.last_sources {
-        out.put_u64_le(last.incarnation);
+        out.put_u64_le(last.incarnation.get());
         out.put_u32_le(last.position.partition);
-        out.put_u64_le(last.position.offset);
+        out.put_u64_le(last.position.offset.get());
         out.put_u32_le(last.index);
     }
     out.put_u32_le(meta.id_ranges.len() as u32);
@@ -145,7 +147,7 @@ pub(super) fn read_queue(
     let mut reader = FieldReader::open("queue record", bytes, version)?;
     let mut meta = QueueMeta {
         number: reader.u64()?,
-        incarnation: reader.u64()?,
+        incarnation: Incarnation::new(reader.u64()?),
         next_seq: reader.u64()?,
         sent_below: reader.u64()?,
         sent_below_exact: reader.u8()? == 1,
@@ -155,14 +157,14 @@ pub(super) fn read_queue(
     // In version 1, this is the lowest log offset that an entry points to.
     meta.has_reader = reader.u64()? == HAS_READER;
     for _ in 0..reader.u32()? {
-        let incarnation = reader.u64()?;
-        let position = Position { partition: reader.u32()?, offset: reader.u64()? };
+        let incarnation = LogIncarnation::new(reader.u64()?);
+        let position = Position { partition: reader.u32()?, offset: LogOffset::new(reader.u64()?) };
         meta.last_sources.push(SourceId { incarnation, position, index: reader.u32()? });
     }
     for _ in 0..reader.u32()? {
         meta.id_ranges.push_back(read_id_range(&mut reader)?);
     }
-    let mut unacked = Ranges::default();
+    let mut unacked = SeqSet::default();
     let mut previous_end = 0;
     for _ in 0..reader.u32()? {
         let (start, end) = (reader.u64()?, reader.u64()?);
@@ -206,10 +208,10 @@ fn read_short_list(
 /// Encodes a list of chunks. Each field is stored as its difference from the same field of the
 /// previous chunk.
 fn put_chunks(out: &mut Vec<u8>, chunks: &VecDeque<Chunk>) {
-    let mut last = Chunk { first: 0, min_offset: 0 };
+    let mut last = Chunk { first: 0, min_offset: LogOffset::ZERO };
     for chunk in chunks {
         put_varint(out, chunk.first - last.first);
-        put_difference(out, chunk.min_offset, last.min_offset);
+        put_difference(out, chunk.min_offset.get(), last.min_offset.get());
         last = *chunk;
     }
 }
@@ -220,10 +222,10 @@ fn read_chunks(
     max_count: usize,
 ) -> Result<VecDeque<Chunk>, StorageError> {
     let mut chunks = VecDeque::new();
-    let mut last = Chunk { first: 0, min_offset: 0 };
+    let mut last = Chunk { first: 0, min_offset: LogOffset::ZERO };
     while chunks.len() < max_count && !reader.is_empty() {
         last.first = last.first.saturating_add(reader.varint()?);
-        last.min_offset = read_difference(reader, last.min_offset)?;
+        last.min_offset = LogOffset::new(read_difference(reader, last.min_offset.get())?);
         chunks.push_back(last);
     }
     Ok(chunks)

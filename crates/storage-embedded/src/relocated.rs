@@ -8,17 +8,17 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
-use sluice_storage::{Batch, BatchBuilder, MessageRef, StorageError};
+use sluice_storage::{Batch, BatchBuilder, LogOffset, MessageRef, StorageError};
 use sluice_storage_io::{Database, Space};
 
 use super::format::{new_record, open_record};
 
-pub(super) fn relocated_key(offset: u64) -> Vec<u8> {
-    offset.to_be_bytes().to_vec()
+pub(super) fn relocated_key(offset: LogOffset) -> Vec<u8> {
+    offset.get().to_be_bytes().to_vec()
 }
 
-pub(super) fn relocated_offset(key: &[u8]) -> Result<u64, StorageError> {
-    let offset = key.try_into().map(u64::from_be_bytes);
+pub(super) fn relocated_offset(key: &[u8]) -> Result<LogOffset, StorageError> {
+    let offset = key.try_into().map(u64::from_be_bytes).map(LogOffset::new);
     offset.map_err(|_| StorageError::Damaged("relocated message: wrong key length".into()))
 }
 
@@ -40,7 +40,7 @@ pub(super) fn relocated_record(messages: &[(u32, MessageRef)]) -> Vec<u8> {
 /// frame, and the messages in the same order.
 pub(super) fn read_relocated(
     database: &dyn Database,
-    offset: u64,
+    offset: LogOffset,
 ) -> Result<Option<(Arc<[u32]>, Batch)>, StorageError> {
     let Some(record) = database.get(Space::Relocated, &relocated_key(offset))? else {
         return Ok(None);

@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use ahash::AHashSet;
-use sluice_storage::{MessageRef, StorageError};
+use sluice_storage::{LogOffset, MessageRef, StorageError};
 use sluice_storage_io::{Space, WriteBatch};
 
 use super::backup::LogHold;
@@ -43,7 +43,7 @@ const SWEEP_STEP_BYTES: usize = 4 << 20;
 pub(super) struct RetentionProgress {
     /// A synced checkpoint covers the log below this offset, and its stored commit shows that the
     /// dispatcher has routed all messages there.
-    pub(super) checkpointed_below: u64,
+    pub(super) checkpointed_below: LogOffset,
     copying: Option<SegmentCopy>,
     sweep: RelocatedSweep,
     pub(super) compacted: CompactedSizes,
@@ -55,10 +55,10 @@ pub(super) struct RetentionProgress {
 #[derive(Debug)]
 struct SegmentCopy {
     /// The log offset at which the segment ends.
-    end: u64,
+    end: LogOffset,
     /// The messages that remain to be copied, as log offset and index in the batch, in descending
     /// order.
-    remaining: Vec<(u64, u32)>,
+    remaining: Vec<(LogOffset, u32)>,
 }
 
 #[derive(Debug, Default)]
@@ -68,13 +68,13 @@ struct RelocatedSweep {
     /// Bytes that the last sweep kept, because queues still pointed to them.
     kept_bytes: u64,
     /// The offset at which the current sweep continues, or `None` between sweeps.
-    resume_at: Option<u64>,
+    resume_at: Option<LogOffset>,
     /// All relocated messages below this log offset have been deleted.
-    deleted_below: u64,
+    deleted_below: LogOffset,
 }
 
 impl RetentionProgress {
-    pub(super) fn new(checkpointed_below: u64, relocated_bytes: u64) -> Self {
+    pub(super) fn new(checkpointed_below: LogOffset, relocated_bytes: u64) -> Self {
         let sweep = RelocatedSweep { added_bytes: relocated_bytes, ..RelocatedSweep::default() };
         Self {
             checkpointed_below,
@@ -98,8 +98,8 @@ impl RetentionProgress {
     }
 
     /// No segment that ends above this offset can be removed.
-    fn removable_below(&self) -> u64 {
-        let needed_from = self.hold.upgrade().map_or(u64::MAX, |hold| hold.needed_from());
+    fn removable_below(&self) -> LogOffset {
+        let needed_from = self.hold.upgrade().map_or(LogOffset::MAX, |hold| hold.needed_from());
         self.checkpointed_below.min(needed_from)
     }
 }
@@ -168,7 +168,7 @@ impl Checkpointer {
     /// `database_synced` if it copies anything.
     fn prepare_removal(
         &self,
-        range: Range<u64>,
+        range: Range<LogOffset>,
         excess: u64,
         retention: &mut RetentionProgress,
         database_synced: &mut bool,
@@ -203,7 +203,7 @@ impl Checkpointer {
         needed.for_each(|part| self.damage.report(&part.problem));
     }
 
-    pub(super) fn may_point_into(&self, range: &Range<u64>) -> bool {
+    pub(super) fn may_point_into(&self, range: &Range<LogOffset>) -> bool {
         self.queues.shards().any(|shard| {
             let points = |queue: &Queue| queue.chunks().pointing_into(range.start, range.end);
             shard.lock().queues.values().any(|queue| points(queue).is_some())
@@ -213,7 +213,10 @@ impl Checkpointer {
     /// The messages in this part of the log that queues point to, as log offset and index in the
     /// batch, in ascending order. This includes entries acknowledged since the last checkpoint,
     /// because a crash would restore them.
-    fn needed_messages(&self, range: &Range<u64>) -> Result<Vec<(u64, u32)>, StorageError> {
+    fn needed_messages(
+        &self,
+        range: &Range<LogOffset>,
+    ) -> Result<Vec<(LogOffset, u32)>, StorageError> {
         let mut queues = Vec::new();
         for shard in self.queues.shards() {
             for queue in shard.lock().queues.values() {
@@ -248,8 +251,8 @@ impl Checkpointer {
     /// `base` has an I/O error that may be temporary.
     fn relocate(
         &self,
-        base: u64,
-        remaining: &mut Vec<(u64, u32)>,
+        base: LogOffset,
+        remaining: &mut Vec<(LogOffset, u32)>,
         max_bytes: u64,
     ) -> Result<u64, StorageError> {
         let mut messages = MessageReader::new(&self.wal, &*self.database);
@@ -317,8 +320,11 @@ impl Checkpointer {
         let due = sweep.added_bytes >= min_growth.max(sweep.kept_bytes)
             || self.wal.reserve().is_reached();
         // `delete_below` may have left messages behind, which matters only on a small disk.
-        let first =
-            if self.settings().max_garbage_bytes.is_some() { 0 } else { sweep.deleted_below };
+        let first = if self.settings().max_garbage_bytes.is_some() {
+            LogOffset::ZERO
+        } else {
+            sweep.deleted_below
+        };
         let Some(from) = sweep.resume_at.or_else(|| due.then_some(first)) else {
             return Ok(());
         };
@@ -333,9 +339,9 @@ impl Checkpointer {
             Ok(read_bytes < SWEEP_STEP_BYTES)
         })?;
         sweep.resume_at =
-            found.last().filter(|_| read_bytes >= SWEEP_STEP_BYTES).map(|(last, _)| last + 1);
+            found.last().filter(|_| read_bytes >= SWEEP_STEP_BYTES).map(|(last, _)| last.next());
         let Some((last, _)) = found.last() else { return Ok(()) };
-        let pointers = self.needed_messages(&(from..last + 1))?;
+        let pointers = self.needed_messages(&(from..last.next()))?;
         let mut changes = WriteBatch::default();
         for (offset, bytes) in found {
             let start = pointers.partition_point(|pointer| pointer.0 < offset);
@@ -355,8 +361,8 @@ impl Checkpointer {
     /// with only those, and returns its new size.
     fn compact_record(
         &self,
-        offset: u64,
-        needed: &[(u64, u32)],
+        offset: LogOffset,
+        needed: &[(LogOffset, u32)],
         changes: &mut WriteBatch,
     ) -> Result<Option<u64>, StorageError> {
         let Some((indices, batch)) = read_relocated(&*self.database, offset)? else {

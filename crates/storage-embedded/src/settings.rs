@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sluice_storage::Window;
+use sluice_storage::{LogOffset, Window};
 
 use super::wal::WalConfig;
 
@@ -19,7 +19,8 @@ pub struct EmbeddedSettings {
     /// How often a checkpoint also syncs the database.
     pub sync_every: Duration,
     /// Each time the log has grown by this size, a checkpoint starts early and syncs the database.
-    /// Only then can segments be removed, and reusing their files is cheaper than creating new ones.
+    /// Only then can segments be removed, and reusing their files is cheaper than creating new
+    /// ones.
     pub sync_bytes: u64,
     /// Above this size, a checkpoint empties the database's journal and memtables.
     pub max_journal_bytes: u64,
@@ -129,7 +130,7 @@ impl EmbeddedSettings {
     }
 
     /// Whether the log has passed a multiple of `sync_bytes` between these offsets.
-    pub(super) fn is_sync_due(&self, from: u64, to: u64) -> bool {
-        from / self.sync_bytes < to / self.sync_bytes
+    pub(super) fn is_sync_due(&self, from: LogOffset, to: LogOffset) -> bool {
+        from.get() / self.sync_bytes < to.get() / self.sync_bytes
     }
 }

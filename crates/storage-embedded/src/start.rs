@@ -5,11 +5,13 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_storage::{DataFormat, LocalBucket, Position, StorageError, Stores};
+use sluice_storage::{
+    AtomicLogOffset, DataFormat, LocalBucket, LogOffset, Position, QueueHandles, StorageError,
+    Stores,
+};
 use sluice_storage_io::{Database, Disk, Space, WriteBatch};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -151,7 +153,7 @@ fn start(
         queues,
         consumer_buffer,
         wal: wal.clone(),
-        applied: Arc::new(AtomicU64::new(end)),
+        applied: Arc::new(AtomicLogOffset::new(end)),
         checkpoint_trigger: Arc::default(),
         problem: Arc::new(Mutex::new(None)),
         damage: Arc::default(),
@@ -181,7 +183,7 @@ fn start(
 /// report damage.
 fn remove_lost_qos_0_entries(
     checkpointer: &Checkpointer,
-    lost: &Range<u64>,
+    lost: &Range<LogOffset>,
 ) -> Result<(), StorageError> {
     let Checkpointer { database, queues, .. } = checkpointer;
     for key in queues.integration_keys() {
@@ -257,7 +259,7 @@ fn create_stores(
     Stores {
         log: Arc::new(log),
         tables: Arc::new(tables),
-        queues: Arc::new(queues),
+        queues: QueueHandles::new(Arc::new(queues)),
         quota_bucket: Arc::new(LocalBucket::new(&settings.quota_windows)),
         device_bucket: Arc::new(LocalBucket::new(&settings.device_rate_windows)),
         peers: None,

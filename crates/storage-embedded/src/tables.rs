@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Durability, MessageKind, Position, Row, StorageError, Table,
-    TableObserver, TableStore, retained_message,
+    AppendCallback, AppendOutcome, Durability, LogOffset, MessageKind, Position, Resolver, Row,
+    StorageError, Table, TableObserver, TableStore, retained_message,
 };
 use sluice_storage_io::{Database, Space, WriteBatch};
 
@@ -23,7 +23,7 @@ use super::wal::{Decoded, Frame, FrameKind, Wal};
 pub(super) const ROUTING_TABLES: [Table; 2] = [Table::Subscriptions, Table::Retained];
 
 /// Changed rows by key: the offset in the log, and the value (`None`: deleted).
-type DirtyRows = HashMap<Bytes, (u64, Option<Bytes>), ahash::RandomState>;
+type DirtyRows = HashMap<Bytes, (LogOffset, Option<Bytes>), ahash::RandomState>;
 
 #[derive(Default)]
 struct TableState {
@@ -47,7 +47,7 @@ pub(super) struct Tables {
     dirty_bytes: AtomicU64,
     /// Rows of `ROUTING_TABLES` that are newer than the dispatcher's last commit, with their log
     /// offsets, in order. The database receives them only together with a later commit.
-    after_commit: Mutex<VecDeque<(u64, Row)>>,
+    after_commit: Mutex<VecDeque<(LogOffset, Row)>>,
 }
 
 /// The values of `Table` start at 1.
@@ -83,7 +83,7 @@ impl Tables {
     }
 
     /// Keeps a durable row in memory until a checkpoint stores it.
-    pub(super) fn record_row(&self, offset: u64, row: &Row) {
+    pub(super) fn record_row(&self, offset: LogOffset, row: &Row) {
         // A row is a slice of its frame. Copying it allows the frame to be freed.
         let key = Bytes::copy_from_slice(&row.key);
         let value = row.value.as_ref().map(|value| Bytes::copy_from_slice(value));
@@ -96,7 +96,7 @@ impl Tables {
         }
     }
 
-    fn mark_dirty(&self, offset: u64, row: Row) {
+    fn mark_dirty(&self, offset: LogOffset, row: Row) {
         let mut state = self.tables[table_index(row.table)].lock();
         let bytes_without_value = row_bytes(&row.key, None);
         if let Some((_, old)) = state.dirty.insert(row.key, (offset, row.value)) {
@@ -107,7 +107,7 @@ impl Tables {
 
     /// Called when the dispatcher has committed `offset`. The next checkpoint may now store the
     /// rows of the routing tables below it.
-    pub(super) fn on_commit(&self, offset: u64) {
+    pub(super) fn on_commit(&self, offset: LogOffset) {
         let mut after_commit = self.after_commit.lock();
         while after_commit.front().is_some_and(|(position, _)| *position < offset) {
             let Some((offset, row)) = after_commit.pop_front() else { break };
@@ -117,7 +117,7 @@ impl Tables {
 
     /// Passes the row to its table's observer. Returns `false` if the observer rejects it as a late
     /// Will.
-    pub(super) fn notify_observer(&self, offset: u64, row: &Row) -> bool {
+    pub(super) fn notify_observer(&self, offset: LogOffset, row: &Row) -> bool {
         let observer = self.tables[table_index(row.table)].lock().observer.clone();
         let Some(observer) = observer else { return true };
         let position = Position { partition: 0, offset };
@@ -134,7 +134,7 @@ impl Tables {
     /// A Will that can be late must therefore not share its frame with other messages. (The Will
     /// itself can have two rows: see [`sluice_storage::retained_rows_for_put`].) `sluice import`
     /// writes many messages in one frame, but none of them is a Will.
-    pub(super) fn notify_retained(&self, offset: u64, rows: &[Row]) {
+    pub(super) fn notify_retained(&self, offset: LogOffset, rows: &[Row]) {
         if !rows.iter().all(|row| self.notify_observer(offset, row)) {
             rows.iter().for_each(|row| self.forget_row(offset, row));
         }
@@ -142,7 +142,7 @@ impl Tables {
 
     /// Discards a row that awaits the dispatcher's next commit, so that it never reaches the
     /// database.
-    fn forget_row(&self, offset: u64, row: &Row) {
+    fn forget_row(&self, offset: LogOffset, row: &Row) {
         let mut rows = self.after_commit.lock();
         if let Some(index) =
             rows.iter().position(|(position, other)| *position == offset && other == row)
@@ -303,6 +303,9 @@ impl TableStore for EmbeddedTables {
     fn observe(&self, table: Table, observer: Arc<dyn TableObserver>) {
         self.tables.set_observer(table, observer);
     }
+
+    /// Only this node writes the tables, so there are no conflicts to resolve.
+    fn set_resolver(&self, _table: Table, _resolver: Resolver) {}
 }
 
 #[cfg(test)]
@@ -320,13 +323,13 @@ mod tests {
     fn replaced_rows_do_not_count_as_unsaved() {
         let tables = Tables::new();
         for _ in 0..1000 {
-            tables.record_row(1, &row("long"));
-            tables.record_row(2, &row("s"));
+            tables.record_row(LogOffset::new(1), &row("long"));
+            tables.record_row(LogOffset::new(2), &row("s"));
         }
         assert_eq!(tables.dirty_bytes(), row_bytes(&row("").key, row("s").value.as_ref()));
         for stored in [false, true] {
             let taken = tables.start_flush(Table::ALL.into_iter());
-            tables.record_row(3, &row("newer"));
+            tables.record_row(LogOffset::new(3), &row("newer"));
             taken.iter().for_each(|(table, dirty)| tables.finish_flush(*table, dirty, stored));
         }
         let taken = tables.start_flush(Table::ALL.into_iter());

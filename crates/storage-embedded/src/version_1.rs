@@ -5,7 +5,7 @@
 //! that the previous release can still read.
 
 use bytes::Bytes;
-use sluice_storage::StorageError;
+use sluice_storage::{GroupId, LogOffset, StorageError};
 
 use super::chunks::{ChunkEntry, MessageLocation};
 use super::format::{open_record, read_delivery, read_subscription_ids};
@@ -24,9 +24,11 @@ pub(super) fn read_entry(record: &[u8]) -> Result<ChunkEntry, StorageError> {
     let delivery = read_delivery(&mut reader)?;
     let expires_at_ms = Some(reader.u64()?).filter(|at_ms| *at_ms != 0);
     let subscription_ids = read_subscription_ids(&mut reader)?;
-    let group = if has_group { Some(reader.u64()?) } else { None };
+    let group = if has_group { Some(GroupId::new(reader.u64()?)) } else { None };
     let location = match reader.u8()? {
-        POINTER => MessageLocation::Pointer { offset: reader.u64()?, index: reader.u32()? },
+        POINTER => {
+            MessageLocation::Pointer { offset: LogOffset::new(reader.u64()?), index: reader.u32()? }
+        }
         INLINE => MessageLocation::Inline(Bytes::copy_from_slice(reader.rest())),
         other => return Err(reader.damaged(&format!("unknown message location {other}"))),
     };

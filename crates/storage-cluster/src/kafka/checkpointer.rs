@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use sluice_storage::cluster::Members;
-use sluice_storage::{Peers, Row, StorageError, stored_value};
+use sluice_storage::{LogOffset, Peers, Row, RunId, StorageError, stored_value};
 use sluice_telemetry::fail_point;
 use tokio::time::Instant;
 
@@ -24,7 +24,7 @@ use super::consumer_queue::ConsumerQueue;
 use super::format::{Commit, RecordHeader, RecordKind, encode_state, encode_value};
 use super::health::KafkaHealth;
 use super::tables::KafkaTableStore;
-use super::{KafkaSettings, position};
+use super::{FIRST_OFFSET, KafkaSettings, position};
 
 /// A dispatcher state above this size is expensive to encode, so it is committed at most once per
 /// `LARGE_STATE_INTERVAL`.
@@ -57,7 +57,7 @@ pub(super) struct KafkaCheckpointer {
     pub(super) log_topic: String,
     pub(super) state_topic: String,
     /// The ID of this run of the process.
-    pub(super) run: u64,
+    pub(super) run: RunId,
     pub(super) queue: Arc<ConsumerQueue>,
     pub(super) tables: Arc<KafkaTableStore>,
     pub(super) health: Arc<KafkaHealth>,
@@ -77,7 +77,7 @@ struct CheckpointerState {
     /// startup.
     is_start_commit: bool,
     /// Positions below which no node needs the log, each with the time at which this became true.
-    unneeded_below: VecDeque<(Instant, u64)>,
+    unneeded_below: VecDeque<(Instant, LogOffset)>,
     last_maintenance: Instant,
     /// The cluster members at the last maintenance, to detect nodes that have left since. Also
     /// contains the former members whose commits could not be deleted.
@@ -91,7 +91,7 @@ impl KafkaCheckpointer {
     /// ignored if the dispatcher's state is large and was encoded recently.
     pub(super) fn commit(
         &self,
-        position: u64,
+        position: LogOffset,
         members: &Members,
         encode_state: &mut dyn FnMut() -> Vec<u8>,
     ) {
@@ -108,8 +108,12 @@ impl KafkaCheckpointer {
         pending.state_bytes = state.len();
         pending.state_encoded_at = Some(Instant::now());
         // `write_commit` fills in `tables_written_below`.
-        pending.commit =
-            Some(Commit { position, tables_written_below: 0, members: members.clone(), state });
+        pending.commit = Some(Commit {
+            position,
+            tables_written_below: LogOffset::ZERO,
+            members: members.clone(),
+            state,
+        });
         pending.is_woken = true;
         drop(pending);
         self.wakeup.notify_one();
@@ -225,7 +229,7 @@ impl KafkaCheckpointer {
             header: RecordHeader {
                 kind: RecordKind::State,
                 writer: self.run,
-                number: commit.position,
+                number: commit.position.get(),
             },
         }
     }
@@ -246,12 +250,13 @@ impl KafkaCheckpointer {
     }
 
     /// The position below which all rows are in their table topics.
-    fn tables_written_below(&self) -> u64 {
+    fn tables_written_below(&self) -> LogOffset {
         // Get this position first: any row that is added to `unwritten` later is at or above it.
         let read_to = self.queue.read_to();
         let unwritten = self.tables.unwritten.lock();
-        let first =
-            |rows: &VecDeque<(u64, Row)>| rows.front().map_or(u64::MAX, |(position, _)| *position);
+        let first = |rows: &VecDeque<(LogOffset, Row)>| {
+            rows.front().map_or(LogOffset::MAX, |(position, _)| *position)
+        };
         first(&unwritten.immediate).min(first(&unwritten.after_commit)).min(read_to)
     }
 
@@ -269,7 +274,9 @@ impl KafkaCheckpointer {
             // Another node is the table writer, so discard the rows that it has already written.
             let members = self.peers.members();
             let writer = members.table_writer().and_then(|node| members.get(node));
-            tables.discard_written_below(writer.map_or(0, |writer| writer.tables_written_below));
+            tables.discard_written_below(
+                writer.map_or(LogOffset::ZERO, |writer| writer.tables_written_below),
+            );
             return Ok(());
         }
         let Some(row_writer) = &mut state.row_writer else { return Ok(()) };
@@ -277,12 +284,16 @@ impl KafkaCheckpointer {
         // and retained messages as they were at that commit, so write their rows (`after_commit`)
         // only up to the oldest commit.
         let members = self.peers.members();
-        let oldest_other = members.min_commit_except(self.peers.node()).unwrap_or(u64::MAX);
+        let oldest_other = members.min_commit_except(self.peers.node()).unwrap_or(LogOffset::MAX);
         let oldest_commit = state.committed.position.min(oldest_other);
         // Leave rows that arrive from now on to the next checkpoint. While clients keep connecting,
         // this loop would otherwise never end, and this node would write no more commits.
-        let immediate_end =
-            tables.unwritten.lock().immediate.back().map_or(0, |(offset, _)| offset + 1);
+        let immediate_end = tables
+            .unwritten
+            .lock()
+            .immediate
+            .back()
+            .map_or(LogOffset::ZERO, |(offset, _)| offset.next());
         loop {
             let _writing = tables.write_lock.lock();
             let unwritten = tables.unwritten.lock();
@@ -303,7 +314,7 @@ impl KafkaCheckpointer {
     }
 
     /// The record of a row in its table's topic.
-    fn table_record(&self, position: u64, row: &Row) -> OutgoingRecord {
+    fn table_record(&self, position: LogOffset, row: &Row) -> OutgoingRecord {
         let (topic, partitions) = self.tables.topic_of(row.table);
         OutgoingRecord {
             topic,
@@ -312,7 +323,11 @@ impl KafkaCheckpointer {
             partition: crc32c::crc32c(&row.key) % partitions.max(1),
             key: row.key.clone(),
             payload: table_payload(row),
-            header: RecordHeader { kind: RecordKind::TableRow, writer: self.run, number: position },
+            header: RecordHeader {
+                kind: RecordKind::TableRow,
+                writer: self.run,
+                number: position.get(),
+            },
         }
     }
 
@@ -351,7 +366,7 @@ impl KafkaCheckpointer {
 
     /// Waits until the log has been read up to `end`. Returns `false` if `should_stop` returns true
     /// first.
-    fn wait_until_read(&self, end: u64, should_stop: &dyn Fn() -> bool) -> bool {
+    fn wait_until_read(&self, end: LogOffset, should_stop: &dyn Fn() -> bool) -> bool {
         while self.queue.read_to() < end {
             if should_stop() {
                 return false;
@@ -425,11 +440,12 @@ impl KafkaCheckpointer {
             delete_below = Some(*position);
             state.unneeded_below.pop_front();
         }
-        // Positions begin at 1, so the Kafka offset is `position - 1`.
+        // Positions begin at 1, so the Kafka offset is `position - FIRST_OFFSET`.
         if let Some(position) = delete_below
-            && position > 1
+            && position > FIRST_OFFSET
             && self.peers.is_table_writer()
-            && let Err(error) = self.admin.delete_records_below(&self.log_topic, position - 1)
+            && let Err(error) =
+                self.admin.delete_records_below(&self.log_topic, position - FIRST_OFFSET)
         {
             tracing::info!(topic = self.log_topic, %error, "cannot delete old records; will retry");
         }
@@ -442,7 +458,7 @@ fn table_payload(row: &Row) -> Option<Vec<u8>> {
 }
 
 /// The rows for the next write: the oldest ones whose positions are less than `end_offset`.
-fn next_rows(rows: &VecDeque<(u64, Row)>, end_offset: u64) -> Vec<(u64, Row)> {
+fn next_rows(rows: &VecDeque<(LogOffset, Row)>, end_offset: LogOffset) -> Vec<(LogOffset, Row)> {
     let mut next = Vec::new();
     let mut bytes = 0;
     for (position, row) in rows.iter().take(ROWS_PER_WRITE) {
@@ -473,12 +489,13 @@ mod tests {
     use super::*;
 
     /// How many of 5000 rows with values of this size go into the first write.
-    fn rows_in_write(value_bytes: usize, end_offset: u64) -> usize {
+    fn rows_in_write(value_bytes: usize, end_offset: LogOffset) -> usize {
         let value = Some(Bytes::from(vec![0_u8; value_bytes]));
         let row = Row { table: Table::Retained, key: Bytes::from("key"), value };
-        let rows: VecDeque<_> = (0..5000).map(|position| (position, row.clone())).collect();
+        let rows: VecDeque<_> =
+            (0..5000).map(|position| (LogOffset::new(position), row.clone())).collect();
         let next = next_rows(&rows, end_offset);
-        assert!(next.iter().map(|(position, _)| *position).eq(0..next.len() as u64));
+        assert!(next.iter().map(|(position, _)| position.get()).eq(0..next.len() as u64));
         next.len()
     }
 
@@ -495,9 +512,9 @@ mod tests {
     /// INV-5.
     #[test]
     fn a_table_write_is_limited_by_row_count_position_and_size() {
-        assert_eq!(rows_in_write(100, u64::MAX), ROWS_PER_WRITE);
-        assert_eq!(rows_in_write(100, 7), 7);
-        assert_eq!(rows_in_write(1 << 20, u64::MAX), 16);
-        assert_eq!(rows_in_write(20 << 20, u64::MAX), 1);
+        assert_eq!(rows_in_write(100, LogOffset::MAX), ROWS_PER_WRITE);
+        assert_eq!(rows_in_write(100, LogOffset::new(7)), 7);
+        assert_eq!(rows_in_write(1 << 20, LogOffset::MAX), 16);
+        assert_eq!(rows_in_write(20 << 20, LogOffset::MAX), 1);
     }
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use sluice_storage::cluster::Members;
 use sluice_storage::{
-    Backpressure, BoxFuture, ClusterChange, LogBatch, LogConsumer, LogItem, Position, Row,
-    StorageError,
+    Backpressure, BoxFuture, ClusterChange, LogBatch, LogConsumer, LogIncarnation, LogItem,
+    LogOffset, Position, Row, StorageError,
 };
 use sluice_telemetry::clock::{steady_ms, wall_ms};
 use tokio::sync::Notify;
@@ -56,7 +56,7 @@ pub(super) enum NewBatch {
 
 /// A record that was read but not yet routed.
 struct UnroutedRecord {
-    offset: u64,
+    offset: LogOffset,
     bytes: u64,
     /// When the record began to wait, by [`steady_ms`].
     since_ms: u64,
@@ -65,14 +65,14 @@ struct UnroutedRecord {
 #[derive(Default)]
 struct Inner {
     /// Each entry with its offset.
-    entries: VecDeque<(u64, ConsumerEntry)>,
+    entries: VecDeque<(LogOffset, ConsumerEntry)>,
     /// The size and the number of the messages in `entries`.
     bytes: usize,
     messages: usize,
     /// The reader has read everything below this offset.
-    read_to: u64,
+    read_to: LogOffset,
     /// The end of the last batch that the dispatcher got.
-    delivered_to: u64,
+    delivered_to: LogOffset,
     unrouted: VecDeque<UnroutedRecord>,
     unrouted_bytes: u64,
     /// See [`ConsumerQueue::set_stored_after`].
@@ -91,7 +91,7 @@ pub(super) struct ConsumerQueue {
 
 impl ConsumerQueue {
     /// Creates a queue for a dispatcher that starts at offset `from`.
-    pub(super) fn new(from: u64, backpressure: Arc<Backpressure>) -> Self {
+    pub(super) fn new(from: LogOffset, backpressure: Arc<Backpressure>) -> Self {
         let inner = Inner { read_to: from, delivered_to: from, ..Inner::default() };
         Self {
             inner: Mutex::new(inner),
@@ -113,12 +113,12 @@ impl ConsumerQueue {
     /// queue was full. The record's timestamp shows that time, but comes from another node's clock.
     /// The timestamp is therefore clamped to bounds from this node's own clock: the record was
     /// stored after the time passed to [`Self::set_stored_after`], and before now.
-    pub(super) fn add_lag(&self, offset: u64, item: &LogItem) -> u64 {
+    pub(super) fn add_lag(&self, offset: LogOffset, item: &LogItem) -> u64 {
         let bytes = item.batch().body().len() as u64;
         let age_ms = match item {
             LogItem::Publishes(batch) => wall_ms().saturating_sub(batch.received_at_ms()),
             // Addressed copies may contain old messages, so their age is measured from now.
-            LogItem::Addressed { .. } => 0,
+            LogItem::Addressed(_) => 0,
         };
         let received_at_ms = steady_ms().saturating_sub(age_ms);
         let mut inner = self.inner.lock();
@@ -129,7 +129,7 @@ impl ConsumerQueue {
     }
 
     /// Adds a record of messages. `retained` holds its rows of retained messages, if any.
-    pub(super) fn push_messages(&self, offset: u64, item: LogItem, retained: Vec<Row>) {
+    pub(super) fn push_messages(&self, offset: LogOffset, item: LogItem, retained: Vec<Row>) {
         let mut inner = self.inner.lock();
         let batch = item.batch();
         let count = batch.len();
@@ -141,7 +141,7 @@ impl ConsumerQueue {
     }
 
     /// Adds a record without messages. `retained` holds its rows of retained messages, if any.
-    pub(super) fn push_retained(&self, offset: u64, retained: Vec<Row>) {
+    pub(super) fn push_retained(&self, offset: LogOffset, retained: Vec<Row>) {
         let mut inner = self.inner.lock();
         if !retained.is_empty() {
             inner.entries.push_back((offset, ConsumerEntry::Retained(retained)));
@@ -150,18 +150,23 @@ impl ConsumerQueue {
     }
 
     /// Skips a record that contains nothing for the dispatcher.
-    pub(super) fn skip(&self, offset: u64) {
+    pub(super) fn skip(&self, offset: LogOffset) {
         self.push_retained(offset, Vec::new());
     }
 
-    pub(super) fn push_change(&self, offset: u64, change: ClusterChange, new_batch: NewBatch) {
+    pub(super) fn push_change(
+        &self,
+        offset: LogOffset,
+        change: ClusterChange,
+        new_batch: NewBatch,
+    ) {
         let mut inner = self.inner.lock();
         inner.entries.push_back((offset, ConsumerEntry::Change(change, new_batch)));
         self.advance(inner, offset);
     }
 
-    fn advance(&self, mut inner: MutexGuard<'_, Inner>, offset: u64) {
-        inner.read_to = inner.read_to.max(offset + 1);
+    fn advance(&self, mut inner: MutexGuard<'_, Inner>, offset: LogOffset) {
+        inner.read_to = inner.read_to.max(offset.next());
         inner.error = None;
         drop(inner);
         self.has_entries.notify_one();
@@ -195,11 +200,11 @@ impl ConsumerQueue {
         self.inner.lock().is_closed
     }
 
-    pub(super) fn read_to(&self) -> u64 {
+    pub(super) fn read_to(&self) -> LogOffset {
         self.inner.lock().read_to
     }
 
-    fn mark_routed(&self, end_offset: u64) {
+    fn mark_routed(&self, end_offset: LogOffset) {
         let mut inner = self.inner.lock();
         while let Some(record) = inner.unrouted.pop_front_if(|record| record.offset < end_offset) {
             inner.unrouted_bytes -= record.bytes;
@@ -217,7 +222,7 @@ impl ConsumerQueue {
 
     /// Takes the next batch. If rows of retained messages must be applied before that batch,
     /// returns those rows instead.
-    fn take(&self, incarnation: u64) -> TakeResult {
+    fn take(&self, incarnation: LogIncarnation) -> TakeResult {
         let mut inner = self.inner.lock();
         let mut items = Vec::new();
         let mut changes = Vec::new();
@@ -236,7 +241,7 @@ impl ConsumerQueue {
                     messages += count;
                     inner.bytes -= size;
                     inner.messages -= count;
-                    has_addressed |= matches!(item, LogItem::Addressed { .. });
+                    has_addressed |= matches!(item, LogItem::Addressed(_));
                     items.push((at(offset), item));
                     if !rows.is_empty() {
                         // These rows must take effect before the next messages are routed.
@@ -277,7 +282,7 @@ impl ConsumerQueue {
     }
 }
 
-fn at(offset: u64) -> Position {
+fn at(offset: LogOffset) -> Position {
     Position { partition: 0, offset }
 }
 
@@ -295,10 +300,10 @@ pub(super) struct KafkaLogConsumer {
     pub(super) queue: Arc<ConsumerQueue>,
     pub(super) checkpointer: Arc<KafkaCheckpointer>,
     pub(super) tables: Arc<KafkaTableStore>,
-    pub(super) incarnation: u64,
+    pub(super) incarnation: LogIncarnation,
     /// The cluster members at the last commit and after each later change, each with the offset
     /// from which they apply.
-    pub(super) members: VecDeque<(u64, Arc<Members>)>,
+    pub(super) members: VecDeque<(LogOffset, Arc<Members>)>,
     /// Retained rows of the last batch, which take effect once it has been routed.
     pub(super) retained: Option<(Position, Vec<Row>)>,
 }
@@ -306,7 +311,11 @@ pub(super) struct KafkaLogConsumer {
 /// Records the cluster members for a later commit. If the membership has not changed, as after a
 /// heartbeat, this updates the last entry instead of adding one. The list therefore stays short
 /// even if there is no commit for a long time.
-fn remember_members(list: &mut VecDeque<(u64, Arc<Members>)>, offset: u64, members: &Arc<Members>) {
+fn remember_members(
+    list: &mut VecDeque<(LogOffset, Arc<Members>)>,
+    offset: LogOffset,
+    members: &Arc<Members>,
+) {
     match list.back_mut().filter(|(_, last)| last.last_change() == members.last_change()) {
         Some((_, last)) => *last = Arc::clone(members),
         None => list.push_back((offset, Arc::clone(members))),
@@ -377,31 +386,37 @@ mod tests {
 
     #[test]
     fn an_error_is_cleared_when_the_log_can_be_read_again() {
-        let queue = ConsumerQueue::new(1, Arc::default());
+        let queue = ConsumerQueue::new(LogOffset::new(1), Arc::default());
         queue.fail(StorageError::Unavailable("not authorized".into()));
-        assert!(matches!(queue.take(1), TakeResult::Error(_)));
-        queue.push_messages(1, item(), Vec::new());
-        assert!(matches!(queue.take(1), TakeResult::Batch(..)));
-        assert!(matches!(queue.take(1), TakeResult::Nothing));
+        assert!(matches!(queue.take(LogIncarnation::new(1)), TakeResult::Error(_)));
+        queue.push_messages(LogOffset::new(1), item(), Vec::new());
+        assert!(matches!(queue.take(LogIncarnation::new(1)), TakeResult::Batch(..)));
+        assert!(matches!(queue.take(LogIncarnation::new(1)), TakeResult::Nothing));
     }
 
     /// No batch contains messages from both before and after a retained row.
     #[test]
     fn a_retained_row_separates_batches() {
-        let queue = ConsumerQueue::new(1, Arc::default());
-        queue.add_lag(1, &item());
-        queue.push_messages(1, item(), Vec::new());
-        queue.push_retained(2, retained());
-        queue.push_messages(3, item(), Vec::new());
-        queue.skip(4);
-        let TakeResult::Batch(first, _) = queue.take(9) else { panic!("expected a batch") };
-        assert_eq!((first.items.len(), first.end.offset, first.incarnation), (1, 2, 9));
-        assert!(matches!(queue.take(9), TakeResult::Retained(position, _) if position == at(2)));
-        let TakeResult::Batch(second, _) = queue.take(9) else { panic!("expected a batch") };
-        assert_eq!((second.items[0].0, second.end), (at(3), at(5)));
-        assert!(matches!(queue.take(9), TakeResult::Nothing));
+        let queue = ConsumerQueue::new(LogOffset::new(1), Arc::default());
+        queue.add_lag(LogOffset::new(1), &item());
+        queue.push_messages(LogOffset::new(1), item(), Vec::new());
+        queue.push_retained(LogOffset::new(2), retained());
+        queue.push_messages(LogOffset::new(3), item(), Vec::new());
+        queue.skip(LogOffset::new(4));
+        let TakeResult::Batch(first, _) = queue.take(LogIncarnation::new(9)) else {
+            panic!("expected a batch")
+        };
+        assert_eq!((first.items.len(), first.end.offset.get(), first.incarnation.get()), (1, 2, 9));
+        assert!(
+            matches!(queue.take(LogIncarnation::new(9)), TakeResult::Retained(position, _) if position == at(LogOffset::new(2)))
+        );
+        let TakeResult::Batch(second, _) = queue.take(LogIncarnation::new(9)) else {
+            panic!("expected a batch")
+        };
+        assert_eq!((second.items[0].0, second.end), (at(LogOffset::new(3)), at(LogOffset::new(5))));
+        assert!(matches!(queue.take(LogIncarnation::new(9)), TakeResult::Nothing));
         assert!(queue.lag().0 > 0);
-        queue.mark_routed(4);
+        queue.mark_routed(LogOffset::new(4));
         assert_eq!(queue.lag(), (0, 0));
     }
 
@@ -409,40 +424,45 @@ mod tests {
     #[test]
     fn the_lag_includes_the_time_that_a_record_has_waited_in_kafka() {
         const HOUR_MS: u64 = 3_600_000;
-        let queue = ConsumerQueue::new(1, Arc::default());
+        let queue = ConsumerQueue::new(LogOffset::new(1), Arc::default());
         queue.set_stored_after(steady_ms() - HOUR_MS);
         // The message claims to be from 1970.
-        queue.add_lag(1, &item());
+        queue.add_lag(LogOffset::new(1), &item());
         assert_eq!(queue.lag().1 / HOUR_MS, 1);
     }
 
     /// A retained message takes effect after it is routed, and before the next one is.
     #[test]
     fn a_retained_message_ends_its_batch() {
-        let queue = ConsumerQueue::new(1, Arc::default());
-        queue.push_messages(1, item(), Vec::new());
-        queue.push_messages(2, item(), retained());
-        queue.push_messages(3, item(), Vec::new());
-        let TakeResult::Batch(first, rows) = queue.take(9) else { panic!("expected a batch") };
-        assert_eq!((first.items.len(), first.end), (2, at(3)));
-        assert_eq!(rows, Some((at(2), retained())));
-        let TakeResult::Batch(second, rows) = queue.take(9) else { panic!("expected a batch") };
-        assert_eq!((second.items.len(), second.end, rows), (1, at(4), None));
+        let queue = ConsumerQueue::new(LogOffset::new(1), Arc::default());
+        queue.push_messages(LogOffset::new(1), item(), Vec::new());
+        queue.push_messages(LogOffset::new(2), item(), retained());
+        queue.push_messages(LogOffset::new(3), item(), Vec::new());
+        let TakeResult::Batch(first, rows) = queue.take(LogIncarnation::new(9)) else {
+            panic!("expected a batch")
+        };
+        assert_eq!((first.items.len(), first.end), (2, at(LogOffset::new(3))));
+        assert_eq!(rows, Some((at(LogOffset::new(2)), retained())));
+        let TakeResult::Batch(second, rows) = queue.take(LogIncarnation::new(9)) else {
+            panic!("expected a batch")
+        };
+        assert_eq!((second.items.len(), second.end, rows), (1, at(LogOffset::new(4)), None));
     }
 
     /// INV-5.
     #[test]
     fn a_full_queue_blocks_the_reader() {
-        let queue = ConsumerQueue::new(1, Arc::default());
+        let queue = ConsumerQueue::new(LogOffset::new(1), Arc::default());
         let large = "x".repeat(QUEUE_BYTES / 2);
         for offset in 1..4 {
             let item = LogItem::Publishes(batch_of("p", &[&large], None));
-            queue.push_messages(offset, item, Vec::new());
+            queue.push_messages(LogOffset::new(offset), item, Vec::new());
         }
         assert!(!queue.wait_for_space(Duration::from_millis(1)));
-        assert!(matches!(queue.take(1), TakeResult::Batch(..)));
+        assert!(matches!(queue.take(LogIncarnation::new(1)), TakeResult::Batch(..)));
         assert!(
-            queue.wait_for_space(Duration::ZERO) || matches!(queue.take(1), TakeResult::Batch(..))
+            queue.wait_for_space(Duration::ZERO)
+                || matches!(queue.take(LogIncarnation::new(1)), TakeResult::Batch(..))
         );
         assert!(queue.wait_for_space(Duration::ZERO));
     }

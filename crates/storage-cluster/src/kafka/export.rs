@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use sluice_storage::{ClusterExport, QueueKey, ReturnedMessages, StorageError, VisitQueued};
+use sluice_storage::{
+    ClusterExport, Incarnation, LogOffset, QueueKey, ReturnedMessages, StorageError, VisitQueued,
+};
 use tokio::runtime::Handle;
 
 use super::application::ApplicationExport;
@@ -18,13 +20,13 @@ pub(super) struct Export {
 }
 
 impl ClusterExport for Export {
-    fn log_end(&self) -> Result<u64, StorageError> {
+    fn log_end(&self) -> Result<LogOffset, StorageError> {
         let checkpointer = &self.log.checkpointer;
         let (_, end) = checkpointer.admin.watermarks(&checkpointer.log_topic)?;
         Ok(position(end).offset)
     }
 
-    fn read_to(&self) -> u64 {
+    fn read_to(&self) -> LogOffset {
         self.log.queue.read_to()
     }
 
@@ -34,7 +36,7 @@ impl ClusterExport for Export {
 
     fn read_queues(
         &self,
-        queues: &[(QueueKey, u64)],
+        queues: &[(QueueKey, Incarnation)],
         visit: &mut VisitQueued<'_>,
     ) -> Result<(), StorageError> {
         let (applications, devices): (Vec<_>, Vec<_>) =

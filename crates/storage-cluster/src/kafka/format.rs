@@ -29,8 +29,9 @@ use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AddressedCopy, Batch, CopyOrigin, DecisionKey, LogItem, MessageRef, MovedFrom, Position,
-    QueueKey, Row, SourceQueue, StorageError, Table, retained_row_with_publisher,
+    AddressedCopy, AddressedRecord, Batch, CopyOrigin, DecisionKey, DecisionSubject, Epoch,
+    GroupId, Incarnation, LogIncarnation, LogItem, LogOffset, MessageRef, MovedFrom, Position,
+    QueueKey, Row, RunId, SourceQueue, StorageError, Table, retained_row_with_publisher,
 };
 
 /// The queue from which a copy was moved, and its sequence number there.
@@ -72,7 +73,7 @@ pub(super) enum RecordKind {
 pub(super) struct RecordHeader {
     pub(super) kind: RecordKind,
     /// The ID of the run that wrote the record.
-    pub(super) writer: u64,
+    pub(super) writer: RunId,
     /// A counter, a log position or a time, depending on `kind` (see the module comment).
     pub(super) number: u64,
 }
@@ -82,7 +83,7 @@ impl RecordHeader {
         let mut bytes = [0_u8; HEADER_BYTES];
         bytes[0] = VERSION;
         bytes[1] = self.kind as u8;
-        bytes[2..10].copy_from_slice(&self.writer.to_le_bytes());
+        bytes[2..10].copy_from_slice(&self.writer.get().to_le_bytes());
         bytes[10..].copy_from_slice(&self.number.to_le_bytes());
         let header = Header { key: HEADER_NAME, value: Some(&bytes) };
         OwnedHeaders::new_with_capacity(1).insert(header)
@@ -119,7 +120,7 @@ impl RecordHeader {
             eight.copy_from_slice(&bytes[index..index + 8]);
             u64::from_le_bytes(eight)
         };
-        Ok(Self { kind, writer: u64_at(2), number: u64_at(10) })
+        Ok(Self { kind, writer: RunId::new(u64_at(2)), number: u64_at(10) })
     }
 }
 
@@ -129,7 +130,7 @@ impl RecordHeader {
 struct AddressedMetadata<'a> {
     queue_kind: u8,
     queue: &'a str,
-    incarnation: u64,
+    incarnation: Incarnation,
     copies: Vec<CopyFields>,
 }
 
@@ -146,9 +147,9 @@ struct CopyFields {
 /// The stored form of a [`DecisionKey`]. For a moved copy, `offset` and `index` are 0.
 #[derive(Serialize, Deserialize)]
 struct DecisionFields {
-    offset: u64,
+    offset: LogOffset,
     index: u32,
-    group: u64,
+    subject: DecisionSubject,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -157,7 +158,7 @@ struct MovedMetadata<'a> {
     addressed: AddressedMetadata<'a>,
     /// Kind, name, incarnation and epoch of each queue that copies move from.
     #[serde(borrow)]
-    sources: Vec<(u8, &'a str, u64, Option<u64>)>,
+    sources: Vec<(u8, &'a str, Incarnation, Option<Epoch>)>,
     /// For each copy, the index of its queue in `sources` and its sequence number in that queue.
     /// `None` if the copy was not moved.
     entries: Vec<Option<(u32, u64)>>,
@@ -185,7 +186,7 @@ fn queue_key(kind: u8, name: &str) -> Result<QueueKey, StorageError> {
 /// Returns the kind and the payload of the record.
 pub(super) fn encode_addressed(
     to: &QueueKey,
-    incarnation: u64,
+    incarnation: Incarnation,
     batch: &Batch,
     copies: &[AddressedCopy],
 ) -> (RecordKind, Vec<u8>) {
@@ -193,12 +194,14 @@ pub(super) fn encode_addressed(
         let Delivery { qos, retain } = copy.delivery;
         let decision = match &copy.origin {
             CopyOrigin::RetainedOrImported => None,
-            CopyOrigin::Decided(DecisionKey { position, index, group }) => {
-                Some(DecisionFields { offset: position.offset, index: *index, group: *group })
+            CopyOrigin::Decided(DecisionKey { position, index, subject }) => {
+                Some(DecisionFields { offset: position.offset, index: *index, subject: *subject })
             }
-            CopyOrigin::Moved(MovedFrom { group, .. }) => {
-                Some(DecisionFields { offset: 0, index: 0, group: *group })
-            }
+            CopyOrigin::Moved(MovedFrom { group, .. }) => Some(DecisionFields {
+                offset: LogOffset::ZERO,
+                index: 0,
+                subject: DecisionSubject::group(*group),
+            }),
         };
         let subscription_ids = copy.subscription_ids.to_vec();
         CopyFields { qos: qos.bits(), retain, subscription_ids, decision }
@@ -287,12 +290,12 @@ fn decode_addressed(kind: RecordKind, payload: &[u8]) -> Result<LogItem, Storage
             QoS::from_bits(qos).ok_or_else(|| damaged("an addressed copy has no valid QoS"))?;
         let origin = match (decision, entries.next().flatten()) {
             (None, None) => CopyOrigin::RetainedOrImported,
-            (Some(DecisionFields { offset, index, group }), None) => {
+            (Some(DecisionFields { offset, index, subject }), None) => {
                 let position = Position { partition: 0, offset };
-                CopyOrigin::Decided(DecisionKey { position, index, group })
+                CopyOrigin::Decided(DecisionKey { position, index, subject })
             }
-            (Some(DecisionFields { group, .. }), Some((from, seq))) => {
-                CopyOrigin::Moved(MovedFrom { from, seq, group })
+            (Some(DecisionFields { subject, .. }), Some((from, seq))) => {
+                CopyOrigin::Moved(MovedFrom { from, seq, group: GroupId::new(subject.get()) })
             }
             (None, Some(_)) => return Err(damaged("a moved copy has no group")),
         };
@@ -308,7 +311,7 @@ fn decode_addressed(kind: RecordKind, payload: &[u8]) -> Result<LogItem, Storage
         return Err(damaged("a record has different numbers of addressed copies and messages"));
     }
     let copies = Arc::from(copies);
-    Ok(LogItem::Addressed { to, incarnation: metadata.incarnation, batch, copies })
+    Ok(LogItem::Addressed(AddressedRecord::new(to, metadata.incarnation, batch, copies)))
 }
 
 /// Decodes a record of messages.
@@ -406,7 +409,7 @@ pub(super) const FORMAT_KEY: &str = "format";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PinnedProperties {
     /// A random number that distinguishes this log from earlier ones that were deleted.
-    pub(super) incarnation: u64,
+    pub(super) incarnation: LogIncarnation,
     /// The number of partitions of each topic.
     pub(super) partitions: Vec<(String, u32)>,
 }
@@ -415,9 +418,9 @@ pub(super) struct PinnedProperties {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Commit {
     /// The dispatcher has processed all records below this position.
-    pub(super) position: u64,
+    pub(super) position: LogOffset,
     /// All rows below this position are in their table topics.
-    pub(super) tables_written_below: u64,
+    pub(super) tables_written_below: LogOffset,
     /// The cluster members at `position`.
     pub(super) members: Members,
     /// The dispatcher's state at `position`.
@@ -435,15 +438,18 @@ pub(super) struct PauseRequest {
 
 impl PauseRequest {
     pub(super) fn new(node: &str, wants_pause: bool) -> Self {
-        let heartbeat =
-            MembershipRecord::Heartbeat { node: node.into(), commit: 0, tables_written_below: 0 };
+        let heartbeat = MembershipRecord::Heartbeat {
+            node: node.into(),
+            commit: LogOffset::ZERO,
+            tables_written_below: LogOffset::ZERO,
+        };
         Self { heartbeat, wants_pause }
     }
 
     /// Returns `None` for any other membership record.
     pub(super) fn decode(payload: &[u8]) -> Option<Self> {
         let request: Self = decode_state(payload).ok()?;
-        matches!(request.heartbeat, MembershipRecord::Heartbeat { commit: 0, .. })
+        matches!(request.heartbeat, MembershipRecord::Heartbeat { commit: LogOffset::ZERO, .. })
             .then_some(request)
     }
 }
@@ -490,15 +496,20 @@ mod tests {
     fn decoding_returns_what_was_encoded() {
         let to = QueueKey::Device(ClientId::new("{ö} "));
         let delivery = Delivery { qos: QoS::ExactlyOnce, retain: true };
-        let position = Position { partition: 0, offset: u64::MAX };
-        let decided = CopyOrigin::Decided(DecisionKey { position, index: 3, group: u64::MAX });
+        let position = Position { partition: 0, offset: LogOffset::MAX };
+        let decided =
+            CopyOrigin::Decided(DecisionKey::for_group(position, 3, GroupId::new(u64::MAX)));
         let subscription_ids: Arc<[u32]> = Arc::from([1_u32, 268_435_455]);
         let from = SourceQueue {
             queue: QueueKey::DeviceGroup(Arc::from("g")),
-            incarnation: 4,
-            epoch: Some(8),
+            incarnation: Incarnation::new(4),
+            epoch: Some(Epoch::new(8)),
         };
-        let moved = CopyOrigin::Moved(MovedFrom { from: Arc::new(from), seq: u64::MAX, group: 5 });
+        let moved = CopyOrigin::Moved(MovedFrom {
+            from: Arc::new(from),
+            seq: u64::MAX,
+            group: GroupId::new(5),
+        });
         let batch = batch_of("node", &["a"], Some(9));
         for (origin, expected_kind) in [
             (CopyOrigin::RetainedOrImported, RecordKind::Addressed),
@@ -508,15 +519,14 @@ mod tests {
             let subscription_ids = Arc::clone(&subscription_ids);
             let copies: Arc<[AddressedCopy]> =
                 Arc::from([AddressedCopy { delivery, subscription_ids, origin }]);
-            let (kind, payload) = encode_addressed(&to, 7, &batch, &copies);
+            let (kind, payload) = encode_addressed(&to, Incarnation::new(7), &batch, &copies);
             assert_eq!(kind, expected_kind);
             let item = decode_messages(kind, &payload).expect("decodes");
-            let LogItem::Addressed { to: found, incarnation, batch: read, copies: decoded } = item
-            else {
+            let LogItem::Addressed(read) = item else {
                 panic!("{item:?} does not contain addressed copies");
             };
-            assert_eq!((found, incarnation, decoded), (to.clone(), 7, copies));
-            assert_eq!(read.body(), batch.body());
+            assert_eq!((read.to(), read.incarnation().get(), read.copies()), (&to, 7, &copies));
+            assert_eq!(read.batch().body(), batch.body());
             for cut in 0..payload.len() - batch.body().len() {
                 assert!(decode_messages(kind, &payload[..cut]).is_err(), "cut at {cut}");
             }
@@ -556,7 +566,8 @@ mod tests {
 
     #[test]
     fn unknown_versions_and_kinds_are_rejected() {
-        let header = RecordHeader { kind: RecordKind::Rows, writer: 1, number: u64::MAX };
+        let header =
+            RecordHeader { kind: RecordKind::Rows, writer: RunId::new(1), number: u64::MAX };
         let headers = header.to_headers();
         let bytes = headers.get(0).value.expect("has a value").to_vec();
         assert_eq!(RecordHeader::decode(&bytes).expect("decodes"), header);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::Serialize;
 use sluice_storage::cluster::MembershipRecord;
-use sluice_storage::{Peers, StorageError};
+use sluice_storage::{Peers, RunId, StorageError};
 use sluice_telemetry::clock::steady_ms;
 use tokio::time::Instant;
 
@@ -88,7 +88,7 @@ impl Heartbeat {
 pub(super) fn announce(
     writer: &mut BlockingWriter,
     log_topic: &str,
-    run: u64,
+    run: RunId,
     membership: &impl Serialize,
     cancelled: &dyn Fn() -> bool,
 ) -> Result<(), StorageError> {

@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    AddressedCopy, AppendCallback, Batch, Committed, DecisionKey, Durability, LogConsumer,
-    Position, PublishLog, QueueKey, ReturnedMessages,
+    AddressedRecord, AppendCallback, AppendSource, Batch, Committed, DecisionKey, Durability,
+    LogConsumer, LogIncarnation, LogOffset, Position, PublishLog, RetainingLog, ReturnedMessages,
 };
 
 use super::checkpointer::KafkaCheckpointer;
@@ -18,7 +18,7 @@ use super::tables::KafkaTableStore;
 use super::writer::{LogWriter, RecordContent};
 
 pub(super) struct KafkaLog {
-    pub(super) incarnation: u64,
+    pub(super) incarnation: LogIncarnation,
     pub(super) max_packet_bytes: usize,
     pub(super) writer: Arc<LogWriter>,
     pub(super) queue: Arc<ConsumerQueue>,
@@ -31,7 +31,7 @@ pub(super) struct KafkaLog {
     /// position of the record that contains it.
     pub(super) decided: Vec<(Position, DecisionKey)>,
     /// The end of the log when this node started.
-    pub(super) end_at_start: u64,
+    pub(super) end_at_start: LogOffset,
     /// Whether [`PublishLog::consumer`] has been called.
     pub(super) has_consumer: AtomicBool,
     /// While a backup is running, collects the messages that go back from a member of a shared
@@ -56,34 +56,19 @@ impl PublishLog for KafkaLog {
         self.max_packet_bytes
     }
 
-    fn supports_append_and_retain(&self) -> bool {
-        true
-    }
-
-    fn append_and_retain(
-        &self,
-        batch: Arc<Batch>,
-        retained: &[u32],
-        callback: Arc<dyn AppendCallback>,
-        append_id: u64,
-    ) {
-        let key = batch.publisher().client_id.as_str().into();
-        let payload = encode_publishes_with_retained(retained, &batch);
-        let content = RecordContent::Encoded { key, payload };
-        self.writer.append(RecordKind::PublishesWithRetained, content, callback, append_id);
+    fn retaining(&self) -> Option<&dyn RetainingLog> {
+        Some(self)
     }
 
     fn append_addressed(
         &self,
-        to: QueueKey,
-        incarnation: u64,
-        batch: Arc<Batch>,
-        copies: Arc<[AddressedCopy]>,
+        record: AddressedRecord,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
     ) {
-        let (kind, payload) = encode_addressed(&to, incarnation, &batch, &copies);
-        let content = RecordContent::Encoded { key: to.name().into(), payload };
+        let (kind, payload) =
+            encode_addressed(record.to(), record.incarnation(), record.batch(), record.copies());
+        let content = RecordContent::Encoded { key: record.to().name().into(), payload };
         self.writer.append(kind, content, callback, append_id);
     }
 
@@ -101,7 +86,7 @@ impl PublishLog for KafkaLog {
             checkpointer: Arc::clone(&self.checkpointer),
             tables: Arc::clone(&self.tables),
             incarnation: self.incarnation,
-            members: VecDeque::from([(0, Arc::new(self.committed.members.clone()))]),
+            members: VecDeque::from([(LogOffset::ZERO, Arc::new(self.committed.members.clone()))]),
             retained: None,
         };
         (committed, Box::new(consumer))
@@ -123,5 +108,27 @@ impl PublishLog for KafkaLog {
 
     fn problem(&self) -> Option<String> {
         self.health.problem()
+    }
+
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
+    /// This log does not poll.
+    fn set_source(&self, _source: Weak<dyn AppendSource>) {}
+}
+
+impl RetainingLog for KafkaLog {
+    fn append_and_retain(
+        &self,
+        batch: Arc<Batch>,
+        retained: &[u32],
+        callback: Arc<dyn AppendCallback>,
+        append_id: u64,
+    ) {
+        let key = batch.publisher().client_id.as_str().into();
+        let payload = encode_publishes_with_retained(retained, &batch);
+        let content = RecordContent::Encoded { key, payload };
+        self.writer.append(RecordKind::PublishesWithRetained, content, callback, append_id);
     }
 }

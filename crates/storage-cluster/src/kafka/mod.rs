@@ -16,6 +16,16 @@
 //!                                                     └─▶ KafkaTableStore ─▶ observers
 //! dispatcher commits, table rows ─▶ KafkaCheckpointer ─▶ state topic, table topics
 //! ```
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | kafka sender | 1 thread | sends records |
+//! | kafka reports | 1 thread | handles delivery reports, which say whether Kafka has stored a record, and completes appends of messages |
+//! | kafka reader | 1 thread | reads the log, and completes this node's appends that are still pending when it reads their records, such as those of table rows |
+//! | kafka checkpointer | 1 thread | writes the dispatcher's commits and the table rows to their Kafka topics |
+//! | kafka heartbeat | 1 thread | writes this node's heartbeats and its requests to pause publishers (docs/decisions/034) to the log, and declares silent nodes failed |
 
 mod accumulator;
 mod admin;
@@ -48,7 +58,9 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
-use sluice_storage::{ClusterExport, Peers, Position, PublishLog, StorageError, TableStore};
+use sluice_storage::{
+    ClusterExport, LogOffset, Peers, Position, PublishLog, StorageError, TableStore,
+};
 
 use self::heartbeat::Heartbeat;
 use self::log::KafkaLog;
@@ -81,9 +93,12 @@ impl fmt::Debug for Kafka {
     }
 }
 
-/// The position of the record at a Kafka offset. Positions begin at 1.
+/// The log offset of the record at Kafka offset 0.
+const FIRST_OFFSET: LogOffset = LogOffset::new(1);
+
+/// The position of the record at a Kafka offset.
 fn position(offset: u64) -> Position {
-    Position { partition: 0, offset: offset + 1 }
+    Position { partition: 0, offset: FIRST_OFFSET + offset }
 }
 
 impl Kafka {

@@ -13,7 +13,8 @@ use parking_lot::{Condvar, Mutex};
 use rdkafka::topic_partition_list::Offset;
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AddressedCopy, DataFormat, DecisionKey, LogItem, Peers, Position, StorageError, Table,
+    AddressedCopy, DataFormat, DecisionKey, LogIncarnation, LogItem, LogOffset, Peers, Position,
+    RunId, StorageError, Table,
 };
 use sluice_telemetry::clock::wall_ms;
 use sluice_telemetry::task::ExitOnPanic;
@@ -34,7 +35,7 @@ use super::reader::{LogReader, is_will, kafka_offset};
 use super::scan::{StoredRecord, open_consumer, scan_topic};
 use super::tables::KafkaTableStore;
 use super::writer::LogWriter;
-use super::{Kafka, KafkaSettings, RUNNING, STOPPED, STOPPING, position};
+use super::{FIRST_OFFSET, Kafka, KafkaSettings, RUNNING, STOPPED, STOPPING, position};
 
 /// The delay between attempts to read back a record that is not visible yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -85,7 +86,11 @@ impl StateTopicContents {
     fn start_commit(&self) -> Commit {
         let newest = self.commits.values().max_by_key(|commit| commit.position);
         let Some(newest) = newest else {
-            return Commit { position: 1, tables_written_below: 1, ..Commit::default() };
+            return Commit {
+                position: FIRST_OFFSET,
+                tables_written_below: FIRST_OFFSET,
+                ..Commit::default()
+            };
         };
         let is_member = |(node, _): &(&String, &Commit)| newest.members.contains(node);
         let members = self.commits.iter().filter(is_member).map(|(_, commit)| commit);
@@ -93,7 +98,7 @@ impl StateTopicContents {
         // All nodes share the table topics, so use the highest `tables_written_below` that any node
         // has committed.
         let written_below = self.commits.values().map(|commit| commit.tables_written_below).max();
-        Commit { tables_written_below: written_below.unwrap_or(1), ..oldest.clone() }
+        Commit { tables_written_below: written_below.unwrap_or(FIRST_OFFSET), ..oldest.clone() }
     }
 }
 
@@ -102,8 +107,8 @@ impl StateTopicContents {
 /// nodes that start later could read an incarnation that differs from the one that the running
 /// nodes use. Queues detect duplicates by the log's incarnation and the position, so they would
 /// then accept the same messages twice.
-fn pinned_key(run: u64) -> String {
-    format!("{PINNED_KEY}/{run:016x}")
+fn pinned_key(run: RunId) -> String {
+    format!("{PINNED_KEY}/{:016x}", run.get())
 }
 
 /// The state that the steps of startup share.
@@ -114,7 +119,7 @@ struct KafkaStartup {
     /// The number of partitions of each topic.
     partitions: BTreeMap<String, u32>,
     /// A random number that identifies this run of the program.
-    run: u64,
+    run: RunId,
     log_topic: String,
     state_topic: String,
     /// Writes state and membership records during startup, and heartbeats afterwards.
@@ -146,7 +151,7 @@ pub(super) fn open(settings: KafkaSettings) -> Result<Kafka, StorageError> {
         health,
         admin,
         partitions,
-        run: random(),
+        run: RunId::new(random()),
         writer: Arc::new(Mutex::new(writer)),
         phase: Arc::clone(&phase),
     };
@@ -172,7 +177,7 @@ fn start_timer(timeout: Duration) -> impl Fn() -> bool {
 /// `StateTopicContents::start_commit`).
 struct LogTail {
     /// The end of the log when it was read.
-    end: u64,
+    end: LogOffset,
     /// The routing decisions that were already made, such as which member of a shared group gets a
     /// message. When the dispatcher routes these messages again, it must not decide differently.
     decided: Vec<(Position, DecisionKey)>,
@@ -187,8 +192,10 @@ impl KafkaStartup {
             format.check("the data in Kafka and Redis")?;
         }
         let committed = stored.start_commit();
-        let own_commit_position =
-            stored.commits.get(&self.settings.node).map_or(0, |commit| commit.position);
+        let own_commit_position = stored
+            .commits
+            .get(&self.settings.node)
+            .map_or(LogOffset::ZERO, |commit| commit.position);
         let pinned = self.store_or_check_pinned(stored.pinned)?;
         self.record_format(stored.format.as_ref())?;
         let end = self.check_log(&committed)?;
@@ -337,7 +344,8 @@ impl KafkaStartup {
             })
             .collect();
         // Setting the lowest bit ensures that the incarnation is not 0.
-        let pinned = PinnedProperties { incarnation: random() | 1, partitions };
+        let pinned =
+            PinnedProperties { incarnation: LogIncarnation::new(random() | 1), partitions };
         self.write_state(pinned_key(self.run), encode_state(&pinned))?;
         // Another node may have written its record first. A record that was just written can take a
         // moment to become readable.
@@ -380,7 +388,7 @@ impl KafkaStartup {
 
     /// Checks that the log still contains everything after the commit, and the rows that are not in
     /// the table topics yet. Returns the end of the log.
-    fn check_log(&self, committed: &Commit) -> Result<u64, StorageError> {
+    fn check_log(&self, committed: &Commit) -> Result<LogOffset, StorageError> {
         let (low, high) = self.admin.watermarks(&self.log_topic)?;
         let low = position(low).offset;
         let end = position(high).offset;
@@ -423,7 +431,7 @@ impl KafkaStartup {
         &self,
         tables: &KafkaTableStore,
         committed: &Commit,
-        end: u64,
+        end: LogOffset,
     ) -> Result<LogTail, StorageError> {
         let members = committed.members.clone();
         let mut tail = LogTail { end, decided: Vec::new(), members };
@@ -431,7 +439,7 @@ impl KafkaStartup {
             let position = position(record.offset);
             let kind = record.header.kind;
             let payload = record.payload.unwrap_or_default();
-            tail.end = tail.end.max(position.offset + 1);
+            tail.end = tail.end.max(position.offset.next());
             let is_after_commit = position.offset >= committed.position;
             // The rows at this position may not be in their table topics yet.
             let is_unwritten = position.offset >= committed.tables_written_below;
@@ -463,8 +471,9 @@ impl KafkaStartup {
                     }
                 }
                 RecordKind::Addressed | RecordKind::Moved if is_after_commit && is_valid => {
-                    if let LogItem::Addressed { copies, .. } = decode_messages(kind, payload)? {
-                        let decisions = copies.iter().filter_map(AddressedCopy::decision);
+                    if let LogItem::Addressed(addressed) = decode_messages(kind, payload)? {
+                        let decisions =
+                            addressed.copies().iter().filter_map(AddressedCopy::decision);
                         let new = decisions
                             .filter(|decision| decision.position.offset >= committed.position);
                         tail.decided.extend(new.map(|decision| (position, decision)));
@@ -537,8 +546,9 @@ mod tests {
     #[test]
     fn compaction_does_not_change_the_incarnation() {
         let records = [1, 2].map(|run| {
-            let pinned = PinnedProperties { incarnation: run, partitions: Vec::new() };
-            (pinned_key(run), encode_state(&pinned))
+            let pinned =
+                PinnedProperties { incarnation: LogIncarnation::new(run), partitions: Vec::new() };
+            (pinned_key(RunId::new(run)), encode_state(&pinned))
         });
         let read = |records: &[&(String, Vec<u8>)]| {
             let mut stored = StateTopicContents::default();

@@ -7,10 +7,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
-use sluice_storage::{AppendCallback, AppendOutcome};
+use sluice_storage::{AppendCallback, AppendOutcome, AtomicLogOffset, LogOffset};
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
 
@@ -48,7 +48,7 @@ pub(super) struct PendingAppends {
     /// not take this lock.
     callback_order: Mutex<()>,
     /// One past the highest position of a stored append that has left `Inner::appends`.
-    end: AtomicU64,
+    end: AtomicLogOffset,
 }
 
 impl PendingAppends {
@@ -127,7 +127,7 @@ impl PendingAppends {
                 if !append.is_read {
                     inner.unread_bytes += append.bytes;
                 }
-                self.end.fetch_max(position.offset + 1, Ordering::AcqRel);
+                self.end.fetch_max(position.offset.next(), Ordering::AcqRel);
                 metrics::LOG_SYNC.observe(append.started.elapsed());
                 metrics::LOG_APPENDED_BYTES.add(append.bytes);
                 if !append.is_read && append.callback.waits_for_read_back() {
@@ -143,7 +143,7 @@ impl PendingAppends {
         }
     }
 
-    pub(super) fn end(&self) -> u64 {
+    pub(super) fn end(&self) -> LogOffset {
         self.end.load(Ordering::Acquire)
     }
 
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     fn stored(offset: u64) -> AppendOutcome {
-        AppendOutcome::Stored(Position { partition: 0, offset })
+        AppendOutcome::Stored(Position { partition: 0, offset: LogOffset::new(offset) })
     }
 
     /// IN-2: each caller is told one outcome, in the order of the appends.

@@ -14,8 +14,8 @@ use rdkafka::message::{BorrowedMessage, Message};
 use rdkafka::topic_partition_list::Offset;
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AppendOutcome, Batch, ClusterChange, LogItem, MessageKind, Peers, Position, ReturnedMessages,
-    Row, StorageError, Table,
+    AppendOutcome, Batch, ClusterChange, LogItem, LogOffset, MessageKind, Peers, Position,
+    ReturnedMessages, Row, StorageError, Table,
 };
 use sluice_telemetry::clock::steady_ms;
 
@@ -24,13 +24,13 @@ use super::format::{
     PauseRequest, RecordKind, decode_messages, decode_rows, decode_state, retained_rows,
 };
 use super::health::{HealthCallbacks, KafkaHealth};
-use super::position;
 use super::scan::{
     StoredRecord, is_missing, is_out_of_range, is_permanent, is_unsupported, may_have_skipped,
     parse, unreadable,
 };
 use super::tables::KafkaTableStore;
 use super::writer::LogWriter;
+use super::{FIRST_OFFSET, position};
 
 /// `poll` sleeps for the remaining time rounded down to whole milliseconds, and busy-polls for the
 /// rest. Without the extra 0.1 ms, it would busy-poll for almost a millisecond.
@@ -49,7 +49,7 @@ pub(super) struct LogReader {
     pub(super) tables: Arc<KafkaTableStore>,
     pub(super) health: Arc<KafkaHealth>,
     /// The rows and membership records below this position were applied when the node started.
-    pub(super) applied_at_start: u64,
+    pub(super) applied_at_start: LogOffset,
     pub(super) peers: Arc<Peers>,
     /// The cluster members at this thread's position in the log.
     pub(super) members: Mutex<Members>,
@@ -125,7 +125,7 @@ impl LogReader {
     /// Whether records are missing between the last one that was read and `message`.
     fn follows_gap(&self, message: &BorrowedMessage<'_>) -> bool {
         let offset = u64::try_from(message.offset()).unwrap_or(0);
-        position(offset).offset > self.queue.read_to().max(1)
+        position(offset).offset > self.queue.read_to().max(FIRST_OFFSET)
     }
 
     fn handle_error(&self, error: &KafkaError) {
@@ -302,6 +302,6 @@ pub(super) fn is_will(batch: &Batch) -> bool {
 }
 
 /// The Kafka offset of the record at a position. Positions start at 1, and Kafka offsets at 0.
-pub(super) fn kafka_offset(position: u64) -> Offset {
-    Offset::Offset(i64::try_from(position.saturating_sub(1)).unwrap_or(i64::MAX))
+pub(super) fn kafka_offset(position: LogOffset) -> Offset {
+    Offset::Offset(i64::try_from(position.distance_from(FIRST_OFFSET)).unwrap_or(i64::MAX))
 }

@@ -9,8 +9,9 @@ use rdkafka::message::Headers;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AddressedCopy, Batch, CopyOrigin, DataFormat, DecisionKey, LogItem, MovedFrom, Position,
-    QueueKey, Row, SourceQueue, Table,
+    AddressedCopy, Batch, CopyOrigin, DataFormat, DecisionKey, Epoch, GroupId, Incarnation,
+    LogIncarnation, LogItem, LogOffset, MovedFrom, Position, QueueKey, Row, RunId, SourceQueue,
+    Table,
 };
 use sluice_storage_testing::compatibility;
 use sluice_storage_testing::contract::batch_of;
@@ -30,14 +31,18 @@ fn copy(origin: CopyOrigin) -> [AddressedCopy; 1] {
 }
 
 fn decided_origin() -> CopyOrigin {
-    let position = Position { partition: 0, offset: u64::MAX };
-    CopyOrigin::Decided(DecisionKey { position, index: 3, group: u64::MAX })
+    let position = Position { partition: 0, offset: LogOffset::MAX };
+    CopyOrigin::Decided(DecisionKey::for_group(position, 3, GroupId::new(u64::MAX)))
 }
 
 fn moved_origin() -> CopyOrigin {
     let queue = QueueKey::DeviceGroup(Arc::from("group"));
-    let from = Arc::new(SourceQueue { queue, incarnation: 4, epoch: Some(8) });
-    CopyOrigin::Moved(MovedFrom { from, seq: 6, group: 5 })
+    let from = Arc::new(SourceQueue {
+        queue,
+        incarnation: Incarnation::new(4),
+        epoch: Some(Epoch::new(8)),
+    });
+    CopyOrigin::Moved(MovedFrom { from, seq: 6, group: GroupId::new(5) })
 }
 
 fn rows() -> Vec<Row> {
@@ -51,14 +56,23 @@ fn rows() -> Vec<Row> {
 
 fn commit() -> Commit {
     let mut members = Members::default();
-    members.apply(9, 5, &MembershipRecord::Joined { node: "a".into(), commit: 3 });
-    Commit { position: 12, tables_written_below: 11, members, state: vec![1, 2, 3] }
+    members.apply(
+        LogOffset::new(9),
+        RunId::new(5),
+        &MembershipRecord::Joined { node: "a".into(), commit: LogOffset::new(3) },
+    );
+    Commit {
+        position: LogOffset::new(12),
+        tables_written_below: LogOffset::new(11),
+        members,
+        state: vec![1, 2, 3],
+    }
 }
 
 /// A named sample of each kind of record. The names are also in the stored files, so they cannot
 /// change: `direct` is an `Addressed` record, and `retaining` a `PublishesWithRetained` record.
 fn samples() -> Vec<(&'static str, Vec<u8>)> {
-    let header = RecordHeader { kind: RecordKind::Rows, writer: 7, number: u64::MAX };
+    let header = RecordHeader { kind: RecordKind::Rows, writer: RunId::new(7), number: u64::MAX };
     let header = header.to_headers().get(0).value.expect("has a value").to_vec();
     let batch = batch_of("publisher", &["first", "second"], Some(9));
     let single = batch_of("publisher", &["first"], None);
@@ -68,28 +82,31 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("header", header),
         ("publishes", batch.body().to_vec()),
         ("retaining", encode_publishes_with_retained(&[1], &batch)),
-        ("direct", encode_addressed(&to, 5, &single, &copy(decided_origin())).1),
-        ("moved", encode_addressed(&to, 5, &single, &copy(moved_origin())).1),
+        ("direct", encode_addressed(&to, Incarnation::new(5), &single, &copy(decided_origin())).1),
+        ("moved", encode_addressed(&to, Incarnation::new(5), &single, &copy(moved_origin())).1),
         ("rows", encode_rows(&rows())),
         ("table_row", encode_value(b"value")),
         ("commit", encode_state(&commit())),
         (
             "pinned",
             encode_state(&PinnedProperties {
-                incarnation: 3,
+                incarnation: LogIncarnation::new(3),
                 partitions: vec![("topic".into(), 12)],
             }),
         ),
         ("format", encode_state(&DataFormat::current().encode())),
-        ("joined", encode_state(&MembershipRecord::Joined { node: node(), commit: 4 })),
+        (
+            "joined",
+            encode_state(&MembershipRecord::Joined { node: node(), commit: LogOffset::new(4) }),
+        ),
         ("left", encode_state(&MembershipRecord::Left { node: node() })),
-        ("failed", encode_state(&MembershipRecord::Failed { node: node(), run: 5 })),
+        ("failed", encode_state(&MembershipRecord::Failed { node: node(), run: RunId::new(5) })),
         (
             "heartbeat",
             encode_state(&MembershipRecord::Heartbeat {
                 node: node(),
-                commit: 6,
-                tables_written_below: 7,
+                commit: LogOffset::new(6),
+                tables_written_below: LogOffset::new(7),
             }),
         ),
     ]
@@ -114,7 +131,7 @@ fn describe_sample(name: &str, bytes: &[u8]) -> String {
             LogItem::Publishes(batch) if *kind == RecordKind::PublishesWithRetained => {
                 retained_rows(bytes, batch).expect("can be read")
             }
-            LogItem::Publishes(_) | LogItem::Addressed { .. } => Vec::new(),
+            LogItem::Publishes(_) | LogItem::Addressed(_) => Vec::new(),
         };
         return format!("{item:?} {} {retained:?}", describe_batch(item.batch()));
     }

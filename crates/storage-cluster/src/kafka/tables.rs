@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use rdkafka::topic_partition_list::Offset;
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    AppendCallback, Durability, Position, ResolvedRow, Resolver, Row, StorageError, Table,
-    TableObserver, TableStore, retained_message, stored_value,
+    AppendCallback, Durability, LogOffset, Position, ResolvedRow, Resolver, Row, StorageError,
+    Table, TableObserver, TableStore, retained_message, stored_value,
 };
 
 use super::KafkaSettings;
@@ -49,7 +49,7 @@ struct Observers {
     waiting_resolvers: BTreeMap<Table, Resolver>,
     /// While a table has an active resolver but no observer yet, this holds the position and
     /// current value of each of its keys. Only one table at a time can be in that state.
-    current_values: HashMap<Bytes, (u64, Bytes), ahash::RandomState>,
+    current_values: HashMap<Bytes, (LogOffset, Bytes), ahash::RandomState>,
 }
 
 impl Observers {
@@ -58,7 +58,7 @@ impl Observers {
     }
 
     /// Applies the table's resolver. Returns `None` if the row has no effect.
-    fn resolve(&mut self, position: u64, row: Row) -> Option<ResolvedRow> {
+    fn resolve(&mut self, position: LogOffset, row: Row) -> Option<ResolvedRow> {
         let Some(resolver) = self.resolvers.get(&row.table) else {
             return Some(ResolvedRow { row, claimant: None });
         };
@@ -128,20 +128,20 @@ impl Observers {
 #[derive(Default)]
 pub(super) struct UnwrittenRows {
     /// Rows that can be written without waiting for a commit.
-    pub(super) immediate: VecDeque<(u64, Row)>,
+    pub(super) immediate: VecDeque<(LogOffset, Row)>,
     /// Subscriptions and retained messages. They must not be written until the committed position
     /// is past them: a restart routes messages again from the last commit, and needs the tables as
     /// they were at that commit.
-    pub(super) after_commit: VecDeque<(u64, Row)>,
+    pub(super) after_commit: VecDeque<(LogOffset, Row)>,
 }
 
 impl UnwrittenRows {
     /// The queue for the rows of `table`. Several tables share each queue.
-    fn queue_for(&mut self, table: Table) -> &mut VecDeque<(u64, Row)> {
+    fn queue_for(&mut self, table: Table) -> &mut VecDeque<(LogOffset, Row)> {
         if affects_routing(table) { &mut self.after_commit } else { &mut self.immediate }
     }
 
-    fn push(&mut self, position: u64, rows: Vec<Row>) {
+    fn push(&mut self, position: LogOffset, rows: Vec<Row>) {
         for row in rows {
             self.queue_for(row.table).push_back((position, row));
         }
@@ -160,10 +160,10 @@ fn affects_routing(table: Table) -> bool {
 }
 
 /// The position and value of each key's newest row. A value of `None` is a deletion.
-type NewestRows = HashMap<Bytes, (u64, Option<Bytes>)>;
+type NewestRows = HashMap<Bytes, (LogOffset, Option<Bytes>)>;
 
-fn update_newest(newest: &mut NewestRows, key: Bytes, position: u64, value: Option<Bytes>) {
-    let entry = newest.entry(key).or_insert((0, None));
+fn update_newest(newest: &mut NewestRows, key: Bytes, position: LogOffset, value: Option<Bytes>) {
+    let entry = newest.entry(key).or_insert((LogOffset::ZERO, None));
     if entry.0 <= position {
         *entry = (position, value);
     }
@@ -195,15 +195,15 @@ pub(super) struct KafkaTableStore {
     /// unwritten rows.
     pub(super) write_lock: Mutex<()>,
     /// The position of the last durable commit.
-    pub(super) committed: Mutex<u64>,
+    pub(super) committed: Mutex<LogOffset>,
 }
 
 /// Converts a log offset to a [`Position`]. The log has only one partition.
-fn log_position(offset: u64) -> Position {
+fn log_position(offset: LogOffset) -> Position {
     Position { partition: 0, offset }
 }
 
-fn add_unobserved(unobserved: &mut UnobservedRows, position: u64, row: &Row) {
+fn add_unobserved(unobserved: &mut UnobservedRows, position: LogOffset, row: &Row) {
     unobserved.entry(row.table).or_default().push_back((log_position(position), row.clone()));
 }
 
@@ -213,7 +213,7 @@ impl KafkaTableStore {
         partitions: BTreeMap<String, u32>,
         health: Arc<KafkaHealth>,
         writer: Arc<LogWriter>,
-        committed: u64,
+        committed: LogOffset,
     ) -> Self {
         Self {
             settings,
@@ -230,7 +230,7 @@ impl KafkaTableStore {
     }
 
     /// Adds the rows of a put that was found in the log at startup.
-    pub(super) fn add_recovered(&self, position: u64, rows: Vec<Row>) {
+    pub(super) fn add_recovered(&self, position: LogOffset, rows: Vec<Row>) {
         // The messages after the last commit are routed again, each with the subscriptions that
         // existed at its position. `load` therefore omits subscription rows after the commit, and
         // the observer gets them in log order instead.
@@ -245,7 +245,12 @@ impl KafkaTableStore {
 
     /// Applies the rows of a put, and returns the session claims among them. `durable` rows are
     /// also copied to their table topics.
-    pub(super) fn apply(&self, position: u64, rows: Vec<Row>, durable: bool) -> Vec<ValidClaim> {
+    pub(super) fn apply(
+        &self,
+        position: LogOffset,
+        rows: Vec<Row>,
+        durable: bool,
+    ) -> Vec<ValidClaim> {
         // Hold the lock throughout, so that a concurrent `observe` or `load` sees each row once.
         let mut observers = self.observers.lock();
         let mut claims = Vec::new();
@@ -286,7 +291,7 @@ impl KafkaTableStore {
     }
 
     /// Forgets rows below `position`, which another node has written to their topics.
-    pub(super) fn discard_written_below(&self, position: u64) {
+    pub(super) fn discard_written_below(&self, position: LogOffset) {
         // Do nothing during a load: it may have read the topic before these rows were written, and
         // then still needs them. A later call discards them.
         let Some(_not_loading) = self.write_lock.try_lock() else { return };
@@ -329,7 +334,7 @@ impl KafkaTableStore {
             if record.header.kind == RecordKind::TableRow {
                 let value = record.payload.map(decode_value).transpose()?;
                 let key = Bytes::copy_from_slice(record.key);
-                let position = record.header.number;
+                let position = LogOffset::new(record.header.number);
                 update_newest(&mut newest, key, position, value);
             }
             Ok(())
@@ -342,7 +347,7 @@ impl KafkaTableStore {
         observers.activate_resolver(table, &newest, &mut unwritten);
         // Add the unwritten rows. Subscriptions and retained messages are loaded as they were at
         // the last commit, because routing resumes there.
-        let end = if affects_routing(table) { committed } else { u64::MAX };
+        let end = if affects_routing(table) { committed } else { LogOffset::MAX };
         unwritten.queue_for(table).retain(|(position, row)| {
             if row.table != table || *position >= end {
                 return true;
@@ -434,12 +439,19 @@ mod tests {
             Resolver { resolve: Arc::new(only_updates), needs_previous: true },
         );
         for key in [key.clone(), "unknown".into()] {
-            let arrived = observers.resolve(20, Row { table, key, value: Some("new".into()) });
-            unwritten.push(20, arrived.into_iter().map(|resolved| resolved.row).collect());
+            let arrived = observers
+                .resolve(LogOffset::new(20), Row { table, key, value: Some("new".into()) });
+            unwritten.push(
+                LogOffset::new(20),
+                arrived.into_iter().map(|resolved| resolved.row).collect(),
+            );
         }
-        let loaded = NewestRows::from([(key.clone(), (10, Some("old".into())))]);
+        let loaded = NewestRows::from([(key.clone(), (LogOffset::new(10), Some("old".into())))]);
         observers.activate_resolver(table, &loaded, &mut unwritten);
-        assert_eq!(Vec::from_iter(observers.current_values), [(key, (20, "new".into()))]);
+        assert_eq!(
+            Vec::from_iter(observers.current_values),
+            [(key, (LogOffset::new(20), "new".into()))]
+        );
     }
 
     /// The resolver of subscriptions normally gets no previous value and uses the observer's state
@@ -454,19 +466,24 @@ mod tests {
         let (mut observers, mut unwritten) = (Observers::default(), UnwrittenRows::default());
         let resolver = Resolver { resolve: Arc::new(only_inserts), needs_previous: false };
         observers.set_resolver(table, resolver);
-        unwritten.push(20, vec![row("loaded"), row("recovered")]);
-        unwritten.push(21, vec![row("recovered")]);
-        let loaded = NewestRows::from([(Bytes::from("loaded"), (10, Some("old".into())))]);
+        unwritten.push(LogOffset::new(20), vec![row("loaded"), row("recovered")]);
+        unwritten.push(LogOffset::new(21), vec![row("recovered")]);
+        let loaded =
+            NewestRows::from([(Bytes::from("loaded"), (LogOffset::new(10), Some("old".into())))]);
         observers.activate_resolver(table, &loaded, &mut unwritten);
-        assert_eq!(unwritten.after_commit, [(20, row("recovered"))]);
-        assert!(observers.resolve(30, row("loaded")).is_none(), "the key was already loaded");
+        assert_eq!(unwritten.after_commit, [(LogOffset::new(20), row("recovered"))]);
+        assert!(
+            observers.resolve(LogOffset::new(30), row("loaded")).is_none(),
+            "the key was already loaded"
+        );
     }
 
     #[test]
     fn unobserved_rows_are_kept_without_a_limit() {
         let row = Row { table: Table::Subscriptions, key: Bytes::new(), value: None };
         let mut unobserved = UnobservedRows::new();
-        (0..1_100_000).for_each(|position| add_unobserved(&mut unobserved, position, &row));
+        (0..1_100_000)
+            .for_each(|position| add_unobserved(&mut unobserved, LogOffset::new(position), &row));
         assert_eq!(unobserved[&row.table].len(), 1_100_000);
     }
 }

@@ -11,8 +11,8 @@ use rdkafka::topic_partition_list::Offset;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use sluice_storage::cluster::{Members, MembershipRecord};
 use sluice_storage::{
-    AppendOutcome, BatchBuilder, Durability, LogConsumer, LogItem, MessageKind, MessageRef,
-    MessageView, PublishLog, Row, Table,
+    AppendOutcome, BatchBuilder, Durability, LogConsumer, LogItem, LogOffset, MessageKind,
+    MessageRef, MessageView, PublishLog, Row, RunId, Table,
 };
 use sluice_storage_testing::contract::{AppendOutcomes, batch_of, text};
 
@@ -29,7 +29,7 @@ use crate::KafkaConfig;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// An earlier run of the node that the fixture starts.
-const EARLIER_RUN: u64 = 99;
+const EARLIER_RUN: RunId = RunId::new(99);
 
 struct Fixture {
     mock: MockCluster<'static, DefaultProducerContext>,
@@ -61,7 +61,7 @@ impl Fixture {
 
     async fn wait_until_read(&self, records: u64) {
         let read = async {
-            while self.kafka.log.queue.read_to() <= records {
+            while self.kafka.log.queue.read_to().get() <= records {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
@@ -259,14 +259,18 @@ async fn a_starting_node_ignores_the_retained_will_of_a_dead_node() {
         let mut batch = BatchBuilder::new(Arc::clone(example.publisher()), 1);
         batch.push(&MessageView { kind, retain: true, ..example.view(0) });
         // The writer, run 7, is not a member of the cluster.
-        let header = RecordHeader { kind: RecordKind::PublishesWithRetained, writer: 7, number: 0 };
+        let header = RecordHeader {
+            kind: RecordKind::PublishesWithRetained,
+            writer: RunId::new(7),
+            number: 0,
+        };
         (header, encode_publishes_with_retained(&[0], &batch.finish()))
     };
     let fixture =
         Fixture::with_log(vec![record(MessageKind::Publish), record(MessageKind::Will)]).await;
     // After its next commit, the node would copy these rows to the topic of retained messages.
     let rows = fixture.kafka.log.tables.unwritten.lock().after_commit.clone();
-    let positions: Vec<u64> = rows.iter().map(|(position, _)| *position).collect();
+    let positions: Vec<u64> = rows.iter().map(|(position, _)| position.get()).collect();
     assert_eq!(positions, [1], "the Will at position 2 has no effect");
     fixture.stop().await;
 }
@@ -275,8 +279,8 @@ async fn a_starting_node_ignores_the_retained_will_of_a_dead_node() {
 /// commit's position.
 #[tokio::test]
 async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
-    const ALIVE: u64 = 6;
-    const FAILED: u64 = 7;
+    const ALIVE: RunId = RunId::new(6);
+    const FAILED: RunId = RunId::new(7);
     let header = |kind, writer| RecordHeader { kind, writer, number: 0 };
     let example = batch_of("p", &["text"], None);
     let retained = |kind, writer| {
@@ -287,13 +291,21 @@ async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
     };
     let mut members = Members::default();
     let mut membership = |position, writer, record: MembershipRecord| {
-        members.apply(position, writer, &record);
+        members.apply(LogOffset::new(position), writer, &record);
         (header(RecordKind::Membership, writer), encode_state(&record))
     };
     let row = Row { table: Table::Subscriptions, key: Bytes::from("key"), value: None };
     let mut records = vec![
-        membership(1, ALIVE, MembershipRecord::Joined { node: "a".into(), commit: 1 }),
-        membership(2, FAILED, MembershipRecord::Joined { node: "b".into(), commit: 1 }),
+        membership(
+            1,
+            ALIVE,
+            MembershipRecord::Joined { node: "a".into(), commit: LogOffset::new(1) },
+        ),
+        membership(
+            2,
+            FAILED,
+            MembershipRecord::Joined { node: "b".into(), commit: LogOffset::new(1) },
+        ),
         retained(MessageKind::Will, FAILED),
         membership(4, ALIVE, MembershipRecord::Failed { node: "b".into(), run: FAILED }),
         retained(MessageKind::Will, FAILED),
@@ -301,11 +313,16 @@ async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
         retained(MessageKind::Publish, FAILED),
         retained(MessageKind::Will, ALIVE),
     ];
-    let commit = Commit { position: 9, tables_written_below: 1, members, state: Vec::new() };
+    let commit = Commit {
+        position: LogOffset::new(9),
+        tables_written_below: LogOffset::new(1),
+        members,
+        state: Vec::new(),
+    };
     records.push((header(RecordKind::State, ALIVE), encode_state(&commit)));
     let fixture = Fixture::with_log(records).await;
     let rows = fixture.kafka.log.tables.unwritten.lock().after_commit.clone();
-    let positions: Vec<u64> = rows.iter().map(|(position, _)| *position).collect();
+    let positions: Vec<u64> = rows.iter().map(|(position, _)| position.get()).collect();
     assert_eq!(positions, [3, 7, 8], "the Will at 5 and the row at 6 have no effect");
     fixture.stop().await;
 }
@@ -314,13 +331,22 @@ async fn a_starting_node_ignores_the_rows_of_a_dead_node_below_its_commit() {
 /// must not start from this commit, because the log may no longer contain its position.
 #[tokio::test]
 async fn a_returning_node_replaces_its_outdated_commit() {
-    const OTHER_RUN: u64 = 6;
+    const OTHER_RUN: RunId = RunId::new(6);
     let header = |kind, writer| RecordHeader { kind, writer, number: 0 };
-    let joined = MembershipRecord::Joined { node: "a".into(), commit: 1 };
+    let joined = MembershipRecord::Joined { node: "a".into(), commit: LogOffset::new(1) };
     let mut members = Members::default();
-    members.apply(1, OTHER_RUN, &joined);
-    let outdated = Commit { position: 1, tables_written_below: 1, ..Commit::default() };
-    let newest = Commit { position: 2, tables_written_below: 2, members, state: Vec::new() };
+    members.apply(LogOffset::new(1), OTHER_RUN, &joined);
+    let outdated = Commit {
+        position: LogOffset::new(1),
+        tables_written_below: LogOffset::new(1),
+        ..Commit::default()
+    };
+    let newest = Commit {
+        position: LogOffset::new(2),
+        tables_written_below: LogOffset::new(2),
+        members,
+        state: Vec::new(),
+    };
     let records = vec![
         (header(RecordKind::Membership, OTHER_RUN), encode_state(&joined)),
         (header(RecordKind::State, EARLIER_RUN), encode_state(&outdated)),
@@ -353,7 +379,7 @@ async fn a_deleted_start_commit_is_written_again() {
     let key = Bytes::from(format!("{}{}", commit_key_prefix(settings), settings.node));
     let state = &settings.config.topics.state;
     let (config, topic) = (settings.consumer(state), settings.topic_name(state));
-    let header = RecordHeader { kind: RecordKind::State, writer: 6, number: 0 };
+    let header = RecordHeader { kind: RecordKind::State, writer: RunId::new(6), number: 0 };
     let tombstone = OutgoingRecord {
         topic: topic.clone(),
         partition: 0,

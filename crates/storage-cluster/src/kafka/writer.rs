@@ -13,7 +13,7 @@ use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel}
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Message};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext, PurgeConfig};
-use sluice_storage::{AppendCallback, AppendOutcome, Batch, StorageError};
+use sluice_storage::{AppendCallback, AppendOutcome, Batch, RunId, StorageError};
 use tokio::time::Instant;
 
 use super::accumulator::RecordAccumulator;
@@ -164,7 +164,7 @@ pub(super) struct LogWriter {
     topic: String,
     /// Identifies this run of the node process. The reader uses it to recognize this node's
     /// records.
-    pub(super) run: u64,
+    pub(super) run: RunId,
     pub(super) pending: Arc<AllPendingAppends>,
     accumulator: Arc<RecordAccumulator<QueuedRecord>>,
     health: Arc<KafkaHealth>,
@@ -178,7 +178,7 @@ impl LogWriter {
     pub(super) fn new(
         mut config: ClientConfig,
         topic: String,
-        run: u64,
+        run: RunId,
         max_record_bytes: usize,
         health: Arc<KafkaHealth>,
     ) -> Result<Self, StorageError> {
@@ -371,7 +371,13 @@ mod tests {
         mock.partition_leader("log", 0, Some(LEADER)).expect("sets the leader");
         let servers = mock.bootstrap_servers();
         let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
-        let writer = LogWriter::new(settings.log_producer(), "log".into(), 1, 1000, Arc::default());
+        let writer = LogWriter::new(
+            settings.log_producer(),
+            "log".into(),
+            RunId::new(1),
+            1000,
+            Arc::default(),
+        );
         let writer = writer.expect("creates a producer");
         let write = |records: u64| {
             let outcomes = Arc::<AppendOutcomes>::default();
@@ -401,7 +407,13 @@ mod tests {
         mock.create_topic("log", 1, 1).expect("creates a topic");
         let servers = mock.bootstrap_servers();
         let settings = KafkaSettings::new(KafkaConfig { servers, ..KafkaConfig::default() });
-        let writer = LogWriter::new(settings.log_producer(), "log".into(), 1, 1000, Arc::default());
+        let writer = LogWriter::new(
+            settings.log_producer(),
+            "log".into(),
+            RunId::new(1),
+            1000,
+            Arc::default(),
+        );
         let mut writer = writer.expect("creates a producer");
         writer.config.set("linger.ms", ENDLESS_LINGER_MS);
         let producer = writer.create_producer().expect("creates a producer");

@@ -141,17 +141,19 @@ impl Appender {
         let settings = &self.shards.settings;
         let ttl_ms = u64::try_from(settings.queue_ttl.as_millis()).unwrap_or(u64::MAX);
         let mut cmd = script_call(Script::Append, keys);
-        cmd.arg(&keys.identity).arg(&append.incarnation.to_le_bytes()).arg(settings.queue_limit);
+        cmd.arg(&keys.identity)
+            .arg(&append.incarnation.get().to_le_bytes())
+            .arg(settings.queue_limit);
         // The script detects duplicates by where the messages come from: `source` identifies the
         // log and its partition, and `positions` each message in it (see `lua/append.lua`).
         let mut source = Vec::with_capacity(12);
         let mut positions = Vec::with_capacity(12 * append.entries.len());
         if let Some(first) = append.entries.first() {
-            source.extend_from_slice(&first.source.incarnation.to_le_bytes());
+            source.extend_from_slice(&first.source.incarnation.get().to_le_bytes());
             source.extend_from_slice(&first.source.position.partition.to_le_bytes());
         }
         for entry in &append.entries {
-            positions.extend_from_slice(&entry.source.position.offset.to_le_bytes());
+            positions.extend_from_slice(&entry.source.position.offset.get().to_le_bytes());
             positions.extend_from_slice(&entry.source.index.to_le_bytes());
         }
         let mut bytes = source.len() + positions.len();
@@ -283,7 +285,7 @@ fn pipeline_len(appends: &[PendingQueueAppend<'_>]) -> usize {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, Delivery, QoS};
-    use sluice_storage::{MessageRef, Position, QueueKey, SourceId};
+    use sluice_storage::{Incarnation, LogIncarnation, MessageRef, Position, QueueKey, SourceId};
     use sluice_storage_testing::contract::batch_of;
 
     use super::*;
@@ -292,7 +294,11 @@ mod tests {
     fn pipeline_len_for(payload_bytes: usize) -> usize {
         let payload = "m".repeat(payload_bytes);
         let entry = QueueEntry {
-            source: SourceId { incarnation: 1, position: Position::default(), index: 0 },
+            source: SourceId {
+                incarnation: LogIncarnation::new(1),
+                position: Position::default(),
+                index: 0,
+            },
             message: MessageRef::new(batch_of("p", &[&payload], None), 0),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([]),
@@ -301,7 +307,7 @@ mod tests {
         };
         let queue = QueueKey::Device(ClientId::new("c"));
         let keys = Arc::new(RedisKeys::new("", &queue));
-        let request = QueueAppend { queue, incarnation: 1, entries: vec![entry] };
+        let request = QueueAppend { queue, incarnation: Incarnation::new(1), entries: vec![entry] };
         let append =
             |index| PendingQueueAppend { request: &request, keys: Arc::clone(&keys), index };
         pipeline_len(&(0..1000).map(append).collect::<Vec<_>>())

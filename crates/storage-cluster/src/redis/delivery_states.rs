@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{Pipeline, Value};
-use sluice_storage::{QueueKey, StorageError};
+use sluice_storage::{Epoch, Incarnation, QueueKey, StorageError};
 use sluice_telemetry::metrics;
 
 use super::connection::unavailable;
@@ -23,8 +23,8 @@ const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub(crate) struct SessionRef {
     pub(crate) queue: QueueKey,
-    pub(crate) incarnation: u64,
-    pub(crate) epoch: u64,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) epoch: Epoch,
 }
 
 /// The delivery states of all APPLICATION clients. Cheap to clone.
@@ -79,8 +79,8 @@ impl DeliveryStateStore {
         let purpose = if durable { ConnectionPurpose::Durable } else { ConnectionPurpose::General };
         let mut call = Pipeline::new();
         call.cmd("EVALSHA").arg(Script::DeliveryState.sha()).arg(1).arg(keys.key(KeyKind::Meta));
-        call.arg(&keys.identity).arg(&session.incarnation.to_le_bytes());
-        call.arg(&session.epoch.to_be_bytes()).arg(operation).arg(state).ignore_errors();
+        call.arg(&keys.identity).arg(&session.incarnation.get().to_le_bytes());
+        call.arg(&session.epoch.get().to_be_bytes()).arg(operation).arg(state).ignore_errors();
         for _ in 0..ATTEMPTS {
             let (reply, connection) = self.shards.run_script(keys.slot, purpose, &call).await?;
             let stored_state = match reply {

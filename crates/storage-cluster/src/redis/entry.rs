@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{
-    BatchBuilder, FieldReader, MessageKind, MessageRef, MessageView, Publisher, QueueEntry,
-    QueuedMessage, StorageError, put_varint,
+    BatchBuilder, Epoch, FieldReader, GroupId, Incarnation, MessageKind, MessageRef, MessageView,
+    Publisher, QueueEntry, QueuedMessage, StorageError, put_varint,
 };
 
 // The bits of `flags`, which describe the delivery to the subscriber.
@@ -54,7 +54,7 @@ pub(super) fn encode(entry: &QueueEntry, expires_at_ms: u64) -> Vec<u8> {
     put_varint(&mut out, entry.subscription_ids.len() as u64);
     entry.subscription_ids.iter().for_each(|id| put_varint(&mut out, u64::from(*id)));
     if let Some(group) = entry.group {
-        out.extend_from_slice(&group.to_le_bytes());
+        out.extend_from_slice(&group.get().to_le_bytes());
     }
     put_bytes(&mut out, publisher);
     let mut message_flags = view.qos.bits();
@@ -96,7 +96,7 @@ impl EntryDecoder {
         let expires_at_ms = read_u48(&mut input)?;
         let received_at_ms = read_u48(&mut input)?;
         let subscription_ids = self.read_subscription_ids(&mut input)?;
-        let group = if flags & HAS_GROUP != 0 { Some(input.u64()?) } else { None };
+        let group = if flags & HAS_GROUP != 0 { Some(GroupId::new(input.u64()?)) } else { None };
         let publisher = self.publisher(read_text(&mut input)?);
         let message_flags = input.u8()?;
         let expiry_s = if message_flags & MESSAGE_EXPIRES != 0 { Some(input.u32()?) } else { None };
@@ -150,7 +150,11 @@ impl EntryDecoder {
         if let Some(known) = known.filter(|known| known.client_id.as_str() == id) {
             return Arc::clone(known);
         }
-        let publisher = Publisher { client_id: ClientId::new(id), incarnation: 0, epoch: 0 };
+        let publisher = Publisher {
+            client_id: ClientId::new(id),
+            incarnation: Incarnation::NONE,
+            epoch: Epoch::NONE,
+        };
         Arc::clone(self.publisher.insert(Arc::new(publisher)))
     }
 }
@@ -178,7 +182,7 @@ fn invalid_qos(input: &FieldReader<'_>) -> StorageError {
 mod tests {
     use std::path::Path;
 
-    use sluice_storage::{Position, SourceId};
+    use sluice_storage::{LogIncarnation, LogOffset, Position, SourceId};
     use sluice_storage_testing::compatibility;
     use sluice_storage_testing::contract::batch_of;
 
@@ -187,9 +191,9 @@ mod tests {
     /// STO-14: entries that earlier releases have written.
     #[test]
     fn stored_entries_can_be_read() {
-        let position = Position { partition: 0, offset: 5 };
+        let position = Position { partition: 0, offset: LogOffset::new(5) };
         let entry = |expiry_s, group, subscription_ids: &[u32]| QueueEntry {
-            source: SourceId { incarnation: 1, position, index: 2 },
+            source: SourceId { incarnation: LogIncarnation::new(1), position, index: 2 },
             message: MessageRef::new(batch_of("p", &["payload"], expiry_s), 0),
             delivery: Delivery { qos: QoS::ExactlyOnce, retain: true },
             subscription_ids: Arc::from(subscription_ids),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use redis::{Pipeline, Value};
-use sluice_storage::{QueueKey, QueueState, QueuedMessage, StorageError, VisitQueued};
+use sluice_storage::{Incarnation, QueueKey, QueueState, QueuedMessage, StorageError, VisitQueued};
 use sluice_telemetry::task;
 use tokio::runtime::Handle;
 
@@ -29,11 +29,11 @@ impl RedisExport {
     pub(crate) fn read_queues(
         &self,
         runtime: &Handle,
-        queues: &[&(QueueKey, u64)],
+        queues: &[&(QueueKey, Incarnation)],
         visit: &mut VisitQueued<'_>,
     ) -> Result<(), StorageError> {
         // Most queues have only one page, so read the first pages of all queues concurrently.
-        let read_first = |queue: &&(QueueKey, u64)| {
+        let read_first = |queue: &&(QueueKey, Incarnation)| {
             let (this, (queue, incarnation)) = (self.clone(), (*queue).clone());
             let read = async move { this.page(&queue, incarnation, 0).await };
             task::spawn_on(runtime, "backup of a queue", read)
@@ -60,7 +60,7 @@ impl RedisExport {
     async fn page(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         after: u64,
     ) -> Result<(QueueState, Vec<QueuedMessage>), StorageError> {
         let keys = RedisKeys::new(&self.0.settings.prefix, queue);
@@ -69,7 +69,7 @@ impl RedisExport {
         for kind in [KeyKind::Meta, KeyKind::List, KeyKind::Spilled] {
             call.arg(keys.key(kind));
         }
-        call.arg(&keys.identity).arg(&incarnation.to_le_bytes());
+        call.arg(&keys.identity).arg(&incarnation.get().to_le_bytes());
         call.arg(after).arg(PAGE_BYTES).ignore_errors();
         let mut fields =
             match self.0.run_script(keys.slot, ConnectionPurpose::General, &call).await?.0 {

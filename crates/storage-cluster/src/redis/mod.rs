@@ -5,6 +5,14 @@
 //! Redis may run standalone, with Sentinel, or as a Cluster. After a failover, the new master may
 //! lack the last writes, so each node first replays its own recent writes on that master
 //! (`recent_writes.rs`).
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | redis pipeline | 2 per master | sends the sessions' queue operations to Redis |
+//! | redis monitor | 1 | checks the health of all Redis masters |
+//! | backup of a queue | 1 per queue that a backup is reading | reads the queue's first page from Redis |
 
 mod append;
 mod bucket;
@@ -30,7 +38,7 @@ use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    DropStats, DurableQueues, EventLog, NodeReports, QueueKey, StorageError, TokenBucket,
+    DropStats, Epoch, EventLog, Incarnation, NodeReports, QueueKey, StorageError, TokenBucket,
 };
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -49,6 +57,7 @@ use self::shards::{ConnectionPurpose, Shards, monitor};
 pub use self::delivery_states::DeliveryStateStore;
 pub(crate) use self::delivery_states::SessionRef;
 pub(crate) use self::export::RedisExport;
+pub use self::queues::DeviceQueues;
 
 /// The running Redis storage. If it is dropped without [`Redis::stop`], pending calls are lost, as
 /// after a crash.
@@ -85,7 +94,7 @@ impl Redis {
         Ok(())
     }
 
-    pub fn queues(&self) -> Arc<dyn DurableQueues> {
+    pub fn queues(&self) -> Arc<dyn DeviceQueues> {
         Arc::<RedisQueues>::clone(&self.queues)
     }
 
@@ -153,8 +162,8 @@ impl Redis {
                 let (reply, executed) = oneshot::channel();
                 pipeline.push(Call {
                     keys: Arc::clone(&keys),
-                    incarnation: 0,
-                    epoch: 0,
+                    incarnation: Incarnation::NONE,
+                    epoch: Epoch::NONE,
                     operation: QueueOperation::BarrierAll,
                     waiter: ReplyWaiter::Task { reply, deadline },
                 });

@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
-use sluice_storage::QueueKey;
+use sluice_storage::{Epoch, Incarnation, QueueKey};
 
 const STRIPES: usize = 16;
 
@@ -22,7 +22,7 @@ pub(super) struct OpenQueue {
     /// The sequence number of the next entry.
     pub(super) next_seq: u64,
     /// The epoch with which this node opened the queue, or 0 if it has only read it.
-    pub(super) epoch: u64,
+    pub(super) epoch: Epoch,
     /// The final send position of the previous connection, until the current one sends something.
     pub(super) previous_position: Option<PreviousSendPosition>,
 }
@@ -33,7 +33,7 @@ pub(super) struct OpenQueue {
 #[derive(Clone, Debug)]
 pub(super) struct PreviousSendPosition {
     pub(super) queue: QueueKey,
-    pub(super) incarnation: u64,
+    pub(super) incarnation: Incarnation,
     pub(super) sent_below: u64,
 }
 
@@ -77,7 +77,7 @@ impl OpenQueues {
         let queue = stripe.entry(tag).or_insert(OpenQueue {
             depth,
             next_seq,
-            epoch: 0,
+            epoch: Epoch::NONE,
             previous_position: None,
         });
         queue.depth = depth;
@@ -91,8 +91,8 @@ impl OpenQueues {
 
     /// The epoch with which this node has opened the queue, or 0 if it has not. Redis skips the
     /// fencing check for a call with epoch 0, and leaves the queue's epoch unchanged.
-    pub(super) fn epoch(&self, tag: u128) -> u64 {
-        self.stripe(tag).lock().get(&tag).map_or(0, |queue| queue.epoch)
+    pub(super) fn epoch(&self, tag: u128) -> Epoch {
+        self.stripe(tag).lock().get(&tag).map_or(Epoch::NONE, |queue| queue.epoch)
     }
 
     /// Discards the previous send position, because the current connection has started to send.
@@ -103,7 +103,7 @@ impl OpenQueues {
     }
 
     /// All previous send positions that are still valid, with the epoch of their queue.
-    pub(super) fn previous_positions(&self) -> Vec<(u64, PreviousSendPosition)> {
+    pub(super) fn previous_positions(&self) -> Vec<(Epoch, PreviousSendPosition)> {
         let mut positions = Vec::new();
         for stripe in &self.stripes {
             for queue in stripe.lock().values() {

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::{Cmd, Pipeline, ServerErrorKind, Value};
-use sluice_storage::{AppendCallback, AppendOutcome, PacketIdRange, Position, StorageError};
+use sluice_storage::{
+    AppendCallback, AppendOutcome, Epoch, Incarnation, PacketIdRange, Position, StorageError,
+};
 use sluice_telemetry::{DropReason, Throttle, metrics};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -48,8 +50,8 @@ static DENIED: Throttle = Throttle::per_minute();
 /// A script call for one queue.
 pub(super) struct Call {
     pub(super) keys: Arc<RedisKeys>,
-    pub(super) incarnation: u64,
-    pub(super) epoch: u64,
+    pub(super) incarnation: Incarnation,
+    pub(super) epoch: Epoch,
     pub(super) operation: QueueOperation,
     pub(super) waiter: ReplyWaiter,
 }
@@ -249,8 +251,8 @@ impl Call {
         };
         let keys = &self.keys;
         let mut cmd = script_call(script, keys);
-        cmd.arg(&keys.identity).arg(&self.incarnation.to_le_bytes());
-        let epoch = self.epoch.to_be_bytes();
+        cmd.arg(&keys.identity).arg(&self.incarnation.get().to_le_bytes());
+        let epoch = self.epoch.get().to_be_bytes();
         match &mut self.operation {
             QueueOperation::Open => {
                 cmd.arg(&epoch).arg(&term.0).arg(keys.long_id().unwrap_or_default());

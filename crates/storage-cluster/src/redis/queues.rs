@@ -1,12 +1,13 @@
-//! `DurableQueues` on Redis.
+//! The queues of DEVICE clients and of their shared groups, stored in Redis.
 
 use std::sync::Arc;
 
 use redis::Value;
 use sluice_mqtt::PacketId;
 use sluice_storage::{
-    AppendCallback, Appended, BoxFuture, DurableQueues, PacketIdRange, Page, QueueAppend, QueueKey,
-    QueueState, QueueSummary, QueuedMessage, StorageError,
+    AppendCallback, Appended, BoxFuture, Epoch, Incarnation, LogBatch, PacketIdRange, Page,
+    QueueAppend, QueueAppender, QueueInspector, QueueKey, QueueLifecycle, QueuePointer,
+    QueueReader, QueueState, QueueSummary, QueuedMessage, SessionQueues, StorageError,
 };
 use sluice_telemetry::DropReason;
 use sluice_telemetry::clock::wall_ms;
@@ -20,6 +21,11 @@ use super::keys::RedisKeys;
 use super::open_queues::{OpenQueue, PreviousSendPosition};
 use super::pipeline::{Call, QueueOperation, ReplyWaiter, SEQ_BYTES, SendPositionKind};
 use super::shards::Shards;
+
+/// The queues in Redis. They do not serve integrations, whose queues are in Kafka.
+pub trait DeviceQueues: QueueAppender + SessionQueues + QueueInspector {}
+
+impl DeviceQueues for RedisQueues {}
 
 pub(super) struct RedisQueues {
     pub(super) shards: Arc<Shards>,
@@ -56,8 +62,8 @@ impl RedisQueues {
     fn call(
         &self,
         keys: Arc<RedisKeys>,
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
         operation: QueueOperation,
     ) -> oneshot::Receiver<Result<Value, StorageError>> {
         let (sender, reply) = oneshot::channel();
@@ -71,20 +77,20 @@ impl RedisQueues {
     async fn call_and_wait(
         &self,
         keys: Arc<RedisKeys>,
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
         operation: QueueOperation,
     ) -> Result<Value, StorageError> {
         receive(self.call(keys, incarnation, epoch, operation)).await
     }
 
     /// Opens a queue for the connection that holds `epoch`, and fences earlier connections. With
-    /// epoch 0, there is no fencing.
+    /// [`Epoch::NONE`], there is no fencing.
     pub(super) async fn open_with_epoch(
         &self,
         queue: QueueKey,
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
     ) -> Result<QueueState, StorageError> {
         let keys = self.keys(&queue);
         let open = QueueOperation::Open;
@@ -152,7 +158,7 @@ impl RedisQueues {
     async fn read_page(
         &self,
         keys: Arc<RedisKeys>,
-        incarnation: u64,
+        incarnation: Incarnation,
         after: u64,
         max_messages: usize,
         max_bytes: usize,
@@ -232,16 +238,45 @@ pub(super) fn parse_page(
     Ok(messages)
 }
 
-impl DurableQueues for RedisQueues {
+impl QueueLifecycle for RedisQueues {
     fn open_with_epoch(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
         Box::pin(Self::open_with_epoch(self, queue.clone(), incarnation, epoch))
     }
 
+    fn remove(&self, queue: &QueueKey, incarnation: Incarnation) {
+        let keys = self.keys(queue);
+        self.shards.open_queues.remove(keys.tag);
+        let operation = QueueOperation::Remove;
+        self.push(Call {
+            keys,
+            incarnation,
+            epoch: Epoch::NONE,
+            operation,
+            waiter: ReplyWaiter::None,
+        });
+    }
+}
+
+impl QueueReader for RedisQueues {
+    fn read(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        after: u64,
+        max_messages: usize,
+        max_bytes: usize,
+    ) -> BoxFuture<'_, Result<Page, StorageError>> {
+        let keys = self.keys(queue);
+        Box::pin(self.read_page(keys, incarnation, after, max_messages, max_bytes))
+    }
+}
+
+impl QueueAppender for RedisQueues {
     fn append(
         &self,
         appends: Vec<QueueAppend>,
@@ -249,17 +284,29 @@ impl DurableQueues for RedisQueues {
         Box::pin(async move { self.appender.append(&appends).await })
     }
 
+    /// These queues store whole messages.
+    fn try_append_pointers(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _batch: &LogBatch,
+        _pointers: &[QueuePointer],
+    ) -> bool {
+        false
+    }
+
     fn restore(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let keys = self.keys(queue);
         // If the queue is not open here, another node may have it open. In that case, use the Unix
         // time in milliseconds as the next sequence number: it is far above any that a node has
         // used.
         let next_seq = self.shards.open_queues.next_seq(keys.tag).unwrap_or_else(wall_ms);
-        let restored = self.call(keys, incarnation, 0, QueueOperation::Restore { next_seq });
+        let restored =
+            self.call(keys, incarnation, Epoch::NONE, QueueOperation::Restore { next_seq });
         Box::pin(async move { receive(restored).await.map(|_| ()) })
     }
 
@@ -271,35 +318,57 @@ impl DurableQueues for RedisQueues {
         self.shards.durable_before()
     }
 
-    fn read(
+    fn remove_entries(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
-        after: u64,
-        max_messages: usize,
-        max_bytes: usize,
-    ) -> BoxFuture<'_, Result<Page, StorageError>> {
+        incarnation: Incarnation,
+        seqs: &[u64],
+    ) -> BoxFuture<'_, Result<(), StorageError>> {
         let keys = self.keys(queue);
-        Box::pin(self.read_page(keys, incarnation, after, max_messages, max_bytes))
+        let operation = QueueOperation::Ack {
+            seqs: seqs.to_vec(),
+            sent_below: 0,
+            kind: SendPositionKind::Unchanged,
+        };
+        Box::pin(async move {
+            let removal = Call {
+                keys: Arc::clone(&keys),
+                incarnation,
+                epoch: Epoch::NONE,
+                operation,
+                waiter: ReplyWaiter::None,
+            };
+            self.push(removal);
+            // The barrier is in the same pipeline, so it is executed after the removal.
+            self.call_and_wait(keys, incarnation, Epoch::NONE, QueueOperation::Barrier)
+                .await
+                .map(|_| ())
+        })
     }
+}
 
-    fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64) {
+impl SessionQueues for RedisQueues {
+    fn ack(&self, queue: &QueueKey, incarnation: Incarnation, seqs: &[u64], sent_below: u64) {
         let keys = self.keys(queue);
         let open_queues = &self.shards.open_queues;
         let epoch = open_queues.epoch(keys.tag);
-        let kind = if seqs.is_empty() {
-            // An empty acknowledgement means that the connection has ended.
-            open_queues.remove(keys.tag);
-            SendPositionKind::Final
-        } else {
-            open_queues.discard_previous_position(keys.tag);
-            SendPositionKind::Provisional
-        };
+        open_queues.discard_previous_position(keys.tag);
+        let kind = SendPositionKind::Provisional;
         let operation = QueueOperation::Ack { seqs: seqs.to_vec(), sent_below, kind };
         self.push(Call { keys, incarnation, epoch, operation, waiter: ReplyWaiter::None });
     }
 
-    fn mark_sent(&self, queue: &QueueKey, incarnation: u64, sent_below: u64) {
+    fn close(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
+        let keys = self.keys(queue);
+        let open_queues = &self.shards.open_queues;
+        let epoch = open_queues.epoch(keys.tag);
+        open_queues.remove(keys.tag);
+        let kind = SendPositionKind::Final;
+        let operation = QueueOperation::Ack { seqs: Vec::new(), sent_below, kind };
+        self.push(Call { keys, incarnation, epoch, operation, waiter: ReplyWaiter::None });
+    }
+
+    fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
         let keys = self.keys(queue);
         let open_queues = &self.shards.open_queues;
         let epoch = open_queues.epoch(keys.tag);
@@ -313,36 +382,10 @@ impl DurableQueues for RedisQueues {
         Some(self.shards.settings.queue_limit)
     }
 
-    fn remove_entries(
-        &self,
-        queue: &QueueKey,
-        incarnation: u64,
-        seqs: &[u64],
-    ) -> BoxFuture<'_, Result<(), StorageError>> {
-        let keys = self.keys(queue);
-        let operation = QueueOperation::Ack {
-            seqs: seqs.to_vec(),
-            sent_below: 0,
-            kind: SendPositionKind::Unchanged,
-        };
-        Box::pin(async move {
-            let removal = Call {
-                keys: Arc::clone(&keys),
-                incarnation,
-                epoch: 0,
-                operation,
-                waiter: ReplyWaiter::None,
-            };
-            self.push(removal);
-            // The barrier is in the same pipeline, so it is executed after the removal.
-            self.call_and_wait(keys, incarnation, 0, QueueOperation::Barrier).await.map(|_| ())
-        })
-    }
-
     fn mark_received(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         seqs: &[u64],
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -362,7 +405,7 @@ impl DurableQueues for RedisQueues {
     fn reserve_ids(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         range: PacketIdRange,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -379,12 +422,12 @@ impl DurableQueues for RedisQueues {
             waiter: ReplyWaiter::Callback(callback, append_id),
         });
     }
+}
 
-    fn remove(&self, queue: &QueueKey, incarnation: u64) {
-        let keys = self.keys(queue);
-        self.shards.open_queues.remove(keys.tag);
-        let operation = QueueOperation::Remove;
-        self.push(Call { keys, incarnation, epoch: 0, operation, waiter: ReplyWaiter::None });
+impl QueueInspector for RedisQueues {
+    /// A cluster does not list its queues.
+    fn list(&self) -> Vec<(QueueKey, Incarnation)> {
+        Vec::new()
     }
 
     fn depth(&self, queue: &QueueKey) -> u64 {
@@ -394,9 +437,9 @@ impl DurableQueues for RedisQueues {
     fn summary(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
-        let reply = self.call(self.keys(queue), incarnation, 0, QueueOperation::Summary);
+        let reply = self.call(self.keys(queue), incarnation, Epoch::NONE, QueueOperation::Summary);
         Box::pin(async move {
             match receive(reply).await? {
                 Value::Array(fields) => match fields[..] {

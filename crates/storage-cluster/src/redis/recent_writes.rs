@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::Cmd;
-use sluice_storage::ReplayStart;
+use sluice_storage::{Incarnation, ReplayStart};
 use sluice_telemetry::Throttle;
 use tokio::time::Instant;
 
@@ -47,7 +47,7 @@ pub(super) struct RecentWrite {
 /// The state of a queue before a write. A replay restores it if the new master has lost it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PriorQueueState {
-    pub(super) incarnation: u64,
+    pub(super) incarnation: Incarnation,
     pub(super) next_seq: u64,
 }
 
@@ -179,7 +179,7 @@ impl RecentWrites {
 /// opened the backlog.
 pub(super) fn first_seqs(
     writes: &[(Instant, Arc<RecentWrite>)],
-) -> HashMap<(u128, u64), ReplayStart> {
+) -> HashMap<(u128, Incarnation), ReplayStart> {
     let mut first_seqs = HashMap::new();
     for (_, write) in writes.iter().rev().filter(|(_, write)| !write.opens_backlog) {
         let Some(PriorQueueState { incarnation, next_seq }) = write.queue_before else { continue };
@@ -233,7 +233,7 @@ mod tests {
     #[tokio::test]
     async fn repeated_entries_keep_their_sequence_numbers_in_a_replay() {
         let appended = |next_seq, duplicates| {
-            let queue_before = Some(PriorQueueState { incarnation: 1, next_seq });
+            let queue_before = Some(PriorQueueState { incarnation: Incarnation::new(1), next_seq });
             (Instant::now(), Arc::new(RecentWrite { queue_before, duplicates, ..write(1) }))
         };
         let first_seq =
@@ -251,7 +251,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_falls_behind_replays_entries_with_their_old_sequence_numbers() {
         let writes = [2, 4].map(|next_seq| {
-            let queue_before = Some(PriorQueueState { incarnation: 1, next_seq });
+            let queue_before = Some(PriorQueueState { incarnation: Incarnation::new(1), next_seq });
             (Instant::now(), Arc::new(RecentWrite { queue_before, duplicates: 1, ..write(1) }))
         });
         let starts: Vec<_> = first_seqs(&writes).into_values().collect();
@@ -261,7 +261,7 @@ mod tests {
     /// Other nodes have stored the entries 1 to 3 of a backlog, and this node opens it afterwards.
     #[tokio::test]
     async fn opening_a_backlog_does_not_determine_where_a_replay_starts() {
-        let queue_before = Some(PriorQueueState { incarnation: 1, next_seq: 4 });
+        let queue_before = Some(PriorQueueState { incarnation: Incarnation::new(1), next_seq: 4 });
         let open = RecentWrite { queue_before, opens_backlog: true, ..write(0) };
         assert!(first_seqs(&[(Instant::now(), Arc::new(open))]).is_empty());
     }

@@ -506,7 +506,7 @@ async fn replay(
                 && let Some(start) = first_seqs.remove(&(write.keys.tag, incarnation))
             {
                 let mut restore = script_call(Script::Restore, &write.keys);
-                restore.arg(&write.keys.identity).arg(&incarnation.to_le_bytes());
+                restore.arg(&write.keys.identity).arg(&incarnation.get().to_le_bytes());
                 restore.arg(start.seq).arg(write.keys.long_id().unwrap_or_default());
                 restore.arg(u8::from(start.is_estimate));
                 pipeline.add_command(restore);

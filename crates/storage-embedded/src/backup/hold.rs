@@ -1,6 +1,8 @@
 //! Prevents the deletion of log segments until a backup has copied them.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use sluice_storage::{AtomicLogOffset, LogOffset};
 
 use super::BackupError;
 
@@ -10,25 +12,25 @@ const GROWTH_MAX: u64 = 8 << 30;
 /// The part of the log that a running backup has not copied yet, and that must not be deleted.
 #[derive(Debug)]
 pub(crate) struct LogHold {
-    log_end_at_start: u64,
-    needed_from: AtomicU64,
+    log_end_at_start: LogOffset,
+    needed_from: AtomicLogOffset,
     is_cancelled: AtomicBool,
 }
 
 impl LogHold {
-    pub(super) fn new(log_start: u64, log_end: u64) -> Self {
-        let needed_from = AtomicU64::new(log_start);
+    pub(super) fn new(log_start: LogOffset, log_end: LogOffset) -> Self {
+        let needed_from = AtomicLogOffset::new(log_start);
         let is_cancelled = AtomicBool::new(false);
         Self { log_end_at_start: log_end, needed_from, is_cancelled }
     }
 
-    /// The offset from which the backup still needs the log, or `u64::MAX` if it needs no more
-    /// segments.
-    pub(crate) fn needed_from(&self) -> u64 {
+    /// The offset from which the backup still needs the log, or `LogOffset::MAX` if it needs no
+    /// more segments.
+    pub(crate) fn needed_from(&self) -> LogOffset {
         self.needed_from.load(Ordering::Acquire)
     }
 
-    pub(super) fn release_below(&self, offset: u64) {
+    pub(super) fn release_below(&self, offset: LogOffset) {
         if !self.is_cancelled.load(Ordering::Acquire) {
             self.needed_from.fetch_max(offset, Ordering::AcqRel);
         }
@@ -36,11 +38,11 @@ impl LogHold {
 
     /// Cancels the backup if the log has grown too much, or if writes to storage fail: the segments
     /// that the backup holds may have filled the disk.
-    pub(crate) fn cancel_on_disk_pressure(&self, log_end: u64, can_write: bool) {
-        let is_copying = self.needed_from() != u64::MAX;
+    pub(crate) fn cancel_on_disk_pressure(&self, log_end: LogOffset, can_write: bool) {
+        let is_copying = self.needed_from() != LogOffset::MAX;
         if !can_write || (is_copying && log_end - self.log_end_at_start > GROWTH_MAX) {
             self.is_cancelled.store(true, Ordering::Release);
-            self.needed_from.store(u64::MAX, Ordering::Release);
+            self.needed_from.store(LogOffset::MAX, Ordering::Release);
         }
     }
 

@@ -19,7 +19,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sluice_storage::{DataFormat, StorageError};
+use sluice_storage::{DataFormat, LogOffset, StorageError};
 use sluice_storage_io::{Rows, Space};
 use sluice_telemetry::clock::wall_ms;
 
@@ -48,7 +48,7 @@ pub struct Backup {
     info: BackupInfo,
     segments: Vec<SegmentInfo>,
     /// The restored broker replays the log from this offset.
-    replay_from: u64,
+    replay_from: LogOffset,
     /// A snapshot of each keyspace of the database.
     spaces: Vec<(Space, Rows)>,
     /// Keeps the segments from being removed until they are copied.
@@ -152,12 +152,12 @@ impl Backup {
             }
             self.report_damaged_messages(segment, next)?;
         }
-        self.hold.release_below(u64::MAX);
+        self.hold.release_below(LogOffset::MAX);
         Ok(())
     }
 
-    /// Logs damage among queued messages and degrades the health, so that the operator knows to keep
-    /// an earlier backup.
+    /// Logs damage among queued messages and degrades the health, so that the operator knows to
+    /// keep an earlier backup.
     fn report_damaged_messages(
         &self,
         segment: &SegmentInfo,

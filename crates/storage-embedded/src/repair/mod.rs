@@ -11,7 +11,7 @@ mod state;
 
 use std::path::{Path, PathBuf};
 
-use sluice_storage::{DataFormat, StorageError, Table};
+use sluice_storage::{DataFormat, LogOffset, StorageError, Table};
 use sluice_storage_io::Space;
 
 use self::queues::QueueSurvey;
@@ -141,7 +141,11 @@ impl Plan {
         let from = replay_from(&checkpoint);
         if log.reserved_end() <= from {
             let problem = format!("{}: the newest segment files are missing", log_path.display());
-            log.losses.push(LogLoss { offsets: from..u64::MAX, problem, has_only_messages: false });
+            log.losses.push(LogLoss {
+                offsets: from..LogOffset::MAX,
+                problem,
+                has_only_messages: false,
+            });
         }
         log.losses.iter().for_each(|loss| report_log_loss(loss, from, &mut report));
         let log_problem = disk.map(|disk| damage_of(check_log(&disk, Some(&checkpoint))));
@@ -188,10 +192,10 @@ impl Plan {
     }
 }
 
-fn report_log_loss(loss: &LogLoss, replay_from: u64, report: &mut Report) {
+fn report_log_loss(loss: &LogLoss, replay_from: LogOffset, report: &mut Report) {
     let is_replayed = !loss.offsets.is_empty() && loss.offsets.end > replay_from;
     // The oldest segments are removed routinely.
-    if is_replayed || loss.offsets.start > 0 {
+    if is_replayed || loss.offsets.start > LogOffset::ZERO {
         report.damage.push(loss.problem.clone());
     }
     report.has_lost_unrouted_messages |= is_replayed;

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use sluice_storage::{QueueKey, StorageError};
+use sluice_storage::{LogOffset, QueueKey, StorageError};
 use sluice_storage_io::{Space, WriteBatch};
 
 use super::report::Report;
@@ -24,7 +24,7 @@ pub(super) struct QueueSurvey {
     /// Changes to the copied rows.
     pub(super) corrections: WriteBatch,
     /// The highest log offset that a queue refers to.
-    pub(super) highest_offset: u64,
+    pub(super) highest_offset: LogOffset,
 }
 
 struct StoredQueue {
@@ -70,7 +70,8 @@ pub(super) fn survey(
     })?;
     for StoredQueue { key, meta, chunks, readable_messages } in queues.into_values() {
         let sources = meta.last_sources.iter().map(|source| source.position.offset);
-        survey.highest_offset = sources.fold(survey.highest_offset.max(meta.number), u64::max);
+        survey.highest_offset =
+            sources.fold(survey.highest_offset.max(LogOffset::new(meta.number)), LogOffset::max);
         if must_correct {
             survey.corrections.put(Space::Queues, key_bytes(&key), queue_record(&meta, &chunks));
             if !has_short_list(&chunks) {
@@ -107,7 +108,7 @@ impl StoredQueue {
         &mut self,
         first: u64,
         record: &[u8],
-        is_readable: &dyn Fn(u64) -> bool,
+        is_readable: &dyn Fn(LogOffset) -> bool,
     ) -> Result<(), StorageError> {
         let mut min_offset = None;
         visit_chunk(first, record, &mut |seq, entry| {
@@ -126,7 +127,7 @@ impl StoredQueue {
             }
             Ok(true)
         })?;
-        let previous = self.chunks.back().map_or(0, |last| last.min_offset);
+        let previous = self.chunks.back().map_or(LogOffset::ZERO, |last| last.min_offset);
         self.chunks.push_back(Chunk { first, min_offset: min_offset.unwrap_or(previous) });
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use sluice_storage::{StorageError, Table};
+use sluice_storage::{LogOffset, StorageError, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
 
 use super::report::Report;
@@ -77,8 +77,8 @@ impl SalvagedState {
     }
 
     /// The highest log offset at which a table row was written.
-    pub(super) fn highest_offset(&self) -> Result<u64, StorageError> {
-        let mut highest = 0;
+    pub(super) fn highest_offset(&self) -> Result<LogOffset, StorageError> {
+        let mut highest = LogOffset::ZERO;
         for table in Table::ALL {
             self.visit_rows(Space::Table(table), &mut |_, record| {
                 highest = highest.max(read_row(record)?.0);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{self, Write};
 
-use sluice_storage_testing::contract::{device_queue, text};
+use sluice_storage_testing::contract::{FIRST, device_queue, text};
 use tempfile::TempDir;
 
 use super::harness::{Harness, numbers, settings};
@@ -46,7 +46,7 @@ async fn restore_and_read(bytes: &[u8]) -> Vec<(u64, String)> {
     let backup = BackupReader::open(bytes).expect("is a backup");
     backup.restore(folder.path(), false, &mut |_| {}).expect("restores");
     let (embedded, stores) = Embedded::open(folder.path(), settings()).expect("opens");
-    let read = stores.queues.read(&device_queue("c"), 1, 0, 1000, 1 << 20);
+    let read = stores.queues.session.read(&device_queue("c"), FIRST, 0, 1000, 1 << 20);
     let page = read.await.expect("reads");
     drop(embedded);
     page.messages.iter().map(|entry| (entry.seq, text(&entry.message))).collect()
@@ -71,7 +71,7 @@ async fn later_changes_are_not_part_of_a_backup() {
     let log_start = engine.embedded.checkpointer.wal.first();
     let expected: Vec<u64> = (1..=200).collect();
     let bytes = back_up(&engine, || {
-        engine.stores.queues.ack(&engine.queue, 1, &expected, 201);
+        engine.stores.queues.session.ack(&engine.queue, FIRST, &expected, 201);
         engine.checkpoint();
         assert_eq!(engine.embedded.checkpointer.wal.first(), log_start);
     });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sluice_mqtt::PacketId;
 use sluice_storage::{PacketIdRange, QueueKey};
-use sluice_storage_testing::contract::device_queue;
+use sluice_storage_testing::contract::{FIRST, device_queue};
 
 use super::harness::{Harness, settings};
 use crate::EmbeddedSettings;
@@ -30,7 +30,7 @@ async fn depth_after(engine: &Harness, time: Duration) -> u64 {
     engine.checkpoint();
     tokio::time::advance(time).await;
     engine.checkpoint();
-    engine.stores.queues.depth(&engine.queue)
+    engine.stores.queues.inspect.depth(&engine.queue)
 }
 
 #[tokio::test(start_paused = true)]
@@ -41,7 +41,7 @@ async fn a_stalled_reader_keeps_the_limit_until_it_acknowledges() {
     assert_eq!(depth_after(&engine, FIRST_ACK_TIMEOUT / 2).await, LIMIT);
     add(&mut engine, 1).await;
     assert!(engine.read().await.iter().map(|(seq, _)| *seq).eq(191..=200));
-    engine.stores.queues.ack(&engine.queue, 1, &[191], 192);
+    engine.stores.queues.session.ack(&engine.queue, FIRST, &[191], 192);
     add(&mut engine, 1).await;
     assert_eq!(engine.read().await.len(), 109);
 }
@@ -62,7 +62,7 @@ async fn a_stalled_reader_cannot_begin_one_burst_after_another() {
         depths.push(depth_after(&engine, FIRST_ACK_TIMEOUT / 4).await);
     }
     assert_eq!(depths, [600, 700, 500, 500, 500, 500, 500, 500]);
-    engine.stores.queues.ack(&engine.queue, 1, &[801], 802);
+    engine.stores.queues.session.ack(&engine.queue, FIRST, &[801], 802);
     add(&mut engine, 1).await;
     assert_eq!(depth_after(&engine, Duration::ZERO).await, 599);
 }
@@ -72,10 +72,10 @@ async fn acknowledgements_prolong_a_burst_but_reconnects_do_not() {
     let mut engine = connected().await;
     add(&mut engine, 1).await;
     for seq in 1..=4 {
-        engine.stores.queues.ack(&engine.queue, 1, &[seq], seq + 1);
+        engine.stores.queues.session.ack(&engine.queue, FIRST, &[seq], seq + 1);
         assert_eq!(depth_after(&engine, ACK_TIMEOUT / 2).await, 100 - seq);
     }
-    engine.stores.queues.ack(&engine.queue, 1, &[], 5);
+    engine.stores.queues.session.close(&engine.queue, FIRST, 5);
     engine.open_queue().await;
     assert_eq!(depth_after(&engine, ACK_TIMEOUT / 2).await, LIMIT);
 }
@@ -86,7 +86,7 @@ async fn a_backlog_exceeds_the_limit_only_while_members_take_messages() {
     engine.queue = QueueKey::DeviceGroup("$share/g/t".into());
     engine.open_queue().await;
     add(&mut engine, 1).await;
-    engine.stores.queues.remove_entries(&engine.queue, 1, &[1]).await.expect("removes");
+    engine.stores.queues.append.remove_entries(&engine.queue, FIRST, &[1]).await.expect("removes");
     assert_eq!(depth_after(&engine, ACK_TIMEOUT / 2).await, 99);
     assert_eq!(depth_after(&engine, ACK_TIMEOUT / 2).await, LIMIT);
 }
@@ -104,7 +104,7 @@ async fn a_slow_reader_cannot_take_the_share_of_others() {
     }
     engine.checkpoint();
     let [slow, others @ ..] =
-        ["c", "d", "e", "f"].map(|name| engine.stores.queues.depth(&device_queue(name)));
+        ["c", "d", "e", "f"].map(|name| engine.stores.queues.inspect.depth(&device_queue(name)));
     assert_eq!(others, [200; 3]);
     assert!((200..=400).contains(&slow), "{slow}");
 }
@@ -114,7 +114,7 @@ async fn a_crash_neither_ends_nor_begins_a_burst() {
     for (is_connected, is_stored) in [(true, true), (true, false), (false, false)] {
         let mut engine = connected().await;
         if !is_connected {
-            engine.stores.queues.ack(&engine.queue, 1, &[], 1);
+            engine.stores.queues.session.close(&engine.queue, FIRST, 1);
         }
         engine.checkpoint();
         add(&mut engine, 1).await;

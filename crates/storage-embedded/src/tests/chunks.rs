@@ -6,15 +6,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use proptest::prelude::{any, prop, prop_assert, prop_assert_eq, proptest};
 use sluice_mqtt::{Delivery, QoS};
+use sluice_storage::{GroupId, LogOffset, SeqSet};
 
 use crate::chunks::{ChunkEntry, Chunks, MessageLocation, PageSources, visit_chunk};
-use crate::ranges::Ranges;
 
 /// An entry whose fields vary with `seq`, so that the entries cover every encoding.
 fn entry(seq: u64) -> ChunkEntry {
     let location = match seq % 50 {
         0 => MessageLocation::Inline(Bytes::from(vec![seq as u8; 40])),
-        _ => MessageLocation::Pointer { offset: seq * 1000, index: seq as u32 % 7 },
+        _ => MessageLocation::Pointer { offset: LogOffset::new(seq * 1000), index: seq as u32 % 7 },
     };
     let qos = if seq.is_multiple_of(3) { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
     ChunkEntry {
@@ -22,7 +22,7 @@ fn entry(seq: u64) -> ChunkEntry {
         delivery: Delivery { qos, retain: seq.is_multiple_of(11) },
         subscription_ids: subscription_ids(seq),
         expires_at_ms: (!seq.is_multiple_of(5)).then_some(1_000_000 - seq),
-        group: (seq.is_multiple_of(13)).then_some(u64::MAX - seq),
+        group: (seq.is_multiple_of(13)).then_some(GroupId::new(u64::MAX - seq)),
     }
 }
 
@@ -39,7 +39,7 @@ proptest! {
     fn entries_are_found_as_they_were_added(
         steps in prop::collection::vec((0_u8..6, 1_u64..200, any::<bool>()), 1..20)
     ) {
-        let (mut chunks, mut unacked) = (Chunks::default(), Ranges::default());
+        let (mut chunks, mut unacked) = (Chunks::default(), SeqSet::default());
         let (mut stored, mut next) = (BTreeMap::<u64, Vec<u8>>::new(), 1_u64);
         for (step, count, succeeds) in steps {
             match step {
@@ -94,7 +94,7 @@ proptest! {
             }
         }
         chunks.drop_below(next);
-        let deletes = chunks.write_unstored(&Ranges::default(), &mut |_, _| ());
+        let deletes = chunks.write_unstored(&SeqSet::default(), &mut |_, _| ());
         deletes.iter().for_each(|chunk| drop(stored.remove(&chunk.first)));
         prop_assert!(stored.is_empty() && chunks.unstored_bytes() == 0);
     }

@@ -7,9 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::{Durability, LogBatch, QueueAppend, Row, StorageError, Stores, Table};
+use sluice_storage::{
+    Durability, Incarnation, LogBatch, QueueAppend, Row, StorageError, Stores, Table,
+};
 use sluice_storage_io::{Database, Rows, Space, Visit, WriteBatch};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue, text};
+use sluice_storage_testing::contract::{
+    AppendOutcomes, FIRST, SECOND, batch_of, device_queue, text,
+};
 use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use super::harness::{Harness, entries, settings};
@@ -114,7 +118,7 @@ impl Node {
         let mut messages: Vec<(u64, String)> = Vec::new();
         loop {
             let after = messages.last().map_or(0, |last| last.0);
-            let read = self.stores.queues.read(&device_queue("c"), 1, after, 99, 9999);
+            let read = self.stores.queues.session.read(&device_queue("c"), FIRST, after, 99, 9999);
             let page = read.await.expect("reads").messages;
             if page.is_empty() {
                 return messages;
@@ -125,7 +129,7 @@ impl Node {
 }
 
 fn queue_append(batch: &LogBatch) -> QueueAppend {
-    QueueAppend { queue: device_queue("c"), incarnation: 1, entries: entries(batch) }
+    QueueAppend { queue: device_queue("c"), incarnation: FIRST, entries: entries(batch) }
 }
 
 /// DEV-8: during a checkpoint, the dispatcher appends a message to a queue, and then commits a log
@@ -134,14 +138,14 @@ fn queue_append(batch: &LogBatch) -> QueueAppend {
 #[tokio::test]
 async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     let node = open(SimDisk::new(3), Arc::default());
-    node.stores.queues.open(&device_queue("c"), 1).await.expect("opens");
+    node.stores.queues.session.open(&device_queue("c"), FIRST).await.expect("opens");
     let (_, mut consumer) = node.stores.log.consumer(0);
     node.publish(&["1"]).await;
     let mut first = consumer.next().await.expect("reads");
     while first.items.is_empty() {
         first = consumer.next().await.expect("reads");
     }
-    node.stores.queues.append(vec![queue_append(&first)]).await.expect("appends");
+    node.stores.queues.append.append(vec![queue_append(&first)]).await.expect("appends");
     consumer.commit(first.end, &mut || b"1".to_vec());
     node.publish(&["2"]).await;
     let second = consumer.next().await.expect("reads");
@@ -158,7 +162,7 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
     let (committed, mut consumer) = node.stores.log.consumer(0);
     assert_eq!(committed.state, b"1");
     let replayed = consumer.next().await.expect("reads");
-    node.stores.queues.append(vec![queue_append(&replayed)]).await.expect("appends");
+    node.stores.queues.append.append(vec![queue_append(&replayed)]).await.expect("appends");
     assert_eq!(node.texts().await, [(1, "1".to_owned()), (2, "2".to_owned())]);
 }
 
@@ -167,8 +171,8 @@ async fn a_commit_during_a_checkpoint_is_not_stored_without_its_entries() {
 #[tokio::test]
 async fn a_queue_opened_during_a_checkpoint_is_kept() {
     let node = open(SimDisk::new(4), Arc::default());
-    let old_incarnation = 7;
-    node.stores.queues.open(&device_queue("c"), old_incarnation).await.expect("opens");
+    let old_incarnation = Incarnation::new(7);
+    node.stores.queues.session.open(&device_queue("c"), old_incarnation).await.expect("opens");
     // The checkpoint writes this row before the queues. That write triggers the hook.
     let rows = vec![Row { table: Table::Settings, key: "k".into(), value: None }];
     let outcomes = Arc::new(AppendOutcomes::default());
@@ -183,7 +187,7 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
     }
     // Right after the checkpoint has written the table rows, the hook opens the queue for a new
     // incarnation and adds an entry, as the log and the dispatcher would.
-    let metadata = queue_frame(&device_queue("c"), 1);
+    let metadata = queue_frame(&device_queue("c"), FIRST);
     let frame = Frame {
         kind: FrameKind::QueueOpen,
         metadata: metadata.clone(),
@@ -220,7 +224,7 @@ async fn a_queue_opened_during_a_checkpoint_is_kept() {
 #[tokio::test]
 async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     let node = open(SimDisk::new(5), Arc::default());
-    node.stores.queues.open(&device_queue("c"), 1).await.expect("opens");
+    node.stores.queues.session.open(&device_queue("c"), FIRST).await.expect("opens");
     // With this many entries, the list of chunks has its own record.
     node.publish(&vec!["old"; 6000]).await;
     let (_, mut consumer) = node.stores.log.consumer(0);
@@ -228,7 +232,7 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     while batch.items.is_empty() {
         batch = consumer.next().await.expect("reads");
     }
-    node.stores.queues.append(vec![queue_append(&batch)]).await.expect("appends");
+    node.stores.queues.append.append(vec![queue_append(&batch)]).await.expect("appends");
     consumer.commit(batch.end, &mut Vec::new);
     // The large batch has filled its segment. Start a new one now, so that the hook's frame gets
     // the offset that `wal.end()` returns below.
@@ -251,7 +255,7 @@ async fn a_long_queue_replaced_during_a_checkpoint_does_not_prevent_recovery() {
     drop(consumer);
 
     let node = node.crash();
-    let page = node.stores.queues.read(&device_queue("c"), 2, 0, 99, 9999).await;
+    let page = node.stores.queues.session.read(&device_queue("c"), SECOND, 0, 99, 9999).await;
     assert!(page.expect("the new queue exists").messages.is_empty());
 }
 
@@ -266,7 +270,7 @@ async fn an_interrupted_checkpoint_leaves_no_entries_of_a_replaced_queue() {
     engine.route().await;
     engine.checkpoint();
     assert_eq!(engine.stored_entries(), [1]);
-    engine.stores.queues.open(&engine.queue, 2).await.expect("opens");
+    engine.stores.queues.session.open(&engine.queue, SECOND).await.expect("opens");
     engine.database.fail_space(Some(Space::Entries));
     engine.embedded.checkpoint().expect_err("the deletion fails");
     engine.database.sync().expect("syncs");
@@ -286,9 +290,9 @@ async fn a_replayed_pubrec_does_not_affect_a_later_queue() {
     engine.route().await;
     let outcomes = Arc::new(AppendOutcomes::default());
     let callback = Arc::<AppendOutcomes>::clone(&outcomes);
-    engine.stores.queues.mark_received(&engine.queue, 1, &[1], callback, 1);
+    engine.stores.queues.session.mark_received(&engine.queue, FIRST, &[1], callback, 1);
     outcomes.stored(1).await;
-    engine.stores.queues.remove(&engine.queue, 1);
+    engine.stores.queues.session.remove(&engine.queue, FIRST);
     engine.open_queue().await;
     engine.publish(&["new"]).await;
     engine.route().await;
@@ -297,7 +301,8 @@ async fn a_replayed_pubrec_does_not_affect_a_later_queue() {
     engine.database.sync().expect("syncs");
 
     let engine = engine.crash();
-    let page = engine.stores.queues.read(&engine.queue, 1, 0, 99, 9999).await.expect("reads");
+    let page =
+        engine.stores.queues.session.read(&engine.queue, FIRST, 0, 99, 9999).await.expect("reads");
     let found: Vec<_> =
         page.messages.iter().map(|entry| (text(&entry.message), entry.has_pubrec)).collect();
     assert_eq!(found, [("new".to_owned(), false)]);
@@ -308,7 +313,7 @@ async fn a_replayed_pubrec_does_not_affect_a_later_queue() {
 #[tokio::test]
 async fn no_checkpoint_follows_one_that_panicked() {
     let node = open(SimDisk::new(3), Arc::default());
-    node.stores.queues.open(&device_queue("c"), 1).await.expect("opens");
+    node.stores.queues.session.open(&device_queue("c"), FIRST).await.expect("opens");
     let hook: Hook = Box::new(|| panic!("on purpose"));
     *node.database.hook.lock() = Some((Space::Queues, hook));
     assert!(catch_unwind(AssertUnwindSafe(|| node.embedded.checkpoint())).is_err());

@@ -104,7 +104,7 @@ async fn an_emptied_active_segment_is_not_mistaken_for_an_unused_one() {
     let active = node.embedded.checkpointer.wal.segments().pop().expect("a segment");
     drop(node);
     let log = folder.path().join("log");
-    let active = format!("{:016x}.wal", active.base);
+    let active = format!("{:016x}.wal", active.base.get());
     // The crash came before the next segment was ready.
     for name in read_files(&log).keys().filter(|name| name.as_path() > Path::new(&active)) {
         fs::remove_file(log.join(name)).expect("removes");

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sluice_mqtt::ClientId;
-use sluice_storage::{AppendOutcome, Durability, PacketIdRange, QueueKey, Row, Table};
+use sluice_storage::{AppendOutcome, Durability, LogOffset, PacketIdRange, QueueKey, Row, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue};
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST, batch_of, device_queue};
 use sluice_telemetry::{Direction, DropReason, dropped_so_far};
 
 use super::harness::{Harness, numbers, settings};
@@ -27,7 +27,7 @@ async fn create_folder(path: &Path) {
     let callback = Arc::<AppendOutcomes>::clone(&outcomes);
     stores.log.append(batch_of("p", &["one"], None), Durability::Durable, callback, 1);
     outcomes.stored(1).await;
-    stores.queues.open(&device_queue("c"), 1).await.expect("opens");
+    stores.queues.session.open(&device_queue("c"), FIRST).await.expect("opens");
     embedded.stop().expect("stops");
 }
 
@@ -102,7 +102,7 @@ async fn failed_checkpoints_are_reported_and_retried() {
     engine.database.fail(true);
     engine.publish(&["2"]).await;
     engine.route().await;
-    engine.stores.queues.ack(&engine.queue, 1, &[1], 2);
+    engine.stores.queues.session.ack(&engine.queue, FIRST, &[1], 2);
     assert!(engine.embedded.checkpoint().is_err());
     let problem = engine.stores.log.problem().expect("a problem");
     assert!(problem.contains("cannot write a checkpoint"), "{problem}");
@@ -118,7 +118,7 @@ async fn failed_checkpoints_are_reported_and_retried() {
     let mut engine = engine.crash();
     assert_eq!(engine.read().await, numbers(2..4));
     engine.database.fail(true);
-    engine.stores.queues.ack(&engine.queue, 1, &[2, 3], 4);
+    engine.stores.queues.session.ack(&engine.queue, FIRST, &[2, 3], 4);
     engine.publish(&["4"]).await;
     engine.route().await;
     assert!(engine.embedded.checkpoint().is_err());
@@ -200,13 +200,13 @@ async fn a_failed_removal_of_a_queue_is_retried() {
     engine.publish(&["1"]).await;
     engine.route().await;
     engine.disk.fail_writes(u64::MAX);
-    engine.stores.queues.remove(&engine.queue, 1);
+    engine.stores.queues.session.remove(&engine.queue, FIRST);
     write_checkpoints_for(&engine, 1).await;
     assert_eq!(engine.stored_entries(), [1]);
     engine.disk.fail_writes(0);
     write_checkpoints_for(&engine, 1).await;
     assert!(engine.stored_entries().is_empty());
-    assert!(engine.crash().stores.queues.list().is_empty());
+    assert!(engine.crash().stores.queues.inspect.list().is_empty());
 }
 
 /// IN-2, docs/decisions/021: the appends that a failed sync covers are in doubt. Later appends are
@@ -239,21 +239,21 @@ async fn the_send_position_is_ignored_after_a_crash() {
     engine.route().await;
     let range = PacketIdRange { first_seq: 1, first_id: sluice_mqtt::PacketId::MIN, count: 9 };
     let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
-    engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, 100);
+    engine.stores.queues.session.reserve_ids(&engine.queue, FIRST, range, callback, 100);
     engine.outcomes.stored(100).await;
-    // An `ack` without sequence numbers reports that the connection closed. Only message 1 was
+    // `close` reports that the connection closed. Only message 1 was
     // sent.
-    engine.stores.queues.ack(&engine.queue, 1, &[], 2);
+    engine.stores.queues.session.close(&engine.queue, FIRST, 2);
     engine.checkpoint();
-    let state = engine.stores.queues.open(&engine.queue, 1).await.expect("opens");
+    let state = engine.stores.queues.session.open(&engine.queue, FIRST).await.expect("opens");
     assert_eq!(state.sent_below, 2);
     let engine = engine.crash();
-    let state = engine.stores.queues.open(&engine.queue, 1).await.expect("opens");
+    let state = engine.stores.queues.session.open(&engine.queue, FIRST).await.expect("opens");
     assert_eq!(state.sent_below, 10, "packet IDs were reserved up to sequence number 9");
 }
 
-fn segment_file(base: u64) -> String {
-    format!("{base:016x}.wal")
+fn segment_file(base: LogOffset) -> String {
+    format!("{:016x}.wal", base.get())
 }
 
 /// INV-2: only the unreadable records of old segments are lost, and they are counted. The client
@@ -310,7 +310,7 @@ async fn damage_in_old_segments_loses_only_damaged_records() {
         .collect();
     assert_eq!(engine.read().await, expected);
     assert_eq!(lost() - before, lost_numbers.len() as u64);
-    assert_eq!(engine.stores.queues.depth(&engine.queue), expected.len() as u64);
+    assert_eq!(engine.stores.queues.inspect.depth(&engine.queue), expected.len() as u64);
     engine.publish(&["next"]).await;
     engine.route().await;
     assert_eq!(engine.read().await.pop(), Some((MESSAGES + 1, "next".to_owned())));
@@ -345,7 +345,7 @@ async fn write_checkpoints_for(engine: &Harness, minutes: u64) {
 }
 
 async fn is_readable(engine: &Harness) -> bool {
-    engine.stores.queues.read(&engine.queue, 1, 0, 100, 1 << 20).await.is_ok()
+    engine.stores.queues.session.read(&engine.queue, FIRST, 0, 100, 1 << 20).await.is_ok()
 }
 
 async fn expect_loss_of_bad_sector(engine: &Harness) {
@@ -464,7 +464,7 @@ async fn qos_0_messages_lost_in_a_power_failure_are_not_damage() {
 
     let mut engine = Harness::with_storage(disk, database, settings);
     engine.queue = key;
-    assert_eq!(engine.stores.queues.depth(&engine.queue), 1);
+    assert_eq!(engine.stores.queues.inspect.depth(&engine.queue), 1);
     assert_eq!(engine.read().await, numbers(1..2));
     fill_log(&mut engine).await;
     engine.checkpoint();
@@ -499,7 +499,7 @@ async fn qos_0_messages_lost_in_a_failed_sync_are_not_damage() {
 
     let mut engine = Harness::with_storage(disk, database, settings());
     engine.queue = key;
-    assert_eq!(engine.stores.queues.depth(&engine.queue), 2);
+    assert_eq!(engine.stores.queues.inspect.depth(&engine.queue), 2);
     assert_eq!(engine.read().await, [numbers(1..2), numbers(3..4)].concat());
     assert_eq!(engine.stores.log.damage(), None);
 }

@@ -370,7 +370,8 @@ async fn a_backup_omits_an_old_segment_that_has_disappeared() {
     let node = Node::open(folder.path()).expect("opens");
     let backups = node.embedded.backups(folder.path());
     let backup = backups.start().expect("starts").expect("no other one is running");
-    let oldest = PathBuf::from(format!("log/{:016x}.wal", node.embedded.checkpointer.wal.first()));
+    let oldest =
+        PathBuf::from(format!("log/{:016x}.wal", node.embedded.checkpointer.wal.first().get()));
     fs::remove_file(folder.path().join(&oldest)).expect("removes");
     let mut bytes = Vec::new();
     backup.write(&mut bytes).expect("writes");

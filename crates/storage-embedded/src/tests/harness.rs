@@ -9,7 +9,7 @@ use sluice_storage::{
     QueueEntry, QueueKey, SourceId, Stores,
 };
 use sluice_storage_io::{Database, Space};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue, text};
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST, batch_of, device_queue, text};
 use sluice_storage_testing::simulated::{MemoryDatabase, SimDisk};
 
 use crate::chunks::visit_chunk;
@@ -116,19 +116,19 @@ impl Harness {
         if expires_at_ms.is_some() {
             entries.iter_mut().for_each(|entry| entry.expires_at_ms = expires_at_ms);
         }
-        let append = QueueAppend { queue: self.queue.clone(), incarnation: 1, entries };
-        self.stores.queues.append(vec![append]).await.expect("appends");
+        let append = QueueAppend { queue: self.queue.clone(), incarnation: FIRST, entries };
+        self.stores.queues.append.append(vec![append]).await.expect("appends");
     }
 
     pub(super) async fn open_queue(&self) {
-        self.stores.queues.open(&self.queue, 1).await.expect("opens");
+        self.stores.queues.session.open(&self.queue, FIRST).await.expect("opens");
     }
 
     /// Reads the sequence numbers and payloads of the whole queue.
     pub(super) async fn read(&self) -> Vec<(u64, String)> {
         let (mut after, mut messages) = (0, Vec::new());
         loop {
-            let read = self.stores.queues.read(&self.queue, 1, after, 100, 1 << 20);
+            let read = self.stores.queues.session.read(&self.queue, FIRST, after, 100, 1 << 20);
             let page = read.await.expect("reads");
             let Some(last) = page.messages.last() else { return messages };
             after = last.seq;

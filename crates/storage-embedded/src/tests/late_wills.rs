@@ -6,9 +6,10 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use sluice_mqtt::{ClientId, QoS};
 use sluice_storage::{
-    AppendOutcome, BatchBuilder, Durability, MessageKind, MessageRef, MessageView, Position,
+    AppendOutcome, BatchBuilder, Durability, Epoch, MessageKind, MessageRef, MessageView, Position,
     Publisher, Row, Table, TableObserver, pending_append, retained_message, retained_rows_for_put,
 };
+use sluice_storage_testing::contract::FIRST;
 
 use super::harness::{Harness, settings};
 
@@ -30,7 +31,8 @@ impl TableObserver for NothingIsLate {
 }
 
 fn message(kind: MessageKind, epoch: u64, payload: &[u8]) -> MessageRef {
-    let publisher = Publisher { client_id: ClientId::new("p"), incarnation: 1, epoch };
+    let publisher =
+        Publisher { client_id: ClientId::new("p"), incarnation: FIRST, epoch: Epoch::new(epoch) };
     let mut builder = BatchBuilder::new(Arc::new(publisher), 0);
     builder.push(&MessageView {
         kind,

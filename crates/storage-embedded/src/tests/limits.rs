@@ -4,7 +4,7 @@
 //! evicted by the second checkpoint after it was queued, so many tests write two checkpoints in a
 //! row.
 //!
-//! An `ack` without sequence numbers reports that the connection has closed. Its last argument is
+//! `close` reports that the connection has closed. Its last argument is
 //! the first message that was not sent.
 
 use std::sync::Arc;
@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    BatchBuilder, Durability, LogItem, PacketIdRange, QueueKey, RetentionLimits, Row, Table,
+    BatchBuilder, Durability, LogIncarnation, LogItem, PacketIdRange, QueueKey, RetentionLimits,
+    Row, Table,
 };
-use sluice_storage_testing::contract::{AppendOutcomes, RecordedRows, batch_of};
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST, RecordedRows, batch_of};
 use sluice_telemetry::{Direction, DropReason, clock, dropped_so_far};
 
 use super::harness::{Harness, numbers, settings};
@@ -79,7 +80,7 @@ async fn stored_messages_are_evicted_from_memory() {
     engine.checkpoint();
     assert_eq!(queues.hot_bytes(), 0);
     assert_eq!(engine.read().await, numbers(1..301));
-    engine.stores.queues.ack(&engine.queue, 1, &[7, 1, 2], 8);
+    engine.stores.queues.session.ack(&engine.queue, FIRST, &[7, 1, 2], 8);
     engine.publish(&["301"]).await;
     engine.route().await;
     let expected: Vec<_> =
@@ -137,10 +138,10 @@ async fn acknowledged_entries_are_never_stored() {
         engine.publish(&[&n.to_string()]).await;
     }
     engine.route().await;
-    engine.stores.queues.ack(&engine.queue, 1, &(1..=9).collect::<Vec<_>>(), 10);
+    engine.stores.queues.session.ack(&engine.queue, FIRST, &(1..=9).collect::<Vec<_>>(), 10);
     engine.checkpoint();
     assert_eq!(engine.stored_entries(), [10]);
-    engine.stores.queues.ack(&engine.queue, 1, &[10], 11);
+    engine.stores.queues.session.ack(&engine.queue, FIRST, &[10], 11);
     engine.checkpoint();
     assert!(engine.stored_entries().is_empty());
 }
@@ -186,15 +187,21 @@ async fn lowering_the_limit_of_an_integration_keeps_the_newest_messages() {
     engine.queue = QueueKey::Application(ClientId::new("$integration/1"));
     engine.open_queue().await;
     let queues = Arc::clone(&engine.embedded.checkpointer.queues);
-    queues.set_retention_bytes(&engine.queue, 1, 1 << 30);
+    queues.set_retention_bytes(&engine.queue, FIRST, 1 << 30);
     queue_large_messages(&mut engine).await;
     // Only the last ten messages are unsent.
-    engine.stores.queues.set_position(&engine.queue, 1, 1491);
+    engine.stores.queues.integration.set_position(&engine.queue, FIRST, 1491);
     let limits = RetentionLimits { max_bytes: 1 << 20, max_age: Duration::MAX };
-    engine.stores.queues.apply_retention(&engine.queue, 1, limits).await.expect("applies");
+    engine
+        .stores
+        .queues
+        .integration
+        .apply_retention(&engine.queue, FIRST, limits)
+        .await
+        .expect("applies");
     engine.publish(&["new"]).await;
     engine.route().await;
-    assert_eq!(queues.progress(&engine.queue, 1).expect("exists").lost, 0);
+    assert_eq!(queues.progress(&engine.queue, FIRST).expect("exists").lost, 0);
     let kept = engine.read().await.len();
     assert!((900..1050).contains(&kept), "{kept} messages are left");
 }
@@ -218,7 +225,8 @@ async fn the_age_limit_stops_at_the_first_valid_message() {
     }
     engine.route().await;
     let limits = RetentionLimits { max_bytes: 1 << 20, max_age: Duration::from_secs(3600) };
-    let progress = engine.stores.queues.apply_retention(&engine.queue, 1, limits).await;
+    let progress =
+        engine.stores.queues.integration.apply_retention(&engine.queue, FIRST, limits).await;
     assert_eq!(progress.expect("applies").lost, 3);
     assert_eq!(engine.read().await, numbers(4..9));
 }
@@ -251,7 +259,7 @@ async fn lowering_the_limit_of_an_application_client_keeps_the_newest_messages()
     engine.queue = key.clone();
     engine.open_queue().await;
     queue_large_messages(&mut engine).await;
-    engine.stores.queues.ack(&key, 1, &[], 2);
+    engine.stores.queues.session.close(&key, FIRST, 2);
     engine.checkpoint();
     engine.settings.application_bytes = Some(1 << 20);
     let mut engine = engine.crash();
@@ -290,15 +298,15 @@ async fn expired_messages_leave_an_application_queue_that_nobody_reads() {
         engine.checkpoint();
         engine.checkpoint();
         let before = expired();
-        engine.stores.queues.read(&key, 1, 0, 2, 1 << 20).await.expect("reads");
+        engine.stores.queues.session.read(&key, FIRST, 0, 2, 1 << 20).await.expect("reads");
         // APPLICATION queues are scanned once per minute. The two messages that were read stay, and
         // so does the valid one.
         tokio::time::sleep(Duration::from_secs(61)).await;
         engine.checkpoint();
-        assert_eq!(engine.stores.queues.depth(&key), 3, "{key}");
+        assert_eq!(engine.stores.queues.inspect.depth(&key), 3, "{key}");
         assert!(engine.stored_entries().len() < 1000, "most expired entries left the database");
         // The connection closes after it has sent only the first message.
-        engine.stores.queues.ack(&key, 1, &[], 2);
+        engine.stores.queues.session.close(&key, FIRST, 2);
         tokio::time::sleep(Duration::from_secs(61)).await;
         engine.checkpoint();
         // Other tests change the counter, too, so only a lower bound is possible.
@@ -365,7 +373,7 @@ async fn acknowledgements_do_not_wait_for_the_regular_checkpoint() {
         engine.publish(&[&n.to_string()]).await;
     }
     engine.route().await;
-    engine.stores.queues.ack(&engine.queue, 1, &(1..=50).collect::<Vec<_>>(), 51);
+    engine.stores.queues.session.ack(&engine.queue, FIRST, &(1..=50).collect::<Vec<_>>(), 51);
     // The next regular checkpoint is an hour away.
     tokio::time::sleep(Duration::from_millis(100)).await;
     let engine = engine.crash();
@@ -386,7 +394,13 @@ async fn entries_that_were_sent_before_a_crash_do_not_count_towards_the_limit() 
     let range = PacketIdRange { first_seq: 1, first_id: sluice_mqtt::PacketId::MIN, count: 100 };
     engine.last_append_id += 1;
     let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
-    engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, engine.last_append_id);
+    engine.stores.queues.session.reserve_ids(
+        &engine.queue,
+        FIRST,
+        range,
+        callback,
+        engine.last_append_id,
+    );
     engine.outcomes.stored(engine.last_append_id).await;
     engine.checkpoint();
     let mut engine = engine.crash();
@@ -411,10 +425,16 @@ async fn pubrecs_from_before_a_crash_do_not_count_towards_the_limit() {
         engine.publish(&[&n.to_string()]).await;
         engine.route().await;
         // An `ack` would start an early checkpoint, which would save the send position.
-        engine.stores.queues.mark_sent(&engine.queue, 1, n + 1);
+        engine.stores.queues.session.mark_sent(&engine.queue, FIRST, n + 1);
         engine.last_append_id += 1;
         let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
-        engine.stores.queues.mark_received(&engine.queue, 1, &[n], callback, engine.last_append_id);
+        engine.stores.queues.session.mark_received(
+            &engine.queue,
+            FIRST,
+            &[n],
+            callback,
+            engine.last_append_id,
+        );
         engine.outcomes.stored(engine.last_append_id).await;
     }
     engine.publish(&["6", "7"]).await;
@@ -450,15 +470,21 @@ async fn a_trimmed_entry_in_flight_counts_as_dropped_only_if_never_acknowledged(
     let range = PacketIdRange { first_seq: 1, first_id, count: 2 };
     engine.last_append_id += 1;
     let callback = Arc::<AppendOutcomes>::clone(&engine.outcomes);
-    engine.stores.queues.reserve_ids(&engine.queue, 1, range, callback, engine.last_append_id);
+    engine.stores.queues.session.reserve_ids(
+        &engine.queue,
+        FIRST,
+        range,
+        callback,
+        engine.last_append_id,
+    );
     engine.outcomes.stored(engine.last_append_id).await;
     engine.publish(&["3", "4"]).await;
     engine.route().await;
     // Do not call `engine.read()` here: it tells the queue that nothing has been sent, so the
     // trimmed entries would count as dropped.
-    engine.stores.queues.ack(&engine.queue, 1, &[1], 3);
+    engine.stores.queues.session.ack(&engine.queue, FIRST, &[1], 3);
     // Querying the backlog must not count entry 2 as dropped.
-    engine.stores.queues.summary(&engine.queue, 1).await.expect("the queue exists");
+    engine.stores.queues.inspect.summary(&engine.queue, FIRST).await.expect("the queue exists");
     // Other tests change the counter, too, so only a lower bound is possible.
     let before = count();
     // The client reconnects, so it can no longer acknowledge entry 2.
@@ -487,7 +513,12 @@ async fn segments_are_removed_when_they_are_no_longer_needed() {
     assert!(wal.segments().len() > 5);
     engine.route().await;
     // The large messages are acknowledged, so that only the small ones have to be copied.
-    engine.stores.queues.ack(&engine.queue, 1, &(1..=200).map(|n| 2 * n).collect::<Vec<_>>(), 1);
+    engine.stores.queues.session.ack(
+        &engine.queue,
+        FIRST,
+        &(1..=200).map(|n| 2 * n).collect::<Vec<_>>(),
+        1,
+    );
     engine.checkpoint();
     assert!(wal.segments().len() <= 3, "{} segments are left", wal.segments().len());
     let expected: Vec<_> = (1..=200_u64).map(|n| (2 * n - 1, n.to_string())).collect();
@@ -531,7 +562,7 @@ async fn messages_of_another_log_are_stored_in_the_queue() {
     while batch.items.is_empty() {
         batch = engine.next().await;
     }
-    batch.incarnation += 1;
+    batch.incarnation = LogIncarnation::new(batch.incarnation.get() + 1);
     batch.items[0].1 = LogItem::Publishes(batch_of("far", &["elsewhere"], None));
     engine.enqueue(&batch).await;
     engine.checkpoint();

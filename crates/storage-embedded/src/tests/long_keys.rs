@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sluice_storage::{Durability, Row, Stores, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
-use sluice_storage_testing::contract::{AppendOutcomes, device_queue};
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST, device_queue};
 use tempfile::TempDir;
 
 use super::harness::settings;
@@ -41,7 +41,7 @@ async fn long_keys_survive_a_restart_and_a_restore() {
         value: Some(Bytes::copy_from_slice(value)),
     });
     let (embedded, stores) = Embedded::open(folder.path(), settings()).expect("opens");
-    stores.queues.open(&queue, 1).await.expect("opens the queue");
+    stores.queues.session.open(&queue, FIRST).await.expect("opens the queue");
     let outcomes = Arc::new(AppendOutcomes::default());
     let callback = Arc::<AppendOutcomes>::clone(&outcomes);
     stores.tables.put(rows.collect(), Durability::Durable, callback, 1);

@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use sluice_mqtt::ClientId;
 use sluice_storage::{
-    Durability, LogConsumer, QueueAppend, QueueEntry, QueueKey, QueuedMessage, StorageError, Stores,
+    Durability, Incarnation, LogConsumer, LogOffset, QueueAppend, QueueEntry, QueueKey,
+    QueuedMessage, StorageError, Stores,
 };
 use sluice_storage_io::{Database, Rows, Space, Visit, WriteBatch};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue, text};
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST, batch_of, device_queue, text};
 use sluice_storage_testing::simulated::{MemoryDatabase, Random, SimDisk};
 
 use super::harness::{entries, settings};
@@ -166,7 +167,13 @@ impl Node {
         let mut messages: Vec<QueuedMessage> = Vec::new();
         loop {
             let after = messages.last().map_or(0, |last| last.seq);
-            let read = self.stores.queues.read(&queue.key, queue.incarnation, after, 2000, 1 << 30);
+            let read = self.stores.queues.session.read(
+                &queue.key,
+                queue.incarnation,
+                after,
+                2000,
+                1 << 30,
+            );
             let page = read.await?.messages;
             if page.is_empty() {
                 return Ok(messages);
@@ -195,16 +202,16 @@ struct ModelEntry {
 #[derive(Debug)]
 struct ModelQueue {
     key: QueueKey,
-    incarnation: u64,
+    incarnation: Incarnation,
     is_open: bool,
     /// The log offsets of the batches for this queue, and whether their messages have expired.
-    batches: BTreeMap<u64, bool>,
+    batches: BTreeMap<LogOffset, bool>,
     /// All entries that were ever added, starting at sequence number 1.
     entries: Vec<ModelEntry>,
 }
 
 impl ModelQueue {
-    fn new(key: QueueKey, incarnation: u64, is_open: bool) -> Self {
+    fn new(key: QueueKey, incarnation: Incarnation, is_open: bool) -> Self {
         Self { key, incarnation, is_open, batches: BTreeMap::new(), entries: Vec::new() }
     }
 
@@ -266,9 +273,9 @@ impl Scenario {
             QueueKey::ApplicationGroup(Arc::from("$share/group/t")),
         ];
         for key in &keys {
-            node.stores.queues.open(key, 1).await.expect("opens");
+            node.stores.queues.session.open(key, FIRST).await.expect("opens");
         }
-        let queues = keys.map(|key| ModelQueue::new(key, 1, true));
+        let queues = keys.map(|key| ModelQueue::new(key, FIRST, true));
         Self { random, node, queues, published: 0, started: 0, synced: 0 }
     }
 
@@ -276,7 +283,8 @@ impl Scenario {
     async fn change(&mut self) {
         let index = self.random.below(3) as usize;
         if !self.queues[index].is_open {
-            let incarnation = self.queues[index].incarnation + self.random.below(2);
+            let incarnation =
+                Incarnation::new(self.queues[index].incarnation.get() + self.random.below(2));
             self.open(index, incarnation).await;
             return;
         }
@@ -284,7 +292,9 @@ impl Scenario {
         let may_end =
             self.queues[index].entries.len() as u64 > QUEUE_LIMIT || self.random.below(5) == 0;
         match self.random.below(20) {
-            0 | 1 if may_end => self.open(index, self.queues[index].incarnation + 1).await,
+            0 | 1 if may_end => {
+                self.open(index, Incarnation::new(self.queues[index].incarnation.get() + 1)).await
+            }
             2 if may_end => self.remove(index).await,
             3..7 => self.acknowledge(index),
             7 => self.trim(index),
@@ -296,15 +306,15 @@ impl Scenario {
         }
     }
 
-    async fn open(&mut self, index: usize, incarnation: u64) {
+    async fn open(&mut self, index: usize, incarnation: Incarnation) {
         let key = self.queues[index].key.clone();
-        self.node.stores.queues.open(&key, incarnation).await.expect("opens");
+        self.node.stores.queues.session.open(&key, incarnation).await.expect("opens");
         self.queues[index] = ModelQueue::new(key, incarnation, true);
     }
 
     async fn remove(&mut self, index: usize) {
         let (key, incarnation) = (self.queues[index].key.clone(), self.queues[index].incarnation);
-        self.node.stores.queues.remove(&key, incarnation);
+        self.node.stores.queues.session.remove(&key, incarnation);
         self.queues[index] = ModelQueue::new(key, incarnation, false);
         // A removal reports no outcome. Once a later append is stored, the removal has been
         // applied.
@@ -335,7 +345,7 @@ impl Scenario {
             let batch = self.node.consumer.next().await.expect("reads");
             let entries = entries(&batch);
             let appends = self.queues.iter().map(|queue| queue.route(&entries)).collect();
-            self.node.stores.queues.append(appends).await.expect("appends");
+            self.node.stores.queues.append.append(appends).await.expect("appends");
             if self.random.below(4) > 0 {
                 self.node.consumer.commit(batch.end, &mut Vec::new);
             }
@@ -372,7 +382,12 @@ impl Scenario {
         let skip = if self.random.below(2) == 0 { self.random.below(1000) } else { 0 };
         let seqs = self.take_entries(index, skip);
         let queue = &self.queues[index];
-        self.node.stores.queues.ack(&queue.key, queue.incarnation, &seqs, 0);
+        let queues = &self.node.stores.queues.session;
+        if seqs.is_empty() {
+            queues.close(&queue.key, queue.incarnation, 0);
+        } else {
+            queues.ack(&queue.key, queue.incarnation, &seqs, 0);
+        }
     }
 
     /// Removes the oldest entries, as the retention limits of an integration do.
@@ -392,7 +407,13 @@ impl Scenario {
         }
         let outcomes = Arc::new(AppendOutcomes::default());
         let callback = Arc::<AppendOutcomes>::clone(&outcomes);
-        self.node.stores.queues.mark_received(&queue.key, queue.incarnation, &seqs, callback, 1);
+        self.node.stores.queues.session.mark_received(
+            &queue.key,
+            queue.incarnation,
+            &seqs,
+            callback,
+            1,
+        );
         outcomes.stored(1).await;
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sluice_mqtt::{ClientId, Delivery, QoS};
 use sluice_storage::{QueueAppend, QueueKey, QueuePointer, RetentionLimits};
 use sluice_storage_io::{Database, Space};
-use sluice_storage_testing::contract::{device_queue, text};
+use sluice_storage_testing::contract::{FIRST, device_queue, text};
 
 use super::harness::{Harness, entries, numbers, settings};
 use crate::durable_queues::log_range;
@@ -25,10 +25,16 @@ async fn route_to(engine: &mut Harness, queues: &[QueueKey]) {
         let batch = engine.next().await;
         let append = |queue: &QueueKey| QueueAppend {
             queue: queue.clone(),
-            incarnation: 1,
+            incarnation: FIRST,
             entries: entries(&batch),
         };
-        engine.stores.queues.append(queues.iter().map(append).collect()).await.expect("appends");
+        engine
+            .stores
+            .queues
+            .append
+            .append(queues.iter().map(append).collect())
+            .await
+            .expect("appends");
         engine.consumer.commit(batch.end, &mut Vec::new);
         if batch.end >= end {
             return;
@@ -40,7 +46,13 @@ async fn route_to(engine: &mut Harness, queues: &[QueueKey]) {
 async fn texts(engine: &Harness, queue: &QueueKey) -> Vec<(u64, String)> {
     let (mut after, mut messages) = (0, Vec::new());
     loop {
-        let page = engine.stores.queues.read(queue, 1, after, 100, 1 << 20).await.expect("reads");
+        let page = engine
+            .stores
+            .queues
+            .session
+            .read(queue, FIRST, after, 100, 1 << 20)
+            .await
+            .expect("reads");
         let Some(last) = page.messages.last() else { return messages };
         after = last.seq;
         messages.extend(page.messages.iter().map(|queued| {
@@ -57,7 +69,7 @@ fn stored_bytes(engine: &Harness) -> u64 {
 /// Adds `MESSAGES` messages of 500 bytes to the queues, and then fills the log far above its limit.
 async fn fill_queues_and_log(engine: &mut Harness, queues: &[QueueKey]) {
     for queue in queues {
-        engine.stores.queues.open(queue, 1).await.expect("opens");
+        engine.stores.queues.session.open(queue, FIRST).await.expect("opens");
     }
     for n in 1..=MESSAGES {
         engine.publish(&[&format!("{n:0500}")]).await;
@@ -132,7 +144,7 @@ async fn messages_are_relocated_if_the_next_chunk_begins_with_an_inline_message(
     engine.publish(&["513"]).await;
     engine.route().await;
     // This adds the entries to chunks. Message 513 is outside the outdated range.
-    engine.embedded.checkpointer.queues.set_position(&engine.queue, 1, 1, &outdated);
+    engine.embedded.checkpointer.queues.set_position(&engine.queue, FIRST, 1, &outdated);
     engine.checkpoint();
     assert!(engine.database.bytes(Space::Relocated) > 0);
     let engine = engine.crash();
@@ -150,12 +162,12 @@ async fn relocated_messages_are_deleted_when_no_queue_needs_them() {
     let seqs: Vec<u64> = (1..=MESSAGES).collect();
     let (last, others) = queues.split_last().expect("there are queues");
     for queue in others {
-        engine.stores.queues.ack(queue, 1, &seqs, MESSAGES + 1);
+        engine.stores.queues.session.ack(queue, FIRST, &seqs, MESSAGES + 1);
     }
     engine.checkpoint();
     assert_eq!(texts(&engine, last).await, numbers(1..MESSAGES + 1));
     assert!(engine.database.bytes(Space::Relocated) > MESSAGES * 500);
-    engine.stores.queues.ack(last, 1, &seqs, MESSAGES + 1);
+    engine.stores.queues.session.ack(last, FIRST, &seqs, MESSAGES + 1);
     engine.checkpoint();
     assert_eq!(engine.database.bytes(Space::Relocated), 0);
     assert_eq!(engine.database.bytes(Space::Entries), 0);
@@ -169,7 +181,7 @@ async fn the_messages_of_an_integration_stay_in_the_log() {
     settings.max_log_bytes = 80 << 10;
     let mut engine = Harness::new(settings);
     let queues = [QueueKey::Application(ClientId::new("$integration/1"))];
-    engine.stores.queues.open(&queues[0], 1).await.expect("opens");
+    engine.stores.queues.session.open(&queues[0], FIRST).await.expect("opens");
     for n in 1..=250 {
         engine.publish(&[&format!("{n:0500}")]).await;
     }
@@ -189,7 +201,7 @@ async fn the_messages_of_an_integration_stay_in_the_log() {
 async fn a_lagging_integration_keeps_no_messages_in_memory() {
     let mut engine = Harness::new(settings());
     let queues = [QueueKey::Application(ClientId::new("$integration/1"))];
-    engine.stores.queues.open(&queues[0], 1).await.expect("opens");
+    engine.stores.queues.session.open(&queues[0], FIRST).await.expect("opens");
     let messages = numbers(1..21_000);
     for batch in messages.chunks(100) {
         engine.publish(&batch.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>()).await;
@@ -207,8 +219,14 @@ async fn appending_pointers_has_the_same_result_as_appending_entries() {
     let keys = ["$integration/1", "$integration/2"].map(ClientId::new).map(QueueKey::Application);
     let limits = RetentionLimits { max_bytes: 1 << 20, max_age: Duration::MAX };
     for key in &keys {
-        engine.stores.queues.open(key, 1).await.expect("opens");
-        engine.stores.queues.apply_retention(key, 1, limits).await.expect("applies");
+        engine.stores.queues.session.open(key, FIRST).await.expect("opens");
+        engine
+            .stores
+            .queues
+            .integration
+            .apply_retention(key, FIRST, limits)
+            .await
+            .expect("applies");
     }
     route_to(&mut engine, &[]).await;
     let delivery = Delivery { qos: QoS::AtLeastOnce, retain: false };
@@ -218,20 +236,20 @@ async fn appending_pointers_has_the_same_result_as_appending_entries() {
     for part in messages.chunks(100) {
         engine.publish(&part.iter().map(|(_, text)| text.as_str()).collect::<Vec<_>>()).await;
         let batch = engine.next().await;
-        let queues = &engine.stores.queues;
-        let is_added = queues.try_append_pointers(&keys[1], 1, &batch, &pointers);
+        let queues = &engine.stores.queues.append;
+        let is_added = queues.try_append_pointers(&keys[1], FIRST, &batch, &pointers);
         // The threshold is `MAX_INTEGRATION_LAG_IN_MEMORY`.
         let (first_seq, _) = part[0];
         assert_eq!(is_added, first_seq > 20_000, "only if the integration lags behind");
         for key in if is_added { &keys[..1] } else { &keys[..] } {
             let append =
-                QueueAppend { queue: key.clone(), incarnation: 1, entries: entries(&batch) };
+                QueueAppend { queue: key.clone(), incarnation: FIRST, entries: entries(&batch) };
             queues.append(vec![append]).await.expect("appends");
         }
-        assert!(!queues.try_append_pointers(&keys[1], 1, &batch, &pointers), "already added");
+        assert!(!queues.try_append_pointers(&keys[1], FIRST, &batch, &pointers), "already added");
         engine.consumer.commit(batch.end, &mut Vec::new);
     }
-    let progress = |key| engine.embedded.checkpointer.queues.progress(key, 1).expect("exists");
+    let progress = |key| engine.embedded.checkpointer.queues.progress(key, FIRST).expect("exists");
     assert_eq!(progress(&keys[0]), progress(&keys[1]));
     let lost = progress(&keys[1]).lost as usize;
     assert!(lost > 0);

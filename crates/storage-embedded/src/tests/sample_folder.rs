@@ -5,8 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sluice_storage::{Durability, LogConsumer, QueueAppend, Row, StorageError, Stores, Table};
-use sluice_storage_testing::contract::{AppendOutcomes, batch_of, device_queue, text};
+use sluice_storage::{
+    Durability, LogConsumer, LogOffset, QueueAppend, Row, StorageError, Stores, Table,
+};
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST, batch_of, device_queue, text};
 use tempfile::TempDir;
 
 use super::harness::{entries, settings};
@@ -50,7 +52,7 @@ pub(super) struct Node {
     pub(super) embedded: Embedded,
     stores: Stores,
     consumer: Box<dyn LogConsumer>,
-    routed_to: u64,
+    routed_to: LogOffset,
 }
 
 impl Node {
@@ -77,13 +79,16 @@ impl Node {
 
     /// Publishes a message, adds all messages of the log to the queue, and writes a checkpoint.
     pub(super) async fn route_through(&mut self, last: &str) {
-        self.stores.queues.open(&device_queue("c"), 1).await.expect("opens");
+        self.stores.queues.session.open(&device_queue("c"), FIRST).await.expect("opens");
         self.publish(last).await;
         while self.routed_to < self.stores.log.end(0).offset {
             let batch = self.consumer.next().await.expect("reads");
-            let append =
-                QueueAppend { queue: device_queue("c"), incarnation: 1, entries: entries(&batch) };
-            self.stores.queues.append(vec![append]).await.expect("appends");
+            let append = QueueAppend {
+                queue: device_queue("c"),
+                incarnation: FIRST,
+                entries: entries(&batch),
+            };
+            self.stores.queues.append.append(vec![append]).await.expect("appends");
             self.consumer.commit(batch.end, &mut Vec::new);
             self.routed_to = batch.end.offset;
         }
@@ -101,7 +106,7 @@ impl Node {
         }
         let (queue, mut after) = (device_queue("c"), 0);
         loop {
-            let page = self.stores.queues.read(&queue, 1, after, 1000, 1 << 20).await;
+            let page = self.stores.queues.session.read(&queue, FIRST, after, 1000, 1 << 20).await;
             let messages = page.expect("reads").messages;
             let Some(last) = messages.last() else { return contents };
             after = last.seq;
@@ -145,9 +150,9 @@ impl Sample {
                 // Dropping the engine writes no checkpoint, but marks the end of the log.
                 let last = node.embedded.checkpointer.wal.segments().pop().expect("a segment");
                 drop(node);
-                let path = folder.path().join(format!("log/{:016x}.wal", last.base));
+                let path = folder.path().join(format!("log/{:016x}.wal", last.base.get()));
                 let mut bytes = fs::read(&path).expect("reads");
-                bytes[(4096 + last.end - last.base) as usize..][..32].fill(0);
+                bytes[(last.end - last.base + 4096) as usize..][..32].fill(0);
                 fs::write(path, bytes).expect("writes");
             } else {
                 node.embedded.stop().expect("stops");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sluice_storage::{AppendOutcome, Durability, Row, Table};
 use sluice_storage_io::{Database, Space, WriteBatch};
-use sluice_storage_testing::contract::{AppendOutcomes, device_queue};
+use sluice_storage_testing::contract::{AppendOutcomes, FIRST, device_queue};
 use sluice_storage_testing::simulated::SimDisk;
 
 use super::harness::Harness;
@@ -53,13 +53,13 @@ async fn a_disk_full_of_messages_still_stores_sessions_and_recovers() {
     // These records need more than the rest of the current segment.
     for number in 0..200 {
         let queue = device_queue(&format!("{number:1000}"));
-        engine.stores.queues.open(&queue, 1).await.expect("the reserve has room");
+        engine.stores.queues.session.open(&queue, FIRST).await.expect("the reserve has room");
     }
     assert!(engine.stores.log.problem().is_some_and(|text| text.contains("the disk is full")));
 
     engine.route().await;
     assert_eq!(engine.read().await.len(), stored);
-    engine.stores.queues.remove(&engine.queue, 1);
+    engine.stores.queues.session.remove(&engine.queue, FIRST);
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(engine.stores.log.problem(), None);
     engine.publish(&[&payload]).await;

@@ -19,10 +19,12 @@
 //! written. An unreadable frame counts as damaged if a later frame or segment header says that it
 //! was durable. Otherwise, it is a *torn tail*: a write that a crash has interrupted.
 
+use sluice_storage::{LogIncarnation, LogOffset};
+
 /// Size of the header block. Frames start after it, so writing them cannot tear the header.
 pub(super) const HEADER_BLOCK: u64 = 4096;
 /// The base of the first segment. No frame has offset 0.
-pub(super) const FIRST_BASE: u64 = 4096;
+pub(super) const FIRST_BASE: LogOffset = LogOffset::new(4096);
 pub(super) const FRAME_HEADER: usize = 32;
 pub(super) const SEGMENT_HEADER: usize = 64;
 /// Position of the second header. If writing it fails, the first one is still intact.
@@ -39,14 +41,14 @@ const SUFFIX: &str = ".wal";
 /// Suffix of unfinished segment files, and of old ones that await reuse. Recovery removes them.
 pub(super) const TEMPORARY_SUFFIX: &str = ".new";
 
-pub(super) fn file_name(base: u64) -> String {
-    format!("{base:016x}{SUFFIX}")
+pub(super) fn file_name(base: LogOffset) -> String {
+    format!("{:016x}{SUFFIX}", base.get())
 }
 
 /// The base in the name of a segment file, or `None` for other files.
-pub(super) fn base_of(name: &str) -> Option<u64> {
+pub(super) fn base_of(name: &str) -> Option<LogOffset> {
     let digits = name.strip_suffix(SUFFIX)?;
-    (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok()).flatten()
+    (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok()).flatten().map(LogOffset::new)
 }
 
 /// Frames are aligned to 8 bytes, which speeds up recovery's search for frames after a damaged one.
@@ -56,19 +58,19 @@ pub(super) fn padded(len: usize) -> usize {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    pub(super) base: u64,
+    pub(super) base: LogOffset,
     /// The size of the segment's offset range. The next segment starts at `base + capacity` or
     /// later.
     pub(super) capacity: u64,
-    pub(super) incarnation: u64,
+    pub(super) incarnation: LogIncarnation,
     /// The base of the previous segment, or 0 for the first one.
-    pub(super) previous: u64,
+    pub(super) previous: LogOffset,
     /// If this is not 0, the previous segment is valid only below this offset, and all segments
     /// between that segment and this one are invalid. If the field is 0, the previous segment (if
     /// any) ends with a seal.
-    pub(super) previous_end: u64,
+    pub(super) previous_end: LogOffset,
     /// The log was durable up to this offset when the header was written.
-    pub(super) synced: u64,
+    pub(super) synced: LogOffset,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +80,7 @@ pub(super) enum BadHeader {
 }
 
 impl SegmentHeader {
-    pub(super) fn capacity_end(&self) -> u64 {
+    pub(super) fn capacity_end(&self) -> LogOffset {
         self.base + self.capacity
     }
 
@@ -87,12 +89,12 @@ impl SegmentHeader {
         out[..8].copy_from_slice(&MAGIC);
         out[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         let fields = [
-            self.base,
+            self.base.get(),
             self.capacity,
-            self.incarnation,
-            self.previous,
-            self.previous_end,
-            self.synced,
+            self.incarnation.get(),
+            self.previous.get(),
+            self.previous_end.get(),
+            self.synced.get(),
         ];
         for (index, field) in fields.into_iter().enumerate() {
             out[16 + index * 8..24 + index * 8].copy_from_slice(&field.to_le_bytes());
@@ -123,12 +125,12 @@ impl SegmentHeader {
             return Err(BadHeader::Unreadable);
         }
         Ok(Self {
-            base: u64_at(bytes, 16),
+            base: LogOffset::new(u64_at(bytes, 16)),
             capacity: u64_at(bytes, 24),
-            incarnation: u64_at(bytes, 32),
-            previous: u64_at(bytes, 40),
-            previous_end: u64_at(bytes, 48),
-            synced: u64_at(bytes, 56),
+            incarnation: LogIncarnation::new(u64_at(bytes, 32)),
+            previous: LogOffset::new(u64_at(bytes, 40)),
+            previous_end: LogOffset::new(u64_at(bytes, 48)),
+            synced: LogOffset::new(u64_at(bytes, 56)),
         })
     }
 }
@@ -141,7 +143,7 @@ fn segment_header_crc(bytes: &[u8]) -> u32 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FrameHeader {
     pub(super) data_crc: u32,
-    pub(super) synced: u64,
+    pub(super) synced: LogOffset,
     pub(super) metadata_len: u32,
     pub(super) body_len: u32,
     pub(super) kind: u8,
@@ -154,10 +156,14 @@ impl FrameHeader {
         (FRAME_HEADER as u64 + data).next_multiple_of(8)
     }
 
-    pub(super) fn encode(&self, offset: u64, incarnation: u64) -> [u8; FRAME_HEADER] {
+    pub(super) fn encode(
+        &self,
+        offset: LogOffset,
+        incarnation: LogIncarnation,
+    ) -> [u8; FRAME_HEADER] {
         let mut out = [0; FRAME_HEADER];
         out[4..8].copy_from_slice(&self.data_crc.to_le_bytes());
-        out[8..16].copy_from_slice(&self.synced.to_le_bytes());
+        out[8..16].copy_from_slice(&self.synced.get().to_le_bytes());
         out[16..20].copy_from_slice(&self.metadata_len.to_le_bytes());
         out[20..24].copy_from_slice(&self.body_len.to_le_bytes());
         out[24] = self.kind;
@@ -167,14 +173,18 @@ impl FrameHeader {
     }
 
     /// Returns `None` if no frame starts here.
-    pub(super) fn decode(bytes: &[u8], offset: u64, incarnation: u64) -> Option<Self> {
+    pub(super) fn decode(
+        bytes: &[u8],
+        offset: LogOffset,
+        incarnation: LogIncarnation,
+    ) -> Option<Self> {
         let bytes = bytes.get(..FRAME_HEADER)?;
         // Recovery's search for frames tries every multiple of 8, so the fast checks come first.
         let kind = bytes[24];
         if kind == 0 || bytes[25..FRAME_HEADER] != [0; 7] {
             return None;
         }
-        let synced = u64_at(bytes, 8);
+        let synced = LogOffset::new(u64_at(bytes, 8));
         if synced > offset || u32_at(bytes, 0) != frame_header_crc(bytes, offset, incarnation) {
             return None;
         }
@@ -188,12 +198,12 @@ impl FrameHeader {
     }
 }
 
-fn frame_header_crc(bytes: &[u8], offset: u64, incarnation: u64) -> u32 {
+fn frame_header_crc(bytes: &[u8], offset: LogOffset, incarnation: LogIncarnation) -> u32 {
     // For so few bytes, copying them is cheaper than a call of `crc32c` for each part.
     let mut input = [0; FRAME_HEADER + 16];
     input[..FRAME_HEADER].copy_from_slice(&bytes[..FRAME_HEADER]);
-    input[FRAME_HEADER..][..8].copy_from_slice(&offset.to_le_bytes());
-    input[FRAME_HEADER + 8..].copy_from_slice(&incarnation.to_le_bytes());
+    input[FRAME_HEADER..][..8].copy_from_slice(&offset.get().to_le_bytes());
+    input[FRAME_HEADER + 8..].copy_from_slice(&incarnation.get().to_le_bytes());
     crc32c::crc32c(&input[4..])
 }
 

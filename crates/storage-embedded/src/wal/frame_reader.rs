@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sluice_storage::{LogIncarnation, LogOffset};
 use sluice_storage_io::DiskFile;
 
 use super::format::{self, FRAME_HEADER, FrameHeader, HEADER_BLOCK};
@@ -13,14 +14,14 @@ use super::types::FrameKind;
 pub(super) struct FrameReader {
     file: Arc<dyn DiskFile>,
     /// The log offset of the segment's first frame.
-    pub(super) base: u64,
+    pub(super) base: LogOffset,
     /// The end of the readable range.
-    pub(super) end: u64,
-    incarnation: u64,
+    pub(super) end: LogOffset,
+    incarnation: LogIncarnation,
     /// The size of one read from disk. Larger frames are read in one larger read.
     read_bytes: usize,
     /// The offset of the first byte in the buffer.
-    buffer_start: u64,
+    buffer_start: LogOffset,
     buffer: Vec<u8>,
 }
 
@@ -30,9 +31,9 @@ pub(super) enum FrameRead {
         kind: FrameKind,
         metadata: Bytes,
         body: Bytes,
-        end: u64,
+        end: LogOffset,
         /// The log was durable up to this offset when the frame was written.
-        synced: u64,
+        synced: LogOffset,
     },
     /// The frame that ends a segment (`KIND_SEAL`) or the log (`KIND_CLOSE`).
     EndMarker(u8),
@@ -44,15 +45,15 @@ pub(super) enum FrameRead {
 impl FrameReader {
     pub(super) fn new(
         file: Arc<dyn DiskFile>,
-        offsets: Range<u64>,
-        incarnation: u64,
+        offsets: Range<LogOffset>,
+        incarnation: LogIncarnation,
         read_bytes: usize,
     ) -> Self {
         let Range { start: base, end } = offsets;
         Self { file, base, end, incarnation, read_bytes, buffer_start: base, buffer: Vec::new() }
     }
 
-    pub(super) fn frame(&mut self, at: u64) -> io::Result<FrameRead> {
+    pub(super) fn frame(&mut self, at: LogOffset) -> io::Result<FrameRead> {
         let incarnation = self.incarnation;
         let header = FrameHeader::decode(self.bytes(at, FRAME_HEADER)?, at, incarnation);
         let Some(header) = header else {
@@ -90,11 +91,11 @@ impl FrameReader {
     }
 
     /// Returns at least `len` bytes from `at` on, or fewer if the readable range ends before that.
-    pub(super) fn bytes(&mut self, at: u64, len: usize) -> io::Result<&[u8]> {
+    pub(super) fn bytes(&mut self, at: LogOffset, len: usize) -> io::Result<&[u8]> {
         let buffered_to = self.buffer_start + self.buffer.len() as u64;
         if at < self.buffer_start || at + len as u64 > buffered_to {
             // A damaged length must not cause an allocation larger than the segment.
-            let left = self.end.saturating_sub(at);
+            let left = self.end.distance_from(at);
             self.buffer.resize((len.max(self.read_bytes) as u64).min(left) as usize, 0);
             self.buffer_start = at;
             let read = self.file.read_at(&mut self.buffer, at - self.base + HEADER_BLOCK)?;

@@ -39,7 +39,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::{AppendCallback, AppendSource, Durability, StorageError};
+use sluice_storage::{
+    AppendCallback, AppendSource, Durability, LogIncarnation, LogOffset, StorageError,
+};
 use sluice_storage_io::{Disk, DiskFile};
 
 use self::group_commit::GroupCommit;
@@ -59,11 +61,11 @@ pub use types::{
 
 /// Receives each frame during recovery, in order: offset, kind, metadata, body.
 pub type ReplayCallback<'a> =
-    &'a mut dyn FnMut(u64, FrameKind, Bytes, Bytes) -> Result<(), StorageError>;
+    &'a mut dyn FnMut(LogOffset, FrameKind, Bytes, Bytes) -> Result<(), StorageError>;
 
 /// Receives a frame: offset, kind, metadata, body. Returns `false` to stop before this frame.
 pub type VisitFrame<'a> =
-    &'a mut dyn FnMut(u64, FrameKind, &Bytes, Bytes) -> Result<bool, StorageError>;
+    &'a mut dyn FnMut(LogOffset, FrameKind, &Bytes, Bytes) -> Result<bool, StorageError>;
 
 /// The log. Clones refer to the same log, and it stops when the last one is dropped.
 #[derive(Clone)]
@@ -83,7 +85,7 @@ struct Inner {
     reserve: Arc<Reserve>,
     problem: Arc<Mutex<Option<String>>>,
     damage: Vec<SegmentDamage>,
-    lost_tails: Vec<Range<u64>>,
+    lost_tails: Vec<Range<LogOffset>>,
     retry_after: Duration,
     group_commit_interval: Duration,
     /// Holds the writer until `start` moves it into the loop.
@@ -103,7 +105,7 @@ impl Wal {
     pub fn open(
         disk: Arc<dyn Disk>,
         config: WalConfig,
-        replay_from: u64,
+        replay_from: LogOffset,
         replay: ReplayCallback<'_>,
     ) -> Result<Wal, StorageError> {
         Self::recover(CheckedLog::check(&disk, replay_from)?, config, replay)
@@ -201,7 +203,7 @@ impl Wal {
     }
 
     /// Reads the frame at `offset`, and returns its kind, metadata and body. Blocks.
-    pub fn read(&self, offset: u64) -> Result<(FrameKind, Bytes, Bytes), StorageError> {
+    pub fn read(&self, offset: LogOffset) -> Result<(FrameKind, Bytes, Bytes), StorageError> {
         self.inner.segments.read(offset)
     }
 
@@ -212,30 +214,35 @@ impl Wal {
     }
 
     /// Whether the segment that starts at `base` has an I/O error that may still be temporary.
-    pub fn is_retrying_read(&self, base: u64) -> bool {
+    pub fn is_retrying_read(&self, base: LogOffset) -> bool {
         self.inner.segments.is_retrying_read(base)
     }
 
     /// Reads the frames in `from..to` in order until `visit` returns `false`. Returns the offset at
     /// which to continue. Blocks.
-    pub fn scan(&self, from: u64, to: u64, visit: VisitFrame<'_>) -> Result<u64, StorageError> {
+    pub fn scan(
+        &self,
+        from: LogOffset,
+        to: LogOffset,
+        visit: VisitFrame<'_>,
+    ) -> Result<LogOffset, StorageError> {
         self.inner.segments.scan(from, to, visit)
     }
 
     /// The end of the log. It never decreases while the log is open. After a crash, it can be lower
     /// than before (see [`Self::lost_tails`]), but not lower than the `replay_from` that was passed
     /// to [`Self::open`].
-    pub fn end(&self) -> u64 {
+    pub fn end(&self) -> LogOffset {
         self.inner.segments.end()
     }
 
     /// The start of the oldest segment.
-    pub fn first(&self) -> u64 {
+    pub fn first(&self) -> LogOffset {
         self.inner.segments.first()
     }
 
     /// A random number that identifies this log until it is deleted.
-    pub fn incarnation(&self) -> u64 {
+    pub fn incarnation(&self) -> LogIncarnation {
         self.inner.segments.incarnation()
     }
 
@@ -263,14 +270,14 @@ impl Wal {
         &self,
         segment: &SegmentInfo,
         next: Option<&SegmentInfo>,
-        replay_from: u64,
+        replay_from: LogOffset,
     ) -> Result<(), StorageError> {
         recover::check_segment(self.inner.segments.disk(), segment, next, replay_from)
     }
 
     /// Removes each segment whose successor starts at or below `offset`. The next `open` must not
     /// replay from a lower offset. Blocks.
-    pub fn remove_before(&self, offset: u64) -> Result<(), StorageError> {
+    pub fn remove_before(&self, offset: LogOffset) -> Result<(), StorageError> {
         self.inner.segments.remove_before(offset)
     }
 
@@ -290,7 +297,7 @@ impl Wal {
 
     /// The gaps that recovery found after segments without a seal. A power failure or a failed sync
     /// may have destroyed unsynced frames in these ranges. These offsets are never used again.
-    pub fn lost_tails(&self) -> &[Range<u64>] {
+    pub fn lost_tails(&self) -> &[Range<LogOffset>] {
         &self.inner.lost_tails
     }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
+use sluice_storage::LogOffset;
 use sluice_storage_io::Disk;
 use tokio::time::Instant;
 
@@ -27,7 +28,7 @@ const RETRIES: u32 = 30;
 const MAX_RETRY_AGE: Duration = Duration::from_secs(1);
 
 /// Reads the frame at an offset again.
-type Reread<'a> = &'a dyn Fn(u64) -> Retry;
+type Reread<'a> = &'a dyn Fn(LogOffset) -> Retry;
 
 /// The result of reading a frame again.
 pub(super) enum Retry {
@@ -40,11 +41,11 @@ pub(super) enum Retry {
 
 /// The first unreadable frame of each segment that has one, by the segment's base offset.
 #[derive(Debug, Default)]
-pub(super) struct ReadErrors(Mutex<BTreeMap<u64, UnreadableFrame>>);
+pub(super) struct ReadErrors(Mutex<BTreeMap<LogOffset, UnreadableFrame>>);
 
 #[derive(Debug)]
 struct UnreadableFrame {
-    offset: u64,
+    offset: LogOffset,
     failed_retries: u32,
     tried_at: Instant,
 }
@@ -71,10 +72,14 @@ impl UnreadableFrame {
 
 impl ReadErrors {
     /// Records an I/O error at `offset` in the segment `base`. Returns whether it is permanent.
-    pub(super) fn record(&self, base: u64, offset: u64, reread: Reread<'_>) -> bool {
+    pub(super) fn record(&self, base: LogOffset, offset: LogOffset, reread: Reread<'_>) -> bool {
         let new_frame = || {
             let file = format::file_name(base);
-            tracing::error!(file, offset, "I/O error while reading the log; will retry");
+            tracing::error!(
+                file,
+                offset = offset.get(),
+                "I/O error while reading the log; will retry"
+            );
             UnreadableFrame { offset, failed_retries: 0, tried_at: Instant::now() }
         };
         let mut frames = self.0.lock();
@@ -86,13 +91,13 @@ impl ReadErrors {
     }
 
     /// Runs the retries that are due, and forgets the removed segments below `first_base`.
-    pub(super) fn retry(&self, first_base: u64, reread: Reread<'_>) {
+    pub(super) fn retry(&self, first_base: LogOffset, reread: Reread<'_>) {
         self.0.lock().retain(|base, frame| {
             *base >= first_base && (frame.is_permanent() || frame.retry(RETRY_INTERVAL, reread))
         });
     }
 
-    pub(super) fn is_retrying(&self, base: u64) -> bool {
+    pub(super) fn is_retrying(&self, base: LogOffset) -> bool {
         self.0.lock().get(&base).is_some_and(|frame| !frame.is_permanent())
     }
 }
@@ -106,7 +111,7 @@ pub(super) fn is_eio(error: &io::Error) -> bool {
 /// answer it. A full disk passes the test: the unreadable segment may be the reason why it is full.
 pub(super) fn is_working(disk: &dyn Disk) -> bool {
     // No segment has the base 0. If the file is left behind, recovery removes it.
-    let name = format!("{}{}", format::file_name(0), format::TEMPORARY_SUFFIX);
+    let name = format!("{}{}", format::file_name(LogOffset::ZERO), format::TEMPORARY_SUFFIX);
     let synced = disk.create(&name, HEADER_BLOCK).and_then(|file| file.sync());
     drop(disk.remove(&name));
     synced.err().is_none_or(|error| error.kind() == io::ErrorKind::StorageFull)

@@ -12,7 +12,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use sluice_storage::StorageError;
+use sluice_storage::{LogIncarnation, LogOffset, StorageError};
 use sluice_storage_io::Disk;
 
 use super::ReplayCallback;
@@ -34,16 +34,16 @@ pub(super) struct RecoveredLog {
     /// For each segment without a *seal* (the frame that ends a complete segment), the offsets
     /// between its last valid frame and the next segment. Also the skipped frames that were not
     /// known to be durable.
-    pub(super) lost_tails: Vec<Range<u64>>,
+    pub(super) lost_tails: Vec<Range<LogOffset>>,
 }
 
 /// A log that can be replayed from a given offset.
 pub(crate) struct CheckedLog {
     disk: Arc<dyn Disk>,
-    replay_from: u64,
-    incarnation: Option<u64>,
+    replay_from: LogOffset,
+    incarnation: Option<LogIncarnation>,
     /// No segment has reserved this offset or a higher one.
-    next_base: u64,
+    next_base: LogOffset,
     valid: Vec<SegmentReader>,
     abandoned: Vec<SegmentReader>,
     /// The readable frames, beginning with the segment that contains `replay_from`.
@@ -56,12 +56,15 @@ pub(crate) struct CheckedLog {
 struct Run {
     /// An index into the valid segments.
     segment: usize,
-    start: u64,
+    start: LogOffset,
     stop: Stop,
 }
 
 impl CheckedLog {
-    pub(crate) fn check(disk: &Arc<dyn Disk>, replay_from: u64) -> Result<Self, StorageError> {
+    pub(crate) fn check(
+        disk: &Arc<dyn Disk>,
+        replay_from: LogOffset,
+    ) -> Result<Self, StorageError> {
         let mut found = open_segments(disk)?;
         let (unused, unused_problem) = take_unused(&mut found, replay_from)?.unzip();
         let (mut all, problems): (Vec<_>, Vec<_>) = found.into_iter().unzip();
@@ -69,7 +72,7 @@ impl CheckedLog {
         let incarnation = incarnation(&all)?;
         let reserved_ends = all.iter().chain(&unused).map(|segment| segment.header.capacity_end());
         let next_base = reserved_ends.max().unwrap_or(format::FIRST_BASE);
-        if replay_from > next_base || (all.is_empty() && replay_from > 0) {
+        if replay_from > next_base || (all.is_empty() && replay_from > LogOffset::ZERO) {
             return Err(StorageError::Damaged(format!(
                 "the log in {} ends before the expected offset {replay_from}: segment \
                  files are missing",
@@ -94,16 +97,20 @@ impl CheckedLog {
     }
 
     /// The base of the oldest segment file, or 0 if there is none.
-    pub(crate) fn first_offset(disk: &dyn Disk) -> Result<u64, StorageError> {
-        Ok(list(disk)?.iter().filter_map(|name| format::base_of(name)).min().unwrap_or(0))
+    pub(crate) fn first_offset(disk: &dyn Disk) -> Result<LogOffset, StorageError> {
+        Ok(list(disk)?
+            .iter()
+            .filter_map(|name| format::base_of(name))
+            .min()
+            .unwrap_or(LogOffset::ZERO))
     }
 
-    pub(crate) fn replay_from(&self) -> u64 {
+    pub(crate) fn replay_from(&self) -> LogOffset {
         self.replay_from
     }
 
     /// `None` if there are no segments.
-    pub(crate) fn incarnation(&self) -> Option<u64> {
+    pub(crate) fn incarnation(&self) -> Option<LogIncarnation> {
         self.incarnation
     }
 
@@ -153,7 +160,7 @@ impl CheckedLog {
     }
 
     /// Reads a segment up to `limit`, and skips unreadable frames below `replay_from`.
-    fn find_runs(&mut self, index: usize, limit: u64) -> Result<Stop, StorageError> {
+    fn find_runs(&mut self, index: usize, limit: LogOffset) -> Result<Stop, StorageError> {
         let (segment, from) = (&self.valid[index], self.replay_from);
         let mut start = segment.header.base;
         loop {
@@ -186,7 +193,7 @@ pub(super) fn recover(
         valid[run.segment].replay(run.start.max(replay_from)..run.stop.at, replay)?;
     }
     remove_temporary_files(&**disk)?;
-    let synced = runs.iter().map(|run| run.stop.synced).max().unwrap_or(0);
+    let synced = runs.iter().map(|run| run.stop.synced).max().unwrap_or(LogOffset::ZERO);
     if config.sync == SyncMode::Always {
         make_durable(&valid, &runs, synced)?;
     }
@@ -195,9 +202,9 @@ pub(super) fn recover(
         base,
         capacity: config.segment_bytes,
         incarnation,
-        previous: 0,
-        previous_end: 0,
-        synced: 0,
+        previous: LogOffset::ZERO,
+        previous_end: LogOffset::ZERO,
+        synced: LogOffset::ZERO,
     };
     choose_predecessor(&mut header, &mut valid, &mut abandoned, frames_end);
     if config.sync == SyncMode::Always {
@@ -210,7 +217,7 @@ pub(super) fn recover(
         let next = valid.get(index + 1).map_or(&header, |next| &next.header);
         segments.push_recovered(segment.header.base, valid_end(segment, Some(*next)));
     }
-    let end = if header.previous_end == 0 { base } else { header.previous_end };
+    let end = if header.previous_end == LogOffset::ZERO { base } else { header.previous_end };
     // `replay_from` can be above `end`, because a checkpoint may cover `Durability::Unsynced`
     // frames that were lost in a crash. The end of the log must not be below the checkpoint.
     segments.set_end(end.max(replay_from));
@@ -218,7 +225,7 @@ pub(super) fn recover(
     let neighbours = runs.windows(2).filter(|pair| pair[0].segment == pair[1].segment);
     let skipped = neighbours.map(|pair| pair[0].stop.at..pair[1].start);
     let lost_tails = successors
-        .filter(|next| next.previous_end != 0)
+        .filter(|next| next.previous_end != LogOffset::ZERO)
         .map(|next| next.previous_end..next.base)
         .chain(skipped.filter(|offsets| offsets.start >= synced))
         .collect();
@@ -279,7 +286,7 @@ fn remove_temporary_files(disk: &dyn Disk) -> Result<(), StorageError> {
 /// Takes the last segment if its header is damaged, but it was only created in advance.
 fn take_unused(
     found: &mut Vec<(SegmentReader, Option<String>)>,
-    replay_from: u64,
+    replay_from: LogOffset,
 ) -> Result<Option<(SegmentReader, String)>, StorageError> {
     let [.., (previous, None), (last, Some(_))] = found.as_mut_slice() else { return Ok(None) };
     let base = last.header.base;
@@ -297,7 +304,7 @@ fn take_unused(
 fn reconstruct_headers(
     all: &mut [SegmentReader],
     problems: Vec<Option<String>>,
-    replay_from: u64,
+    replay_from: LogOffset,
 ) -> Result<Vec<SegmentDamage>, StorageError> {
     let mut damage = Vec::new();
     // In reverse order, because each header is derived from that of the next segment.
@@ -308,18 +315,25 @@ fn reconstruct_headers(
             return Err(StorageError::Damaged(problem));
         };
         let base = all[index].header.base;
-        let previous = index.checked_sub(1).map_or(0, |before| all[before].header.base);
+        let previous =
+            index.checked_sub(1).map_or(LogOffset::ZERO, |before| all[before].header.base);
         let capacity = next.base - base;
         let incarnation = next.incarnation;
-        all[index].header =
-            SegmentHeader { base, capacity, incarnation, previous, previous_end: 0, synced: 0 };
+        all[index].header = SegmentHeader {
+            base,
+            capacity,
+            incarnation,
+            previous,
+            previous_end: LogOffset::ZERO,
+            synced: LogOffset::ZERO,
+        };
         damage.push(SegmentDamage { offsets: base..next.base, problem });
     }
     Ok(damage)
 }
 
 /// The incarnation that all segments share.
-fn incarnation(all: &[SegmentReader]) -> Result<Option<u64>, StorageError> {
+fn incarnation(all: &[SegmentReader]) -> Result<Option<LogIncarnation>, StorageError> {
     let Some(first) = all.first() else { return Ok(None) };
     let incarnation = first.header.incarnation;
     match all.iter().find(|segment| segment.header.incarnation != incarnation) {
@@ -329,16 +343,16 @@ fn incarnation(all: &[SegmentReader]) -> Result<Option<u64>, StorageError> {
 }
 
 /// Returns a random number other than 0. The standard library seeds each hasher randomly.
-pub(super) fn random_incarnation() -> u64 {
+pub(super) fn random_incarnation() -> LogIncarnation {
     use std::hash::{BuildHasher, Hasher};
-    std::hash::RandomState::new().build_hasher().finish().max(1)
+    LogIncarnation::new(std::hash::RandomState::new().build_hasher().finish().max(1))
 }
 
 /// Follows the `previous` links in the headers to separate the valid segments from those that an
 /// earlier recovery has abandoned but not removed. Returns both lists, the valid segments first.
 fn link_segments(
     all: Vec<SegmentReader>,
-    replay_from: u64,
+    replay_from: LogOffset,
     damage: &mut Vec<SegmentDamage>,
 ) -> Result<(Vec<SegmentReader>, Vec<SegmentReader>), StorageError> {
     let mut valid: Vec<SegmentReader> = Vec::new();
@@ -350,7 +364,8 @@ fn link_segments(
                 abandoned.extend(valid.pop());
             }
         }
-        let linked = valid.last().map_or(0, |last| last.header.base) == header.previous;
+        let linked =
+            valid.last().map_or(LogOffset::ZERO, |last| last.header.base) == header.previous;
         if !linked {
             let problem = segment.missing_predecessor();
             if replay_from < predecessor_end(&header) {
@@ -369,16 +384,20 @@ fn link_segments(
 /// Whether the segment continues the log after the seal of its predecessor. Otherwise, it is the
 /// first segment, or the log continued in it after a restart or a write error.
 pub(super) fn follows_seal(header: &SegmentHeader) -> bool {
-    header.previous != 0 && header.previous_end == 0
+    header.previous != LogOffset::ZERO && header.previous_end == LogOffset::ZERO
 }
 
 /// The offset below which the frames of all earlier segments lie.
-pub(super) fn predecessor_end(header: &SegmentHeader) -> u64 {
-    if header.previous_end == 0 { header.base } else { header.previous_end }
+pub(super) fn predecessor_end(header: &SegmentHeader) -> LogOffset {
+    if header.previous_end == LogOffset::ZERO { header.base } else { header.previous_end }
 }
 
 /// Rewrites and syncs the frames from `synced` on, which are not known to be durable.
-fn make_durable(valid: &[SegmentReader], runs: &[Run], synced: u64) -> Result<(), StorageError> {
+fn make_durable(
+    valid: &[SegmentReader],
+    runs: &[Run],
+    synced: LogOffset,
+) -> Result<(), StorageError> {
     for run in runs {
         // The seal must survive too. Recovery keeps the next segment even if it is empty, and that
         // segment's header does not say where this segment ends.
@@ -388,9 +407,9 @@ fn make_durable(valid: &[SegmentReader], runs: &[Run], synced: u64) -> Result<()
 }
 
 /// The offset below which the frames of a segment are valid. `next` is the header of its successor.
-fn valid_end(segment: &SegmentReader, next: Option<SegmentHeader>) -> u64 {
+fn valid_end(segment: &SegmentReader, next: Option<SegmentHeader>) -> LogOffset {
     match next {
-        Some(next) if next.previous_end != 0 => next.previous_end,
+        Some(next) if next.previous_end != LogOffset::ZERO => next.previous_end,
         Some(_) | None => segment.header.capacity_end(),
     }
 }
@@ -400,7 +419,7 @@ pub(super) fn check_segment(
     disk: &Arc<dyn Disk>,
     segment: &SegmentInfo,
     next: Option<&SegmentInfo>,
-    replay_from: u64,
+    replay_from: LogOffset,
 ) -> Result<(), StorageError> {
     let open = |segment: &SegmentInfo| match SegmentReader::open(disk, segment.base)? {
         (reader, None) => Ok(reader),
@@ -424,12 +443,12 @@ pub(super) fn check_segment(
 /// at `stop` was durable. `rest` starts with the segment that contains `stop`. Returns whether
 /// there are frame headers at or after `stop`.
 fn check_torn_tail(rest: &[SegmentReader], stop: Stop) -> Result<bool, StorageError> {
-    let (mut synced, mut has_frames) = (0, false);
+    let (mut synced, mut has_frames) = (LogOffset::ZERO, false);
     for (index, segment) in rest.iter().enumerate() {
         let from = if index == 0 { stop.at } else { segment.header.base };
         let found = segment.max_synced_from(from)?;
         has_frames |= found.is_some();
-        synced = synced.max(found.unwrap_or(0));
+        synced = synced.max(found.unwrap_or(LogOffset::ZERO));
         if index > 0 {
             synced = synced.max(segment.header.synced);
         }
@@ -448,7 +467,7 @@ fn choose_predecessor(
     header: &mut SegmentHeader,
     valid: &mut Vec<SegmentReader>,
     abandoned: &mut Vec<SegmentReader>,
-    frames_end: Option<u64>,
+    frames_end: Option<LogOffset>,
 ) {
     let (Some(last), Some(frames_end)) = (valid.last(), frames_end) else {
         return;

@@ -59,7 +59,8 @@ impl Reserve {
         free.map_or(u64::MAX, |free| free.saturating_sub(self.base_bytes / 4) / 2)
     }
 
-    /// Whether the disk has this much free space, if necessary after deleting the log's spare files.
+    /// Whether the disk has this much free space, if necessary after deleting the log's spare
+    /// files.
     pub(crate) fn has_free(&self, bytes: u64) -> bool {
         let is_free = || self.segments.disk().free_bytes().is_none_or(|free| free >= bytes);
         if self.base_bytes == 0 || is_free() {

@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use sluice_storage::StorageError;
+use sluice_storage::{LogIncarnation, LogOffset, StorageError};
 use sluice_storage_io::Disk;
 
 use super::ReplayCallback;
@@ -22,14 +22,14 @@ use super::types::FrameKind;
 
 /// Everything that is readable in a log.
 pub(crate) struct SalvagedLog {
-    pub(crate) incarnation: u64,
+    pub(crate) incarnation: LogIncarnation,
     pub(crate) losses: Vec<LogLoss>,
     segments: Vec<Segment>,
 }
 
 pub(crate) struct LogLoss {
     /// Empty if no frame is lost.
-    pub(crate) offsets: Range<u64>,
+    pub(crate) offsets: Range<LogOffset>,
     /// Includes the path of the file.
     pub(crate) problem: String,
     /// The headers of the lost frames are readable, and show that they contained only messages.
@@ -40,7 +40,7 @@ struct Segment {
     reader: SegmentReader,
     header_problem: Option<String>,
     /// The runs of readable frames. The first begins at the segment's base, and may be empty.
-    runs: Vec<Range<u64>>,
+    runs: Vec<Range<LogOffset>>,
     stop: Stop,
 }
 
@@ -49,7 +49,7 @@ impl Segment {
     fn read(
         mut reader: SegmentReader,
         header_problem: Option<String>,
-        limit: u64,
+        limit: LogOffset,
     ) -> Result<Self, StorageError> {
         let (mut runs, mut from) = (Vec::new(), reader.header.base);
         let stop = loop {
@@ -62,7 +62,7 @@ impl Segment {
         Ok(Self { reader, header_problem, runs, stop })
     }
 
-    fn base(&self) -> u64 {
+    fn base(&self) -> LogOffset {
         self.reader.header.base
     }
 
@@ -70,12 +70,12 @@ impl Segment {
         self.header_problem.is_none().then_some(self.reader.header)
     }
 
-    fn holes(&self) -> impl Iterator<Item = Range<u64>> {
+    fn holes(&self) -> impl Iterator<Item = Range<LogOffset>> {
         self.runs.windows(2).map(|pair| pair[0].end..pair[1].start)
     }
 
     /// The end of the offsets that the segment has reserved or used.
-    fn reserved_end(&self) -> u64 {
+    fn reserved_end(&self) -> LogOffset {
         self.reader.header.capacity_end().max(self.stop.at + FRAME_HEADER as u64)
     }
 
@@ -83,7 +83,8 @@ impl Segment {
     fn is_linked_from(&self, next: &SegmentHeader) -> bool {
         let is_sealed = self.stop.reason == StopReason::Sealed;
         next.previous == self.base()
-            && (next.previous_end == self.stop.at || (next.previous_end == 0 && is_sealed))
+            && (next.previous_end == self.stop.at
+                || (next.previous_end == LogOffset::ZERO && is_sealed))
     }
 }
 
@@ -92,7 +93,7 @@ impl SalvagedLog {
     /// `expected` incarnation.
     pub(crate) fn read(
         disk: Option<&Arc<dyn Disk>>,
-        expected: Option<u64>,
+        expected: Option<LogIncarnation>,
     ) -> Result<Self, StorageError> {
         let mut incarnation = expected;
         let mut valid: Vec<(SegmentReader, Option<String>)> = Vec::new();
@@ -114,7 +115,8 @@ impl SalvagedLog {
         let mut valid = valid.into_iter().peekable();
         while let Some((mut reader, problem)) = valid.next() {
             reader.header.incarnation = incarnation;
-            let limit = valid.peek().map_or(u64::MAX, |(next, _)| predecessor_end(&next.header));
+            let limit =
+                valid.peek().map_or(LogOffset::MAX, |(next, _)| predecessor_end(&next.header));
             log.segments.push(Segment::read(reader, problem, limit)?);
         }
         for index in 0..log.segments.len() {
@@ -131,8 +133,8 @@ impl SalvagedLog {
         let mut losses = Vec::new();
         if let Some(problem) = &segment.header_problem {
             losses.push(unknown(segment.base()..segment.base(), problem.clone()));
-        } else if reader.header.previous != previous.map_or(0, Segment::base) {
-            let start = previous.map_or(0, |previous| previous.stop.at);
+        } else if reader.header.previous != previous.map_or(LogOffset::ZERO, Segment::base) {
+            let start = previous.map_or(LogOffset::ZERO, |previous| previous.stop.at);
             let end = predecessor_end(&reader.header);
             losses.push(unknown(start..end, reader.missing_predecessor()));
         }
@@ -144,7 +146,7 @@ impl SalvagedLog {
         }
         if self.has_lost_its_end(index)? {
             let next = self.segments.get(index + 1);
-            let end = next.map_or(u64::MAX, |next| predecessor_end(&next.reader.header));
+            let end = next.map_or(LogOffset::MAX, |next| predecessor_end(&next.reader.header));
             let problem = "the data that follows is damaged, incomplete or missing";
             losses.push(unknown(segment.stop.at..end, reader.describe(segment.stop.at, problem)));
         }
@@ -168,8 +170,8 @@ impl SalvagedLog {
     }
 
     /// The end of the offsets that the remaining segments have reserved, or 0 if there are none.
-    pub(crate) fn reserved_end(&self) -> u64 {
-        self.segments.last().map_or(0, Segment::reserved_end)
+    pub(crate) fn reserved_end(&self) -> LogOffset {
+        self.segments.last().map_or(LogOffset::ZERO, Segment::reserved_end)
     }
 
     /// Visits all readable frames in order.
@@ -181,7 +183,7 @@ impl SalvagedLog {
         Ok(())
     }
 
-    pub(crate) fn is_readable(&self, offset: u64) -> bool {
+    pub(crate) fn is_readable(&self, offset: LogOffset) -> bool {
         let count = self.segments.partition_point(|segment| segment.base() <= offset);
         let segment = self.segments[..count].last();
         segment.is_some_and(|segment| segment.runs.iter().any(|run| run.contains(&offset)))
@@ -193,23 +195,24 @@ impl SalvagedLog {
             base: self.reserved_end().max(plan.unused_from).max(format::FIRST_BASE),
             capacity: FRAME_HEADER as u64,
             incarnation: self.incarnation,
-            previous: 0,
-            previous_end: 0,
-            synced: 0,
+            previous: LogOffset::ZERO,
+            previous_end: LogOffset::ZERO,
+            synced: LogOffset::ZERO,
         };
         for (index, segment) in self.segments.iter().enumerate() {
             let (base, previous) = (segment.base(), self.segments[..index].last());
             let capacity = segment.reserved_end() - base;
             let has_usable_header = segment.header().is_some_and(|header| {
-                let is_linked = previous
-                    .map_or(header.previous == 0, |previous| previous.is_linked_from(&header));
+                let is_linked = previous.map_or(header.previous == LogOffset::ZERO, |previous| {
+                    previous.is_linked_from(&header)
+                });
                 header.capacity == capacity
                     && (is_linked || predecessor_end(&header) <= plan.replay_from)
             });
             let fillers: Vec<_> = segment.holes().flat_map(|hole| plan.fillers(hole)).collect();
             if !has_usable_header || !fillers.is_empty() {
                 let name = format::file_name(base);
-                let len = HEADER_BLOCK + segment.stop.end_with_seal() - base;
+                let len = HEADER_BLOCK + (segment.stop.end_with_seal() - base);
                 let mut file = File::create_new(target.join(&name))?;
                 io::copy(&mut File::open(source.join(&name))?.take(len), &mut file)?;
                 for filler in fillers {
@@ -226,29 +229,29 @@ impl SalvagedLog {
 
 /// What the engine needs from a repaired log.
 pub(crate) struct LogPlan {
-    pub(crate) replay_from: u64,
+    pub(crate) replay_from: LogOffset,
     /// A second offset at which reading begins. No filler may span it.
-    pub(crate) consume_from: u64,
+    pub(crate) consume_from: LogOffset,
     /// The state refers to offsets below this one, so new frames must not use them.
-    pub(crate) unused_from: u64,
+    pub(crate) unused_from: LogOffset,
     /// The kind and the metadata of a frame that has no effect, even if zeros follow the metadata.
     pub(crate) filler: (FrameKind, Vec<u8>),
 }
 
 impl LogPlan {
-    fn fillers(&self, hole: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    fn fillers(&self, hole: Range<LogOffset>) -> impl Iterator<Item = Range<LogOffset>> {
         let start = self.replay_from.clamp(hole.start, hole.end);
         let middle = self.consume_from.clamp(start, hole.end);
         [start..middle, middle..hole.end].into_iter().filter(|part| !part.is_empty())
     }
 
     /// A filler always fits, because it replaces whole frames, and each frame has some data.
-    fn filler_frame(&self, offsets: &Range<u64>, incarnation: u64) -> Vec<u8> {
+    fn filler_frame(&self, offsets: &Range<LogOffset>, incarnation: LogIncarnation) -> Vec<u8> {
         let (kind, mut metadata) = self.filler.clone();
         metadata.resize((offsets.end - offsets.start) as usize - FRAME_HEADER, 0);
         let header = FrameHeader {
             data_crc: format::data_crc(&metadata, &[]),
-            synced: 0,
+            synced: LogOffset::ZERO,
             metadata_len: metadata.len() as u32,
             body_len: 0,
             kind: kind as u8,

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sluice_storage::StorageError;
+use sluice_storage::{LogIncarnation, LogOffset, StorageError};
 use sluice_storage_io::{Disk, DiskFile};
 
 use super::ReplayCallback;
@@ -38,17 +38,17 @@ struct OpenFile {
 /// Where reading stopped, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stop {
-    pub(super) at: u64,
+    pub(super) at: LogOffset,
     pub(super) reason: StopReason,
     /// The offset up to which the log was durable, according to the segment's header and the frames
     /// before `at`.
-    pub(super) synced: u64,
+    pub(super) synced: LogOffset,
 }
 
 impl Stop {
     /// The end of the frames that were read, including the *seal* (the frame that ends a segment)
     /// if there is one.
-    pub(super) fn end_with_seal(&self) -> u64 {
+    pub(super) fn end_with_seal(&self) -> LogOffset {
         if self.reason == StopReason::Sealed { self.at + FRAME_HEADER as u64 } else { self.at }
     }
 }
@@ -70,15 +70,15 @@ impl SegmentReader {
     /// invalid, returns an error message together with a reader that has a placeholder header.
     pub(super) fn open(
         disk: &Arc<dyn Disk>,
-        base: u64,
+        base: LogOffset,
     ) -> Result<(SegmentReader, Option<String>), StorageError> {
         let placeholder = SegmentHeader {
             base,
             capacity: 0,
-            incarnation: 0,
-            previous: 0,
-            previous_end: 0,
-            synced: 0,
+            incarnation: LogIncarnation::NONE,
+            previous: LogOffset::ZERO,
+            previous_end: LogOffset::ZERO,
+            synced: LogOffset::ZERO,
         };
         let disk = Arc::clone(disk);
         let mut segment = SegmentReader { header: placeholder, disk, file: OnceCell::new() };
@@ -127,9 +127,10 @@ impl SegmentReader {
     /// Writes the bytes at these log offsets again, unchanged, and syncs the segment. A sync alone
     /// is not enough: after a failed sync, the kernel can keep data in the page cache that it will
     /// never write. The range must start at a frame boundary.
-    pub(super) fn make_durable(&self, offsets: Range<u64>) -> Result<(), StorageError> {
+    pub(super) fn make_durable(&self, offsets: Range<LogOffset>) -> Result<(), StorageError> {
         let OpenFile { file, .. } = self.file()?;
-        for from in offsets.clone().step_by(READ_BYTES) {
+        for done in (0..offsets.end.distance_from(offsets.start)).step_by(READ_BYTES) {
+            let from = offsets.start + done;
             let at = from - self.header.base + HEADER_BLOCK;
             let mut bytes = vec![0; (offsets.end - from).min(READ_BYTES as u64) as usize];
             let len = file.read_at(&mut bytes, at).map_err(|error| self.unreadable(&error))?;
@@ -146,7 +147,7 @@ impl SegmentReader {
     /// Reads frames that have already been checked.
     pub(super) fn replay(
         &self,
-        offsets: Range<u64>,
+        offsets: Range<LogOffset>,
         replay: ReplayCallback<'_>,
     ) -> Result<(), StorageError> {
         let stop = self.walk_range(offsets.clone(), &mut |offset, _, kind, metadata, body| {
@@ -155,7 +156,7 @@ impl SegmentReader {
         self.expect_unchanged(&offsets, stop)
     }
 
-    fn expect_unchanged(&self, offsets: &Range<u64>, stop: Stop) -> Result<(), StorageError> {
+    fn expect_unchanged(&self, offsets: &Range<LogOffset>, stop: Stop) -> Result<(), StorageError> {
         if stop.end_with_seal() < offsets.end {
             return Err(StorageError::Unavailable(format!(
                 "{}: unsynced data at offset {} was lost during recovery; start the broker again",
@@ -167,7 +168,7 @@ impl SegmentReader {
     }
 
     /// Cuts the file off at the log offset `end`.
-    pub(super) fn truncate(&self, end: u64) -> Result<(), StorageError> {
+    pub(super) fn truncate(&self, end: LogOffset) -> Result<(), StorageError> {
         let OpenFile { file, .. } = self.file()?;
         file.truncate(end - self.header.base + HEADER_BLOCK)
             .map_err(|error| self.unavailable("cannot truncate", &error))
@@ -177,13 +178,13 @@ impl SegmentReader {
         Ok(self.file()?.len < HEADER_BLOCK + self.header.capacity)
     }
 
-    pub(super) fn damaged(&self, offset: u64, problem: &str) -> StorageError {
+    pub(super) fn damaged(&self, offset: LogOffset, problem: &str) -> StorageError {
         StorageError::Damaged(self.describe(offset, problem))
     }
 
     /// Names the file, the log offset, and its byte position in the file.
-    pub(super) fn describe(&self, offset: u64, problem: &str) -> String {
-        let byte = offset.saturating_sub(self.header.base).saturating_add(HEADER_BLOCK);
+    pub(super) fn describe(&self, offset: LogOffset, problem: &str) -> String {
+        let byte = offset.distance_from(self.header.base).saturating_add(HEADER_BLOCK);
         format!("{} at byte {byte} (offset {offset}): {problem}", self.location())
     }
 
@@ -205,7 +206,7 @@ impl SegmentReader {
         StorageError::Unavailable(format!("{failure} {}: {cause}", self.location()))
     }
 
-    pub(super) fn check_range(&self, offsets: Range<u64>) -> Result<Stop, StorageError> {
+    pub(super) fn check_range(&self, offsets: Range<LogOffset>) -> Result<Stop, StorageError> {
         self.walk_range(offsets, &mut |_, _, _, _, _| Ok(()))
     }
 
@@ -213,8 +214,14 @@ impl SegmentReader {
     /// start offset, end offset, kind, metadata and body of the frame.
     pub(super) fn walk_range(
         &self,
-        offsets: Range<u64>,
-        visit: &mut dyn FnMut(u64, u64, FrameKind, Bytes, Bytes) -> Result<(), StorageError>,
+        offsets: Range<LogOffset>,
+        visit: &mut dyn FnMut(
+            LogOffset,
+            LogOffset,
+            FrameKind,
+            Bytes,
+            Bytes,
+        ) -> Result<(), StorageError>,
     ) -> Result<Stop, StorageError> {
         let mut frames = self.frames()?;
         let Range { start: mut at, end: limit } = offsets;
@@ -248,10 +255,13 @@ impl SegmentReader {
 
     /// Returns the highest `synced` value (the offset up to which the log was durable) in any frame
     /// header at or after `from`, or `None` if there is no such header.
-    pub(super) fn max_synced_from(&self, from: u64) -> Result<Option<u64>, StorageError> {
+    pub(super) fn max_synced_from(
+        &self,
+        from: LogOffset,
+    ) -> Result<Option<LogOffset>, StorageError> {
         let mut frames = self.frames()?;
         let (mut at, mut synced) = (from.max(self.header.base), None);
-        while let Some((offset, header)) = self.find_header(&mut frames, at..u64::MAX)? {
+        while let Some((offset, header)) = self.find_header(&mut frames, at..LogOffset::MAX)? {
             synced = synced.max(Some(header.synced));
             at = offset + header.frame_len();
         }
@@ -259,7 +269,11 @@ impl SegmentReader {
     }
 
     /// If reading stopped at an unreadable frame, returns the next readable one below `limit`.
-    pub(super) fn frame_after(&self, stop: Stop, limit: u64) -> Result<Option<u64>, StorageError> {
+    pub(super) fn frame_after(
+        &self,
+        stop: Stop,
+        limit: LogOffset,
+    ) -> Result<Option<LogOffset>, StorageError> {
         if stop.reason != StopReason::Broken {
             return Ok(None);
         }
@@ -280,8 +294,8 @@ impl SegmentReader {
     fn find_header(
         &self,
         frames: &mut FrameReader,
-        offsets: Range<u64>,
-    ) -> Result<Option<(u64, FrameHeader)>, StorageError> {
+        offsets: Range<LogOffset>,
+    ) -> Result<Option<(LogOffset, FrameHeader)>, StorageError> {
         let mut at = offsets.start;
         while at < offsets.end {
             let bytes = frames.bytes(at, FRAME_HEADER);
@@ -302,7 +316,11 @@ impl SegmentReader {
     /// Whether the remains of a frame are at `at`, rather than unused space. Unused space can
     /// contain anything, because files are reused. It may also be absent, unless the writer has
     /// created a successor, which means that the file had room for its seal.
-    pub(super) fn has_remains(&self, at: u64, has_successor: bool) -> Result<bool, StorageError> {
+    pub(super) fn has_remains(
+        &self,
+        at: LogOffset,
+        has_successor: bool,
+    ) -> Result<bool, StorageError> {
         let mut frames = self.frames()?;
         let bytes = frames.bytes(at, FRAME_HEADER).map_err(|error| self.unreadable(&error))?;
         let Some(header) = bytes.first_chunk::<FRAME_HEADER>() else {
@@ -319,7 +337,10 @@ impl SegmentReader {
     }
 
     /// Whether all frames at `offsets` have a readable header, and contain messages.
-    pub(super) fn has_only_messages(&self, offsets: Range<u64>) -> Result<bool, StorageError> {
+    pub(super) fn has_only_messages(
+        &self,
+        offsets: Range<LogOffset>,
+    ) -> Result<bool, StorageError> {
         let (mut frames, mut at) = (self.frames()?, offsets.start);
         while at < offsets.end
             && let Some((_, header)) = self.find_header(&mut frames, at..at + 1)?

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::StorageError;
+use sluice_storage::{AtomicLogOffset, LogIncarnation, LogOffset, StorageError};
 use sluice_storage_io::{Disk, DiskFile};
 
 use super::format::{self, HEADER_BLOCK};
@@ -26,20 +26,20 @@ const FIRST_READ_BYTES: usize = 4096;
 /// Makes a reader fetch nothing but the frame itself.
 const NO_READ_AHEAD: usize = 0;
 /// Stands in for the end of the segment that is being written.
-const NO_END_YET: u64 = u64::MAX;
+const NO_END_YET: LogOffset = LogOffset::MAX;
 
 /// The segments of the log, oldest first. The writer and all readers share it.
 #[derive(Debug)]
 pub(super) struct Segments {
     disk: Arc<dyn Disk>,
-    incarnation: u64,
+    incarnation: LogIncarnation,
     /// Only files of this size can be reused.
     spare_file_bytes: AtomicU64,
     /// Names of the files that are kept for reuse. After a restart, recovery removes these files.
     spares: Mutex<Vec<String>>,
     list: Mutex<List>,
     /// The end of the last complete frame.
-    end: AtomicU64,
+    end: AtomicLogOffset,
     /// Locked while segments are removed.
     removing: Mutex<()>,
     read_errors: ReadErrors,
@@ -55,23 +55,27 @@ struct List {
 #[derive(Debug)]
 struct Segment {
     /// The log offset at which the segment begins.
-    base: u64,
+    base: LogOffset,
     /// [`NO_END_YET`] while the segment is being written.
-    end: u64,
+    end: LogOffset,
     /// `None` while the file is not open.
     file: Option<Arc<dyn DiskFile>>,
     last_used: u64,
 }
 
 impl Segments {
-    pub(super) fn new(disk: Arc<dyn Disk>, incarnation: u64, segment_bytes: u64) -> Self {
+    pub(super) fn new(
+        disk: Arc<dyn Disk>,
+        incarnation: LogIncarnation,
+        segment_bytes: u64,
+    ) -> Self {
         Self {
             disk,
             incarnation,
             spare_file_bytes: AtomicU64::new(HEADER_BLOCK + segment_bytes),
             spares: Mutex::default(),
             list: Mutex::default(),
-            end: AtomicU64::new(0),
+            end: AtomicLogOffset::default(),
             removing: Mutex::default(),
             read_errors: ReadErrors::default(),
         }
@@ -81,18 +85,18 @@ impl Segments {
         &self.disk
     }
 
-    pub(super) fn incarnation(&self) -> u64 {
+    pub(super) fn incarnation(&self) -> LogIncarnation {
         self.incarnation
     }
 
     /// Adds a segment that recovery has found.
-    pub(super) fn push_recovered(&self, base: u64, end: u64) {
+    pub(super) fn push_recovered(&self, base: LogOffset, end: LogOffset) {
         let segment = Segment { base, end, file: None, last_used: 0 };
         self.list.lock().segments.push_back(segment);
     }
 
     /// Adds the segment that is written next. The previous one ends at the current end of the log.
-    pub(super) fn push_active(&self, base: u64, file: Arc<dyn DiskFile>) {
+    pub(super) fn push_active(&self, base: LogOffset, file: Arc<dyn DiskFile>) {
         let mut list = self.list.lock();
         let end = self.end();
         if let Some(previous) = list.segments.back_mut().filter(|last| last.end == NO_END_YET) {
@@ -103,16 +107,16 @@ impl Segments {
         list.close_unused();
     }
 
-    pub(super) fn end(&self) -> u64 {
+    pub(super) fn end(&self) -> LogOffset {
         self.end.load(Ordering::Acquire)
     }
 
-    pub(super) fn set_end(&self, end: u64) {
+    pub(super) fn set_end(&self, end: LogOffset) {
         self.end.store(end, Ordering::Release);
     }
 
-    pub(super) fn first(&self) -> u64 {
-        self.list.lock().segments.front().map_or(0, |segment| segment.base)
+    pub(super) fn first(&self) -> LogOffset {
+        self.list.lock().segments.front().map_or(LogOffset::ZERO, |segment| segment.base)
     }
 
     pub(super) fn infos(&self) -> Vec<SegmentInfo> {
@@ -127,7 +131,7 @@ impl Segments {
 
     /// Removes segments whose successor starts at or below `offset`, so that a replay from `offset`
     /// still finds its first segment.
-    pub(super) fn remove_before(&self, offset: u64) -> Result<(), StorageError> {
+    pub(super) fn remove_before(&self, offset: LogOffset) -> Result<(), StorageError> {
         let _removing = self.removing.lock();
         let mut spares = Vec::new();
         if let Err(error) = self.retire_before(offset, &mut spares) {
@@ -145,7 +149,11 @@ impl Segments {
 
     /// Deletes or renames the segment files for [`Self::remove_before`], and syncs the folder. Adds
     /// the new names of the renamed files to `spares`, even if a later step fails.
-    fn retire_before(&self, offset: u64, spares: &mut Vec<String>) -> Result<(), StorageError> {
+    fn retire_before(
+        &self,
+        offset: LogOffset,
+        spares: &mut Vec<String>,
+    ) -> Result<(), StorageError> {
         let mut removed = 0;
         loop {
             let base = match self.list.lock().segments.make_contiguous() {
@@ -174,7 +182,7 @@ impl Segments {
     ///
     /// Returns the new name if the file is kept. `pending_spares` counts the files that were kept,
     /// but are not yet in `self.spares`.
-    fn retire(&self, base: u64, pending_spares: usize) -> io::Result<Option<String>> {
+    fn retire(&self, base: LogOffset, pending_spares: usize) -> io::Result<Option<String>> {
         let name = format::file_name(base);
         let keep_file = self.spares.lock().len() + pending_spares < SPARES_MAX
             && self.disk.open(&name)?.size()? == self.spare_file_bytes.load(Ordering::Relaxed);
@@ -207,7 +215,10 @@ impl Segments {
         }
     }
 
-    pub(super) fn read(&self, offset: u64) -> Result<(FrameKind, Bytes, Bytes), StorageError> {
+    pub(super) fn read(
+        &self,
+        offset: LogOffset,
+    ) -> Result<(FrameKind, Bytes, Bytes), StorageError> {
         let mut reader = self.reader(offset, FIRST_READ_BYTES)?;
         let frame = match reader.frame(offset) {
             Ok(frame) => frame,
@@ -221,7 +232,7 @@ impl Segments {
     }
 
     /// Reports a permanent I/O error as damage.
-    fn read_without_read_ahead(&self, offset: u64) -> Result<FrameRead, StorageError> {
+    fn read_without_read_ahead(&self, offset: LogOffset) -> Result<FrameRead, StorageError> {
         let mut reader = self.reader(offset, NO_READ_AHEAD)?;
         let base = reader.base;
         reader.frame(offset).map_err(|error| {
@@ -232,7 +243,7 @@ impl Segments {
         })
     }
 
-    fn reread(&self, offset: u64) -> Retry {
+    fn reread(&self, offset: LogOffset) -> Retry {
         let read = self.reader(offset, NO_READ_AHEAD).map(|mut reader| reader.frame(offset));
         if !matches!(read, Ok(Err(error)) if is_eio(&error)) {
             return Retry::Recovered;
@@ -244,14 +255,14 @@ impl Segments {
         self.read_errors.retry(self.first(), &|at| self.reread(at));
     }
 
-    pub(super) fn is_retrying_read(&self, base: u64) -> bool {
+    pub(super) fn is_retrying_read(&self, base: LogOffset) -> bool {
         self.read_errors.is_retrying(base)
     }
 
     /// Returns a reader for the segment that contains `offset`.
     pub(super) fn reader(
         &self,
-        offset: u64,
+        offset: LogOffset,
         read_bytes: usize,
     ) -> Result<FrameReader, StorageError> {
         let (offsets, file) = self.file_at(offset)?;
@@ -263,18 +274,18 @@ impl Segments {
     pub(super) fn frame(
         &self,
         reader: &mut FrameReader,
-        at: u64,
-    ) -> Result<Option<(FrameKind, Bytes, Bytes, u64)>, StorageError> {
+        at: LogOffset,
+    ) -> Result<Option<(FrameKind, Bytes, Bytes, LogOffset)>, StorageError> {
         let frame = reader.frame(at).map_err(|error| self.read_error(reader.base, &error))?;
         self.contents(reader.base, at, frame)
     }
 
     fn contents(
         &self,
-        base: u64,
-        at: u64,
+        base: LogOffset,
+        at: LogOffset,
         frame: FrameRead,
-    ) -> Result<Option<(FrameKind, Bytes, Bytes, u64)>, StorageError> {
+    ) -> Result<Option<(FrameKind, Bytes, Bytes, LogOffset)>, StorageError> {
         match frame {
             FrameRead::Frame { kind, metadata, body, end, .. } => {
                 Ok(Some((kind, metadata, body, end)))
@@ -287,7 +298,7 @@ impl Segments {
         }
     }
 
-    fn damaged(&self, base: u64, offset: u64, problem: &str) -> StorageError {
+    fn damaged(&self, base: LogOffset, offset: LogOffset, problem: &str) -> StorageError {
         let location = self.disk.location();
         let name = format::file_name(base);
         let byte = offset - base + HEADER_BLOCK;
@@ -296,7 +307,10 @@ impl Segments {
     }
 
     /// Returns the readable offsets and the file of the segment that contains `offset`.
-    fn file_at(&self, offset: u64) -> Result<(Range<u64>, Arc<dyn DiskFile>), StorageError> {
+    fn file_at(
+        &self,
+        offset: LogOffset,
+    ) -> Result<(Range<LogOffset>, Arc<dyn DiskFile>), StorageError> {
         let mut list = self.list.lock();
         let index = list.segments.partition_point(|segment| segment.base <= offset);
         let log_end = self.end();
@@ -328,7 +342,7 @@ impl Segments {
     ) -> Result<(String, Arc<dyn DiskFile>, u64), StorageError> {
         let name = format::file_name(segment.base);
         let opened = self.disk.open(&name).and_then(|file| {
-            let written = HEADER_BLOCK + segment.end - segment.base;
+            let written = HEADER_BLOCK + (segment.end - segment.base);
             let bytes = if is_last { written } else { file.size()? };
             Ok((file, bytes))
         });
@@ -336,7 +350,7 @@ impl Segments {
         Ok((name, file, bytes))
     }
 
-    fn read_error(&self, base: u64, error: &io::Error) -> StorageError {
+    fn read_error(&self, base: LogOffset, error: &io::Error) -> StorageError {
         if error.kind() == io::ErrorKind::NotFound {
             let location = self.disk.location();
             let name = format::file_name(base);
@@ -345,7 +359,7 @@ impl Segments {
         self.failed("cannot read", base, error)
     }
 
-    fn failed(&self, failure: &str, base: u64, error: &io::Error) -> StorageError {
+    fn failed(&self, failure: &str, base: LogOffset, error: &io::Error) -> StorageError {
         let location = self.disk.location();
         let name = format::file_name(base);
         StorageError::Unavailable(format!("{failure} {location}/{name}: {error}"))

@@ -1,6 +1,6 @@
 //! Reads many frames (log records) in order and in large blocks, for a consumer that is behind.
 
-use sluice_storage::StorageError;
+use sluice_storage::{LogOffset, StorageError};
 
 use super::VisitFrame;
 use super::frame_reader::FrameReader;
@@ -14,10 +14,10 @@ impl Segments {
     /// continue.
     pub(super) fn scan(
         &self,
-        from: u64,
-        to: u64,
+        from: LogOffset,
+        to: LogOffset,
         visit: VisitFrame<'_>,
-    ) -> Result<u64, StorageError> {
+    ) -> Result<LogOffset, StorageError> {
         let mut at = from;
         let mut reader = None;
         while at < to {
@@ -46,7 +46,7 @@ impl Segments {
     }
 
     /// A reader for the segment that contains `offset`, or for the next one.
-    fn reader_from(&self, offset: u64) -> Result<Option<FrameReader>, StorageError> {
+    fn reader_from(&self, offset: LogOffset) -> Result<Option<FrameReader>, StorageError> {
         let infos = self.infos();
         let info = infos.iter().find(|info| offset.max(info.base) < info.end);
         info.map(|info| self.reader(offset.max(info.base), READ_BYTES)).transpose()

@@ -5,6 +5,7 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 
 use bytes::Bytes;
+use sluice_storage::{LogIncarnation, LogOffset};
 use sluice_storage_io::DiskFile;
 
 use super::format::{FRAME_HEADER, FrameHeader, padded};
@@ -58,8 +59,8 @@ impl Staging {
         &mut self,
         header: &FrameHeader,
         frame: &Frame,
-        offset: u64,
-        incarnation: u64,
+        offset: LogOffset,
+        incarnation: LogIncarnation,
     ) {
         self.copy_to_buffer(&header.encode(offset, incarnation));
         self.copy_to_buffer(&frame.metadata);
@@ -74,7 +75,12 @@ impl Staging {
     }
 
     /// Adds the frame that ends a segment or the log. It has neither metadata nor a body.
-    pub(super) fn push_end_marker(&mut self, header: &FrameHeader, offset: u64, incarnation: u64) {
+    pub(super) fn push_end_marker(
+        &mut self,
+        header: &FrameHeader,
+        offset: LogOffset,
+        incarnation: LogIncarnation,
+    ) {
         self.copy_to_buffer(&header.encode(offset, incarnation));
         self.bytes += header.frame_len();
     }

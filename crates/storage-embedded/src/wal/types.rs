@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sluice_storage::{Batch, LogItem, Row, Table};
+use sluice_storage::{Batch, LogIncarnation, LogItem, LogOffset, Row, Table};
 
 /// The type of a [`Frame`] (a log record). The numbers are part of the file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -76,13 +76,13 @@ pub enum Decoded {
 /// The log writes frames in groups. It passes the frames of a group to the applier in order of
 /// their offsets, and then reports the outcomes to their callbacks. An applier must not block.
 pub trait Applier: Send {
-    fn apply(&mut self, offset: u64, frame: &Frame);
+    fn apply(&mut self, offset: LogOffset, frame: &Frame);
 
     /// Called when all frames below `end` are applied, before their callbacks receive the outcomes.
-    fn frames_applied(&mut self, end: u64);
+    fn frames_applied(&mut self, end: LogOffset);
 
     /// Called when the callbacks of all frames below `end` have received their outcomes.
-    fn appends_completed(&mut self, _end: u64) {}
+    fn appends_completed(&mut self, _end: LogOffset) {}
 
     /// Called repeatedly while the log waits for old segments to be removed.
     fn needs_space(&mut self) {}
@@ -110,7 +110,7 @@ pub struct WalConfig {
     /// waiting for more messages.
     pub group_commit: Duration,
     /// The number that identifies a new log. `None`: a random one. Existing logs keep theirs.
-    pub incarnation: Option<u64>,
+    pub incarnation: Option<LogIncarnation>,
     /// How long to wait after an error before the next attempt to write.
     pub retry_after: Duration,
 }
@@ -131,14 +131,14 @@ impl Default for WalConfig {
 /// The offsets that a segment covers: `base..end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
-    pub base: u64,
-    pub end: u64,
+    pub base: LogOffset,
+    pub end: LogOffset,
 }
 
 /// A segment that is missing or partly unreadable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentDamage {
-    pub offsets: Range<u64>,
+    pub offsets: Range<LogOffset>,
     /// Includes the path of the file.
     pub problem: String,
 }

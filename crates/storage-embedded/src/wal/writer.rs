@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sluice_storage::{AppendCallback, AppendOutcome, Durability, Position};
+use sluice_storage::{AppendCallback, AppendOutcome, Durability, LogOffset, Position};
 use sluice_storage_io::{Disk, DiskFile};
 use sluice_telemetry::metrics;
 use tokio::time::Instant;
@@ -56,10 +56,10 @@ pub(super) struct Submission {
 impl Submission {
     /// The size of the frame in the log. It does not depend on the header's `synced` field.
     fn frame_len(&self) -> u64 {
-        self.header(0).frame_len()
+        self.header(LogOffset::ZERO).frame_len()
     }
 
-    fn header(&self, synced: u64) -> FrameHeader {
+    fn header(&self, synced: LogOffset) -> FrameHeader {
         FrameHeader {
             data_crc: self.data_crc,
             synced,
@@ -113,9 +113,9 @@ struct ActiveSegment {
     header: SegmentHeader,
     file: Arc<dyn DiskFile>,
     /// The offset of the next frame.
-    at: u64,
+    at: LogOffset,
     /// Set after a failed write or sync. The segment is valid only below this offset.
-    valid_end: Option<u64>,
+    valid_end: Option<LogOffset>,
     started: Instant,
 }
 
@@ -143,7 +143,7 @@ pub(super) struct Writer {
     /// When a wait last ended without room for a large message.
     waited_in_vain: Option<Instant>,
     /// Everything below this offset is durable. Stays 0 if syncing is disabled.
-    synced: u64,
+    synced: LogOffset,
     /// After an error: the time of the next attempt.
     retry_at: Option<Instant>,
     staging: Staging,
@@ -159,7 +159,8 @@ impl Writer {
         problem: Arc<Mutex<Option<String>>>,
         prepared: PreparedSegment,
     ) -> Self {
-        let synced = if config.sync == SyncMode::Always { prepared.header.base } else { 0 };
+        let synced =
+            if config.sync == SyncMode::Always { prepared.header.base } else { LogOffset::ZERO };
         segments.push_active(prepared.header.base, Arc::clone(&prepared.file));
         let active = ActiveSegment::new(prepared);
         let next = NextSegment::new(Arc::clone(&segments));
@@ -296,8 +297,15 @@ impl Writer {
         }
         metrics::LOG_SYNC.observe(started.elapsed());
         metrics::LOG_APPENDED_BYTES.add(end - start);
-        // `step` refers to "All steps of a PUBLISH" in ARCHITECTURE.md.
-        tracing::trace!(step = 6, position = start, end, frames = frames.len(), durable, "written");
+        // `step` refers to "Steps of a PUBLISH" in the crate documentation.
+        tracing::trace!(
+            step = 6,
+            position = start.get(),
+            end = end.get(),
+            frames = frames.len(),
+            durable,
+            "written"
+        );
         self.active.at = end;
         self.segments.set_end(end);
         Ok(())
@@ -317,7 +325,7 @@ impl Writer {
         self.staging.write(&**file, at)
     }
 
-    fn sync_to(&mut self, end: u64) -> io::Result<()> {
+    fn sync_to(&mut self, end: LogOffset) -> io::Result<()> {
         self.active.file.sync()?;
         self.synced = end;
         Ok(())
@@ -420,8 +428,8 @@ impl Writer {
             capacity: self.next_bytes,
             incarnation: self.active.header.incarnation,
             previous: self.active.header.base,
-            previous_end: 0,
-            synced: 0,
+            previous_end: LogOffset::ZERO,
+            synced: LogOffset::ZERO,
         }
     }
 
@@ -466,8 +474,8 @@ impl Writer {
         prepared: &mut PreparedSegment,
         needed_bytes: u64,
     ) -> Result<(), (io::Error, SegmentState)> {
-        let previous_end = self.active.valid_end.unwrap_or(0);
-        if previous_end == 0 && needed_bytes <= prepared.header.capacity {
+        let previous_end = self.active.valid_end.unwrap_or(LogOffset::ZERO);
+        if previous_end == LogOffset::ZERO && needed_bytes <= prepared.header.capacity {
             return Ok(());
         }
         let capacity = prepared.header.capacity.max(needed_bytes);
@@ -596,9 +604,9 @@ enum SegmentState {
 
 /// Pairs consecutive frames with their offsets in the log. The first one is at `start`.
 fn with_offsets(
-    start: u64,
+    start: LogOffset,
     frames: &mut [Submission],
-) -> impl Iterator<Item = (u64, &mut Submission)> {
+) -> impl Iterator<Item = (LogOffset, &mut Submission)> {
     frames.iter_mut().scan(start, |next, submission| {
         let offset = *next;
         *next += submission.frame_len();

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sluice_storage::{Appended, QueueAppend, QueueEntry, QueueKey, StorageError};
+use sluice_storage::{
+    Appended, Epoch, Incarnation, QueueAppend, QueueEntry, QueueKey, StorageError,
+};
 use tokio::time::Instant;
 
 use super::consumer_pool::LogBounds;
@@ -53,7 +55,7 @@ impl Inner {
     pub(super) async fn get_or_load_log(
         self: &Arc<Self>,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> Result<Option<Arc<ApplicationLog>>, StorageError> {
         if let Some(log) = self.log(queue, incarnation) {
             return Ok(Some(log));
@@ -64,7 +66,7 @@ impl Inner {
         // Unless a connection has opened the log here meanwhile, load the stored delivery state. It
         // is needed to count the unacknowledged messages.
         if let Some(stored) = stored
-            && log.epoch.load(Ordering::Acquire) == 0
+            && log.epoch.load(Ordering::Acquire) == Epoch::NONE
         {
             log.restore_message_counts(&stored);
             *log.state.lock() = stored;
@@ -77,7 +79,7 @@ impl Inner {
     pub(super) async fn load_ended_log(
         self: &Arc<Self>,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> Result<Option<Arc<ApplicationLog>>, StorageError> {
         let Some((bounds, stored)) = self.load(queue, incarnation).await? else { return Ok(None) };
         // The newer session may have overwritten the state in Redis.
@@ -97,7 +99,7 @@ impl Inner {
     async fn load(
         self: &Arc<Self>,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> Result<Option<(LogBounds, Option<DeliveryState>)>, StorageError> {
         let topic = self.settings.topic_name(&self.topic_config(queue, incarnation));
         let inner = Arc::clone(self);
@@ -113,7 +115,7 @@ impl Inner {
         .await?;
         let Some(bounds) = bounds else { return Ok(None) };
         // Reading ignores the epoch.
-        let session = SessionRef { queue: queue.clone(), incarnation, epoch: 0 };
+        let session = SessionRef { queue: queue.clone(), incarnation, epoch: Epoch::NONE };
         let stored = self.context.states.read(&session).await?;
         Ok(Some((bounds, stored.as_deref().map(DeliveryState::decode).transpose()?)))
     }

@@ -16,10 +16,9 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::PacketId;
-use sluice_storage::{PacketIdRange, QueueState, SourceId, StorageError};
+use sluice_storage::{Incarnation, PacketIdRange, QueueState, SeqSet, SourceId, StorageError};
 
 use super::counts::Mark;
-use super::seq_set::SeqSet;
 use crate::kafka::format::{damaged, decode_state, encode_state};
 
 /// [`DeliveryState::window`] is not compacted while it has fewer records than this.
@@ -230,12 +229,18 @@ impl DeliveryState {
         self.sent_below = seq;
     }
 
-    /// Acknowledges messages, and records that the connection has sent those below `sent_below`. An
-    /// empty `seqs` marks the final report of a connection that has ended.
+    /// Acknowledges messages, and records that the connection has sent those below `sent_below`.
     pub(super) fn ack(&mut self, seqs: &[u64], sent_below: u64) {
         self.sent_below = self.sent_below.max(sent_below);
-        self.is_send_position_final = seqs.is_empty();
+        self.is_send_position_final = false;
         self.remove_entries(seqs);
+    }
+
+    /// Records the final send position of a connection that has ended.
+    pub(super) fn close(&mut self, sent_below: u64) {
+        self.sent_below = self.sent_below.max(sent_below);
+        self.is_send_position_final = true;
+        self.advance();
     }
 
     /// Removes messages without changing what counts as sent.
@@ -289,7 +294,7 @@ impl DeliveryState {
         self.pubrecs = self.pubrecs.split_off(&acked_below);
     }
 
-    pub(super) fn queue_state(&self, incarnation: u64, end: u64) -> QueueState {
+    pub(super) fn queue_state(&self, incarnation: Incarnation, end: u64) -> QueueState {
         let sent_below = if self.is_send_position_final {
             self.sent_below
         } else {
@@ -369,13 +374,13 @@ pub(super) fn is_new_record(source: SourceId, last: Option<SourceId>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use sluice_storage::Position;
+    use sluice_storage::{LogIncarnation, LogOffset, Position};
 
     use super::*;
 
     fn source(number: u64) -> SourceId {
-        let position = Position { partition: 0, offset: number };
-        SourceId { incarnation: 1, position, index: 0 }
+        let position = Position { partition: 0, offset: LogOffset::new(number) };
+        SourceId { incarnation: LogIncarnation::new(1), position, index: 0 }
     }
 
     /// APP-2: neither acknowledged messages nor duplicates are delivered, but all others are, even
@@ -433,7 +438,7 @@ mod tests {
         assert_eq!((state.acked_below(), state.depth(5)), (5, 0));
         state.move_to(2);
         assert_eq!(read_from(&mut state, 2), [2, 4]);
-        assert_eq!(state.queue_state(1, 5).sent_below, 2);
+        assert_eq!(state.queue_state(Incarnation::new(1), 5).sent_below, 2);
     }
 
     /// INT-2: rewinding an integration to a time after its last sent message calls `move_to` with
@@ -444,7 +449,7 @@ mod tests {
         assert_eq!(state.register_record(1, source(1)), Some(false));
         state.move_to(2);
         assert_eq!(state.register_record(2, source(1)), None);
-        state.move_to(state.queue_state(1, 3).sent_below);
+        state.move_to(state.queue_state(Incarnation::new(1), 3).sent_below);
         assert_eq!(state.register_record(2, source(1)), None);
         assert_eq!(state.register_record(3, source(2)), Some(false));
     }
@@ -589,10 +594,10 @@ mod tests {
         let mut state = DeliveryState::new();
         let first_id = PacketId::MAX;
         state.reserve_ids(PacketIdRange { first_seq: 1, first_id, count: 10 });
-        assert_eq!(state.queue_state(7, 21).sent_below, 11);
-        state.ack(&[], 4);
+        assert_eq!(state.queue_state(Incarnation::new(7), 21).sent_below, 11);
+        state.close(4);
         let loaded = DeliveryState::decode(&state.encode()).expect("decodes");
-        let queue_state = loaded.queue_state(7, 21);
+        let queue_state = loaded.queue_state(Incarnation::new(7), 21);
         assert_eq!((queue_state.sent_below, queue_state.next_seq), (4, 21));
         assert_eq!(queue_state.id_ranges.len(), 1);
     }

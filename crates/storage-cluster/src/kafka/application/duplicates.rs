@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use sluice_storage::{QueueEntry, SourceId, StorageError};
+use sluice_storage::{Epoch, QueueEntry, SourceId, StorageError};
 use tokio::time::Instant;
 
 use super::consumer_pool::ConsumerPool;
@@ -109,7 +109,7 @@ impl ApplicationLog {
         entries: &[QueueEntry],
         started: Instant,
     ) -> Result<(), StorageError> {
-        let is_open_here = self.epoch.load(Ordering::Acquire) != 0;
+        let is_open_here = self.epoch.load(Ordering::Acquire) != Epoch::NONE;
         if !self.queue.is_integration() || is_open_here {
             return Ok(());
         }

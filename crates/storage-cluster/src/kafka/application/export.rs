@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rdkafka::error::KafkaError;
 use rdkafka::topic_partition_list::Offset;
-use sluice_storage::{QueueKey, StorageError, VisitQueued};
+use sluice_storage::{Epoch, Incarnation, QueueKey, StorageError, VisitQueued};
 use tokio::time::Instant;
 
 use super::Inner;
@@ -26,7 +26,7 @@ impl ApplicationExport {
     pub(crate) fn read_queue(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         visit: &mut VisitQueued<'_>,
     ) -> Result<(), StorageError> {
         let Inner { settings, admin, context, .. } = &*self.0;
@@ -86,12 +86,12 @@ impl ApplicationExport {
     fn load_state(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         topic: &str,
     ) -> Result<(DeliveryState, u64), StorageError> {
         let context = &self.0.context;
         // Reading ignores the epoch.
-        let session = SessionRef { queue: queue.clone(), incarnation, epoch: 0 };
+        let session = SessionRef { queue: queue.clone(), incarnation, epoch: Epoch::NONE };
         let stored = context.runtime.block_on(context.states.read(&session))?;
         let bounds = context.consumers.bounds(topic)?;
         let state = stored.as_deref().map(DeliveryState::decode).transpose()?;

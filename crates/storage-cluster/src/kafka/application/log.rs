@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sluice_storage::{
-    AppendCallback, AppendOutcome, PacketIdRange, Page, Position, QueueEntry, QueueKey,
-    QueuedMessage, RetentionLimits, StorageError,
+    AppendCallback, AppendOutcome, AtomicEpoch, Incarnation, PacketIdRange, Page, Position,
+    QueueEntry, QueueKey, QueuedMessage, RetentionLimits, StorageError,
 };
 use sluice_telemetry::{Direction, DropReason, FullQueue, Throttle, record_dropped, task};
 use tokio::sync::Notify;
@@ -82,10 +82,10 @@ impl ReadAhead {
 
 pub(super) struct ApplicationLog {
     pub(super) queue: QueueKey,
-    pub(super) incarnation: u64,
+    pub(super) incarnation: Incarnation,
     pub(super) topic: String,
     /// The epoch of the last connection that opened the log on this node, or 0 if none has.
-    pub(super) epoch: AtomicU64,
+    pub(super) epoch: AtomicEpoch,
     pub(super) numbering: Numbering,
     /// One past the number of the last record, as far as this node knows.
     end: AtomicU64,
@@ -131,14 +131,14 @@ enum PageFillResult {
 }
 
 impl ApplicationLog {
-    pub(super) fn new(queue: QueueKey, incarnation: u64, topic: String) -> Self {
+    pub(super) fn new(queue: QueueKey, incarnation: Incarnation, topic: String) -> Self {
         Self {
             numbering: Numbering::of(&queue),
             counts: Mutex::new(MessageCounts::new()),
             queue,
             incarnation,
             topic,
-            epoch: AtomicU64::new(0),
+            epoch: AtomicEpoch::default(),
             end: AtomicU64::new(1),
             state: Mutex::new(DeliveryState::new()),
             other_writers: Mutex::default(),
@@ -417,6 +417,11 @@ impl ApplicationLog {
         self.save(context, None);
     }
 
+    pub(super) fn close(self: &Arc<Self>, context: &LogContext, sent_below: u64) {
+        self.state.lock().close(sent_below);
+        self.save(context, None);
+    }
+
     pub(super) fn remove_entries(
         self: &Arc<Self>,
         context: &LogContext,
@@ -583,7 +588,7 @@ mod tests {
     use rdkafka::mocking::MockCluster;
     use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
     use sluice_mqtt::{ClientId, Delivery, QoS};
-    use sluice_storage::{MessageRef, SourceId};
+    use sluice_storage::{LogIncarnation, LogOffset, MessageRef, SourceId};
     use sluice_storage_testing::contract::batch_of;
 
     use super::*;
@@ -602,7 +607,7 @@ mod tests {
         let pool = ConsumerPool::new(&settings, &Arc::default()).expect("creates its clients");
         let pool = Arc::new(pool);
         let queue = QueueKey::of(&ClientId::new("a"), true);
-        let log = Arc::new(ApplicationLog::new(queue, 1, "log".into()));
+        let log = Arc::new(ApplicationLog::new(queue, Incarnation::new(1), "log".into()));
         for others in 0..pool.consumer_count() {
             let stream = pool.open_stream("log", 1).expect("opens a stream");
             log.set_stream(Some(Arc::clone(&stream)));
@@ -619,9 +624,9 @@ mod tests {
         let producer: BaseProducer =
             ClientConfig::new().set("bootstrap.servers", servers).create().expect("a producer");
         for offset in 0..count {
-            let position = Position { partition: 0, offset };
+            let position = Position { partition: 0, offset: LogOffset::new(offset) };
             let payload = record::encode(&QueueEntry {
-                source: SourceId { incarnation: 1, position, index: 0 },
+                source: SourceId { incarnation: LogIncarnation::new(1), position, index: 0 },
                 message: MessageRef::new(batch_of("publisher", &["text"], None), 0),
                 delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
                 subscription_ids: Arc::from([]),
@@ -646,7 +651,7 @@ mod tests {
         let pool = ConsumerPool::new(&settings, &Arc::default()).expect("creates its clients");
         let pool = Arc::new(pool);
         let queue = QueueKey::ApplicationGroup(Arc::from("$share/g/t"));
-        let log = Arc::new(ApplicationLog::new(queue, 1, "log".into()));
+        let log = Arc::new(ApplicationLog::new(queue, Incarnation::new(1), "log".into()));
         let stream = pool.open_stream("log", 1).expect("opens a stream");
         let deadline = Instant::now() + PAGE_TIMEOUT;
         let mut moved: Vec<u64> = Vec::new();

@@ -9,7 +9,8 @@ use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use sluice_mqtt::{Delivery, QoS};
 use sluice_storage::{
-    Appended, MessageRef, Position, QueueAppend, QueueEntry, QueueKey, SourceId, StorageError,
+    Appended, Incarnation, LogOffset, MessageRef, Position, QueueAppend, QueueEntry, QueueKey,
+    SourceId, StorageError,
 };
 use sluice_storage_testing::contract::batch_of;
 use sluice_storage_testing::slow_kafka::{ENDLESS_LINGER_MS, ROUND_TRIP, assert_no_busy_loop};
@@ -60,8 +61,8 @@ impl Fixture {
         let batch = batch_of("p", &[&"x".repeat(bytes)], None);
         let entry = |offset| QueueEntry {
             source: SourceId {
-                incarnation: 1,
-                position: Position { partition: 0, offset },
+                incarnation: LogLogIncarnation::new(1),
+                position: Position { partition: 0, offset: LogOffset::new(offset) },
                 index: 0,
             },
             message: MessageRef::new(Arc::clone(&batch), 0),
@@ -72,7 +73,7 @@ impl Fixture {
         };
         let end = self.log.end();
         let entries = (end..end + count).map(entry).collect();
-        QueueAppend { queue: self.log.queue.clone(), incarnation: 1, entries }
+        QueueAppend { queue: self.log.queue.clone(), incarnation: Incarnation::new(1), entries }
     }
 
     /// Repeats the appends until they succeed, as the task that writes to the queues does.

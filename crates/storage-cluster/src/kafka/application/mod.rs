@@ -1,8 +1,8 @@
 //! The logs of APPLICATION clients and of their shared subscription groups: one Kafka topic per
 //! session or group (docs/decisions/009). Integrations store their messages in such logs, too.
 //!
-//! [`ApplicationLogs::queues`] returns a `DurableQueues` that serves these logs, and forwards the
-//! calls for all other queues to the store that it wraps. Messages stay in Kafka: a connection
+//! [`ApplicationLogs::queues`] returns handles that serve these logs, and forward the
+//! calls for all other queues to the store that they wrap. Messages stay in Kafka: a connection
 //! reads them in pages. The client's acknowledgements are stored in Redis ([`DeliveryStateStore`]).
 //!
 //! A topic belongs to one session and has its incarnation in the name, so a new session never finds
@@ -11,6 +11,15 @@
 //!
 //! In an integration's log, one Kafka record holds many messages. To count them, the log keeps
 //! *marks*, each of which states how many messages precede a record (see the `counts` module).
+//!
+//! # Tasks
+//!
+//! | name | number | job |
+//! |---|---|---|
+//! | app reports | 1 thread | handles delivery reports for APPLICATION queues |
+//! | app reader | 8 threads | run one Kafka consumer each: four read APPLICATION queues, two read the queues of integrations, one looks up single records, and one commits offsets and requests metadata |
+//! | application log | 1 per APPLICATION client whose delivery state has unsaved changes | saves the client's acknowledgements to Redis |
+//! | removal of an application log | 1 per ended APPLICATION session | deletes the session's queue |
 
 mod append;
 mod consumer_pool;
@@ -27,7 +36,6 @@ mod pack;
 mod positions;
 mod producer;
 mod record;
-mod seq_set;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -38,9 +46,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use sluice_storage::{
-    AppendCallback, AppendOutcome, Appended, ApplicationTopics, BoxFuture, DurableQueues,
-    IntegrationProgress, PacketIdRange, Page, QueueAppend, QueueKey, QueueState, QueueSummary,
-    RetentionLimits, StorageError, pending_append,
+    AppendCallback, AppendOutcome, Appended, ApplicationTopics, BoxFuture, Epoch, Incarnation,
+    IntegrationProgress, IntegrationQueues, LogBatch, PacketIdRange, Page, QueueAppend,
+    QueueAppender, QueueHandles, QueueInspector, QueueKey, QueueLifecycle, QueuePointer,
+    QueueReader, QueueState, QueueSummary, RetentionLimits, SessionQueues, StorageError,
+    pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, record_dropped, task};
 use tokio::time::Instant;
@@ -55,11 +65,11 @@ use super::admin::{TopicAdmin, TopicKind};
 use super::health::KafkaHealth;
 use super::open::spawn_thread;
 use crate::TopicConfig;
-use crate::redis::{DeliveryStateStore, SessionRef};
+use crate::redis::{DeliveryStateStore, DeviceQueues, SessionRef};
 
 pub(super) use self::export::ApplicationExport;
 
-/// The number that [`DurableQueues::shard`] returns for the logs of APPLICATION clients. No Redis
+/// The number that [`QueueAppender::shard`] returns for the logs of APPLICATION clients. No Redis
 /// shard has this number.
 const APPLICATION_SHARD: usize = usize::MAX;
 /// How long a new connection or `remove_entries` waits until the delivery state is saved.
@@ -86,7 +96,7 @@ struct Inner {
     producer: Arc<ApplicationProducer>,
     context: LogContext,
     /// The store of all other queues.
-    other_queues: Arc<dyn DurableQueues>,
+    other_queues: Arc<dyn DeviceQueues>,
     /// One log for each session and group that this node appends to or reads from.
     logs: Mutex<HashMap<QueueKey, Arc<ApplicationLog>, ahash::RandomState>>,
     /// If one of its concurrent writes fails, [`Self::append`] puts all queues of that call here.
@@ -100,7 +110,7 @@ impl ApplicationLogs {
     pub fn open(
         settings: KafkaSettings,
         states: DeliveryStateStore,
-        other_queues: Arc<dyn DurableQueues>,
+        other_queues: Arc<dyn DeviceQueues>,
         runtime: tokio::runtime::Handle,
     ) -> Result<Self, StorageError> {
         let health = Arc::<KafkaHealth>::default();
@@ -141,8 +151,8 @@ impl ApplicationLogs {
     }
 
     /// All durable queues: these logs, and the queues of `other_queues`.
-    pub fn queues(&self) -> Arc<dyn DurableQueues> {
-        Arc::new(ApplicationQueues(Arc::clone(&self.inner)))
+    pub fn queues(&self) -> QueueHandles {
+        QueueHandles::new(Arc::new(ApplicationQueues(Arc::clone(&self.inner))))
     }
 
     /// Saves the delivery state of all clients, within the timeout, and stops the threads.
@@ -183,7 +193,7 @@ impl Drop for ApplicationLogs {
 
 impl Inner {
     /// The configuration of a log's topic, whose name contains the incarnation.
-    fn topic_config(&self, queue: &QueueKey, incarnation: u64) -> TopicConfig {
+    fn topic_config(&self, queue: &QueueKey, incarnation: Incarnation) -> TopicConfig {
         let topics = &self.settings.config.topics;
         let (base, owner) = match queue {
             QueueKey::ApplicationGroup(filter) => {
@@ -198,7 +208,7 @@ impl Inner {
     }
 
     /// Returns the log if this node is already using it.
-    fn log(&self, queue: &QueueKey, incarnation: u64) -> Option<Arc<ApplicationLog>> {
+    fn log(&self, queue: &QueueKey, incarnation: Incarnation) -> Option<Arc<ApplicationLog>> {
         let logs = self.logs.lock();
         logs.get(queue).filter(|log| log.incarnation == incarnation).cloned()
     }
@@ -208,7 +218,7 @@ impl Inner {
     fn get_or_register_log(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> Option<Arc<ApplicationLog>> {
         let mut logs = self.logs.lock();
         if let Some(log) = logs.get(queue) {
@@ -230,8 +240,8 @@ impl Inner {
     async fn open_with_epoch(
         self: &Arc<Self>,
         queue: QueueKey,
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
     ) -> Result<QueueState, StorageError> {
         let log = self.get_or_register_log(&queue, incarnation).ok_or(StorageError::Fenced)?;
         blocking({
@@ -305,9 +315,8 @@ impl Inner {
             let not_saved = |_| StorageError::Unavailable("cannot save the delivery state".into());
             let saved = tokio::time::timeout(SAVE_TIMEOUT, save).await;
             if let Err(error) = saved.map_err(not_saved).flatten() {
-                // Nothing was sent, so mark the position as final again. An empty `ack` does that,
-                // and closes the stream.
-                queues.ack(&log.queue, incarnation, &[], queue_state.sent_below);
+                // Nothing was sent, so mark the position as final again, and close the stream.
+                queues.close(&log.queue, incarnation, queue_state.sent_below);
                 return Err(error);
             }
         }
@@ -319,7 +328,7 @@ impl Inner {
     async fn apply_retention(
         self: &Arc<Self>,
         queue: QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         limits: RetentionLimits,
     ) -> Result<IntegrationProgress, StorageError> {
         let log = self.log(&queue, incarnation).ok_or(StorageError::Fenced)?;
@@ -356,7 +365,7 @@ impl Inner {
     }
 
     /// Unregisters a log on this node. Its topic and its delivery state in Redis remain.
-    fn forget(&self, queue: &QueueKey, incarnation: u64) -> Option<Arc<ApplicationLog>> {
+    fn forget(&self, queue: &QueueKey, incarnation: Incarnation) -> Option<Arc<ApplicationLog>> {
         // Check and remove under the same lock, or this could remove the log of a newer session.
         let mut logs = self.logs.lock();
         logs.get(queue).filter(|log| log.incarnation == incarnation)?;
@@ -369,7 +378,7 @@ impl Inner {
     async fn remove(
         self: Arc<Self>,
         queue: QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         known: Option<Arc<ApplicationLog>>,
     ) {
         let loaded = match known {
@@ -387,7 +396,7 @@ impl Inner {
         let dropped = log.depth();
         record_dropped(DropReason::SessionEnded, Direction::Outbound, queue.name(), "", dropped);
         // Removing ignores the epoch.
-        let session = SessionRef { queue: queue.clone(), incarnation, epoch: u64::MAX };
+        let session = SessionRef { queue: queue.clone(), incarnation, epoch: Epoch::MAX };
         let state_removed = self.context.states.remove(&session).await;
         let topic_removed = blocking(move || {
             log.set_stream(None);
@@ -428,7 +437,7 @@ fn hex_digest(text: &str, bytes: usize) -> String {
     digest.iter().take(bytes).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// `DurableQueues` for all queues: handles APPLICATION queues itself and delegates the rest.
+/// All queues of a cluster: handles APPLICATION queues itself and delegates the rest.
 struct ApplicationQueues(Arc<Inner>);
 
 /// Reports that a change was not stored, because this node does not have the log open.
@@ -436,12 +445,12 @@ fn refuse(callback: &Arc<dyn AppendCallback>, append_id: u64) {
     callback.on_complete(append_id, AppendOutcome::NotStored);
 }
 
-impl DurableQueues for ApplicationQueues {
+impl QueueLifecycle for ApplicationQueues {
     fn open_with_epoch(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
-        epoch: u64,
+        incarnation: Incarnation,
+        epoch: Epoch,
     ) -> BoxFuture<'_, Result<QueueState, StorageError>> {
         if !queue.is_application() {
             return self.0.other_queues.open_with_epoch(queue, incarnation, epoch);
@@ -449,6 +458,42 @@ impl DurableQueues for ApplicationQueues {
         Box::pin(self.0.open_with_epoch(queue.clone(), incarnation, epoch))
     }
 
+    fn remove(&self, queue: &QueueKey, incarnation: Incarnation) {
+        if !queue.is_application() {
+            return self.0.other_queues.remove(queue, incarnation);
+        }
+        // Get the log now: a new session may have replaced it by the time the task runs.
+        let known = self.0.log(queue, incarnation);
+        let removal = Arc::clone(&self.0).remove(queue.clone(), incarnation, known);
+        task::spawn_on(&self.0.context.runtime, "removal of an application log", removal);
+    }
+}
+
+impl QueueReader for ApplicationQueues {
+    fn read(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+        after: u64,
+        max_messages: usize,
+        max_bytes: usize,
+    ) -> BoxFuture<'_, Result<Page, StorageError>> {
+        if !queue.is_application() {
+            return self.0.other_queues.read(queue, incarnation, after, max_messages, max_bytes);
+        }
+        // Get the calling connection's stream of Kafka records now: another connection may have
+        // opened the log by the time the future runs.
+        let log = self.0.log(queue, incarnation);
+        let open_log = log.and_then(|log| log.stream().map(|stream| (log, stream)));
+        Box::pin(async move {
+            let (log, stream) = open_log.ok_or(StorageError::Fenced)?;
+            let consumers = &self.0.context.consumers;
+            log.read_page(consumers, stream, after, max_messages.max(1), max_bytes.max(1)).await
+        })
+    }
+}
+
+impl QueueAppender for ApplicationQueues {
     fn append(
         &self,
         appends: Vec<QueueAppend>,
@@ -478,10 +523,21 @@ impl DurableQueues for ApplicationQueues {
         })
     }
 
+    /// These queues store whole messages.
+    fn try_append_pointers(
+        &self,
+        _queue: &QueueKey,
+        _incarnation: Incarnation,
+        _batch: &LogBatch,
+        _pointers: &[QueuePointer],
+    ) -> bool {
+        false
+    }
+
     fn restore(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         if !queue.is_application() {
             return self.0.other_queues.restore(queue, incarnation);
@@ -500,57 +556,10 @@ impl DurableQueues for ApplicationQueues {
         self.0.other_queues.durable_before()
     }
 
-    fn read(
-        &self,
-        queue: &QueueKey,
-        incarnation: u64,
-        after: u64,
-        max_messages: usize,
-        max_bytes: usize,
-    ) -> BoxFuture<'_, Result<Page, StorageError>> {
-        if !queue.is_application() {
-            return self.0.other_queues.read(queue, incarnation, after, max_messages, max_bytes);
-        }
-        // Get the calling connection's stream of Kafka records now: another connection may have
-        // opened the log by the time the future runs.
-        let log = self.0.log(queue, incarnation);
-        let open_log = log.and_then(|log| log.stream().map(|stream| (log, stream)));
-        Box::pin(async move {
-            let (log, stream) = open_log.ok_or(StorageError::Fenced)?;
-            let consumers = &self.0.context.consumers;
-            log.read_page(consumers, stream, after, max_messages.max(1), max_bytes.max(1)).await
-        })
-    }
-
-    fn ack(&self, queue: &QueueKey, incarnation: u64, seqs: &[u64], sent_below: u64) {
-        if !queue.is_application() {
-            return self.0.other_queues.ack(queue, incarnation, seqs, sent_below);
-        }
-        let Some(log) = self.0.log(queue, incarnation) else { return };
-        log.ack(&self.0.context, seqs, sent_below);
-        if seqs.is_empty() {
-            // An empty `seqs` means that the connection has ended. Stop fetching until the next
-            // connection opens the log.
-            let stream = log.stream();
-            let close = move || stream.inspect(|stream| stream.close());
-            self.0.context.runtime.spawn_blocking(close);
-        }
-    }
-
-    fn mark_sent(&self, queue: &QueueKey, incarnation: u64, sent_below: u64) {
-        if !queue.is_application() {
-            self.0.other_queues.mark_sent(queue, incarnation, sent_below);
-        }
-    }
-
-    fn message_limit(&self, queue: &QueueKey) -> Option<u64> {
-        if queue.is_application() { None } else { self.0.other_queues.message_limit(queue) }
-    }
-
     fn remove_entries(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         seqs: &[u64],
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         if !queue.is_application() {
@@ -572,11 +581,43 @@ impl DurableQueues for ApplicationQueues {
             }
         })
     }
+}
+
+impl SessionQueues for ApplicationQueues {
+    fn ack(&self, queue: &QueueKey, incarnation: Incarnation, seqs: &[u64], sent_below: u64) {
+        if !queue.is_application() {
+            return self.0.other_queues.ack(queue, incarnation, seqs, sent_below);
+        }
+        let Some(log) = self.0.log(queue, incarnation) else { return };
+        log.ack(&self.0.context, seqs, sent_below);
+    }
+
+    fn close(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
+        if !queue.is_application() {
+            return self.0.other_queues.close(queue, incarnation, sent_below);
+        }
+        let Some(log) = self.0.log(queue, incarnation) else { return };
+        log.close(&self.0.context, sent_below);
+        // Stop fetching until the next connection opens the log.
+        let stream = log.stream();
+        let close = move || stream.inspect(|stream| stream.close());
+        self.0.context.runtime.spawn_blocking(close);
+    }
+
+    fn mark_sent(&self, queue: &QueueKey, incarnation: Incarnation, sent_below: u64) {
+        if !queue.is_application() {
+            self.0.other_queues.mark_sent(queue, incarnation, sent_below);
+        }
+    }
+
+    fn message_limit(&self, queue: &QueueKey) -> Option<u64> {
+        if queue.is_application() { None } else { self.0.other_queues.message_limit(queue) }
+    }
 
     fn mark_received(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         seqs: &[u64],
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -599,7 +640,7 @@ impl DurableQueues for ApplicationQueues {
     fn reserve_ids(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         range: PacketIdRange,
         callback: Arc<dyn AppendCallback>,
         append_id: u64,
@@ -612,54 +653,23 @@ impl DurableQueues for ApplicationQueues {
             None => refuse(&callback, append_id),
         }
     }
+}
 
-    fn remove(&self, queue: &QueueKey, incarnation: u64) {
-        if !queue.is_application() {
-            return self.0.other_queues.remove(queue, incarnation);
-        }
-        // Get the log now: a new session may have replaced it by the time the task runs.
-        let known = self.0.log(queue, incarnation);
-        let removal = Arc::clone(&self.0).remove(queue.clone(), incarnation, known);
-        task::spawn_on(&self.0.context.runtime, "removal of an application log", removal);
-    }
-
-    fn depth(&self, queue: &QueueKey) -> u64 {
-        if !queue.is_application() {
-            return self.0.other_queues.depth(queue);
-        }
-        let log = self.0.logs.lock().get(queue).cloned();
-        log.map_or(0, |log| log.depth())
-    }
-
-    fn summary(
-        &self,
-        queue: &QueueKey,
-        incarnation: u64,
-    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
-        if !queue.is_application() {
-            return self.0.other_queues.summary(queue, incarnation);
-        }
-        // `oldest_ms` is unknown: reading the oldest message would move the client's read position
-        // in the topic.
-        let log = self.0.log(queue, incarnation);
-        let summary = log.map(|log| QueueSummary { messages: log.depth(), oldest_ms: None });
-        Box::pin(async move { summary.ok_or(StorageError::Fenced) })
-    }
-
+impl IntegrationQueues for ApplicationQueues {
     fn apply_retention(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         limits: RetentionLimits,
     ) -> BoxFuture<'_, Result<IntegrationProgress, StorageError>> {
         Box::pin(self.0.apply_retention(queue.clone(), incarnation, limits))
     }
 
-    fn count_from(&self, queue: &QueueKey, incarnation: u64, position: u64) -> Option<u64> {
+    fn count_from(&self, queue: &QueueKey, incarnation: Incarnation, position: u64) -> Option<u64> {
         Some(self.0.log(queue, incarnation).map_or(0, |log| log.count_from(position)))
     }
 
-    fn set_position(&self, queue: &QueueKey, incarnation: u64, position: u64) {
+    fn set_position(&self, queue: &QueueKey, incarnation: Incarnation, position: u64) {
         if let Some(log) = self.0.log(queue, incarnation) {
             log.move_to(&self.0.context, position);
         }
@@ -668,7 +678,7 @@ impl DurableQueues for ApplicationQueues {
     fn flush_position(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
     ) -> BoxFuture<'_, Result<(), StorageError>> {
         let log = self.0.log(queue, incarnation);
         Box::pin(async move {
@@ -684,7 +694,7 @@ impl DurableQueues for ApplicationQueues {
     fn find_by_time(
         &self,
         queue: &QueueKey,
-        incarnation: u64,
+        incarnation: Incarnation,
         received_ms: u64,
     ) -> BoxFuture<'_, Result<u64, StorageError>> {
         let log = self.0.log(queue, incarnation);
@@ -692,6 +702,36 @@ impl DurableQueues for ApplicationQueues {
             let log = log.ok_or(StorageError::Fenced)?;
             log.find_by_time(&self.0.context.consumers, received_ms).await
         })
+    }
+}
+
+impl QueueInspector for ApplicationQueues {
+    /// A cluster does not list its queues.
+    fn list(&self) -> Vec<(QueueKey, Incarnation)> {
+        Vec::new()
+    }
+
+    fn depth(&self, queue: &QueueKey) -> u64 {
+        if !queue.is_application() {
+            return self.0.other_queues.depth(queue);
+        }
+        let log = self.0.logs.lock().get(queue).cloned();
+        log.map_or(0, |log| log.depth())
+    }
+
+    fn summary(
+        &self,
+        queue: &QueueKey,
+        incarnation: Incarnation,
+    ) -> BoxFuture<'_, Result<QueueSummary, StorageError>> {
+        if !queue.is_application() {
+            return self.0.other_queues.summary(queue, incarnation);
+        }
+        // `oldest_ms` is unknown: reading the oldest message would move the client's read position
+        // in the topic.
+        let log = self.0.log(queue, incarnation);
+        let summary = log.map(|log| QueueSummary { messages: log.depth(), oldest_ms: None });
+        Box::pin(async move { summary.ok_or(StorageError::Fenced) })
     }
 }
 

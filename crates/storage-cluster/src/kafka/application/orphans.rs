@@ -8,7 +8,9 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use sluice_mqtt::ClientId;
-use sluice_storage::{ApplicationTopics, BoxFuture, QueueKey, StorageError, TopicOwner};
+use sluice_storage::{
+    ApplicationTopics, BoxFuture, Epoch, Incarnation, QueueKey, StorageError, TopicOwner,
+};
 
 use super::log::blocking;
 use super::{GROUP_DIGEST_BYTES, Inner, client_topic_part, group_topic_part};
@@ -28,8 +30,8 @@ struct TopicPrefixes {
 /// A parsed topic name: the part that identifies the client or group, and the incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum ParsedTopic<'a> {
-    Client(&'a str, u64),
-    Group(&'a str, u64),
+    Client(&'a str, Incarnation),
+    Group(&'a str, Incarnation),
 }
 
 impl TopicPrefixes {
@@ -77,13 +79,13 @@ impl TopicPrefixes {
 }
 
 /// Splits a topic's name after the prefix into owner and incarnation.
-fn split_name<'a>(topic: &'a str, prefix: &str) -> Option<(&'a str, u64)> {
+fn split_name<'a>(topic: &'a str, prefix: &str) -> Option<(&'a str, Incarnation)> {
     let (owner, incarnation) = topic.strip_prefix(prefix)?.rsplit_once('.')?;
     let is_valid = !owner.is_empty() && incarnation.bytes().all(|byte| byte.is_ascii_digit());
     if !is_valid {
         return None;
     }
-    Some((owner, incarnation.parse().ok()?))
+    Some((owner, Incarnation::new(incarnation.parse().ok()?)))
 }
 
 /// Whether [`group_topic_part`] could have returned this string.
@@ -118,7 +120,7 @@ impl KafkaApplicationTopics {
             // be found. It then stays in Redis, where it takes about a hundred bytes.
             let queue = QueueKey::Application(ClientId::new(owner));
             // Removing ignores the epoch.
-            let session = SessionRef { queue, incarnation, epoch: u64::MAX };
+            let session = SessionRef { queue, incarnation, epoch: Epoch::MAX };
             self.0.context.states.remove(&session).await?;
         }
         let inner = Arc::clone(&self.0);
@@ -162,8 +164,8 @@ mod tests {
         let application_queue = |id: &str| QueueKey::Application(ClientId::new(id));
         let group = |filter: &str| QueueKey::ApplicationGroup(Arc::from(filter));
         let owners = [
-            (application_queue("a"), Some(5)),
-            (application_queue("ü"), Some(6)),
+            (application_queue("a"), Some(Incarnation::new(5))),
+            (application_queue("ü"), Some(Incarnation::new(6))),
             (group("$share/g/t"), None),
         ];
         let orphans = [

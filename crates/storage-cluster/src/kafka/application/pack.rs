@@ -18,7 +18,9 @@ use rdkafka::message::{Header, Headers, Message, OwnedHeaders};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{Delivery, QoS};
-use sluice_storage::{Batch, MessageRef, QueueEntry, QueuedMessage, SourceId, StorageError};
+use sluice_storage::{
+    Batch, GroupId, MessageRef, QueueEntry, QueuedMessage, SourceId, StorageError,
+};
 
 use super::counts::{Mark, RecordSummary};
 use super::numbering::{MAX_PACK_MESSAGES, Numbering, pack_start};
@@ -44,7 +46,7 @@ struct RunHeader<'a> {
     retain: bool,
     subscription_ids: Cow<'a, [u32]>,
     expires_at_ms: Option<u64>,
-    group: Option<u64>,
+    group: Option<GroupId>,
     batch_bytes: usize,
 }
 
@@ -232,7 +234,7 @@ impl Record {
 
 #[cfg(test)]
 mod tests {
-    use sluice_storage::Position;
+    use sluice_storage::{LogIncarnation, LogOffset, Position};
     use sluice_storage_testing::contract::batch_of;
 
     use super::*;
@@ -243,14 +245,14 @@ mod tests {
     fn entries(count: usize) -> Vec<QueueEntry> {
         let payloads: Vec<String> = (0..count).map(|number| number.to_string()).collect();
         let batch = batch_of("p", &Vec::from_iter(payloads.iter().map(String::as_str)), Some(60));
-        let position = Position { partition: 0, offset: 2 };
+        let position = Position { partition: 0, offset: LogOffset::new(2) };
         let entry = |index| QueueEntry {
-            source: SourceId { incarnation: 9, position, index: index as u32 },
+            source: SourceId { incarnation: LogIncarnation::new(9), position, index: index as u32 },
             message: MessageRef::new(Arc::clone(&batch), index),
             delivery: Delivery { qos: QoS::ExactlyOnce, retain: true },
             subscription_ids: Arc::from([7]),
             expires_at_ms: None,
-            group: Some(5),
+            group: Some(GroupId::new(5)),
         };
         (0..count).map(entry).collect()
     }

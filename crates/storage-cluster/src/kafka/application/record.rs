@@ -5,7 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 use sluice_mqtt::{Delivery, QoS};
-use sluice_storage::{Batch, MessageRef, QueueEntry, QueuedMessage, SourceId, StorageError};
+use sluice_storage::{
+    Batch, GroupId, MessageRef, QueueEntry, QueuedMessage, SourceId, StorageError,
+};
 
 use crate::kafka::format::{damaged, decode_state, encode_state_with_capacity};
 
@@ -46,7 +48,7 @@ pub(super) fn encode(entry: &QueueEntry) -> Vec<u8> {
     let mut record =
         encode_state_with_capacity(&stored, ESTIMATED_HEADER_BYTES + stored.batch.len());
     if let Some(group) = entry.group {
-        record.extend_from_slice(&group.to_le_bytes());
+        record.extend_from_slice(&group.get().to_le_bytes());
     }
     record
 }
@@ -55,7 +57,7 @@ pub(super) fn encode(entry: &QueueEntry) -> Vec<u8> {
 pub(super) fn decode(seq: u64, payload: &[u8]) -> Result<(SourceId, QueuedMessage), StorageError> {
     let stored: StoredMessage<'_> = decode_state(payload)?;
     let group = match (stored.qos & HAS_GROUP, payload.last_chunk::<8>()) {
-        (HAS_GROUP, Some(group)) => Some(u64::from_le_bytes(*group)),
+        (HAS_GROUP, Some(group)) => Some(GroupId::new(u64::from_le_bytes(*group))),
         _ => None,
     };
     let qos = QoS::from_bits(stored.qos & !HAS_GROUP)
@@ -78,7 +80,7 @@ pub(super) fn decode(seq: u64, payload: &[u8]) -> Result<(SourceId, QueuedMessag
 
 #[cfg(test)]
 mod tests {
-    use sluice_storage::Position;
+    use sluice_storage::{LogIncarnation, LogOffset, Position};
     use sluice_storage_testing::contract::batch_of;
 
     use super::*;
@@ -87,14 +89,14 @@ mod tests {
     #[test]
     fn the_stored_form_does_not_change() {
         let batch = batch_of("publisher", &[&"x".repeat(200)], None);
-        let position = Position { partition: 0, offset: 2 };
+        let position = Position { partition: 0, offset: LogOffset::new(2) };
         let entry = QueueEntry {
-            source: SourceId { incarnation: 9, position, index: 3 },
+            source: SourceId { incarnation: LogIncarnation::new(9), position, index: 3 },
             message: MessageRef::new(Arc::clone(&batch), 0),
             delivery: Delivery { qos: QoS::ExactlyOnce, retain: true },
             subscription_ids: Arc::from([7]),
             expires_at_ms: None,
-            group: Some(5),
+            group: Some(GroupId::new(5)),
         };
         let body = batch.body();
         // The length of the batch, as a varint of two bytes.

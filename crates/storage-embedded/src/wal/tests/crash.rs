@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sluice_storage::LogOffset;
 use sluice_storage_testing::simulated::Random;
 
 use super::*;
@@ -10,17 +11,17 @@ use super::*;
 #[derive(Default)]
 struct Model {
     /// Durable frames by offset, with their append IDs.
-    durable: BTreeMap<u64, u64>,
+    durable: BTreeMap<LogOffset, u64>,
     /// IDs of the appends that must not be replayed: their frames were rejected or lost, or are
     /// below the checkpoint.
     absent: BTreeSet<u64>,
     /// The body length of each submitted frame, by append ID.
     body_lens: BTreeMap<u64, usize>,
     /// The highest offset so far. New frames must be above it.
-    used_up_to: u64,
+    used_up_to: LogOffset,
     next_append_id: u64,
     /// Frames below this offset may be removed.
-    checkpoint: u64,
+    checkpoint: LogOffset,
 }
 
 impl Model {
@@ -49,7 +50,7 @@ impl Model {
     }
 
     /// Simulates a checkpoint at `offset`.
-    fn forget_below(&mut self, offset: u64) {
+    fn forget_below(&mut self, offset: LogOffset) {
         self.checkpoint = offset;
         let kept = self.durable.split_off(&offset);
         self.absent.extend(std::mem::replace(&mut self.durable, kept).into_values());
@@ -59,7 +60,7 @@ impl Model {
     /// return.
     fn check(&mut self, replayed: &Replayed) {
         let mut found = BTreeMap::new();
-        let (mut last_offset, mut last_id) = (0, None);
+        let (mut last_offset, mut last_id) = (LogOffset::ZERO, None);
         for entry in replayed {
             let append_id = append_id_of(&entry.metadata);
             assert!(entry.offset > last_offset, "offsets increase");
@@ -116,7 +117,7 @@ impl Scenario {
         }
         let (wal, replayed) = opened.expect("opens");
         self.model.check(&replayed);
-        let offsets: Vec<u64> = self.model.durable.keys().copied().collect();
+        let offsets: Vec<LogOffset> = self.model.durable.keys().copied().collect();
         let outcomes = Outcomes::traced(disk);
         let mut unsynced = BTreeSet::new();
         wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");

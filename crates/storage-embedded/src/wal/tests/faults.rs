@@ -2,6 +2,8 @@
 
 use std::io::IoSlice;
 
+use sluice_storage::{LogIncarnation, LogOffset};
+
 use super::*;
 use crate::wal::format::{self, FrameHeader, HEADER_BLOCK};
 
@@ -44,8 +46,8 @@ async fn a_failed_removal_of_segments_leaves_no_unused_files() {
         let (wal, callback) = started(&disk).await;
         store(&wal, &callback, 0..100, 400).await;
         fail(&disk, 1);
-        assert!(wal.remove_before(u64::MAX).is_err());
-        wal.remove_before(u64::MAX).expect("removes");
+        assert!(wal.remove_before(LogOffset::MAX).is_err());
+        wal.remove_before(LogOffset::MAX).expect("removes");
         // These frames need more new segments than there are spare files.
         store(&wal, &callback, 100..200, 400).await;
         let names = disk.disk().list().expect("lists");
@@ -114,12 +116,16 @@ async fn the_log_does_not_open_if_an_unsynced_frame_changes_after_its_replay() {
     let base = wal.first();
     drop(wal);
     disk.fail_syncs(0);
-    let opened = Wal::open(disk.disk(), small_segments(), 0, &mut |offset, _, metadata, _| {
-        if append_id_of(&metadata) == 1 {
-            disk.damage(&format::file_name(base), (offset - base + HEADER_BLOCK) as usize + 100);
-        }
-        Ok(())
-    });
+    let opened =
+        Wal::open(disk.disk(), small_segments(), LogOffset::ZERO, &mut |offset, _, metadata, _| {
+            if append_id_of(&metadata) == 1 {
+                disk.damage(
+                    &format::file_name(base),
+                    (offset - base + HEADER_BLOCK) as usize + 100,
+                );
+            }
+            Ok(())
+        });
     assert!(matches!(opened, Err(StorageError::Unavailable(_))), "{opened:?}");
     assert_eq!(append_ids(&open(&disk).1), [0], "the next start succeeds");
 }
@@ -132,8 +138,9 @@ async fn a_full_disk_during_the_rewrite_is_reported_with_advice() {
     store(&wal, &callback, 0..1, 100).await;
     let image = disk.crash();
     image.fill_up();
-    let error =
-        open_at(&image.disk(), small_segments(), 0).expect_err("the disk is full").to_string();
+    let error = open_at(&image.disk(), small_segments(), LogOffset::ZERO)
+        .expect_err("the disk is full")
+        .to_string();
     assert!(error.contains("the disk is full") && error.contains("do not delete"), "{error}");
 }
 
@@ -216,7 +223,7 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
         let (name, at) = (format::file_name(segment.base), offset - segment.base + HEADER_BLOCK);
         let image = disk.crash();
         image.damage(&name, at as usize + byte);
-        match open_at(&image.disk(), small_segments(), 0) {
+        match open_at(&image.disk(), small_segments(), LogOffset::ZERO) {
             Err(StorageError::Damaged(text)) => {
                 assert!(text.contains(&format!("{name} at byte {at} ")), "{text}");
             }
@@ -235,7 +242,7 @@ async fn damage_in_the_middle_is_reported_with_its_position() {
     // After a clean shutdown, the closing frame proves that the last frame was durable.
     wal.stop();
     disk.damage(&format::file_name(last.base), at as usize + 40);
-    assert!(open_at(&disk.disk(), small_segments(), 0).is_err());
+    assert!(open_at(&disk.disk(), small_segments(), LogOffset::ZERO).is_err());
 }
 
 /// Recovery searches for frame headers at intervals of 8 bytes. This must also work if the segment
@@ -245,8 +252,8 @@ async fn damage_is_reported_with_any_segment_size() {
     let disk = SimDisk::new(1);
     let config = WalConfig { segment_bytes: 4097, ..small_segments() };
     // Open the log twice, because the base of the first segment is always a multiple of 8.
-    drop(open_at(&disk.disk(), config.clone(), 0).expect("opens"));
-    let (wal, _) = open_at(&disk.disk(), config.clone(), 0).expect("opens again");
+    drop(open_at(&disk.disk(), config.clone(), LogOffset::ZERO).expect("opens"));
+    let (wal, _) = open_at(&disk.disk(), config.clone(), LogOffset::ZERO).expect("opens again");
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
     let callback = Outcomes::traced(&disk);
     for append_id in 0..3 {
@@ -255,7 +262,10 @@ async fn damage_is_reported_with_any_segment_size() {
     assert_eq!(callback.offset(0), format::FIRST_BASE + 4097);
     let image = disk.crash();
     image.damage(&format::file_name(callback.offset(0)), HEADER_BLOCK as usize + 50);
-    assert!(matches!(open_at(&image.disk(), config, 0), Err(StorageError::Damaged(_))));
+    assert!(matches!(
+        open_at(&image.disk(), config, LogOffset::ZERO),
+        Err(StorageError::Damaged(_))
+    ));
 }
 
 #[tokio::test(start_paused = true)]
@@ -266,14 +276,14 @@ async fn a_missing_segment_is_an_error_if_it_is_needed() {
     let segments = wal.segments();
     assert!(segments.len() > 3);
     let assert_missing =
-        |image: &SimDisk, from: u64| match open_at(&image.disk(), small_segments(), from) {
+        |image: &SimDisk, from: LogOffset| match open_at(&image.disk(), small_segments(), from) {
             Err(StorageError::Damaged(text)) => assert!(text.contains("missing"), "{text}"),
             other => panic!("{:?}", other.map(|opened| opened.1.len())),
         };
     for missing in 0..segments.len() {
         let image = disk.crash();
         image.disk().remove(&format::file_name(segments[missing].base)).expect("removes");
-        let opened = open_at(&image.disk(), small_segments(), 0);
+        let opened = open_at(&image.disk(), small_segments(), LogOffset::ZERO);
         assert!(matches!(opened, Err(StorageError::Damaged(_))), "segment {missing}");
         if let Some(next) = segments.get(missing + 1) {
             open_at(&image.disk(), small_segments(), next.base)
@@ -298,7 +308,8 @@ async fn unsupported_versions_and_kinds_are_rejected() {
         let file = disk.disk().open(&name).expect("opens");
         file.write_at(&[IoSlice::new(bytes)], at).expect("writes");
     };
-    let open_error = |disk: &SimDisk| match open_at(&disk.disk(), small_segments(), 0) {
+    let open_error = |disk: &SimDisk| match open_at(&disk.disk(), small_segments(), LogOffset::ZERO)
+    {
         Err(StorageError::Damaged(text)) => text,
         other => panic!("{:?}", other.map(|opened| append_ids(&opened.1))),
     };
@@ -309,7 +320,8 @@ async fn unsupported_versions_and_kinds_are_rejected() {
     assert!(text.contains("version 9") && text.contains(&name), "{text}");
     let image = disk.crash();
     let (metadata_len, body_len) = (0, 0);
-    let header = FrameHeader { data_crc: 0, synced: 0, metadata_len, body_len, kind: 77 };
+    let header =
+        FrameHeader { data_crc: 0, synced: LogOffset::ZERO, metadata_len, body_len, kind: 77 };
     let end = wal.end();
     write(&image, &header.encode(end, INCARNATION), end - wal.first() + HEADER_BLOCK);
     let text = open_error(&image);
@@ -322,14 +334,27 @@ async fn unsupported_versions_and_kinds_are_rejected() {
 /// A valid frame that was copied from another offset or from another log is not accepted.
 #[test]
 fn frames_are_valid_only_at_their_offset_in_their_log() {
-    let header = FrameHeader { data_crc: 5, synced: 8, metadata_len: 3, body_len: 4, kind: 2 };
-    let bytes = header.encode(4096, 7);
-    assert_eq!(FrameHeader::decode(&bytes, 4096, 7), Some(header));
-    assert_eq!(FrameHeader::decode(&bytes, 4104, 7), None);
-    assert_eq!(FrameHeader::decode(&bytes, 4096, 8), None);
+    let header = FrameHeader {
+        data_crc: 5,
+        synced: LogOffset::new(8),
+        metadata_len: 3,
+        body_len: 4,
+        kind: 2,
+    };
+    let bytes = header.encode(LogOffset::new(4096), LogIncarnation::new(7));
+    assert_eq!(
+        FrameHeader::decode(&bytes, LogOffset::new(4096), LogIncarnation::new(7)),
+        Some(header)
+    );
+    assert_eq!(FrameHeader::decode(&bytes, LogOffset::new(4104), LogIncarnation::new(7)), None);
+    assert_eq!(FrameHeader::decode(&bytes, LogOffset::new(4096), LogIncarnation::new(8)), None);
     for bit in 0..bytes.len() * 8 {
         let mut other = bytes;
         other[bit / 8] ^= 1 << (bit % 8);
-        assert_eq!(FrameHeader::decode(&other, 4096, 7), None, "bit {bit}");
+        assert_eq!(
+            FrameHeader::decode(&other, LogOffset::new(4096), LogIncarnation::new(7)),
+            None,
+            "bit {bit}"
+        );
     }
 }

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sluice_storage::{AppendCallback, AppendOutcome, Durability, Position, StorageError};
+use sluice_storage::{
+    AppendCallback, AppendOutcome, Durability, LogIncarnation, LogOffset, Position, StorageError,
+};
 use sluice_storage_io::Disk;
 use sluice_storage_testing::simulated::SimDisk;
 
@@ -21,7 +23,7 @@ use crate::Driver;
 /// A frame that was replayed or read from the log.
 #[derive(Debug)]
 struct LogFrame {
-    offset: u64,
+    offset: LogOffset,
     kind: FrameKind,
     metadata: Bytes,
     body: Bytes,
@@ -47,7 +49,7 @@ impl Outcomes {
         self.by_append_id.lock().get(&append_id).copied()
     }
 
-    fn offset(&self, append_id: u64) -> u64 {
+    fn offset(&self, append_id: u64) -> LogOffset {
         match self.get(append_id) {
             Some(AppendOutcome::Stored(Position { offset, .. })) => offset,
             other => panic!("the outcome of append {append_id} is {other:?}"),
@@ -82,21 +84,21 @@ impl AppendCallback for Outcomes {
 /// Records the applied frames.
 #[derive(Clone, Default)]
 struct Applied {
-    frames: Arc<Mutex<Vec<(u64, Frame)>>>,
-    end: Arc<Mutex<u64>>,
+    frames: Arc<Mutex<Vec<(LogOffset, Frame)>>>,
+    end: Arc<Mutex<LogOffset>>,
 }
 
 impl Applier for Applied {
-    fn apply(&mut self, offset: u64, frame: &Frame) {
+    fn apply(&mut self, offset: LogOffset, frame: &Frame) {
         self.frames.lock().push((offset, frame.clone()));
     }
 
-    fn frames_applied(&mut self, end: u64) {
+    fn frames_applied(&mut self, end: LogOffset) {
         *self.end.lock() = end;
     }
 }
 
-const INCARNATION: u64 = 7;
+const INCARNATION: LogIncarnation = LogIncarnation::new(7);
 
 fn small_segments() -> WalConfig {
     WalConfig { segment_bytes: 4096, incarnation: Some(INCARNATION), ..WalConfig::default() }
@@ -124,7 +126,7 @@ fn append_id_of(metadata: &[u8]) -> u64 {
 fn open_at(
     disk: &Arc<dyn Disk>,
     config: WalConfig,
-    replay_from: u64,
+    replay_from: LogOffset,
 ) -> Result<(Wal, Replayed), StorageError> {
     let mut replayed = Vec::new();
     let wal =
@@ -136,10 +138,10 @@ fn open_at(
 }
 
 fn open(disk: &SimDisk) -> (Wal, Replayed) {
-    open_at(&disk.disk(), small_segments(), 0).expect("opens")
+    open_at(&disk.disk(), small_segments(), LogOffset::ZERO).expect("opens")
 }
 
-fn read_frame(wal: &Wal, offset: u64) -> LogFrame {
+fn read_frame(wal: &Wal, offset: LogOffset) -> LogFrame {
     let (kind, metadata, body) = wal.read(offset).expect("reads");
     LogFrame { offset, kind, metadata, body }
 }
@@ -174,7 +176,7 @@ async fn run_until_idle() {
     }
 }
 
-fn assert_same(found: &LogFrame, append_id: u64, offset: u64, len: usize) {
+fn assert_same(found: &LogFrame, append_id: u64, offset: LogOffset, len: usize) {
     let expected = frame(append_id, len);
     assert_eq!(found.offset, offset, "append {append_id}");
     assert_eq!(append_id_of(&found.metadata), append_id);

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use sluice_storage::LogOffset;
 use sluice_storage_testing::simulated::SimOp;
 
 use super::*;
@@ -42,13 +43,13 @@ async fn a_group_without_durable_frames_is_not_synced() {
 async fn without_syncs_a_process_restart_loses_nothing() {
     let disk = SimDisk::new(1);
     let config = WalConfig { sync: SyncMode::Never, ..small_segments() };
-    let (wal, _) = open_at(&disk.disk(), config.clone(), 0).expect("opens");
+    let (wal, _) = open_at(&disk.disk(), config.clone(), LogOffset::ZERO).expect("opens");
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
     let (before, callback) = (disk.syncs(), Outcomes::traced(&disk));
     store(&wal, &callback, 0..20, 100).await;
     assert_eq!((callback.len(), disk.syncs()), (20, before), "no sync within the first segment");
     store(&wal, &callback, 20..60, 100).await;
-    let (_wal, replayed) = open_at(&disk.disk(), config, 0).expect("opens");
+    let (_wal, replayed) = open_at(&disk.disk(), config, LogOffset::ZERO).expect("opens");
     assert_eq!(replayed.len(), 60);
 }
 
@@ -69,9 +70,10 @@ async fn frames_are_read_and_replayed_from_any_offset() {
     }
     run_until_idle().await;
     assert!(wal.segments().len() > 10);
-    let offsets: Vec<u64> = (0..50).map(|append_id| callback.offset(append_id)).collect();
+    let offsets: Vec<LogOffset> = (0..50).map(|append_id| callback.offset(append_id)).collect();
     assert!(offsets.is_sorted() && *offsets.last().expect("some") < wal.end());
-    let applied_at: Vec<u64> = applied.frames.lock().iter().map(|(offset, _)| *offset).collect();
+    let applied_at: Vec<LogOffset> =
+        applied.frames.lock().iter().map(|(offset, _)| *offset).collect();
     assert_eq!((&applied_at, *applied.end.lock()), (&offsets, wal.end()));
     let read_all = |wal: &Wal| {
         for (append_id, &offset) in offsets.iter().enumerate() {
@@ -82,7 +84,7 @@ async fn frames_are_read_and_replayed_from_any_offset() {
     read_all(&wal);
     let scan_all = |wal: &Wal| {
         let mut found = Vec::new();
-        let end = wal.scan(0, wal.end(), &mut |offset, _, metadata, _| {
+        let end = wal.scan(LogOffset::ZERO, wal.end(), &mut |offset, _, metadata, _| {
             found.push((append_id_of(metadata), offset));
             Ok(true)
         });
@@ -90,11 +92,11 @@ async fn frames_are_read_and_replayed_from_any_offset() {
         assert!(found.iter().map(|(_, offset)| *offset).eq(offsets.iter().copied()), "{found:?}");
     };
     scan_all(&wal);
-    assert!(wal.read(wal.end()).is_err() && wal.read(0).is_err());
+    assert!(wal.read(wal.end()).is_err() && wal.read(LogOffset::ZERO).is_err());
     for from in 0..50 {
         let (again, replayed) =
             open_at(&disk.crash().disk(), small_segments(), offsets[from]).expect("ok");
-        let found: Vec<u64> = replayed.iter().map(|entry| entry.offset).collect();
+        let found: Vec<LogOffset> = replayed.iter().map(|entry| entry.offset).collect();
         assert_eq!(found, offsets[from..]);
         read_all(&again);
         scan_all(&again);
@@ -127,7 +129,7 @@ async fn only_unneeded_segments_are_removed() {
     assert_eq!(replayed.len(), 1);
     let too_early = open_at(&disk.crash().disk(), small_segments(), callback.offset(3));
     assert!(matches!(too_early, Err(StorageError::Damaged(_))), "this frame was removed");
-    wal.remove_before(u64::MAX).expect("removes");
+    wal.remove_before(LogOffset::MAX).expect("removes");
     assert_eq!(wal.segments().len(), 1, "the current segment is kept");
 }
 
@@ -181,19 +183,20 @@ async fn an_error_during_the_replay_is_returned() {
     wal.start(Box::new(Applied::default()), Driver::Task).expect("starts");
     store(&wal, &Outcomes::traced(&disk), 0..3, 10).await;
     drop(wal);
-    let opened =
-        Wal::open(disk.disk(), small_segments(), 0, &mut |_, _, _, _| Err(StorageError::Fenced));
+    let opened = Wal::open(disk.disk(), small_segments(), LogOffset::ZERO, &mut |_, _, _, _| {
+        Err(StorageError::Fenced)
+    });
     assert!(matches!(opened, Err(StorageError::Fenced)));
 }
 
 struct PanickingApplier(Arc<AtomicBool>);
 
 impl Applier for PanickingApplier {
-    fn apply(&mut self, _offset: u64, _frame: &Frame) {
+    fn apply(&mut self, _offset: LogOffset, _frame: &Frame) {
         assert!(!self.0.load(Ordering::Relaxed), "this panic is part of the test");
     }
 
-    fn frames_applied(&mut self, _end: u64) {}
+    fn frames_applied(&mut self, _end: LogOffset) {}
 }
 
 /// The log's writer runs as a task, which ends early because it panics or its runtime is dropped.

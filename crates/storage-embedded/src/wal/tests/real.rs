@@ -3,6 +3,8 @@
 use std::io::IoSlice;
 use std::path::Path;
 
+use sluice_storage::LogOffset;
+
 use super::*;
 use crate::wal::format::{HEADER_BLOCK, file_name};
 use crate::wal::{FolderLock, RealDisk};
@@ -13,7 +15,7 @@ fn config() -> WalConfig {
 }
 
 fn open_real(folder: &Path) -> Result<(Wal, Replayed), StorageError> {
-    open_at(&RealDisk::open(folder)?, config(), 0)
+    open_at(&RealDisk::open(folder)?, config(), LogOffset::ZERO)
 }
 
 /// Varies the size of the frames.
@@ -66,7 +68,7 @@ fn a_write_fills_its_last_block_but_does_not_grow_the_file() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk = RealDisk::open(folder.path()).expect("opens");
     let config = WalConfig { segment_bytes: SEGMENT_BYTES as u64, ..config() };
-    let (wal, _) = open_at(&disk, config, 0).expect("opens");
+    let (wal, _) = open_at(&disk, config, LogOffset::ZERO).expect("opens");
     let file = disk.open(&file_name(wal.segments()[0].base)).expect("the segment exists");
     let mut contents = [0xff; SEGMENT_BYTES];
     file.write_at(&[IoSlice::new(&contents)], HEADER_BLOCK).expect("writes");
@@ -134,7 +136,8 @@ fn the_error_names_a_folder_that_cannot_be_created() {
 fn a_full_disk_at_startup_leaves_no_file() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk = RealDisk::open_limited(folder.path(), 10_000).expect("opens");
-    let error = open_at(&disk, config(), 0).expect_err("there is no space for a segment");
+    let error =
+        open_at(&disk, config(), LogOffset::ZERO).expect_err("there is no space for a segment");
     assert!(error.to_string().contains(&folder.path().display().to_string()), "{error}");
     assert_eq!(disk.list().expect("lists"), ["LOCK"]);
 }
@@ -143,7 +146,9 @@ fn a_full_disk_at_startup_leaves_no_file() {
 fn a_full_disk_at_startup_is_reported_with_advice() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk = RealDisk::open_limited(folder.path(), 10_000).expect("opens");
-    let error = open_at(&disk, WalConfig::default(), 0).expect_err("the disk is full").to_string();
+    let error = open_at(&disk, WalConfig::default(), LogOffset::ZERO)
+        .expect_err("the disk is full")
+        .to_string();
     assert!(error.contains("free at least 5 MiB") && error.contains("do not delete"), "{error}");
 }
 
@@ -152,7 +157,7 @@ fn the_log_opens_without_space_for_a_whole_segment() {
     let folder = tempfile::tempdir().expect("a folder");
     for append_id in 0..3 {
         let disk = RealDisk::open_limited(folder.path(), 2 << 20).expect("opens");
-        let (wal, replayed) = open_at(&disk, WalConfig::default(), 0).expect("opens");
+        let (wal, replayed) = open_at(&disk, WalConfig::default(), LogOffset::ZERO).expect("opens");
         assert_eq!(replayed.len() as u64, append_id);
         wal.start(Box::new(Applied::default()), Driver::Thread).expect("starts");
         let callback = Arc::new(Outcomes::default());
@@ -167,7 +172,7 @@ fn the_log_opens_without_space_for_a_whole_segment() {
 fn smaller_frames_are_written_when_a_large_one_does_not_fit() {
     let folder = tempfile::tempdir().expect("a folder");
     let disk = RealDisk::open_limited(folder.path(), 100_000).expect("opens");
-    let (wal, _) = open_at(&disk, config(), 0).expect("opens");
+    let (wal, _) = open_at(&disk, config(), LogOffset::ZERO).expect("opens");
     wal.start(Box::new(Applied::default()), Driver::Thread).expect("starts");
     let callback = Arc::new(Outcomes::default());
     submit(&wal, &callback, 0, 1000, Durability::Durable);
