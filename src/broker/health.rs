@@ -43,7 +43,7 @@ impl Health {
 impl HealthSource for Health {
     fn components(&self) -> Vec<Component> {
         let is_listening = self.listening.load(Ordering::Relaxed);
-        let listeners = match (is_listening, self.sessions.is_draining()) {
+        let listeners = match (is_listening, self.sessions.drain().is_draining()) {
             (false, _) => Component::down("listeners", "not listening"),
             (true, true) => Component::out_of_service("listeners", "the node is draining"),
             (true, false) => Component::up("listeners"),

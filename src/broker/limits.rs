@@ -6,7 +6,7 @@ use std::time::Duration;
 use sluice_limits::quota::{Quota, QuotaKind, QuotaSettings};
 use sluice_limits::{RateTable, RateWindows};
 use sluice_routing::RateLimits;
-use sluice_storage::{Stores, Window};
+use sluice_storage::{LogOffset, Stores, Window};
 use sluice_telemetry::task;
 use tokio::task::JoinHandle;
 
@@ -16,7 +16,7 @@ use crate::config::Config;
 /// The throughput quota uses the same interval by default.
 const DEVICE_LEASE_RETURN_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn rate_limits(config: &Config, stores: &Stores, log_end: u64) -> RateLimits {
+pub(super) fn rate_limits(config: &Config, stores: &Stores, log_end: LogOffset) -> RateLimits {
     let total = &config.session.total_rate;
     let throughput = total.windows.as_ref().map(|windows| {
         let block_size = total.block_size;

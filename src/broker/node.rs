@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use sluice_delivery::SessionHandles;
 use sluice_events::system_topics::SystemTopics;
-use sluice_limits::{QUEUE_REFILL_LIMIT, WILL_GRACE_MS};
-use sluice_routing::{
-    ClusterRouting, Dispatcher, Eligible, GroupBacklogs, GroupRedelivery, Progress, RateLimits,
-    RetainedTable, SharedSubscriptions, Subscriptions, decode_dispatcher_state,
-};
+use sluice_limits::WILL_GRACE_MS;
+use sluice_routing::{Dispatcher, GroupBacklogs, RateLimits, Routing, Subscriptions};
 use sluice_security::Security;
 use sluice_server::integrations::Integrations;
 use sluice_session::{Dependencies, Sessions};
-use sluice_storage::{Committed, DurableQueues, LogConsumer, NodeId, PublishLog, Stores};
+use sluice_storage::{
+    Committed, LogConsumer, NodeId, PublishLog, QueueHandles, StorageError, Stores,
+};
 use tokio::task::JoinHandle;
 
 use super::incomplete_marker::{IncompleteCommand, IncompleteMarker};
@@ -23,13 +22,19 @@ use crate::error::BoxError;
 
 /// The publish log has only one partition.
 pub(crate) const PARTITION: u32 = 0;
+/// Retained messages, and messages from the backlog of a shared subscription, are added to a
+/// client's queue only while the queue holds fewer messages than this. The rest wait. The limit is
+/// capped at half the maximum length of a DEVICE queue.
+const QUEUE_REFILL_LIMIT: u64 = 1000;
 
 /// A node that has loaded the stored data, but has not started its tasks.
 pub struct LoadedNode {
     sessions: Sessions,
     integrations: Arc<Integrations>,
     security: Arc<Security>,
+    routing: Routing,
     dispatcher: Dispatcher,
+    queues: QueueHandles,
     log: Arc<dyn PublishLog>,
     committed: Committed,
     consumer: Box<dyn LogConsumer>,
@@ -52,27 +57,27 @@ impl Node {
     /// Loads the stored data. This function blocks.
     pub fn load(config: &Config, stores: &Stores) -> Result<LoadedNode, BoxError> {
         let (committed, consumer) = stores.log.consumer(PARTITION);
-        let dispatcher = dispatcher(config, stores, &committed)?;
+        let (routing, dispatcher) = routing(config, stores, &committed)?;
         let security = Security::new(config.security.clone(), Arc::clone(&stores.tables));
         // `security` loads the settings table. It passes each row on to `incomplete_marker`, which
         // passes all rows but its own to the shared subscriptions.
         let incomplete_marker =
-            IncompleteMarker::new(Arc::clone(dispatcher.subscriptions.shared()) as _);
+            IncompleteMarker::new(Arc::clone(routing.subscriptions.shared()) as _);
         security.load(Arc::clone(&incomplete_marker) as _)?;
-        let sessions = Sessions::new(session_dependencies(config, stores, &dispatcher, &security));
-        let integrations = Integrations::load(
-            sessions.clone(),
-            config.integrations.clone(),
-            Arc::clone(&stores.tables),
-        )?;
+        let sessions = Sessions::new(session_dependencies(config, stores, &routing, &security));
+        let integrations =
+            Integrations::load(&sessions, config.integrations.clone(), Arc::clone(&stores.tables))?;
         // Load the sessions last: this may write rows, so all other tables must be loaded first.
         sessions.load(Duration::from_millis(WILL_GRACE_MS))?;
+        let queues = stores.queues.clone();
         let log = Arc::clone(&stores.log);
         Ok(LoadedNode {
             sessions,
             integrations,
             security,
+            routing,
             dispatcher,
+            queues,
             log,
             committed,
             consumer,
@@ -112,7 +117,7 @@ impl Node {
 
     /// Disconnects the clients gradually, so that they connect to other nodes.
     pub async fn move_clients(&self, per_second: usize) {
-        self.sessions.move_clients(per_second).await;
+        self.sessions.drain().move_clients(per_second).await;
     }
 
     /// Stops the connections, and then the dispatcher. The caller stops the storage engine.
@@ -143,26 +148,24 @@ impl LoadedNode {
             sessions,
             integrations,
             security,
+            routing,
             dispatcher,
+            queues,
             log,
             committed,
             consumer,
             ..
         } = self;
-        let session_handles = Arc::clone(&dispatcher.session_handles);
-        let subscriptions = Arc::clone(&dispatcher.subscriptions);
-        let progress = Arc::clone(&dispatcher.progress);
-        let backlogs = Arc::clone(&dispatcher.group_state.backlogs);
-        let limits = Arc::clone(&dispatcher.limits);
-        let queues = Arc::clone(&dispatcher.queues);
-        GroupRedelivery::new(dispatcher.clone()).return_after_crash(committed.position).await;
+        let Routing { session_handles, subscriptions, progress, backlogs, limits, groups, .. } =
+            routing;
+        groups.return_after_crash(committed.position).await;
         let log_end = log.end(PARTITION).offset;
-        let mut tasks = super::limits::start_quotas(&dispatcher.limits);
+        let mut tasks = super::limits::start_quotas(&limits);
         tasks.push(dispatcher.start(consumer, committed.decided));
         if committed.position.offset < log_end {
             progress.wait_routed(log_end).await;
         }
-        remove_orphan_queues(&*queues, &session_handles, &backlogs);
+        remove_orphan_queues(&queues, &session_handles, &backlogs);
         sessions.restore_qos2_exchanges().await;
         tasks.extend(sessions.start());
         tasks.extend(security.start());
@@ -184,11 +187,11 @@ impl LoadedNode {
 ///
 /// Call this after the replay, which can create backlogs, and before clients can connect.
 fn remove_orphan_queues(
-    queues: &dyn DurableQueues,
+    queues: &QueueHandles,
     sessions: &SessionHandles,
     backlogs: &GroupBacklogs,
 ) {
-    for (queue, incarnation) in queues.list() {
+    for (queue, incarnation) in queues.inspect.list() {
         let has_owner = match queue.group_filter() {
             Some(filter) => backlogs.exists(filter, incarnation),
             None => sessions
@@ -197,59 +200,29 @@ fn remove_orphan_queues(
         };
         if !has_owner {
             tracing::info!(%queue, "removing a queue without an owner");
-            queues.remove(&queue, incarnation);
+            queues.session.remove(&queue, incarnation);
         }
     }
 }
 
-fn dispatcher(
+fn routing(
     config: &Config,
     stores: &Stores,
     committed: &Committed,
-) -> Result<Dispatcher, BoxError> {
-    let session_handles = Arc::new(SessionHandles::default());
-    let routing = &config.routing;
-    let log_end = stores.log.end(PARTITION).offset;
-    let (dedup, group_state) = decode_dispatcher_state(committed, log_end)?;
-    group_state.limit_unacknowledged(config.routing.shared_unacknowledged_bytes);
-    let shared =
-        SharedSubscriptions::new(routing.shared_policy, routing.shared_skip_non_writable_apps);
-    let subscriptions =
-        Subscriptions::new(Arc::clone(&session_handles)).with_shared(Arc::new(shared));
-    Ok(Dispatcher {
-        limits: Arc::new(super::limits::rate_limits(config, stores, log_end)),
-        subscriptions: Arc::new(subscriptions),
-        session_handles,
-        retained: Arc::new(RetainedTable::new(
-            routing.retained_max_count,
-            routing.retained_max_bytes,
-        )),
-        dedup: Arc::new(dedup),
-        group_state: Arc::new(group_state),
-        // Retained messages and messages from a group's backlog may fill at most half of a client's
-        // queue, which leaves space for new messages.
-        refill_limit: (config.storage.device_queue_messages as u64 / 2)
-            .clamp(1, QUEUE_REFILL_LIMIT as u64),
-        replay_end: log_end,
-        log: Arc::clone(&stores.log),
-        queues: Arc::clone(&stores.queues),
-        progress: Arc::new(Progress::starting_at(committed.position)),
-        queue_writer: Arc::default(),
-        live_messages: Arc::default(),
-        cluster: stores.peers.clone().map(|peers| Arc::new(ClusterRouting::new(peers))),
-        eligible: match routing.shared_skip_non_writable {
-            true => Eligible::Available,
-            false => Eligible::Connected,
-        },
-        no_subscription_ids: Arc::from([]),
-    })
+) -> Result<(Routing, Dispatcher), StorageError> {
+    let limits = super::limits::rate_limits(config, stores, stores.log.end(PARTITION).offset);
+    // Retained messages and messages from a group's backlog may fill at most half of a client's
+    // queue, which leaves space for new messages.
+    let refill_limit =
+        (config.storage.device_queue_messages as u64 / 2).clamp(1, QUEUE_REFILL_LIMIT);
+    Routing::new(&config.routing, stores, committed, Arc::new(limits), refill_limit)
 }
 
 /// Collects the components that all sessions share.
 fn session_dependencies(
     config: &Config,
     stores: &Stores,
-    dispatcher: &Dispatcher,
+    routing: &Routing,
     security: &Arc<Security>,
 ) -> Dependencies {
     let storage = &config.storage;
@@ -262,22 +235,22 @@ fn session_dependencies(
         node: NodeId(Arc::clone(&config.service.id)),
         log: Arc::clone(&stores.log),
         tables: Arc::clone(&stores.tables),
-        queues: Arc::clone(&stores.queues),
-        session_handles: Arc::clone(&dispatcher.session_handles),
-        subscriptions: Arc::clone(&dispatcher.subscriptions),
-        retained: Arc::clone(&dispatcher.retained),
-        dedup: Arc::clone(&dispatcher.dedup),
-        progress: Arc::clone(&dispatcher.progress),
-        queue_writer: Arc::clone(&dispatcher.queue_writer),
-        live_messages: Arc::clone(&dispatcher.live_messages),
+        queues: stores.queues.clone(),
+        session_handles: Arc::clone(&routing.session_handles),
+        subscriptions: Arc::clone(&routing.subscriptions),
+        retained: Arc::clone(&routing.retained),
+        dedup: Arc::clone(&routing.dedup),
+        progress: Arc::clone(&routing.progress),
+        queue_writer: Arc::clone(&routing.queue_writer),
+        live_messages: Arc::clone(&routing.live_messages),
         history: Arc::default(),
         system_topics: Arc::new(SystemTopics::new(dispatcher.clone())),
         security: Arc::clone(security),
-        limits: Arc::clone(&dispatcher.limits),
+        limits: Arc::clone(&routing.limits),
         retained_expiry_period: config.routing.retained_expiry_period,
         max_message_ttl,
         peers: stores.peers.clone(),
-        groups: GroupRedelivery::new(dispatcher.clone()),
-        refill_limit: dispatcher.refill_limit,
+        groups: routing.groups.clone(),
+        refill_limit: routing.refill_limit,
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sd_notify::NotifyState;
 use sluice_admin::{Admin, Api, BackupSource, HttpSocket, Info};
 use sluice_events::history;
 use sluice_listener::{Certificates, Listeners};
@@ -111,9 +112,10 @@ impl Broker {
         if let Some(store) = services.drop_stats.clone() {
             background.push(task::spawn("shared drop statistics", drop_stats::share(store)));
         }
-        if let Some(topics) = services.application_topics.clone() {
-            background
-                .push(task::spawn("topics", node.sessions().remove_orphans_periodically(topics)));
+        if let Some(topics) = services.application_topics.clone()
+            && let Some(orphans) = node.sessions().orphan_topics().cloned()
+        {
+            background.push(task::spawn("topics", orphans.remove_periodically(topics)));
         }
         if let Some(plan) = plan.clone() {
             background.push(task::spawn("plan", plan::log_expiry(plan)));
@@ -122,11 +124,12 @@ impl Broker {
         let health = health::Health::new(log, services.health, node.sessions());
         let monitoring = Monitoring::new(
             Arc::clone(&config.service.id),
-            node.sessions().draining().clone(),
+            node.sessions().drain().draining().clone(),
             services.node_reports,
         );
         let monitoring = Arc::new(monitoring);
-        let drain = node.sessions().drain_when_requested(config.service.disconnects_per_second);
+        let drain = Arc::clone(node.sessions().drain())
+            .drain_when_requested(config.service.disconnects_per_second);
         background.push(task::spawn("drain", drain));
         let event_logs = services.event_logs;
         let stop_history = CancellationToken::new();
@@ -193,7 +196,7 @@ impl Broker {
             let run = systemd::run_watchdog(interval);
             background.push(task::spawn("systemd watchdog", run));
         }
-        systemd::notify(systemd::READY);
+        systemd::notify(&NotifyState::Ready);
         tracing::info!("ready to accept connections");
         Ok(Self {
             node,
@@ -237,7 +240,7 @@ impl Broker {
         // before then. If it is fenced later, stopping the storage engine returns the error.
         let serve = async {
             shutdown.await;
-            systemd::notify(systemd::STOPPING);
+            systemd::notify(&NotifyState::Stopping);
             self.health.set_listening(false);
             self.listeners.iter().for_each(JoinHandle::abort);
             deadline.set_step("disconnecting clients gradually");

@@ -6,8 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::{ClientId, Delivery, PacketId, QoS};
-use sluice_routing::{decode_row, encode_row};
-use sluice_storage::{Batch, MessageRef, QueueKey, QueuedMessage, StorageError, Table};
+use sluice_storage::{
+    Batch, GroupId, MessageRef, QueueKey, QueuedMessage, StorageError, Table, decode_row,
+    encode_row,
+};
 
 /// The tables that do not belong to sessions.
 pub(super) const NON_SESSION_TABLES: [Table; 5] =
@@ -20,7 +22,7 @@ struct MessageFields<'a> {
     subscription_ids: Vec<u32>,
     expires_at_ms: Option<u64>,
     /// For a message of a shared group: the hash of the group's filter.
-    group: Option<u64>,
+    group: Option<GroupId>,
     /// 0: the message was not sent.
     packet_id: u16,
     /// The client has sent PUBREC.

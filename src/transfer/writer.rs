@@ -11,13 +11,16 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use sluice_migration::{ImportedInFlight, ImportedMessage, ImportedQueuedMessage, ImportedSession};
 use sluice_mqtt::{ClientId, Delivery, PacketId};
-use sluice_routing::{SubscriptionRow, decode_dispatcher_state, dispatcher_state_with_backlogs};
+use sluice_routing::{
+    SubscriptionRow, backlogs_in_dispatcher_state, dispatcher_state_with_backlogs,
+};
 use sluice_session::OfflineSession;
 use sluice_storage::{
-    AddressedCopy, AppendOutcome, Appended, Batch, BatchBuilder, Committed, CopyOrigin, Durability,
-    DurableQueues, LogBatch, LogConsumer, LogItem, MessageKind, MessageRef, MessageView, NodeId,
-    PacketIdRange, PendingAppend, Position, Publisher, QueueAppend, QueueEntry, QueueKey, Row,
-    SourceId, StorageError, Stores, Table, pending_append, retained_message, retained_row,
+    AddressedCopy, AddressedRecord, AppendOutcome, Appended, Batch, BatchBuilder, CopyOrigin,
+    Durability, Incarnation, LogBatch, LogConsumer, LogItem, LogOffset, MessageKind, MessageRef,
+    MessageView, NodeId, PacketIdRange, PendingAppend, Position, Publisher, QueueAppend,
+    QueueEntry, QueueKey, Row, SessionQueues, SourceId, StorageError, Stores, Table,
+    pending_append, retained_message, retained_row,
 };
 use sluice_telemetry::clock;
 use tokio::time::Instant;
@@ -108,7 +111,7 @@ impl ImportWriter {
         while self.position < self.stores.log.end(PARTITION) {
             let batch = self.consumer.next().await?;
             let appends = queue_appends(&batch)?;
-            for appended in self.stores.queues.append(appends).await? {
+            for appended in self.stores.queues.append.append(appends).await? {
                 if appended == Appended::NoQueue {
                     return Err("the log contains messages for a queue that does not exist".into());
                 }
@@ -145,7 +148,7 @@ impl ImportWriter {
 
     /// Waits until Kafka and Redis can no longer lose anything that was written.
     pub(super) async fn wait_until_durable(&mut self) -> Result<(), BoxError> {
-        let queues = Arc::clone(&self.stores.queues);
+        let queues = Arc::clone(&self.stores.queues.append);
         let written_at = Instant::now();
         // Force a commit, so that the current dispatcher state is stored.
         self.advance_log().await?;
@@ -172,12 +175,14 @@ impl ImportWriter {
 
     /// Deletes the backlogs of all shared groups. From the next commit on, the state of the
     /// dispatcher contains only the backlogs in `new`, each given by its key and incarnation.
-    pub(super) fn replace_backlogs(&mut self, new: &[(QueueKey, u64)]) -> Result<(), BoxError> {
+    pub(super) fn replace_backlogs(
+        &mut self,
+        new: &[(QueueKey, Incarnation)],
+    ) -> Result<(), BoxError> {
         let state =
             std::mem::replace(&mut self.dispatcher_state, dispatcher_state_with_backlogs(new));
-        let (_, old) = decode_dispatcher_state(&Committed { state, ..Committed::default() }, 0)?;
-        for (queue, incarnation) in old.backlogs.queues() {
-            self.stores.queues.remove(&queue, incarnation);
+        for (queue, incarnation) in backlogs_in_dispatcher_state(state)? {
+            self.stores.queues.append.remove(&queue, incarnation);
         }
         Ok(())
     }
@@ -190,8 +195,8 @@ impl ImportWriter {
 
     /// The incarnation for the next session: the offset of the end of the log. The sessions of one
     /// [`Self::put_sessions`] call get consecutive incarnations, starting with this one.
-    pub(super) fn next_incarnation(&self) -> u64 {
-        self.stores.log.end(PARTITION).offset.max(1)
+    pub(super) fn next_incarnation(&self) -> Incarnation {
+        Incarnation::at(self.stores.log.end(PARTITION).offset.max(LogOffset::new(1)))
     }
 
     /// Stores rows of sessions and subscriptions. Incarnations are log offsets, so the end of the
@@ -270,7 +275,8 @@ impl ImportWriter {
         may_exist: bool,
     ) -> Result<(), BoxError> {
         let first_incarnation = self.next_incarnation();
-        let numbered: Vec<(u64, &ImportedSession)> = (first_incarnation..).zip(sessions).collect();
+        let numbered: Vec<(Incarnation, &ImportedSession)> =
+            incarnations_from(first_incarnation).zip(sessions).collect();
         let incomplete = numbered
             .iter()
             .map(|(incarnation, session)| self.session_row(*incarnation, session, Some(0)));
@@ -285,7 +291,7 @@ impl ImportWriter {
             .flat_map(|(incarnation, session)| subscription_rows(*incarnation, session));
         self.put(subscriptions.collect()).await?;
 
-        let queues = Arc::clone(&self.stores.queues);
+        let queues = Arc::clone(&self.stores.queues.session);
         let keys: Vec<QueueKey> = sessions.iter().map(queue_key).collect();
         let opened = numbered
             .iter()
@@ -299,14 +305,8 @@ impl ImportWriter {
                 let (callback, append) = pending_append();
                 pending.bytes += batch.body().len();
                 pending.appends.push(append);
-                self.stores.log.append_addressed(
-                    queue_key(session),
-                    *incarnation,
-                    batch,
-                    copies,
-                    callback,
-                    0,
-                );
+                let record = AddressedRecord::new(queue_key(session), *incarnation, batch, copies);
+                self.stores.log.append_addressed(record, callback, 0);
                 if pending.bytes > MAX_PENDING_BYTES {
                     pending.wait_until_stored().await?;
                     self.process_log().await?;
@@ -341,7 +341,7 @@ impl ImportWriter {
 
     fn session_row(
         &self,
-        incarnation: u64,
+        incarnation: Incarnation,
         session: &ImportedSession,
         expiry_s: Option<u32>,
     ) -> Row {
@@ -357,7 +357,7 @@ impl ImportWriter {
         offline.row(client_id, &self.node)
     }
 
-    fn unreleased_batch(&self, incarnation: u64, session: &ImportedSession) -> Arc<Batch> {
+    fn unreleased_batch(&self, incarnation: Incarnation, session: &ImportedSession) -> Arc<Batch> {
         let mut batch = BatchBuilder::new(publisher(&session.client_id, incarnation), self.now_ms);
         for (packet_id, message) in &session.unreleased {
             batch.push(&view(message, Some(*packet_id), self.now_ms));
@@ -395,7 +395,12 @@ impl ImportWriter {
     }
 }
 
-fn subscription_rows(incarnation: u64, session: &ImportedSession) -> Vec<Row> {
+/// Consecutive incarnations, for the sessions of one [`ImportWriter::put_sessions`] call.
+pub(super) fn incarnations_from(first: Incarnation) -> impl Iterator<Item = Incarnation> {
+    (first.get()..).map(Incarnation::new)
+}
+
+fn subscription_rows(incarnation: Incarnation, session: &ImportedSession) -> Vec<Row> {
     let rows = session.subscriptions.iter().map(|(filter, options)| {
         let row = SubscriptionRow { options: *options, incarnation, since: None };
         let key = SubscriptionRow::key(&session.client_id, filter);
@@ -407,9 +412,9 @@ fn subscription_rows(incarnation: u64, session: &ImportedSession) -> Vec<Row> {
 /// Restores the packet IDs of the in-flight messages at the head of a queue. The client may have
 /// received these messages already, so they must be resent with the same IDs.
 pub(super) fn restore_packet_ids(
-    queues: &dyn DurableQueues,
+    queues: &dyn SessionQueues,
     key: &QueueKey,
-    incarnation: u64,
+    incarnation: Incarnation,
     in_flight: &[ImportedInFlight],
     pending: &mut ImportAppends,
 ) {
@@ -447,13 +452,17 @@ pub(super) fn retained_without_epoch(row: &Row) -> Result<Row, StorageError> {
     Ok(retained_row(&MessageRef::new(builder.finish(), 0)))
 }
 
-fn publisher(client_id: &ClientId, incarnation: u64) -> Arc<Publisher> {
-    Arc::new(Publisher { client_id: client_id.clone(), incarnation, epoch: incarnation })
+fn publisher(client_id: &ClientId, incarnation: Incarnation) -> Arc<Publisher> {
+    Arc::new(Publisher {
+        client_id: client_id.clone(),
+        incarnation,
+        epoch: incarnation.first_epoch(),
+    })
 }
 
 /// Returns a publisher whose incarnation and epoch are lower than those of any real session.
 fn sessionless_publisher(client_id: &ClientId) -> Arc<Publisher> {
-    publisher(client_id, 0)
+    publisher(client_id, Incarnation::NONE)
 }
 
 fn view(message: &ImportedMessage, packet_id: Option<PacketId>, now_ms: u64) -> MessageView<'_> {
@@ -508,13 +517,13 @@ fn addressed_copy(queued: &ImportedQueuedMessage) -> AddressedCopy {
 fn queue_appends(batch: &LogBatch) -> Result<Vec<QueueAppend>, BoxError> {
     let mut appends = Vec::new();
     for (position, item) in &batch.items {
-        let LogItem::Addressed { to, incarnation, batch: messages, copies } = item else {
+        let LogItem::Addressed(record) = item else {
             let text = "the broker stopped before it had routed all messages: start and stop it \
                         before the import";
             return Err(text.into());
         };
         let entry = |(index, copy): (usize, &AddressedCopy)| {
-            let message = MessageRef::new(Arc::clone(messages), index);
+            let message = MessageRef::new(Arc::clone(record.batch()), index);
             let incarnation = batch.incarnation;
             let position = *position;
             QueueEntry {
@@ -526,8 +535,12 @@ fn queue_appends(batch: &LogBatch) -> Result<Vec<QueueAppend>, BoxError> {
                 group: None,
             }
         };
-        let entries = copies.iter().enumerate().map(entry).collect();
-        appends.push(QueueAppend { queue: to.clone(), incarnation: *incarnation, entries });
+        let entries = record.copies().iter().enumerate().map(entry).collect();
+        appends.push(QueueAppend {
+            queue: record.to().clone(),
+            incarnation: record.incarnation(),
+            entries,
+        });
     }
     Ok(appends)
 }

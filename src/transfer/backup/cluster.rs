@@ -10,12 +10,11 @@ use sluice_mqtt::{ClientId, Delivery};
 use sluice_routing::{GroupBacklogs, SubscriptionRow};
 use sluice_session::OfflineSession;
 use sluice_storage::{
-    ClusterExport, Peers, QueueKey, QueuedMessage, ReturnedMessages, StorageError, Table,
-    TableStore,
+    ClusterExport, GroupId, Incarnation, LogOffset, Peers, QueueKey, QueuedMessage,
+    ReturnedMessages, StorageError, Table, TableStore,
 };
 use sluice_storage_embedded::{BackupError, ClusterBackupWriter};
 use tokio::time::Instant;
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::broker::ClusterData;
 use crate::transfer::cluster_format::{NON_SESSION_TABLES, encode_message, encode_queue};
@@ -27,9 +26,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PARALLEL_QUEUES: usize = 32;
 
 /// The queue and the incarnation of each session.
-type SessionQueues = HashMap<ClientId, (QueueKey, u64)>;
-/// The backlog of each shared group, by [`group_hash`].
-type GroupQueues = HashMap<u64, QueueKey>;
+type SessionQueues = HashMap<ClientId, (QueueKey, Incarnation)>;
+/// The backlog of each shared group.
+type GroupQueues = HashMap<GroupId, QueueKey>;
 
 /// Makes backups of a cluster.
 #[derive(Clone)]
@@ -82,7 +81,7 @@ impl ClusterBackups {
         }
         let sessions = self.write_sessions(out, queued_below)?;
         let mut groups = self.write_subscriptions(out, &sessions)?;
-        groups.extend(backlogs.into_iter().map(|(queue, _)| (group_hash(queue.name()), queue)));
+        groups.extend(backlogs.into_iter().map(|(queue, _)| (GroupId::of(queue.name()), queue)));
         for table in NON_SESSION_TABLES {
             self.write_table(out, table, |_, _| Ok(true))?;
         }
@@ -109,7 +108,7 @@ impl ClusterBackups {
     /// Waits until all nodes have committed the current end of the log, which means that the
     /// messages before it are in their queues. Returns that offset. Also waits for failed nodes,
     /// until other nodes have taken over their work.
-    fn wait_until_queued(&self) -> Result<u64, StorageError> {
+    fn wait_until_queued(&self) -> Result<LogOffset, StorageError> {
         let end = self.export.log_end()?;
         self.wait_for(|| {
             let members = self.peers.members();
@@ -159,7 +158,7 @@ impl ClusterBackups {
     fn write_sessions(
         &self,
         out: &mut ClusterBackupWriter<'_>,
-        queued_below: u64,
+        queued_below: LogOffset,
     ) -> Result<SessionQueues, BackupError> {
         let mut sessions = SessionQueues::new();
         self.write_table(out, Table::Sessions, |key, value| {
@@ -167,7 +166,8 @@ impl ClusterBackups {
             // A session's incarnation is normally the log offset at which it began. But earlier
             // versions of `sluice import` assigned incarnations beyond the end of the log. The
             // upper bound of the range keeps such sessions from counting as new.
-            let is_new = (queued_below..self.export.read_to()).contains(&session.incarnation);
+            let began_at = session.incarnation.first_epoch().claim_offset();
+            let is_new = (queued_below..self.export.read_to()).contains(&began_at);
             let is_persistent = session.expiry_s != Some(0);
             if is_new || !is_persistent {
                 return Ok(false);
@@ -193,12 +193,12 @@ impl ClusterBackups {
             let Some((queue, incarnation)) = sessions.get(&client_id) else { return Ok(false) };
             let is_current = SubscriptionRow::decode(value)?.incarnation == *incarnation;
             if is_current && filter.is_shared() {
-                let hash = group_hash(filter.as_str());
+                let group = GroupId::of(filter.as_str());
                 let name = filter.as_str().into();
                 if queue.is_application() {
-                    groups.insert(hash, QueueKey::ApplicationGroup(name));
+                    groups.insert(group, QueueKey::ApplicationGroup(name));
                 } else {
-                    groups.entry(hash).or_insert(QueueKey::DeviceGroup(name));
+                    groups.entry(group).or_insert(QueueKey::DeviceGroup(name));
                 }
             }
             Ok(is_current)
@@ -210,7 +210,7 @@ impl ClusterBackups {
     fn write_queues(
         &self,
         out: &mut ClusterBackupWriter<'_>,
-        queues: &[(QueueKey, u64)],
+        queues: &[(QueueKey, Incarnation)],
     ) -> Result<(), BackupError> {
         let mut written = Ok(());
         let read = self.export.read_queues(queues, &mut |queue, message, packet_id| {
@@ -220,11 +220,6 @@ impl ClusterBackups {
         });
         written.and(read.map_err(BackupError::from))
     }
-}
-
-/// Identifies a shared group. This must be the hash that routing stores in `QueuedMessage::group`.
-fn group_hash(filter: &str) -> u64 {
-    xxh3_64(filter.as_bytes())
 }
 
 /// Members can return messages to their groups during the backup. Writes these messages as part of

@@ -4,13 +4,14 @@
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{BufReader, Seek};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use sluice_mqtt::ClientId;
 use sluice_routing::SubscriptionRow;
 use sluice_session::OfflineSession;
-use sluice_storage::{NodeId, QueueKey, Row, StorageError, Stores, Table, is_integration};
+use sluice_storage::{
+    Incarnation, NodeId, QueueKey, Row, StorageError, Stores, Table, is_integration,
+};
 use sluice_storage_embedded::{BackupReader, ClusterItem, Contents};
 
 use super::queues::RestoredQueues;
@@ -22,7 +23,9 @@ use crate::transfer::cluster_format::{NON_SESSION_TABLES, decode_message, decode
 use crate::transfer::offline::{
     CHUNK_SIZE, NODE_NAME, check_queue_length, stored_keys, with_stores,
 };
-use crate::transfer::writer::{ImportWriter, ROW_OVERHEAD, retained_without_epoch};
+use crate::transfer::writer::{
+    ImportWriter, ROW_OVERHEAD, incarnations_from, retained_without_epoch,
+};
 
 /// The contents of a backup, except for its messages.
 #[derive(Default)]
@@ -171,12 +174,13 @@ async fn replace_all(
         if let Ok(old) = OfflineSession::from_row(value) {
             stores
                 .queues
+                .session
                 .remove(&QueueKey::of(&client_id_of(key), old.application), old.incarnation);
         }
     })?;
     replace_tables(writer, stores, &Table::ALL, std::mem::take(&mut loaded.rows)).await?;
 
-    let mut queues = RestoredQueues::new(Arc::clone(&stores.queues));
+    let mut queues = RestoredQueues::new(stores.queues.clone());
     let groups = loaded.queue_lengths.keys().filter(|queue| queue.client().is_none());
     let backlogs: Vec<_> = groups.map(|key| (key.clone(), writer.next_incarnation())).collect();
     writer.replace_backlogs(&backlogs)?;
@@ -198,21 +202,22 @@ async fn store_sessions(
     writer: &mut ImportWriter,
     sessions: &[(ClientId, OfflineSession)],
     loaded: &BackupTables,
-) -> Result<Vec<(QueueKey, u64)>, BoxError> {
+) -> Result<Vec<(QueueKey, Incarnation)>, BoxError> {
     // The ID of an integration's message contains the incarnation. If the old incarnation were
     // reused, the integration's target could discard new messages as duplicates.
-    let reuses_incarnation = |(incarnation, (id, old)): (u64, &(ClientId, OfflineSession))| {
-        is_integration(id.as_str()) && incarnation == old.incarnation
-    };
+    let reuses_incarnation =
+        |(incarnation, (id, old)): (Incarnation, &(ClientId, OfflineSession))| {
+            is_integration(id.as_str()) && incarnation == old.incarnation
+        };
     let mut first_incarnation = writer.next_incarnation();
-    while (first_incarnation..).zip(sessions).any(reuses_incarnation) {
+    while incarnations_from(first_incarnation).zip(sessions).any(reuses_incarnation) {
         writer.advance_log().await?;
         first_incarnation = writer.next_incarnation();
     }
     let node = NodeId(NODE_NAME.into());
     let mut rows = Vec::new();
     let mut queues = Vec::new();
-    for (incarnation, (id, session)) in (first_incarnation..).zip(sessions) {
+    for (incarnation, (id, session)) in incarnations_from(first_incarnation).zip(sessions) {
         queues.push((QueueKey::of(id, session.application), incarnation));
         rows.push(OfflineSession { incarnation, ..session.clone() }.row(id, &node));
         for (key, old) in loaded.subscriptions.get(id).into_iter().flatten() {
@@ -226,7 +231,7 @@ async fn store_sessions(
 
 #[cfg(test)]
 mod tests {
-    use sluice_routing::encode_row;
+    use sluice_storage::encode_row;
     use sluice_storage_embedded::{BackupError, ClusterBackupWriter};
     use sluice_storage_testing::contract::batch_of;
     use tempfile::NamedTempFile;

@@ -3,15 +3,14 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::BufReader;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use sluice_migration::ImportedInFlight;
 use sluice_mqtt::PacketId;
 use sluice_storage::{
-    DurableQueues, Position, QueueAppend, QueueEntry, QueueKey, QueuedMessage, RetentionLimits,
-    SourceId, StorageError,
+    Incarnation, LogIncarnation, LogOffset, Position, QueueAppend, QueueEntry, QueueHandles,
+    QueueKey, QueuedMessage, RetentionLimits, SourceId, StorageError,
 };
 use sluice_storage_embedded::{BackupReader, ClusterItem};
 use tokio::sync::mpsc;
@@ -35,28 +34,31 @@ const KEEP_EVERYTHING: RetentionLimits =
 type RestoredPage = Vec<(QueueKey, (QueuedMessage, Option<PacketId>))>;
 
 struct RestoredQueue {
-    incarnation: u64,
+    incarnation: Incarnation,
     length: u64,
     /// The packet IDs of the messages at the head of the queue that were in flight.
     in_flight: Vec<ImportedInFlight>,
 }
 
 pub(super) struct RestoredQueues {
-    store: Arc<dyn DurableQueues>,
+    store: QueueHandles,
     queues: HashMap<QueueKey, RestoredQueue>,
 }
 
 impl RestoredQueues {
-    pub(super) fn new(store: Arc<dyn DurableQueues>) -> Self {
+    pub(super) fn new(store: QueueHandles) -> Self {
         Self { store, queues: HashMap::new() }
     }
 
     /// Creates empty queues with these incarnations.
-    pub(super) async fn create(&mut self, queues: &[(QueueKey, u64)]) -> Result<(), BoxError> {
+    pub(super) async fn create(
+        &mut self,
+        queues: &[(QueueKey, Incarnation)],
+    ) -> Result<(), BoxError> {
         for chunk in queues.chunks(PARALLEL_QUEUES) {
             let opened = chunk.iter().map(|(key, incarnation)| {
-                let epoch = *incarnation;
-                self.store.open_with_epoch(key, *incarnation, epoch)
+                let epoch = incarnation.first_epoch();
+                self.store.session.open_with_epoch(key, *incarnation, epoch)
             });
             match try_join_all(opened).await {
                 // Sequence numbers start at 1, so these queues have never held a message.
@@ -70,12 +72,15 @@ impl RestoredQueues {
             }
             for (key, incarnation) in chunk.iter().cloned() {
                 if key.is_integration() {
-                    self.store.apply_retention(&key, incarnation, KEEP_EVERYTHING).await?;
+                    self.store
+                        .integration
+                        .apply_retention(&key, incarnation, KEEP_EVERYTHING)
+                        .await?;
                 }
                 if key.is_application() {
-                    // Opening the queue started a fetch from its Kafka topic. Stop it with an empty
-                    // `ack`, as a connection does when it ends.
-                    self.store.ack(&key, incarnation, &[], 0);
+                    // Opening the queue started a fetch from its Kafka topic. Stop it, as a
+                    // connection does when it ends.
+                    self.store.session.close(&key, incarnation, 0);
                 }
                 self.queues
                     .insert(key, RestoredQueue { incarnation, length: 0, in_flight: Vec::new() });
@@ -95,7 +100,13 @@ impl RestoredQueues {
         for chunk in Vec::from_iter(&self.queues).chunks(PARALLEL_QUEUES) {
             let mut pending = ImportAppends::default();
             for (key, RestoredQueue { incarnation, in_flight, .. }) in chunk {
-                restore_packet_ids(&*self.store, key, *incarnation, in_flight, &mut pending);
+                restore_packet_ids(
+                    &*self.store.session,
+                    key,
+                    *incarnation,
+                    in_flight,
+                    &mut pending,
+                );
             }
             pending.wait_until_stored().await?;
         }
@@ -116,8 +127,8 @@ impl RestoredQueues {
             // Queues detect duplicates by the `SourceId`, which is normally a message's place in
             // the log. No log has incarnation 0, so messages that are routed after the restore are
             // not mistaken for duplicates of these.
-            let position = Position { partition: 0, offset: queue.length };
-            let source = SourceId { incarnation: 0, position, index: 0 };
+            let position = Position { partition: 0, offset: LogOffset::new(queue.length) };
+            let source = SourceId { incarnation: LogIncarnation::NONE, position, index: 0 };
             let QueuedMessage { message, delivery, subscription_ids, expires_at_ms, group, .. } =
                 queued;
             let entry =
@@ -127,7 +138,7 @@ impl RestoredQueues {
                 |key: &QueueKey| QueueAppend { queue: key.clone(), incarnation, entries: vec![] };
             appends.entry(key).or_insert_with_key(new_append).entries.push(entry);
         }
-        self.store.append(appends.into_values().collect()).await?;
+        self.store.append.append(appends.into_values().collect()).await?;
         Ok(())
     }
 
@@ -136,7 +147,7 @@ impl RestoredQueues {
         let filled: Vec<_> = self.queues.iter().filter(|(_, queue)| queue.length > 0).collect();
         for chunk in filled.chunks(PARALLEL_QUEUES) {
             let summaries =
-                chunk.iter().map(|(key, queue)| self.store.summary(key, queue.incarnation));
+                chunk.iter().map(|(key, queue)| self.store.inspect.summary(key, queue.incarnation));
             for ((key, queue), summary) in chunk.iter().zip(try_join_all(summaries).await?) {
                 let stored = summary.messages;
                 let length = queue.length;

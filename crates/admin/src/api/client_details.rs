@@ -85,9 +85,9 @@ async fn details(
     _: Viewer,
     QueryParams(ClientParams { client_id }): QueryParams<ClientParams>,
 ) -> Result<Json<DetailsBody>, ApiError> {
-    let state = api.sessions.delivery_state(&client_id).await;
+    let state = api.sessions.views().delivery_state(&client_id).await;
     let state = state.ok_or_else(|| ApiError::not_found("session"))?;
-    let (incoming, outgoing) = api.sessions.rate_limits();
+    let (incoming, outgoing) = api.sessions.views().rate_limits();
     Ok(Json(DetailsBody {
         waiting_messages: state.backlog.map(|backlog| backlog.messages),
         oldest_message_ts: state.backlog.and_then(|backlog| backlog.oldest_ms),

@@ -217,9 +217,9 @@ async fn list_or_show(
 ) -> Result<Response, ApiError> {
     Ok(match filter.client_id {
         Some(client_id) => {
-            let view = api.sessions.view(&client_id).await;
+            let view = api.sessions.views().view(&client_id).await;
             let mut body = SessionBody::from(view.ok_or_else(|| ApiError::not_found("session"))?);
-            let subscriptions = api.sessions.subscriptions(&client_id);
+            let subscriptions = api.sessions.views().subscriptions(&client_id);
             body.subscriptions = Some(subscriptions.into_iter().map(Into::into).collect());
             Json(body).into_response()
         }
@@ -256,11 +256,11 @@ async fn scan(
     let size = paging.size()?;
     let search = TextSearch::new(search.text_search.as_deref());
     let page = blocking(api, move |api| {
-        let clients = api.sessions.clients_after(&paging.cursor.unwrap_or_default(), size);
+        let clients = api.sessions.views().clients_after(&paging.cursor.unwrap_or_default(), size);
         let next_cursor = clients.last().filter(|_| clients.len() == size).map(ToString::to_string);
         // Integrations have sessions too, but they are not MQTT clients.
         let clients = clients.iter().filter(|client_id| !is_integration(client_id.as_str()));
-        let views = clients.filter_map(|client_id| api.sessions.view_blocking(client_id));
+        let views = clients.filter_map(|client_id| api.sessions.views().view_blocking(client_id));
         let found =
             views.filter(|view| search.matches(&searched_texts(view)) && filters.matches(view));
         ScanPage { data: found.map(SessionBody::from).collect(), next_cursor }
@@ -292,16 +292,16 @@ async fn session_page(
     // up only for the sessions on the page. Sorting by `subscriptionsCount` needs all the counts.
     let needs_count = paging.sort_property.as_deref() == Some("subscriptionsCount");
     blocking(api, move |api| {
-        api.sessions.each_summary(&mut |mut view| {
+        api.sessions.views().each_summary(&mut |mut view| {
             if pager.matches_search(&searched_texts(&view)) && matches(&view) {
                 if needs_count {
-                    view.subscriptions = api.sessions.subscriptions_count(&view.client_id);
+                    view.subscriptions = api.sessions.views().subscriptions_count(&view.client_id);
                 }
                 pager.push(entry_name(&[view.client_id.as_str()]), view);
             }
         });
         pager.finish().map(|mut view| {
-            if let Some(complete) = api.sessions.view_blocking(&view.client_id) {
+            if let Some(complete) = api.sessions.views().view_blocking(&view.client_id) {
                 (view.subscriptions, view.lag) = (complete.subscriptions, complete.lag);
             }
             SessionBody::from(view)
@@ -317,7 +317,7 @@ async fn totals(State(api): State<Arc<Api>>, _: Viewer) -> Result<Json<SessionTo
     let counted = blocking(api, move |api| {
         let mut connected = 0;
         let mut total = 0;
-        api.sessions.each_summary(&mut |view| {
+        api.sessions.views().each_summary(&mut |view| {
             connected += usize::from(view.connected);
             total += 1;
         });
@@ -351,7 +351,7 @@ async fn disconnect(
     QueryParams(params): QueryParams<SessionParams>,
 ) -> Result<StatusCode, ApiError> {
     let session_id = parse_session_id(params.session_id.as_ref())?;
-    let disconnected = api.sessions.disconnect(&params.client_id, session_id).await;
+    let disconnected = api.sessions.commands().disconnect(&params.client_id, session_id).await;
     disconnected.map_err(|error| session_error(error, "connection"))?;
     administrator.log_change("client disconnected", &params.client_id);
     Ok(StatusCode::OK)
@@ -368,7 +368,7 @@ async fn remove(
     QueryParams(params): QueryParams<SessionParams>,
 ) -> Result<StatusCode, ApiError> {
     let session_id = parse_session_id(params.session_id.as_ref())?;
-    let removed = api.sessions.remove(&params.client_id, session_id).await;
+    let removed = api.sessions.commands().remove(&params.client_id, session_id).await;
     removed.map_err(|error| session_error(error, "session"))?;
     administrator.log_change("session removed", &params.client_id);
     Ok(StatusCode::OK)
@@ -387,7 +387,7 @@ async fn groups_or_subscriptions(
 ) -> Result<Response, ApiError> {
     Ok(match filter.client_id {
         Some(client_id) => {
-            let subscriptions = api.sessions.subscriptions(&client_id).into_iter();
+            let subscriptions = api.sessions.views().subscriptions(&client_id).into_iter();
             Json(subscriptions.map(Into::into).collect::<Vec<SubscriptionBody>>()).into_response()
         }
         None => Json(shares::groups(api, paging).await?).into_response(),
@@ -417,20 +417,23 @@ async fn subscriptions(
     let by_client = TextSearch::new(filters.client_id.as_deref());
     let by_filter = TextSearch::new(filters.topic_filter.as_deref());
     let page = blocking(api, move |Api { sessions, .. }| {
-        sessions.each_subscription(&mut |client_id, filter| {
+        sessions.views().each_subscription(&mut |client_id, filter| {
             let texts = [client_id.as_str(), filter.as_str()];
             if pager.matches_search(&texts)
                 && by_client.matches(&[client_id.as_str()])
                 && by_filter.matches(&[filter.as_str()])
             {
-                let view =
-                    if needs_qos { sessions.subscription(&client_id, &filter) } else { None };
+                let view = if needs_qos {
+                    sessions.views().subscription(&client_id, &filter)
+                } else {
+                    None
+                };
                 let qos = view.map_or(0, |view| view.options.qos.bits());
                 pager.push(entry_name(&texts), (client_id, filter, qos));
             }
         });
         pager.finish().filter_map(|(client_id, filter, _)| {
-            sessions.subscription(&client_id, &filter).map(SubscriptionBody::from)
+            sessions.views().subscription(&client_id, &filter).map(SubscriptionBody::from)
         })
     });
     Ok(Json(page.await?))

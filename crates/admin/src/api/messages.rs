@@ -114,7 +114,7 @@ async fn publish(
         properties: body.properties.encode()?,
         topic: body.topic.clone(),
     };
-    let has_subscribers = api.sessions.publish(message).await.map_err(|error| {
+    let has_subscribers = api.sessions.publisher().publish(message).await.map_err(|error| {
         let status = match error {
             PublishError::InvalidTopic => StatusCode::BAD_REQUEST,
             PublishError::RetainedLimit | PublishError::QuotaExceeded => {

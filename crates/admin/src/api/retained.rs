@@ -96,10 +96,10 @@ async fn list_or_show(
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(query): QueryParams<RetainedQuery>,
 ) -> Result<Response, ApiError> {
-    api.sessions.wait_for_retained().await;
+    api.sessions.retained().wait_until_visible().await;
     Ok(match query.topic_name {
         Some(topic) => {
-            let found = api.sessions.retained(&topic);
+            let found = api.sessions.retained().get(&topic);
             let found = found.ok_or_else(|| ApiError::not_found("retained message"))?;
             let mut body = RetainedBody::of(&found);
             body.payload = Some(STANDARD.encode(found.view().payload));
@@ -126,7 +126,7 @@ async fn page(
     blocking(api, move |api| {
         let mut from = None;
         loop {
-            let (messages, next) = api.sessions.retained_page(filter.as_deref(), from.as_ref());
+            let (messages, next) = api.sessions.retained().page(filter.as_deref(), from.as_ref());
             for message in messages {
                 let topic = message.view().topic;
                 if pager.matches_search(&[topic]) {
@@ -169,12 +169,12 @@ async fn scan(
     let from = match query.cursor {
         Some(cursor) => Some(decode(cursor).ok_or_else(|| ApiError::invalid("cursor is invalid"))?),
         None => {
-            api.sessions.wait_for_retained().await;
+            api.sessions.retained().wait_until_visible().await;
             None
         }
     };
     let page = blocking(api, move |api| {
-        let (messages, next) = api.sessions.retained_page(filter.as_deref(), from.as_ref());
+        let (messages, next) = api.sessions.retained().page(filter.as_deref(), from.as_ref());
         let next_cursor = next.map(|next| URL_SAFE_NO_PAD.encode(next.as_str()));
         ScanPage { data: messages.iter().map(RetainedBody::of).collect(), next_cursor }
     });
@@ -190,11 +190,11 @@ async fn delete(
     administrator: Administrator,
     QueryParams(params): QueryParams<RetainedTopicParams>,
 ) -> Result<StatusCode, ApiError> {
-    api.sessions.wait_for_retained().await;
-    if api.sessions.retained(&params.topic_name).is_none() {
+    api.sessions.retained().wait_until_visible().await;
+    if api.sessions.retained().get(&params.topic_name).is_none() {
         return Err(ApiError::not_found("retained message"));
     }
-    if !api.sessions.delete_retained(&params.topic_name).await {
+    if !api.sessions.retained().delete(&params.topic_name).await {
         return Err(ApiError::storage());
     }
     administrator.log_change("retained message deleted", &params.topic_name);

@@ -187,7 +187,7 @@ async fn save(
     administrator: Administrator,
     JsonBody(fields): JsonBody<JsonObject>,
 ) -> Result<Json<ShareView>, ApiError> {
-    let saved = api.sessions.save_share(parse_draft(&fields)?).await?;
+    let saved = api.sessions.shares().save(parse_draft(&fields)?).await?;
     administrator.log_change("shared subscription saved", &saved.name);
     Ok(Json((&*saved).into()))
 }
@@ -203,7 +203,7 @@ async fn list(
     QueryParams(paging): QueryParams<PageParams>,
     QueryParams(query): QueryParams<ShareQuery>,
 ) -> Result<Response, ApiError> {
-    let shares = api.sessions.shares();
+    let shares = api.sessions.shares().all();
     Ok(match query.topic {
         Some(topic) => {
             let found = shares.iter().find(|share| share.filter.as_str() == topic);
@@ -252,7 +252,7 @@ async fn show(
     _: Viewer,
     Path(id): Path<String>,
 ) -> Result<Json<ShareView>, ApiError> {
-    let found = api.sessions.share(&id);
+    let found = api.sessions.shares().get(&id);
     let found = found.ok_or_else(|| ApiError::not_found("shared subscription"))?;
     Ok(Json((&*found).into()))
 }
@@ -267,9 +267,9 @@ async fn delete(
     administrator: Administrator,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let found = api.sessions.share(&id);
+    let found = api.sessions.shares().get(&id);
     let found = found.ok_or_else(|| ApiError::not_found("shared subscription"))?;
-    api.sessions.delete_share(&id).await?;
+    api.sessions.shares().delete(&id).await?;
     administrator.log_change("shared subscription deleted", &found.name);
     Ok(StatusCode::OK)
 }
@@ -282,10 +282,12 @@ async fn remove_topics(
     State(api): State<Arc<Api>>,
     administrator: Administrator,
 ) -> Result<Json<Vec<String>>, ApiError> {
-    let Some(topics) = &api.topics else { return Ok(Json(Vec::new())) };
+    let (Some(topics), Some(orphans)) = (&api.topics, api.sessions.orphan_topics()) else {
+        return Ok(Json(Vec::new()));
+    };
     // Record the request first, because it can fail after it has deleted some topics.
     administrator.log_change("deletion of unused Kafka topics requested", "");
-    let removed = api.sessions.remove_orphan_topics(&**topics).await;
+    let removed = orphans.remove_now(&**topics).await;
     let failed =
         |error: StorageError| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string());
     removed.map(Json).map_err(failed)
@@ -306,7 +308,7 @@ pub(super) async fn groups(
         ],
     )?;
     blocking(api, move |api| {
-        for group in api.sessions.groups() {
+        for group in api.sessions.shares().groups() {
             if pager.matches_search(&[group.filter.as_str()]) {
                 pager.push(group.filter.to_string(), group);
             }

@@ -63,7 +63,7 @@ async fn subscribers(
         return Err(ApiError::invalid(format!("topic {error}")));
     }
     let limit = query.limit.unwrap_or(DEFAULT_LIMIT).clamp(1, MAX_LIMIT);
-    let found = blocking(api, move |api| api.sessions.subscribers(&query.topic, limit));
+    let found = blocking(api, move |api| api.sessions.views().subscribers(&query.topic, limit));
     let (total, views) = found.await?;
     let body = |view: sluice_session::SubscriptionView| SubscriberBody {
         client_id: view.client_id.to_string(),

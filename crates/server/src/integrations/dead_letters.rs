@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use sluice_integrations::{Message, Outcome};
-use sluice_session::Sessions;
+use sluice_session::IntegrationSessions;
 
 use super::error::{IntegrationError, invalid};
 use super::settings::IntegrationSettings;
@@ -14,13 +14,17 @@ use super::worker::{self, to_target_message};
 
 /// The dead letters of all integrations. Each method takes the ID of an integration.
 pub struct DeadLetters {
-    sessions: Sessions,
+    sessions: Arc<IntegrationSessions>,
     store: Arc<Store>,
     targets: Arc<Targets>,
 }
 
 impl DeadLetters {
-    pub(super) fn new(sessions: Sessions, store: Arc<Store>, targets: Arc<Targets>) -> Self {
+    pub(super) fn new(
+        sessions: Arc<IntegrationSessions>,
+        store: Arc<Store>,
+        targets: Arc<Targets>,
+    ) -> Self {
         Self { sessions, store, targets }
     }
 
@@ -43,7 +47,7 @@ impl DeadLetters {
         let target = self.targets.open(integration)?;
         let mut letters = self.store.dead_letters(id);
         letters.retain(|letter| numbers.is_none_or(|numbers| numbers.contains(&letter.number)));
-        let incarnation = self.sessions.integration_incarnation(id);
+        let incarnation = self.sessions.incarnation(id);
         let convert = |letter: &Arc<DeadLetter>| {
             to_target_message(incarnation, letter.queue_seq(), &letter.message)
         };

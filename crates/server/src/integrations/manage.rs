@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use sluice_integrations::{Message, Outcome, Target, TargetRestrictions};
-use sluice_session::Sessions;
+use sluice_session::{IntegrationSessions, Sessions};
 use sluice_storage::{StorageError, TableStore};
 use sluice_telemetry::clock;
 
@@ -27,7 +27,7 @@ const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// All integrations. Every node has their settings, but each integration runs on only one node.
 pub struct Integrations {
-    sessions: Sessions,
+    sessions: Arc<IntegrationSessions>,
     store: Arc<Store>,
     targets: Arc<Targets>,
     supervisor: Arc<Supervisor>,
@@ -38,16 +38,22 @@ impl Integrations {
     /// Loads the stored integrations. Call this at startup, before any table row is written: a row
     /// that is written during the call could be missed.
     pub fn load(
-        sessions: Sessions,
+        sessions: &Sessions,
         restrictions: TargetRestrictions,
         tables: Arc<dyn TableStore>,
     ) -> Result<Arc<Self>, StorageError> {
         let store = Store::load(tables)?;
+        let publisher = Arc::clone(sessions.publisher());
+        let sessions = Arc::clone(sessions.integrations());
         let targets = Arc::new(Targets::new(restrictions));
-        let supervisor =
-            Arc::new(Supervisor::new(sessions.clone(), Arc::clone(&store), Arc::clone(&targets)));
+        let supervisor = Arc::new(Supervisor::new(
+            Arc::clone(&sessions),
+            publisher,
+            Arc::clone(&store),
+            Arc::clone(&targets),
+        ));
         let dead_letters =
-            DeadLetters::new(sessions.clone(), Arc::clone(&store), Arc::clone(&targets));
+            DeadLetters::new(Arc::clone(&sessions), Arc::clone(&store), Arc::clone(&targets));
         Ok(Arc::new(Self { sessions, store, targets, supervisor, dead_letters }))
     }
 
@@ -134,10 +140,10 @@ impl Integrations {
         // Validate under the lock, because the integrations may have changed during the test.
         let ValidatedDraft { integration, settings, is_new, .. } = self.validate(draft)?;
         if is_new {
-            self.sessions.open_integration(&integration.id).await?;
+            self.sessions.open(&integration.id).await?;
         }
         let row = Some(integration.row()?);
-        self.sessions.set_integration_filters(&integration.id, &settings.filters, row).await?;
+        self.sessions.set_filters(&integration.id, &settings.filters, row).await?;
         Ok(integration.without_secrets())
     }
 
@@ -188,7 +194,7 @@ impl Integrations {
         let _guard = self.store.change_lock().lock().await;
         let stored = self.store.get(id).ok_or(IntegrationError::NotFound)?;
         self.store.delete(id).await?;
-        self.sessions.remove_integration(id).await;
+        self.sessions.remove(id).await;
         Ok(stored.integration.without_secrets())
     }
 
@@ -211,7 +217,7 @@ fn no_response() -> IntegrationError {
 #[cfg(test)]
 pub(super) mod tests {
     use serde_json::json;
-    use sluice_session::tests::Node;
+    use sluice_session::testing::Node;
 
     use super::*;
     use crate::integrations::store::StoredIntegration;
@@ -233,7 +239,7 @@ pub(super) mod tests {
         node: &Node,
     ) -> (Arc<Integrations>, Arc<StoredIntegration>) {
         let tables = node.memory.stores().tables;
-        let integrations = Integrations::load(node.sessions.clone(), Default::default(), tables);
+        let integrations = Integrations::load(&node.sessions, Default::default(), tables);
         let integrations = integrations.expect("the table is empty");
         let draft = paused_draft("warehouse", "http://127.0.0.1:1/");
         let id = integrations.save(draft, false).await.expect("it is stored").id;

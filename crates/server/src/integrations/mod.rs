@@ -34,6 +34,9 @@ mod trend;
 mod validation;
 mod worker;
 
+#[cfg(test)]
+mod tests;
+
 pub use sluice_integrations::hide_private_settings;
 
 pub use self::dead_letters::DeadLetters;

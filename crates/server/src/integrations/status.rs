@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sluice_mqtt::TopicFilter;
 use sluice_session::IntegrationQueue;
-use sluice_storage::{DurableQueues, IntegrationProgress, RetentionLimits};
+use sluice_storage::{IntegrationProgress, IntegrationQueues, RetentionLimits};
 use sluice_telemetry::clock;
 
 use super::settings::IntegrationSettings;
@@ -132,7 +132,7 @@ impl SharedStatus {
     /// end of its queue.
     pub(super) fn set_unsent(
         &self,
-        queues: &dyn DurableQueues,
+        queues: &dyn IntegrationQueues,
         queue: &IntegrationQueue,
         seqs: Range<u64>,
     ) {

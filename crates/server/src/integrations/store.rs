@@ -14,10 +14,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sluice_integrations::{hide_secrets, receive_filters};
 use sluice_limits::BATCH_BYTES;
-use sluice_routing::{decode_row, encode_row};
 use sluice_storage::{
     AppendOutcome, Batch, Durability, MessageRef, Position, Row, StorageError, Table,
-    TableObserver, TableStore, pending_append,
+    TableObserver, TableStore, decode_row, encode_row, pending_append,
 };
 use sluice_telemetry::{Direction, DropReason, clock, record_dropped};
 use tokio::sync::watch;
@@ -434,7 +433,9 @@ impl TableObserver for IntegrationsObserver {
 #[cfg(test)]
 mod tests {
     use sluice_mqtt::{ClientId, QoS};
-    use sluice_storage::{AppendCallback, BatchBuilder, MessageKind, MessageView, Publisher};
+    use sluice_storage::{
+        AppendCallback, BatchBuilder, Epoch, Incarnation, MessageKind, MessageView, Publisher,
+    };
     use sluice_storage_testing::contract::{batch_of, text};
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
 
@@ -442,7 +443,8 @@ mod tests {
 
     fn dead_letter(number: u64) -> DeadLetter {
         let client_id = ClientId::new("publisher");
-        let publisher = Publisher { client_id, incarnation: 1, epoch: 1 };
+        let publisher =
+            Publisher { client_id, incarnation: Incarnation::new(1), epoch: Epoch::new(1) };
         let mut batch = BatchBuilder::new(Arc::new(publisher), 1);
         batch.push(&MessageView {
             kind: MessageKind::Publish,

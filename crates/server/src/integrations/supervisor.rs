@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::Value;
-use sluice_session::{IntegrationQueue, Sessions};
+use sluice_session::{IntegrationQueue, IntegrationSessions, ServerPublisher};
 use sluice_storage::{IntegrationProgress, Position};
 use sluice_telemetry::metrics::{IntegrationMetrics, observe_integrations};
 use sluice_telemetry::task;
@@ -34,7 +34,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Owns the tasks and the statuses of the integrations on this node.
 pub struct Supervisor {
-    sessions: Sessions,
+    sessions: Arc<IntegrationSessions>,
+    publisher: Arc<ServerPublisher>,
     store: Arc<Store>,
     targets: Arc<Targets>,
     /// The status of each integration that runs on this node.
@@ -104,8 +105,13 @@ impl RunningIntegration {
 }
 
 impl Supervisor {
-    pub(super) fn new(sessions: Sessions, store: Arc<Store>, targets: Arc<Targets>) -> Self {
-        Self { sessions, store, targets, statuses: Mutex::default() }
+    pub(super) fn new(
+        sessions: Arc<IntegrationSessions>,
+        publisher: Arc<ServerPublisher>,
+        store: Arc<Store>,
+        targets: Arc<Targets>,
+    ) -> Self {
+        Self { sessions, publisher, store, targets, statuses: Mutex::default() }
     }
 
     /// Runs the integrations of this node until `stop` is cancelled.
@@ -137,9 +143,9 @@ impl Supervisor {
     /// example because the node stopped during the deletion.
     async fn remove_deleted(&self) {
         self.delete_orphaned_dead_letters().await;
-        for id in self.sessions.integration_sessions() {
-            if self.store.get(&id).is_none() && self.sessions.runs_integration(&id) {
-                self.sessions.remove_integration(&id).await;
+        for id in self.sessions.ids() {
+            if self.store.get(&id).is_none() && self.sessions.runs(&id) {
+                self.sessions.remove(&id).await;
             }
         }
     }
@@ -157,7 +163,7 @@ impl Supervisor {
     /// its next worker and a shutdown can wait for it.
     fn start_and_stop(self: &Arc<Self>, running: &mut HashMap<String, RunningIntegration>) {
         let mut wanted = self.store.all();
-        wanted.retain(|stored| self.sessions.runs_integration(&stored.integration.id));
+        wanted.retain(|stored| self.sessions.runs(&stored.integration.id));
         let is_wanted = |id: &str| wanted.iter().any(|stored| stored.integration.id == id);
         running.retain(|_, current| !(current.is_stopping() && current.task.is_finished()));
         let to_stop: Vec<_> =
@@ -206,7 +212,7 @@ impl Supervisor {
         let id = integration.id.as_str();
         let settings = IntegrationSettings::read(&integration.r#type, &integration.configuration)
             .map_err(IntegrationError::Invalid)?;
-        let queue = self.sessions.open_integration(id).await?;
+        let queue = self.sessions.open(id).await?;
         {
             // The integration may have been changed or deleted while its queue was being opened.
             // Its old filters would then replace the new ones, and the queue would miss messages.
@@ -214,7 +220,7 @@ impl Supervisor {
             if !self.store.is_current(stored) {
                 return Ok(());
             }
-            self.sessions.set_integration_filters(id, &settings.filters, None).await?;
+            self.sessions.set_filters(id, &settings.filters, None).await?;
         }
         status.set_filters(&settings.filters);
         if let Some(since_ms) = integration.rewind_to_ms {
@@ -235,7 +241,7 @@ impl Supervisor {
         }
         let target = self.targets.open(integration)?;
         target.recover().await;
-        let inbox = SessionInbox::new(&self.sessions, &queue, status);
+        let inbox = SessionInbox::new(&self.publisher, &queue, status);
         let sender = IntegrationSender {
             id: Arc::from(id),
             target: Arc::clone(&target),
@@ -246,7 +252,7 @@ impl Supervisor {
         status.clear_receive_failure();
         status.set_state(IntegrationState::Running);
         let queues = Arc::clone(self.sessions.queues());
-        let max_bytes = self.sessions.integration_buffer_bytes();
+        let max_bytes = self.sessions.buffer_bytes();
         let worker =
             Worker::new(sender, settings.clone(), queues, queue.clone(), position, max_bytes);
         tokio::select! {
@@ -390,7 +396,7 @@ async fn restart_on_failure<F: Future<Output = Result<(), IntegrationError>>>(
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use sluice_session::tests::Node;
+    use sluice_session::testing::Node;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;
 

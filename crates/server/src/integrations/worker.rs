@@ -19,7 +19,9 @@ use std::time::Duration;
 
 use sluice_integrations::{Message, MessageId, Outcome, Target, TemporaryError};
 use sluice_session::IntegrationQueue;
-use sluice_storage::{DurableQueues, MessageRef, Page, QueuedMessage, StorageError};
+use sluice_storage::{
+    Incarnation, IntegrationQueues, MessageRef, Page, QueuedMessage, StorageError,
+};
 use sluice_telemetry::clock;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
@@ -61,7 +63,7 @@ pub(super) struct IntegrationSender {
 pub(super) struct Worker {
     sender: IntegrationSender,
     settings: IntegrationSettings,
-    queues: Arc<dyn DurableQueues>,
+    queues: Arc<dyn IntegrationQueues>,
     queue: IntegrationQueue,
     send_queues: Vec<SendQueue>,
     hasher: ahash::RandomState,
@@ -185,7 +187,7 @@ impl Worker {
     pub(super) fn new(
         sender: IntegrationSender,
         settings: IntegrationSettings,
-        queues: Arc<dyn DurableQueues>,
+        queues: Arc<dyn IntegrationQueues>,
         queue: IntegrationQueue,
         position: u64,
         max_pending_bytes: usize,
@@ -481,11 +483,15 @@ fn backoff(failures: u32) -> Duration {
 }
 
 /// Converts a stored message for a target.
-pub(super) fn to_target_message(incarnation: u64, seq: u64, stored: &MessageRef) -> Message {
+pub(super) fn to_target_message(
+    incarnation: Incarnation,
+    seq: u64,
+    stored: &MessageRef,
+) -> Message {
     let batch = stored.batch();
     let view = stored.view();
     let mut message = Message {
-        id: MessageId { incarnation, seq, received_ms: batch.received_at_ms() },
+        id: MessageId { incarnation: incarnation.get(), seq, received_ms: batch.received_at_ms() },
         topic: view.topic.to_owned(),
         payload: batch.payload(stored.index()),
         qos: view.qos.bits(),
@@ -509,7 +515,8 @@ mod tests {
     use sluice_integrations::{TargetRestrictions, open};
     use sluice_mqtt::{ClientId, Delivery, QoS};
     use sluice_storage::{
-        Batch, IntegrationProgress, Position, QueueAppend, QueueEntry, QueueKey, SourceId,
+        Batch, IntegrationProgress, LogIncarnation, Position, QueueAppend, QueueEntry, QueueKey,
+        SourceId,
     };
     use sluice_storage_testing::contract::batch_of;
     use sluice_storage_testing::{Faults, Memory, MemoryConfig};
@@ -548,9 +555,14 @@ mod tests {
     async fn worker_after_read(storage: &Memory, batch: &Arc<Batch>, count: u32) -> Worker {
         let queues = storage.stores().queues;
         let key = QueueKey::Application(ClientId::new("id"));
-        let state = queues.open(&key, 1).await.expect("the queue opens");
+        let state =
+            queues.integration.open(&key, Incarnation::new(1)).await.expect("the queue opens");
         let entry = |index: u32| QueueEntry {
-            source: SourceId { incarnation: 1, position: Position::default(), index },
+            source: SourceId {
+                incarnation: LogIncarnation::new(1),
+                position: Position::default(),
+                index,
+            },
             message: MessageRef::new(Arc::clone(batch), index as usize),
             delivery: Delivery { qos: QoS::AtLeastOnce, retain: false },
             subscription_ids: Arc::from([1_u32]),
@@ -558,14 +570,20 @@ mod tests {
             group: None,
         };
         let entries = (0..count).map(entry).collect();
-        let append = QueueAppend { queue: key.clone(), incarnation: 1, entries };
-        queues.append(vec![append]).await.expect("the messages are added");
+        let append = QueueAppend { queue: key.clone(), incarnation: Incarnation::new(1), entries };
+        queues.append.append(vec![append]).await.expect("the messages are added");
         let publisher = batch.publisher().as_ref().clone();
-        let queue = IntegrationQueue { key, incarnation: 1, state, publisher };
+        let queue = IntegrationQueue { key, incarnation: Incarnation::new(1), state, publisher };
         let settings = IntegrationSettings::read("HTTP", &json!({ "topicFilters": ["a/#"] }))
             .expect("valid settings");
-        let mut worker =
-            Worker::new(rejecting_sender(storage), settings, queues, queue, 1, 32 << 20);
+        let mut worker = Worker::new(
+            rejecting_sender(storage),
+            settings,
+            queues.integration,
+            queue,
+            1,
+            32 << 20,
+        );
         assert_eq!(worker.read().await.expect("the queue can be read"), count as usize);
         worker
     }
